@@ -2,7 +2,7 @@
 
 A write returns when W of N replicas have the chunk, so a replica that was down, slow or full misses
 chunks. A new replica has none. The worker runs every few minutes, soon after a start and after each
-map change. It compares partition summaries (80 KiB) with every other server, lists the partitions
+map change. It compares partition summaries with every other server, lists the partitions
 that differ and pulls the missing chunks, starting with those that had the fewest live replicas. It
 deletes nothing, keeps stamps, and skips chunks that were collected after their last touch.
 
@@ -17,7 +17,7 @@ from typing import Any
 from dfs.base.ids import scheme_in, scheme_of
 from dfs.chunkserver.completeness import ReplicaCompleteness, is_draining
 from dfs.chunkserver.index import count_of, different_partitions
-from dfs.chunkserver.peers import ChunkPeers, ListedChunk
+from dfs.chunkserver.peers import ChunkPeers, ListedChunk, id_ranges
 from dfs.chunkserver.rebuild import FragmentRebuilder
 from dfs.chunkserver.segments import SegmentStore
 from dfs.chunkserver.stripe_catchup import StripePass
@@ -181,11 +181,14 @@ class CatchUp(TransferWorker):
             self.fraction = started / len(lacking)
             started += 1
             self.progress = f"{m.name_of(number)}: partition {started} of {len(lacking)}"
-            listed = await peers.list_partition(number, partition)
-            listed = [chunk for chunk in listed if not scheme_of(chunk.chunk_id)]
-            if partition not in taken:
-                listed = [chunk for chunk in listed if peers.is_replica(chunk.chunk_id)]
-            if await self._pull_missing(number, listed):
+            (ids,), whole = id_ranges(partition), True
+            while ids:
+                listed, ids = await peers.list_page(number, ids)
+                listed = [chunk for chunk in listed if not scheme_of(chunk.chunk_id)]
+                if partition not in taken:
+                    listed = [chunk for chunk in listed if peers.is_replica(chunk.chunk_id)]
+                whole &= await self._pull_missing(number, listed)
+            if whole:
                 done.add(partition)
             else:
                 self._unfinished.add(number)
@@ -201,18 +204,14 @@ class CatchUp(TransferWorker):
         Only chunks that belong here count. In the partitions `taken`, all chunks do.
         """
         index, found = self._store.index, dict[int, int]()
-        (_, *more), data = await self._peers.call(number, "chunk.summary")
-        self.completeness.factors.update(*more)
-        for copies in more[0] if more else (0,):  # older servers report only one factor
+        classes, theirs = await self._peers.summary(number, 0)
+        self.completeness.factors.update(classes)
+        for copies in classes:
             if scheme_in(copies):
                 continue
             if copies:
-                _, data = await self._peers.call(number, "chunk.summary", (copies,))
-            ours, theirs, mine = (
-                index.summary(copies),
-                bytes(data),
-                self._peers.own_partitions(copies),
-            )
+                _, theirs = await self._peers.summary(number, copies)
+            ours, mine = index.summary(copies), self._peers.own_partitions(copies)
             for p in different_partitions(ours, theirs):
                 if (mine[p] or p in taken) and (count := count_of(theirs, p)):
                     found[p] = found.get(p, 0) + count - count_of(ours, p)

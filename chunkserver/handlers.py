@@ -88,7 +88,8 @@ class ChunkHandlers:
             "chunk.locate": self._locate,
             "chunk.report": self._report,
             "chunk.list": self._list,
-            "chunk.summary": self._summary,
+            "chunk.summary": self._summary,  # COMPAT(0.3)
+            "chunk.sums": self._sums,
             "chunk.arrived": self._arrived,
             "chunk.accounts": self._list_accounts,
             "chunk.fence": self._fence,
@@ -221,6 +222,9 @@ class ChunkHandlers:
         index = self.store.index
         redundancy = args[0] if args else 0
         return (PARTITIONS, index.classes()), index.summary(redundancy)
+
+    def _sums(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        return (self.store.index.classes(),), self.store.index.sparse_summary(args[0])
 
     async def _delete(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         ids, *more = args

@@ -13,8 +13,10 @@ full to accept moved chunks does not wait, because it may need the space for its
 
 from collections.abc import Awaitable, Callable, Iterator
 
-from dfs.base.ids import Redundancy, scheme_in
-from dfs.chunkserver.index import ChunkEntry, counts_in
+import trio
+
+from dfs.base.ids import Redundancy, redundancy_of, scheme_in
+from dfs.chunkserver.index import ChunkEntry
 from dfs.chunkserver.peers import ChunkPeers
 from dfs.chunkserver.segments import SegmentStore
 from dfs.chunkserver.transfers import RepairRate, TransferWorker, for_each
@@ -74,9 +76,9 @@ class HandOver(TransferWorker):
         index = self._store.index
         for redundancy in index.classes():
             mine = self._peers.own_partitions(redundancy)
-            for partition, count in counts_in(index.summary(redundancy)):
+            for partition in index.partitions(redundancy):
                 if not mine[partition]:
-                    yield partition, redundancy, count
+                    yield partition, redundancy, index.count(partition, redundancy)
 
     def foreign_fragments(self) -> int:
         """Count the fragments whose home is another server, also while this one is marked out."""
@@ -90,11 +92,12 @@ class HandOver(TransferWorker):
         No transition would save these chunks if this server were removed now.
         """
         index, numbers = self._store.index, {1} if self._peers.map().copies(CHUNK) > 1 else {0, 1}
+        mine = self._peers.own_partitions()
         return sum(
             index.count(p, redundancy)
             for redundancy in numbers.intersection(index.classes())
-            for p, mine in enumerate(self._peers.own_partitions())
-            if not mine
+            for p in index.partitions(redundancy)
+            if not mine[p]
         )
 
     async def run_once(self) -> int:
@@ -112,13 +115,16 @@ class HandOver(TransferWorker):
             nonlocal left
             partition, redundancy = group
             replicas = self._peers.replicas(partition, redundancy)
-            if not self._is_due(partition, redundancy) or not self._unavailable.isdisjoint(
-                replicas
-            ):
+            if not self._unavailable.isdisjoint(replicas):
                 return
-            entries = index.partition(partition, redundancy)
-            for start in range(0, len(entries), BATCH):
-                part = entries[start : start + BATCH]
+            after = b""
+            # A new map can make this server a replica again between two pages.
+            while self._is_due(*group) and (page := index.page(partition, after, BATCH)):
+                after = page[-1][0]
+                part = [(i, entry) for i, entry in page if redundancy_of(i) == redundancy]
+                if not part:
+                    await trio.lowlevel.checkpoint()
+                    continue
                 self.progress = f"{left} chunks to hand over"
                 try:
                     await self._hand_over(partition, redundancy, part, left)

@@ -1,14 +1,17 @@
 """The in-memory index of the stored chunks, which is rebuilt at every start.
 
-Each partition (the top 12 bits of the ID) has its own dict, so listing IDs in order sorts only a
-few hundred at a time. Each also has a running summary, by which two servers find differences
-without a listing. Each redundancy class (a replication factor, or one fragment index of a scheme)
-has other servers, and therefore separate summaries. A chunk takes about 250 bytes of memory.
+Each partition (the top 12 bits of the ID) has its own table of packed rows. Each also has a running
+summary, by which two servers find differences without a listing. Each redundancy class (a
+replication factor, or one fragment index of a scheme) has other servers, and therefore separate
+summaries. Entries are unpacked on each lookup, so they must be compared by value.
 """
 
 import struct
+from bisect import bisect_left, insort
+from collections import defaultdict
 from collections.abc import Iterator
-from itertools import compress
+from functools import lru_cache
+from itertools import compress, islice
 from typing import NamedTuple
 
 from dfs.base.hashing import PARTITIONS, partition_of
@@ -17,11 +20,18 @@ from dfs.base.ids import (
     redundancy_of,
     scheme_in,
 )
+from dfs.chunkserver.sorted_rows import KEY_SIZE, SortedRows
+from dfs.errors import RemoteProtocolError
 
 SUMMARY = struct.Struct(">I16s")  # count, sum of the first 16 bytes of the ids mod 2**128
 _COUNTS = struct.Struct(">" + "I16x" * PARTITIONS)
-_EMPTY = bytes(SUMMARY.size * PARTITIONS)
+_SPARSE = struct.Struct(f">H{SUMMARY.size}s")  # a partition and its `SUMMARY`
+_FIELDS = struct.Struct("=IIIIQI")  # of `ChunkEntry`; they follow the ID in a row
+_CLASS_AT = 23  # The rest of an ID has the mark of its class, if any. Each mark has a zero byte.
+_ONE_CHUNK = 1 << 160  # A running sum holds the count above the sum of the IDs.
+_ITERATION_PAGE = 1000  # chunks
 _MASK = (1 << 128) - 1
+_number = int.from_bytes  # Looking up a class method costs as much as this call.
 
 
 class ChunkEntry(NamedTuple):
@@ -43,8 +53,9 @@ class ChunkIndex:
     """Maps chunk IDs to `ChunkEntry`, in ID order, with a summary for each partition."""
 
     def __init__(self) -> None:
-        self._parts: list[dict[bytes, ChunkEntry]] = [{} for _ in range(PARTITIONS)]
-        self._summaries = {0: bytearray(SUMMARY.size * PARTITIONS)}  # by redundancy class
+        self._parts: dict[int, SortedRows] = {}
+        self._order: list[int] = []  # the keys of `_parts`
+        self._sums: dict[Redundancy, dict[int, int]] = defaultdict(dict, {0: {}})  # by partition
         self._count = 0
         self._bytes = 0
 
@@ -58,28 +69,40 @@ class ChunkIndex:
 
     def get(self, chunk_id: bytes) -> ChunkEntry | None:
         """The chunk's entry."""
-        return self._parts[partition_of(chunk_id)].get(chunk_id)
+        part = self._parts.get(partition_of(chunk_id))
+        return _entry(row) if part and (row := part.get(chunk_id)) else None
 
-    def put(self, chunk_id: bytes, entry: ChunkEntry) -> None:
-        """Add or replace an entry."""
+    def put(self, chunk_id: bytes, entry: tuple[int, int, int, int, int, int]) -> ChunkEntry | None:
+        """Store a `ChunkEntry` or its fields, and return the entry that it replaces."""
         p = partition_of(chunk_id)
-        old = self._parts[p].get(chunk_id)
-        if old is None:
+        part = self._parts.get(p)
+        if part is None:
+            part = self._parts[p] = SortedRows()
+            insort(self._order, p)
+        row = part.put(chunk_id, chunk_id + _FIELDS.pack(*entry))
+        self._bytes += entry[2]
+        if not row:
             self._count += 1
-            self._add(chunk_id, 1)
-        else:
-            self._bytes -= old.stored
-        self._bytes += entry.stored
-        self._parts[p][chunk_id] = entry
+            tail = chunk_id[_CLASS_AT:]
+            sums = self._sums[_class_in(tail) if 0 in tail else 0]
+            sums[p] = sums.get(p, 0) + _ONE_CHUNK + _number(chunk_id[:16])
+            return None
+        old = _entry(row)
+        self._bytes -= old.stored
+        return old
 
     def pop(self, chunk_id: bytes) -> ChunkEntry | None:
         """Remove an entry; return it."""
         p = partition_of(chunk_id)
-        old = self._parts[p].pop(chunk_id, None)
-        if old is not None:
-            self._count -= 1
-            self._bytes -= old.stored
-            self._add(chunk_id, -1)
+        if p not in self._parts or not (row := self._parts[p].pop(chunk_id)):
+            return None
+        old = _entry(row)
+        self._bytes -= old.stored
+        self._count -= 1
+        sums = self._sums[redundancy_of(chunk_id)]
+        sums[p] -= _ONE_CHUNK + _number(chunk_id[:16])
+        if not sums[p]:
+            del sums[p]
         return old
 
     def after(self, chunk_id: bytes, limit: int, last: int = 0) -> list[tuple[bytes, ChunkEntry]]:
@@ -88,23 +111,25 @@ class ChunkIndex:
         The listing ends with partition `last`, if that is given.
         """
         out: list[tuple[bytes, ChunkEntry]] = []
-        first = partition_of(chunk_id) if chunk_id else 0
-        for p in range(first, last + 1 if last else PARTITIONS):
-            part = self._parts[p]
-            if part:
-                out += [(i, part[i]) for i in sorted(part) if i > chunk_id]
-                if len(out) >= limit:
-                    return out[:limit]
+        first = partition_of(chunk_id.ljust(2, b"\0"))
+        for p in self._order[bisect_left(self._order, first) :]:
+            if len(out) >= limit or 0 < last < p:
+                break
+            out += self.page(p, chunk_id, limit - len(out))
         return out
 
-    def partition(self, p: int, redundancy: Redundancy) -> list[tuple[bytes, ChunkEntry]]:
-        """Return a partition's entries of one redundancy class, in order."""
-        part = self._parts[p]
-        return [(i, part[i]) for i in sorted(part) if redundancy_of(i) == redundancy]
+    def page(self, p: int, after: bytes, limit: int) -> list[tuple[bytes, ChunkEntry]]:
+        """Return up to `limit` entries of one partition with larger IDs, in order."""
+        rows = self._parts[p].after(after) if p in self._parts else ()
+        return [(row[:KEY_SIZE], _entry(row)) for row in islice(rows, limit)]
 
     def count(self, p: int, redundancy: Redundancy) -> int:
         """Count a partition's chunks of one redundancy class."""
-        return count_of(self._summaries.get(redundancy, b""), p)
+        return self._sums.get(redundancy, {}).get(p, 0) // _ONE_CHUNK
+
+    def partitions(self, redundancy: Redundancy) -> list[int]:
+        """Return the partitions that have chunks of one redundancy class, in no fixed order."""
+        return [*self._sums.get(redundancy, ())]
 
     def replication_factors(self) -> tuple[int, ...]:
         """Return the replication factors seen here. The first is 0, the cluster's default."""
@@ -112,27 +137,45 @@ class ChunkIndex:
 
     def classes(self) -> tuple[Redundancy, ...]:
         """Return the replication factors seen here, and the classes of the stored fragments."""
-        summaries = self._summaries
-        return tuple(r for r in sorted(summaries) if not scheme_in(r) or summaries[r] != _EMPTY)
+        return tuple(r for r in sorted(self._sums) if not scheme_in(r) or self._sums[r])
 
     def __iter__(self) -> Iterator[bytes]:
         """Yield all IDs in order. Concurrent changes are safe, but may be missed."""
-        for part in self._parts:
-            yield from sorted(part)
+        last = b""
+        while page := self.after(last, _ITERATION_PAGE):
+            yield from (chunk_id for chunk_id, _ in page)
+            last = page[-1][0]
 
-    def _add(self, chunk_id: bytes, count: int) -> None:
-        redundancy = redundancy_of(chunk_id)
-        summary = self._summaries.get(redundancy)
-        if summary is None:
-            summary = self._summaries[redundancy] = bytearray(SUMMARY.size * PARTITIONS)
-        at = partition_of(chunk_id) * SUMMARY.size
-        old, total = SUMMARY.unpack_from(summary, at)
-        number = int.from_bytes(total, "big") + count * int.from_bytes(chunk_id[:16], "big")
-        SUMMARY.pack_into(summary, at, old + count, (number & _MASK).to_bytes(16, "big"))
+    def sparse_summary(self, redundancy: Redundancy) -> bytes:
+        """Return the number, count and sum of IDs of each partition with chunks of this class."""
+        return b"".join(
+            _SPARSE.pack(p, SUMMARY.pack(total // _ONE_CHUNK, (total & _MASK).to_bytes(16)))
+            for p, total in self._sums.get(redundancy, {}).items()
+        )
 
     def summary(self, redundancy: Redundancy = 0) -> bytes:
         """Return the count and the sum of IDs of every partition, for one redundancy class."""
-        return bytes(self._summaries.get(redundancy) or SUMMARY.size * PARTITIONS)
+        return expand_summary(self.sparse_summary(redundancy))
+
+
+@lru_cache(maxsize=4096)
+def _class_in(tail: bytes) -> Redundancy:
+    return redundancy_of(bytes(_CLASS_AT) + tail)
+
+
+def _entry(row: bytes) -> ChunkEntry:
+    return ChunkEntry._make(_FIELDS.unpack_from(row, KEY_SIZE))
+
+
+def expand_summary(sparse: bytes) -> bytes:
+    """Add the empty partitions to a sparse summary. Raises `RemoteProtocolError`."""
+    parts = [bytes(SUMMARY.size)] * PARTITIONS
+    try:
+        for p, part in _SPARSE.iter_unpack(sparse):
+            parts[p] = part
+    except (struct.error, IndexError) as e:
+        raise RemoteProtocolError(f"a summary of chunks is malformed: {e}") from e
+    return b"".join(parts)
 
 
 def count_of(summary: bytes | bytearray, p: int) -> int:

@@ -52,22 +52,25 @@ class SegmentLedger:
 
     def apply(self, number: int, record: SegmentRecord) -> ChunkEntry | None:
         """Account for one record of segment `number`; returns the entry it made garbage, if any."""
-        kind, chunk_id, stamp = record.type, record.chunk_id, record.stamp
-        old = self.index.get(chunk_id)
+        kind, offset, chunk_id, size, extra, stamp = record
         usage = self.segments[number]
-        if kind == PUT:
-            self.dead.pop(chunk_id, None)
-            stamp = max(stamp, self.quarantined_stamps.pop(chunk_id, 0))
+        if kind == PUT:  # A start spends its time here, so a new chunk costs only one search.
+            if self.dead:
+                self.dead.pop(chunk_id, None)
+            if self.quarantined_stamps:
+                stamp = max(stamp, self.quarantined_stamps.pop(chunk_id, 0))
+            payload = offset + RECORD_HEADER
+            old = self.index.put(chunk_id, (number, payload, size, extra, stamp, number))
             if old is not None:
                 self._release(old)
                 if old.segment != number:
                     self.note_dead_put(chunk_id, old.segment)
-                stamp = max(stamp, old.stamp)
-            new = ChunkEntry(number, record.payload, record.size, record.extra, stamp, number)
-            self.index.put(chunk_id, new)
+                if old.stamp > stamp:
+                    self.index.put(chunk_id, (number, payload, size, extra, old.stamp, number))
             usage.refs += 2
-            usage.live += RECORD_HEADER + record.size
+            usage.live += RECORD_HEADER + size
             return old
+        old = self.index.get(chunk_id)
         if kind == TOUCH:
             if old is not None and stamp >= old.stamp:
                 self._forget_stamp(old)

@@ -4,18 +4,37 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from dfs.base.hashing import PARTITION_SHIFT, PARTITIONS, partition_of
+from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, partition_of
 from dfs.base.ids import Redundancy, Scheme, index_in, scheme_in, whole_id
 from dfs.chunks import format as chunks
+from dfs.chunkserver.index import expand_summary
 from dfs.cluster import chunk_replicas
 from dfs.cluster.address import is_nowhere
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Buffers, Env, Priority
-from dfs.errors import Corrupt, DeadlineExceeded, DfsError, NoQuorum, NotFound, Unreachable
+from dfs.errors import (
+    Corrupt,
+    DeadlineExceeded,
+    DfsError,
+    NoQuorum,
+    NotFound,
+    UnknownMethod,
+    Unreachable,
+)
 
 TIMEOUT = 10.0
 PAGE = 1000  # chunks per `chunk.list` request
 BACKOFF = 60.0  # seconds for which a server that timed out is not asked for chunks
+
+
+def id_ranges(partition: int, least: int = 1) -> list[range]:
+    """Divide the IDs of a partition, as numbers, into at least `least` equal ranges.
+
+    Their number is a power of two, so the fragments of a stripe are in the same range.
+    """
+    width = (1 << 8 * DIGEST_SIZE) // PARTITIONS
+    first, size = partition * width, width >> (least - 1).bit_length()
+    return [range(at, at + size) for at in range(first, first + width, size)]
 
 
 class FetchedChunk(NamedTuple):
@@ -129,20 +148,26 @@ class ChunkPeers:
             epoch=epoch,
         )
 
-    async def list_partition(self, number: int, partition: int) -> list[ListedChunk]:
-        """Return the chunks that a peer stores in a partition."""
-        at = (partition << PARTITION_SHIFT).to_bytes(2, "big") + bytes(30)
-        after = b"" if partition == 0 else (int.from_bytes(at, "big") - 1).to_bytes(32, "big")
-        found: list[ListedChunk] = []
-        while True:
-            (page,), _ = await self.call(number, "chunk.list", (after, PAGE, partition))
-            for chunk in map(ListedChunk._make, page):
-                if partition_of(chunk.chunk_id) != partition:
-                    return found
-                found.append(chunk)
-            if len(page) < PAGE:
-                return found
-            after = page[-1][0]
+    async def summary(
+        self, number: int, redundancy: Redundancy
+    ) -> tuple[tuple[Redundancy, ...], bytes]:
+        """Return the redundancy classes that a peer has, and its summary of one class."""
+        try:
+            (classes,), data = await self.call(number, "chunk.sums", (redundancy,))
+        except UnknownMethod:  # COMPAT(0.3); the oldest servers also know only one class
+            args = (redundancy,) if redundancy else ()
+            (_, *more), data = await self.call(number, "chunk.summary", args)
+            return more[0] if more else (0,), bytes(data)
+        return classes, expand_summary(bytes(data))
+
+    async def list_page(self, number: int, ids: range) -> tuple[list[ListedChunk], range]:
+        """Return a peer's first chunks in one of the `id_ranges`, and the rest of that range."""
+        after = (ids.start - 1).to_bytes(DIGEST_SIZE) if ids.start else b""
+        args = (after, PAGE, partition_of(ids.start.to_bytes(DIGEST_SIZE)))
+        (page,), _ = await self.call(number, "chunk.list", args)
+        found = [c for c in map(ListedChunk._make, page) if int.from_bytes(c.chunk_id) < ids.stop]
+        start = int.from_bytes(found[-1].chunk_id) + 1 if len(found) >= PAGE else ids.stop
+        return found, range(start, ids.stop)
 
     async def list_stripe(self, number: int, stripe_id: bytes, scheme: Scheme) -> list[ListedChunk]:
         """Return a server's fragments of a stripe. Their IDs differ only in the last byte."""

@@ -31,20 +31,22 @@ class Quarantine:
                 self.ids.add(chunk_id)
                 with contextlib.closing(disk.open(f"{DIRECTORY}/{name}")) as file:
                     self._sizes[chunk_id] = file.size()
+        self._bytes = sum(self._sizes.values())
 
     def add(self, chunk_id: bytes, segment: int, offset: int, reason: str, data: bytes) -> None:
         """List a bad copy; blocking."""
-        if sum(self._sizes.values()) + len(data) > LIMIT:
+        if self._bytes + len(data) > LIMIT:
             data = b""
         self.ids.add(chunk_id)
         content = pack((VERSION, chunk_id, segment, offset, reason, data))
         with contextlib.suppress(DiskFull):  # then it is listed until the next start only
             self._disk.write_atomic(f"{DIRECTORY}/{chunk_id.hex()}.bad", content)
+            self._bytes += len(content) - self._sizes.get(chunk_id, 0)
             self._sizes[chunk_id] = len(content)
 
     def remove(self, chunk_id: bytes) -> None:
         """Delete the file of a corrupt replica; blocking."""
         self._disk.unlink(f"{DIRECTORY}/{chunk_id.hex()}.bad")
         self._disk.sync_dir(DIRECTORY)  # Otherwise a power failure could start the repair again.
-        self._sizes.pop(chunk_id, None)
+        self._bytes -= self._sizes.pop(chunk_id, 0)
         self.ids.discard(chunk_id)

@@ -30,6 +30,7 @@ offset was synced before the hint was written:
 
 import struct
 from collections.abc import Callable, Iterable, Iterator
+from itertools import repeat
 from typing import NamedTuple
 
 from dfs.base.hashing import crc32
@@ -233,7 +234,7 @@ def encode_hint(number: int, nonce: bytes, covered: int, log: bytes | bytearray)
 
 def entries(log: bytes | bytearray | memoryview) -> Iterator[SegmentRecord]:
     """The records of concatenated `entry`s."""
-    return map(SegmentRecord._make, _ENTRY.iter_unpack(log))
+    return map(tuple.__new__, repeat(SegmentRecord), _ENTRY.iter_unpack(log))  # a faster `_make`
 
 
 def decode_hint(data: bytes, number: int) -> tuple[bytes, int, memoryview]:

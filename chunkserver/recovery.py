@@ -10,58 +10,22 @@ A bad tail is truncated, because it was never acknowledged as durable. A bad chu
 is a *suspect*, which most likely was never synced. "Crash recovery" in `README.md` lists all cases.
 """
 
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Self
 
-from dfs.base.hashing import crc32
 from dfs.chunks import format as chunks
 from dfs.chunkserver import records
 from dfs.chunkserver.index import ChunkEntry
 from dfs.chunkserver.ledger import SegmentLedger, SegmentUsage
+from dfs.chunkserver.open_segments import SEGMENTS, OpenSegment, RecentSegments, segment_name
 from dfs.chunkserver.records import PUT, TOUCH, SegmentRecord
 from dfs.disk.resync import resync_range
 from dfs.env import Disk, DiskFile
 from dfs.errors import Corrupt, DfsError, NotFound, StoreFailed
 
-SEGMENTS = "segments"
 QUARANTINE = "quarantine"
-
-
-class OpenSegment:
-    """An open segment file. As a context manager, it keeps the file open during an access."""
-
-    __slots__ = (
-        "covered", "doomed", "file", "log", "nonce", "number", "readers", "seed", "size",
-    )  # fmt: skip
-
-    def __init__(self, number: int, file: DiskFile, nonce: bytes, size: int) -> None:
-        """Own the open file."""
-        self.number = number
-        self.file = file
-        self.nonce = nonce
-        self.seed = crc32(nonce)
-        self.size = size
-        self.covered = records.SEGMENT_HEADER  # a hint on disk covers everything below
-        self.log = bytearray()  # hint entries of all its records; empty once sealed
-        self.readers = 0
-        self.doomed = False  # unlinked; the last reader closes the file
-
-    def __enter__(self) -> Self:
-        """Keep the file open, even if the segment is unlinked meanwhile."""
-        self.readers += 1
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        """Close the file if this was the last user of an unlinked segment."""
-        self.readers -= 1
-        if self.doomed and not self.readers:
-            self.file.close()
-
-
-def segment_name(number: int) -> str:
-    """Name of a segment file."""
-    return f"{SEGMENTS}/{number:08d}.seg"
+STEP = 32  # segments after which a start reports its progress and can be interrupted
 
 
 def hint_name(number: int) -> str:
@@ -73,6 +37,7 @@ def hint_name(number: int) -> str:
 class StoreRecovery:
     """The result of recovery. The texts are messages for the operator."""
 
+    recent: RecentSegments
     segments: dict[int, OpenSegment] = field(default_factory=dict)
     suspects: list[tuple[bytes, str]] = field(default_factory=list)  # indexed, but corrupt
     missing: list[tuple[bytes, str]] = field(default_factory=list)  # lost with their segment
@@ -85,9 +50,11 @@ class StoreRecovery:
     hashed: int = 0  # bytes verified
 
 
-def recover(disk: Disk, ledger: SegmentLedger) -> StoreRecovery:
-    """Rebuild the ledger from the files; blocking.  Raises `StoreFailed` when the disk fails."""
-    found = StoreRecovery()
+def recover(disk: Disk, ledger: SegmentLedger, found: StoreRecovery) -> Iterator[str]:
+    """Rebuild the ledger in blocking steps, and yield the progress between them.
+
+    Raises `StoreFailed` when the disk fails.
+    """
     disk.mkdir(SEGMENTS)
     disk.mkdir(QUARANTINE)
     names = disk.listdir(SEGMENTS)
@@ -95,16 +62,18 @@ def recover(disk: Disk, ledger: SegmentLedger) -> StoreRecovery:
     gone = {int(n[:-5]) for n in names if n.endswith(".hint")}.difference(numbers)
     unproven: dict[int, list[SegmentRecord]] = {}
     lost: dict[bytes, int] = {}  # chunk id -> number of the segment that is gone with a copy
-    for number in sorted(gone.union(numbers)):
+    for done, number in enumerate(sorted(gone.union(numbers))):
+        if done and not done % STEP:
+            yield f"{done:,} of {len(gone) + len(numbers):,} segments"
         if number in gone:
             lost |= dict.fromkeys(_vanished(disk, number, found), number)
-        else:
-            unproven[number] = _load(disk, ledger, number, found, lost)
+        elif unhinted := _load(disk, ledger, number, found, lost):
+            unproven[number] = unhinted
     _report_lost(disk, gone, lost, ledger, found)
     last = numbers[-1] if numbers else 0
     for number, put in unproven.items():
-        _verify_unhinted(ledger, number, put, found, is_last=number == last)
-    return found
+        with found.segments[number]:
+            _verify_unhinted(ledger, number, put, found, is_last=number == last)
 
 
 def _load(
@@ -142,7 +111,10 @@ def _load(
         file = disk.open(name)
     if covered < size:
         resync_range(file, covered, size)
-    segment = OpenSegment(number, file, nonce, size)
+    sealed = found.segments.get(found.recent.newest)
+    if sealed is not None and sealed.covered >= sealed.size:
+        sealed.log = bytearray()  # All logs together would be as large as the index.
+    segment = found.recent.add(number, file, nonce, size)
     segment.covered = covered
     found.segments[number] = segment
     ledger.segments[number] = SegmentUsage()
@@ -205,7 +177,7 @@ def read_log(disk: Disk, segment: OpenSegment) -> bytes:
             file.close()
         if covered >= segment.size:
             return bytes(log)
-    scanned = records.scan(segment.file.pread, records.SEGMENT_HEADER, segment.size, segment.seed)
+    scanned = records.scan(segment.file().pread, records.SEGMENT_HEADER, segment.size, segment.seed)
     return b"".join(records.entry(*r) for r in scanned.records)
 
 
@@ -228,13 +200,16 @@ def _report_lost(
 
     The hint stays until all its chunks are repaired, and so do the tombstones of collected ones.
     """
-    for number in sorted(gone):
-        missing = {i for i, n in lost.items() if n == number and ledger.index.get(i) is None}
+    held: dict[int, list[bytes]] = {number: [] for number in sorted(gone)}
+    for chunk_id, number in lost.items():
+        held[number].append(chunk_id)
+    for number, ids in held.items():
+        missing = {i for i in ids if ledger.index.get(i) is None}
         if not missing:
             disk.unlink(hint_name(number))
             continue
         ledger.vanished |= {0, number}  # the deletion of an absent chunk names segment 0
-        for chunk_id in [i for i, n in lost.items() if n == number and i not in missing]:
+        for chunk_id in [i for i in ids if i not in missing]:
             ledger.note_dead_put(chunk_id, number)
         found.errors.append(
             f"{disk.path(segment_name(number))} is gone, {len(missing)} chunks lost"
@@ -244,7 +219,7 @@ def _report_lost(
 
 def _truncate(segment: OpenSegment, end: int, found: StoreRecovery) -> None:
     found.notes.append(f"segment {segment.number}: cut {segment.size - end} torn bytes at {end}")
-    segment.file.truncate(end)
+    segment.file().truncate(end)
     segment.size = end
 
 
@@ -260,9 +235,8 @@ def _verify_unhinted(
 
     A torn copy of a chunk that has an older, good record is erased, and the older record is used.
     """
-    segment = found.segments.get(number)
-    if segment is None:
-        return
+    segment = found.segments[number]
+    file = segment.file()
     bad: dict[int, str] = {}
     replaced: set[int] = set()
     for record in written:
@@ -272,7 +246,7 @@ def _verify_unhinted(
         if (entry.segment, entry.offset) != (number, record.payload):
             continue
         try:
-            _verify(segment, record.chunk_id, entry, found)
+            _verify(file, record.chunk_id, entry, found)
         except DfsError as e:
             bad[record.offset] = str(e)
             if (older := _newest_good_copy(record.chunk_id, found)) is not None:
@@ -290,13 +264,13 @@ def _verify_unhinted(
     if replaced:
         _erase(segment, written, replaced, found)
     found.suspects += [
-        (r.chunk_id, bad[r.offset]) for r in written if r.offset in bad.keys() - replaced
+        (r.chunk_id, bad[r.offset]) for r in written if r.offset in bad and r.offset not in replaced
     ]
 
 
-def _verify(segment: OpenSegment, chunk_id: bytes, entry: ChunkEntry, found: StoreRecovery) -> None:
+def _verify(file: DiskFile, chunk_id: bytes, entry: ChunkEntry, found: StoreRecovery) -> None:
     """Raise `DfsError` unless the entry points to an intact chunk with this ID."""
-    data = segment.file.pread(entry.stored, entry.offset)
+    data = file.pread(entry.stored, entry.offset)
     header = chunks.verify(data, chunk_id)
     if header.length != entry.plain:
         raise Corrupt(f"record and chunk {chunk_id.hex()[:16]} differ in length")
@@ -307,9 +281,11 @@ def _newest_good_copy(chunk_id: bytes, found: StoreRecovery) -> ChunkEntry | Non
     for entry in reversed(found.older.get(chunk_id, [])):
         segment = found.segments.get(entry.segment)
         if segment is not None:
-            with suppress(DfsError):  # try the next older record
-                _verify(segment, chunk_id, entry, found)
-                return entry
+            with segment:
+                file = segment.file()
+                with suppress(DfsError):  # try the next older record
+                    _verify(file, chunk_id, entry, found)
+                    return entry
     return None
 
 
@@ -319,9 +295,9 @@ def _erase(
     """Remove records from a segment and its log, as if they had never been written."""
     for record in written:
         if record.offset in offsets:
-            segment.file.pwrite(bytes(records.RECORD_HEADER), record.offset)
-            segment.file.punch(record.payload, record.size)
-    segment.file.fdatasync()
+            segment.file().pwrite(bytes(records.RECORD_HEADER), record.offset)
+            segment.file().punch(record.payload, record.size)
+    segment.file().fdatasync()
     del segment.log[len(segment.log) - len(written) * records.ENTRY_SIZE :]
     left = [r for r in written if r.offset not in offsets]
     segment.log += b"".join(records.entry(*r) for r in left)

@@ -29,6 +29,7 @@ log = logging.getLogger(__name__)
 
 NOT_FOUND = "a reader did not find it on this chunkserver"
 MIN_BACKOFF, MAX_BACKOFF = 1.0, 300.0  # seconds between tries
+MAX_REPORTED = 50_000  # queued chunks beyond which absent ones are left to the catch-up worker
 CONFIRMATIONS = 2  # failed attempts; the first may miss a chunk that is being moved
 
 
@@ -58,6 +59,7 @@ class Repair(TransferWorker):
         self.errors: Counter[str] = Counter()  # for `node.status`
         self._failed: dict[bytes, int] = {}  # chunk -> failed attempts
         self._may_have: dict[bytes, tuple[int, ...]] = {}  # chunk -> servers that may have it
+        self._awaited: Counter[int] = Counter()  # server -> its mentions in `_may_have`
         self._silence = LostNodes()
         self._doubtful: set[bytes] = set()
 
@@ -74,7 +76,7 @@ class Repair(TransferWorker):
         try:
             await self._store.check(chunk_id)
         except NotFound:
-            if self._peers.is_replica(chunk_id):
+            if self._peers.is_replica(chunk_id) and len(self.queue) < MAX_REPORTED:
                 self.add(chunk_id, NOT_FOUND)
             return "quarantined" if chunk_id in self._store.quarantine.ids else "absent"
         except Corrupt as e:
@@ -114,9 +116,10 @@ class Repair(TransferWorker):
     def _note_failure(self, chunk_id: bytes, may_have: tuple[int, ...]) -> None:
         """Record an attempt in which no server supplied the chunk."""
         self._failed[chunk_id] = self._failed.get(chunk_id, 0) + 1
+        self._awaited.subtract(self._may_have.get(chunk_id, ()))
+        self._awaited.update(may_have)
         self._may_have[chunk_id] = may_have
-        doubt = {number for who in self._may_have.values() for number in who}
-        self._silence.note(doubt, self._env.clock.monotonic())
+        self._silence.note(+self._awaited, self._env.clock.monotonic())
 
     async def run_once(self) -> int:
         """Try each chunk that is due, and return how many left the queue."""
@@ -164,7 +167,7 @@ class Repair(TransferWorker):
             self.lost.discard(chunk_id)
             self._doubtful.discard(chunk_id)
             self._failed.pop(chunk_id, None)
-            self._may_have.pop(chunk_id, None)
+            self._awaited.subtract(self._may_have.pop(chunk_id, ()))
         elif chunk_id in self.queue:
             reason, tries, _ = self.queue[chunk_id]
             pause = backoff(tries, MIN_BACKOFF, MAX_BACKOFF)

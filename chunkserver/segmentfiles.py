@@ -10,19 +10,23 @@ import trio
 
 from dfs.chunkserver import records
 from dfs.chunkserver.index import ChunkEntry
-from dfs.chunkserver.recovery import SEGMENTS, OpenSegment, hint_name, segment_name
-from dfs.env import Disk
+from dfs.chunkserver.open_segments import SEGMENTS, OpenSegment, segment_name
+from dfs.chunkserver.recovery import StoreRecovery, hint_name
+from dfs.env import Disk, DiskFile
 from dfs.errors import DiskFull
+
+MAX_NOTES = 1000
 
 
 class SegmentFiles:
     """The files of one store's segments. The store and this class share the segment table."""
 
-    def __init__(self, disk: Disk, segments: dict[int, OpenSegment], notes: list[str]) -> None:
-        """Messages for the operator are appended to `notes`."""
+    def __init__(self, disk: Disk, found: StoreRecovery) -> None:
+        """Messages for the operator are appended to `found.notes`."""
         self._disk = disk
-        self._segments = segments
-        self._notes = notes
+        self._segments = found.segments
+        self._recent = found.recent
+        self._notes = found.notes
         self._hinting = trio.Lock()  # one hint write at a time
 
     async def write_hint(self, segment: OpenSegment, covered: int, entries: int) -> None:
@@ -37,6 +41,7 @@ class SegmentFiles:
                 await self._disk.run(self._disk.write_atomic, hint_name(segment.number), data)
             except DiskFull as e:  # the old hint stays, which only slows the next start
                 self._notes.append(f"no hint for segment {segment.number}: {e}")
+                del self._notes[:-MAX_NOTES]
                 return
             segment.covered = covered
 
@@ -59,31 +64,36 @@ class SegmentFiles:
 
         def punch() -> None:
             for start, end in holes:
-                segment.file.punch(start, end - start)
+                segment.file().punch(start, end - start)
 
         with segment:
             await self._disk.run(punch)
 
     async def allocated(self) -> dict[int, int]:
-        """Bytes that each segment takes on the disk."""
-        segments = list(self._segments.values())
+        """Bytes that each segment takes on the disk. Only open files are measured again."""
+        recent = self._recent.segments
+        taken = {n: 0 if n in recent else s.allocated() for n, s in self._segments.items()}
+        segments = list(recent.values())
         with ExitStack() as held:
             for segment in segments:
                 held.enter_context(segment)
-            return await self._disk.run(lambda: {s.number: s.file.allocated() for s in segments})
+            return taken | await self._disk.run(lambda: {s.number: s.allocated() for s in segments})
 
     def vanished(self) -> str:
-        """Describe the loss of the newest segment's file, whose descriptor still works; or ""."""
-        name = segment_name(max(self._segments, default=0))
-        if not self._segments or self._disk.exists(name):
-            return ""
+        """Describe the loss of the newest segment's file, or a failure to open another; or ""."""
+        name = segment_name(self._recent.newest)
+        if self._disk.exists(name):
+            return min(self._recent.faults.copy().values(), default="")
         return f"{self._disk.path(name)} was deleted or unmounted: restart this daemon"
 
     async def unlink(self, number: int) -> None:
         """Remove the files of a segment. Reads in progress continue."""
-        await self._disk.run(self._unlink, number)
+        with self._segments[number] as segment:
+            await self._disk.run(self._unlink, segment)
 
-    def _unlink(self, number: int) -> None:
+    def _unlink(self, segment: OpenSegment) -> None:
+        segment.file()  # for the reads that have not reached a thread yet
+        number = segment.number
         self._disk.unlink(hint_name(number))
         self._disk.sync_dir(SEGMENTS)  # a hint without its segment would mean loss
         self._disk.unlink(segment_name(number))
@@ -95,10 +105,10 @@ class SegmentFiles:
             segment.doomed = True
 
 
-def create_segment(disk: Disk, number: int, nonce: bytes) -> OpenSegment:
+def create_segment(disk: Disk, number: int, nonce: bytes) -> DiskFile:
     """Make a durable, empty segment file; blocking."""
     file = disk.open(segment_name(number), create=True, truncate=True)
     file.append([records.segment_header(number, nonce)])
     file.fdatasync()
     disk.sync_dir(SEGMENTS)
-    return OpenSegment(number, file, nonce, records.SEGMENT_HEADER)
+    return file

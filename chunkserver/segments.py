@@ -23,11 +23,11 @@ from dfs.chunks import format as chunks
 from dfs.chunkserver import records
 from dfs.chunkserver.index import ChunkEntry, ChunkIndex
 from dfs.chunkserver.ledger import SegmentLedger, SegmentUsage
+from dfs.chunkserver.open_segments import OpenSegment, RecentSegments
 from dfs.chunkserver.quarantine import Quarantine
 from dfs.chunkserver.reading import read_chunk, read_verified
 from dfs.chunkserver.records import DROP, PUT, TOMBSTONE, TOUCH, SegmentRecord
 from dfs.chunkserver.recovery import (
-    OpenSegment,
     StoreRecovery,
     read_log,
     recover,
@@ -94,7 +94,7 @@ class SegmentStore:
         self.options = options
         self._ledger = ledger
         self._segments = found.segments
-        self._files = SegmentFiles(env.disk, found.segments, found.notes)
+        self._files = SegmentFiles(env.disk, found)
         self._active: OpenSegment = max(found.segments.values(), key=lambda s: s.number)
         self._append_lock = trio.Lock()
         self._reaping = trio.Lock()  # one unlink at a time
@@ -118,6 +118,7 @@ class SegmentStore:
         *,
         on_put: Callable[[bytes], None] | None = None,
         on_unlink: Callable[[int], None] | None = None,
+        on_progress: Callable[[str], None] = lambda _: None,
     ) -> "SegmentStore":
         """Recover the store under the disk's `segments/`; an empty directory is an empty store.
 
@@ -126,18 +127,23 @@ class SegmentStore:
         """
         options = options or ChunkStoreOptions()
         ledger = SegmentLedger(options.remember)
-        found = await env.disk.run(recover, env.disk, ledger)
+        found = StoreRecovery(RecentSegments(env.disk))
+        steps = recover(env.disk, ledger, found)
+        while progress := await env.disk.run(lambda: next(steps, "")):
+            on_progress(progress)
+            await trio.lowlevel.checkpoint()
         if not found.segments:
             nonce = env.random.randbytes(records.NONCE)
             first = await env.disk.run(create_segment, env.disk, 1, nonce)
-            found.segments[1] = first
+            found.segments[1] = found.recent.add(1, first, nonce, records.SEGMENT_HEADER)
             ledger.segments[1] = SegmentUsage()
         store = cls(env, options, ledger, found, on_put, on_unlink)
         for segment in list(found.segments.values()):
             if segment is store._active:
                 continue
             if segment.covered < segment.size:
-                await env.disk.run(segment.file.fdatasync)
+                with segment:
+                    await env.disk.run(lambda s: s.file().fdatasync(), segment)
                 await store._files.write_hint(segment, segment.size, len(segment.log))
             segment.log = bytearray()
         await store._files.free_pages(found.garbage)
@@ -255,7 +261,7 @@ class SegmentStore:
         self, segment: OpenSegment, chunk_id: bytes, entry: ChunkEntry, reason: str
     ) -> None:
         try:
-            data = segment.file.pread(entry.stored, entry.offset)
+            data = segment.file().pread(entry.stored, entry.offset)
         except StoreFailed:  # the reason says so already
             data = b""
         self.quarantine.add(chunk_id, entry.segment, entry.offset, reason, data)
@@ -273,7 +279,8 @@ class SegmentStore:
         segment = self._active
         mark, entries = segment.size, len(segment.log)
         try:
-            await self._group.sync()
+            with segment:  # It may be sealed while a thread syncs it.
+                await self._group.sync()
         except StoreFailed as e:
             self._fail(str(e))
             raise
@@ -289,10 +296,10 @@ class SegmentStore:
                 if active.covered < active.size:
                     await self._files.write_hint(active, active.size, len(active.log))
         for segment in self._segments.values():
-            segment.file.close()
+            segment.close()
 
     def _active_file(self) -> DiskFile:
-        return self._active.file
+        return self._active.file()
 
     def _fail(self, reason: str) -> None:
         self.failed = self.failed or reason
@@ -346,12 +353,12 @@ class SegmentStore:
             if pages is not None:
                 expected = records.aligned(expected)
                 pages[: records.RECORD_HEADER] = buffers[0]
-                at = await self._disk.run(active.file.append_pages, pages)
+                at = await self._disk.run(active.file().append_pages, pages)
             elif inline:
-                at = active.file.append(buffers)
+                at = active.file().append(buffers)
             else:
                 # Bypass the page cache: a large chunk is rarely read from any one replica.
-                at = await self._disk.run(lambda: active.file.append(buffers, cached=False))
+                at = await self._disk.run(lambda: active.file().append(buffers, cached=False))
         except StoreFailed as e:
             self._fail(str(e))
             raise
@@ -389,11 +396,12 @@ class SegmentStore:
             await self._files.write_hint(old, old.size, len(old.log))
             nonce = self._random.randbytes(records.NONCE)
             number = old.number + 1
-            new = await self._disk.run(create_segment, self._disk, number, nonce)
+            file = await self._disk.run(create_segment, self._disk, number, nonce)
         except StoreFailed as e:
             self._fail(str(e))
             raise
         old.log = bytearray()
+        new = self.recovery.recent.add(number, file, nonce, records.SEGMENT_HEADER)
         self._segments[number] = new
         self._ledger.segments[number] = SegmentUsage()
         self._active = new
@@ -493,7 +501,7 @@ class SegmentStore:
         if segment is None:
             return [], []
         with segment:
-            good, bad = await self._disk.run(read_verified, segment.file, puts)
+            good, bad = await self._disk.run(lambda: read_verified(segment.file(), puts))
         held = {r.chunk_id for r in puts if self.needed(number, r)}  # the others were deleted
         return good, [(i, reason) for i, reason in bad if i in held]
 
@@ -532,7 +540,7 @@ class SegmentStore:
         """Read `count` blocks (-1: all) from block `first`: `(plain length, [header, blocks])`.
 
         The client verifies the data. Raises `NotFound`, or `Corrupt` if the header is malformed or
-        the disk cannot be read.
+        the disk cannot be read. Raises `Busy` if the segment cannot be opened.
         """
         while True:
             entry = self.index.get(chunk_id)
@@ -540,7 +548,7 @@ class SegmentStore:
                 raise NotFound(f"chunk {chunk_id.hex()[:16]} is not on this chunkserver")
             with self._segments[entry.segment] as segment:
                 try:
-                    found = await self._disk.run(read_chunk, segment.file, entry, first, count)
+                    found = await self._disk.run(_read_from, segment, entry, first, count)
                 except (Corrupt, StoreFailed) as e:
                     if entry.same_record(self.index.get(chunk_id)):
                         raise Corrupt(f"chunk {chunk_id.hex()[:16]} cannot be read: {e}") from e
@@ -570,6 +578,10 @@ class SegmentStore:
             "touches": self._touches,
             "syncs": self._group.statistics()["syncs"],
         }
+
+
+def _read_from(segment: OpenSegment, entry: ChunkEntry, first: int, count: int) -> list[Buffer]:
+    return read_chunk(segment.file(), entry, first, count)
 
 
 def allocate_record(size: int) -> tuple[memoryview, memoryview]:

@@ -85,7 +85,11 @@ class ChunkNode:
         await self.cycles.load()
         arrivals = ArrivalLog(self.run_id, lambda: self.cycles.now, self._gc_candidates)
         self.store: SegmentStore = await self.store_class.open(
-            env, self._options, on_put=arrivals.note, on_unlink=self.short_circuit.revoke
+            env,
+            self._options,
+            on_put=arrivals.note,
+            on_unlink=self.short_circuit.revoke,
+            on_progress=self._show_progress,
         )
         store = self.store
         self.accounts = UserAccounts(
@@ -188,6 +192,9 @@ class ChunkNode:
     def measure(self, page: MetricsPage) -> None:
         """Write the current metrics to a page."""
         measure(page, self._status, self.presence, self.chunk_handlers.served_bytes)
+
+    def _show_progress(self, progress: str) -> None:
+        self.health.starting = f"starting: loading data from disk ({progress})"
 
     async def _queue_repairs(self) -> None:
         store = self.store

@@ -11,13 +11,15 @@ from collections.abc import Collection
 
 from dfs.base.ids import Scheme, fragment_id, index_of, scheme_in, scheme_of, whole_id
 from dfs.chunkserver.index import count_of, counts_in, same_in
-from dfs.chunkserver.peers import ChunkPeers, FetchedChunk
+from dfs.chunkserver.peers import ChunkPeers, FetchedChunk, id_ranges
 from dfs.chunkserver.rebuild import FragmentRebuilder, StripeSurvey
 from dfs.chunkserver.segments import SegmentStore
 from dfs.chunkserver.stripe_completeness import StripeCompleteness
 from dfs.chunkserver.transfers import TransferWorker, for_each
 from dfs.cluster.map import CHUNK
 from dfs.errors import DfsError, NoQuorum, NotFound
+
+SURVEY_STRIPES = 4000  # of a partition that are surveyed at a time, on average at most
 
 
 class StripePass:
@@ -49,6 +51,7 @@ class StripePass:
         self._fenced: dict[int, int] = {}  # server -> epoch
         self._holders: dict[int, set[int]] = defaultdict(set)  # partition -> servers
         self._lacking: dict[int, int] = {}  # partition that differs -> fragments, at least
+        self._sizes: dict[int, int] = {}  # partition -> most fragments in one summary
         self._needed: dict[int, set[int]] = defaultdict(set)  # partition -> unresponsive servers
         self.unresponsive: set[int] = set()
         self._interrupted: set[int] = set()
@@ -85,12 +88,12 @@ class StripePass:
             if self._incoming:
                 (self._fenced[number], _), _ = await call(number, "chunk.fence", (self._map.epoch,))
             first = self._scheme.redundancy(0)
-            (_, classes), summary = await call(number, "chunk.summary", (first,))
-            self._compare(number, bytes(summary))
+            classes, summary = await self._peers.summary(number, first)
+            self._compare(number, summary)
             for redundancy in classes:
                 if redundancy != first and scheme_in(redundancy) == self._scheme:
-                    _, summary = await call(number, "chunk.summary", (redundancy,))
-                    self._compare(number, bytes(summary))
+                    _, summary = await self._peers.summary(number, redundancy)
+                    self._compare(number, summary)
         except DfsError:
             self.unresponsive.add(number)
         else:
@@ -100,16 +103,22 @@ class StripePass:
         for p, count in counts_in(theirs):
             for index in self._own.get(p, ()):
                 self._holders[p].add(number)
+                self._sizes[p] = max(self._sizes.get(p, 0), count)
                 if not same_in(self._ours[index], theirs, p):
                     more = count - count_of(self._ours[index], p)
                     self._lacking[p] = max(self._lacking.get(p, 0), more)
 
     async def _fill(self, partition: int) -> None:
         """Obtain the missing fragments of a partition, unless it has moved again."""
-        if self._peers.map().last_change(CHUNK, partition) > self._map.epoch:
-            return  # the next pass does it, and what this one settles no longer counts
+        for ids in id_ranges(partition, -(-self._sizes[partition] // SURVEY_STRIPES)):
+            if self._peers.map().last_change(CHUNK, partition) > self._map.epoch:
+                return  # the next pass does it, and what this one settles no longer counts
+            await self._fill_range(partition, ids)
+        self.waiting -= self._lacking[partition]
+
+    async def _fill_range(self, partition: int, ids: range) -> None:
         self._worker.progress = f"{self._scheme}: about {self.waiting} fragments to copy or rebuild"
-        stripes, silent = await self._survey(partition)
+        stripes, silent = await self._survey(partition, ids)
         self._interrupted |= silent
         self._needed[partition] |= self._could_hide_stripes(partition, silent)
 
@@ -123,23 +132,27 @@ class StripePass:
                     self._needed[partition] |= self._could_supply(partition, stripe, silent)
 
         await for_each(stripes, fill_stripe)
-        self.waiting -= self._lacking[partition]
 
-    async def _survey(self, partition: int) -> tuple[dict[bytes, StripeSurvey], set[int]]:
+    async def _survey(
+        self, partition: int, ids: range
+    ) -> tuple[dict[bytes, StripeSurvey], set[int]]:
         """Return the stripes that lack a fragment here, and the servers that were not listed."""
         stripes: dict[bytes, StripeSurvey] = defaultdict(lambda: StripeSurvey(self._scheme))
         silent = set(self.unresponsive)
 
         async def list_server(number: int) -> None:
+            listed, rest = [], ids
             try:
                 with self._peers.backoff(number):
-                    listed = await self._peers.list_partition(number, partition)
+                    while rest:
+                        page, rest = await self._peers.list_page(number, rest)
+                        listed += [c for c in page if scheme_of(c.chunk_id) == self._scheme]
             except DfsError:
                 silent.add(number)
                 return
             for chunk in listed:
                 own = (fragment_id(chunk.chunk_id, index) for index in self._own[partition])
-                if scheme_of(chunk.chunk_id) == self._scheme and not all(map(self._store.has, own)):
+                if not all(map(self._store.has, own)):
                     stripes[whole_id(chunk.chunk_id)].add(number, chunk)
 
         # The summaries may be hours old, and a holder may have handed over to a home since.

@@ -96,8 +96,10 @@ class DiskFile(Protocol):
 class Disk(Protocol):
     """One data directory; names are relative, with `/` between parts."""
 
-    def open(self, name: str, *, create: bool = False, truncate: bool = False) -> DiskFile:
-        """Open for reading and writing; raises `NotFound` if absent and not `create`."""
+    def open(
+        self, name: str, *, create: bool = False, truncate: bool = False, read_only: bool = False
+    ) -> DiskFile:
+        """Open a file, by default also for writing. Raises `NotFound` unless `create` is set."""
         ...
 
     def exists(self, name: str) -> bool:

@@ -26,6 +26,7 @@ from dfs.daemon.metrics import MetricsServer
 from dfs.daemon.metrics_socket import offer_metrics
 from dfs.errors import ConfigError, DfsError, FsError, leaves
 from dfs.fuse.cache.coherence import KernelCache
+from dfs.fuse.cache.eviction import evict_by_remounting
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.ids.grouped import GroupedOperations
 from dfs.fuse.ids.mapped import MappedOperations
@@ -233,6 +234,9 @@ async def mounted(
                 nursery.start_soon(cache.pins.run)
                 nursery.start_soon(cache.lingering.run)
                 nursery.start_soon(cache.validity.run)
+                nursery.start_soon(
+                    evict_by_remounting, cache.inodes, invalidator, options.mountpoint, where
+                )
                 if operations.killed_callers is not None:
                     nursery.start_soon(operations.killed_callers.run)
                 if atimes is not None:

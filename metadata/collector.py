@@ -115,11 +115,13 @@ class Collector(Worker):
         self._in_vain = 0 if _may_free_space(report) else self._begun
         self._ended = self._env.clock.monotonic()
         self._held_since = min(self._held_since, self._ended) if report["held_up"] else inf
-        self._urgent_left = max(0, self._urgent_left - 1)
+        unfinished = report.get("unfinished")
+        if dry or not unfinished:
+            self._urgent_left = max(0, self._urgent_left - 1)
         self._interval = min(self._usual, NEED[report["level"]])
         if self._in_vain and self._env.disk.usage()[1] < MIN_FREE:
             self._interval = self._usual  # Each cycle uses up a little of the disk's reserve.
-        if self._urgent_left:
+        if self._urgent_left or unfinished:
             self.wake()
         held = f"; {report['held_up'][0]}" if report["held_up"] else ""
         self.progress = (
@@ -219,7 +221,7 @@ class Collector(Worker):
 
 def _may_free_space(report: dict[str, Any]) -> bool:
     """Whether this cycle has freed space, or later cycles could."""
-    if not report["swept"]:
+    if not report["swept"] or report.get("unfinished"):
         return True
     found = report["states"], report["dropped"], report["deleted"], report["totals"]["waiting"]
     return any(found)

@@ -20,6 +20,7 @@ is unknown, call `reload` with its operations.
 """
 
 from collections.abc import Generator, Iterable, Sequence
+from itertools import islice
 from typing import Any, Protocol
 
 from blake3 import blake3
@@ -42,6 +43,7 @@ _MASK = (1 << 256) - 1
 _BUCKET_KEY = b"dfs merkle buckets".ljust(32, b"\0")
 _ENTRY = 232  # bytes of a cached sum: two integers and its share of the dict
 PAGE = 500  # rows read at once
+PAGE_BYTES = 2 << 20  # of values, at which a page ends early
 _BITMAP = PARTITIONS * BUCKETS // 8  # bytes
 
 
@@ -52,9 +54,18 @@ class OrderedRows(Protocol):
         """The value, None if absent; raises `Corrupt` when damage hides it."""
 
     def scan(
-        self, prefix: bytes, after: bytes = b"", limit: int = 1000
+        self,
+        prefix: bytes,
+        after: bytes = b"",
+        limit: int = 1000,
+        *,
+        end: bytes = b"",
+        max_bytes: int = 0,
     ) -> list[tuple[bytes, bytes]]:
-        """Up to `limit` items with the prefix and keys greater than `after`, ascending."""
+        """Up to `limit` items with the prefix and keys in (`after`, `end`), ascending.
+
+        With `max_bytes`, the page ends with the item at which the values reach that size.
+        """
 
 
 def bucket_of(row: bytes) -> int:
@@ -104,11 +115,10 @@ def rows_of(
 ) -> tuple[list[tuple[bytes, bytes]], bool]:
     """Up to `limit` rows of a partition with keys greater than `after`, and whether more follow."""
     prefix, start, end = row_prefix(table, partition)
-    rows = view.scan(prefix, max(after, start), limit)
-    more = len(rows) == limit
-    if rows and rows[-1][0] > end:
-        rows, more = [item for item in rows if item[0] <= end], False
-    return rows, more
+    if after >= end:
+        return [], False
+    rows = view.scan(prefix, max(after, start), limit, end=end, max_bytes=PAGE_BYTES)
+    return rows, len(rows) == limit or sum(len(value) for _, value in rows) >= PAGE_BYTES
 
 
 class PartitionDigests:
@@ -246,8 +256,10 @@ class PartitionDigests:
             totals[partition] = (totals[partition] + delta) & _MASK
             value = new.to_bytes(DIGEST, "big") if new else None
             result.append((bucket_row(table, partition, slot & 255), value))
-        while len(cache) > self._entries:
-            del cache[next(iter(cache))]
+        if len(cache) > self._entries:
+            # Evict many at once: finding a dict's first key passes all slots deleted before it.
+            for slot in list(islice(cache, len(cache) - self._entries * 63 // 64)):
+                del cache[slot]
         return result
 
     def reload(self, ops: Iterable[Op]) -> None:

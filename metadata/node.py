@@ -23,6 +23,7 @@ from dfs.daemon.workers import handlers as worker_handlers
 from dfs.env import Env, Handler, Reply, RequestContext
 from dfs.errors import DfsError, DiskFull
 from dfs.metadata.admission import Admission
+from dfs.metadata.blobs import MAX_HINTS
 from dfs.metadata.collector import Collect, Collector, in_process
 from dfs.metadata.geo_host import GeoHost
 from dfs.metadata.health_host import HealthHost
@@ -42,7 +43,8 @@ from dfs.metadata.metrics import measure
 from dfs.metadata.presence import MetadataPresence
 from dfs.metadata.readiness import MetadataReadiness
 from dfs.metadata.recode_host import RecodeHost
-from dfs.metadata.store.engine import Store
+from dfs.metadata.space_survey import SpaceSurvey
+from dfs.metadata.store.engine import DEFAULTS, Store
 from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.sync.discard import Discard
 from dfs.metadata.sync.handoff import BlobHandoff
@@ -60,7 +62,7 @@ from dfs.version import VERSION
 
 # Served before a majority has recorded this start, because the other nodes may still have to join.
 EARLY = (
-    "ping", "map.get", "node.status", "node.space", "node.boot", "node.lineage",
+    "ping", "map.get", "node.status", "node.space", "node.survey", "node.boot", "node.lineage",
     "auth.authority", "auth.invite", "auth.join",
 )  # fmt: skip
 LEAST_RESERVE = 8 << 20  # bytes
@@ -90,14 +92,16 @@ class MetadataNode:
         reserve: int = 0,
         ring: int = RING_SIZE,
         hosts_jobs: bool = False,
+        index_bytes: int = DEFAULTS.index_bytes,
     ) -> None:
         """Nothing is opened before `run`.
 
         `builder` and `collect` override how checkpoints and GC cycles are run. `reserve` limits the
         bytes set aside for work on a full disk. `ring` is the size of a new intent log. Only a node
         that `hosts_jobs` starts the processes for geo-replication, the health log and erasure
-        conversion, and negotiates the format of KV entries.
+        conversion, and negotiates the format of KV entries. `index_bytes` is that of `LsmOptions`.
         """
+        self._index_bytes = index_bytes
         self._hosts_jobs = hosts_jobs
         self._ring = ring
         self._reserve = reserve
@@ -176,6 +180,7 @@ class MetadataNode:
             "map.get": self._map_get,
             "node.status": self._status,
             "node.space": self._space,
+            "node.survey": SpaceSurvey(env.rpc, self._get_map).on_space,
             "node.lsm": self._lsm,
             **worker_handlers(lambda: self.workers),
             **credential_rollout.handlers(env.disk, env.rpc),
@@ -301,7 +306,7 @@ class MetadataNode:
     def _options(self) -> LsmOptions:
         """A reserve as large as the store, up to what a merge can need; small nodes need little."""
         if not self._reserve:
-            return LsmOptions(own=OWN)
+            return LsmOptions(own=OWN, index_bytes=self._index_bytes)
         disk = self._env.disk
         held = 0
         for name in disk.listdir("lsm"):
@@ -309,7 +314,7 @@ class MetadataNode:
             held += file.size()
             file.close()
         reserve = min(self._reserve, max(LEAST_RESERVE, held))
-        return LsmOptions(own=OWN, reserve_bytes=reserve)
+        return LsmOptions(own=OWN, index_bytes=self._index_bytes, reserve_bytes=reserve)
 
     def _admit(self, size: int) -> None:
         """Raise `DiskFull` or `Busy` if a client's value of that size cannot be accepted now."""
@@ -393,7 +398,7 @@ class MetadataNode:
         return False
 
     def _space_fields(self) -> dict[str, Any]:
-        """The fields of `node.space`. Every mount polls them, so none may visit all volumes."""
+        """The fields of `node.space`. They are polled often, so none may visit all volumes."""
         total, free = self._env.disk.usage()
         return {
             "disk_total": total,
@@ -409,6 +414,15 @@ class MetadataNode:
 
     def _space(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         return (status_for(ctx.grants, self._space_fields()),), b""
+
+    def _limits(self, store: dict[str, Any]) -> tuple[tuple[str, int, int], ...]:
+        """Return (what, used, limit) of each limit that `LIMIT_NEAR` watches on this node."""
+        needed, budget = store["index_needed"] >> 20, max(1, store["index_budget"] >> 20)
+        return (
+            *self.homes.limits(),
+            ("MiB of index memory (option index-memory)", needed, budget),
+            ("tree nodes held for other nodes", len(self.blobs.hints), MAX_HINTS),
+        )
 
     def _status(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         node_map, rpc = self._get_map(), self._env.rpc
@@ -444,7 +458,7 @@ class MetadataNode:
             "forks": tuple(map(tuple, self.journals.forks.open())),
             "lenient": credential_rollout.is_lenient(self._env.rpc),
             "volumes": tuple(self.homes.status()),
-            "limits": self.homes.limits(),
+            "limits": self._limits(statistics),
             "store": statistics,
             "kv": self.kv.statistics(),
             "sync": self.sync.statistics(),

@@ -23,6 +23,8 @@ x-daemon: &daemon
   <<: *service
   entrypoint: [tini, --, python, -m, dfs.compose, daemon]
   stop_grace_period: 220s
+  # Large jobs write unlinked scratch files, which would take memory in /tmp.
+  environment: {DFS_CLUSTER: /cluster/cluster.json, SQLITE_TMPDIR: /data}
 
 x-client: &client
   <<: *service

@@ -20,6 +20,7 @@ from dfs.system.mountinfo import KIND, canonical, mounts_at
 
 NAMES_TIMEOUT = 10.0  # seconds to wait for the lock on mount names
 READY_TIMEOUT = 60.0  # seconds a mount may take
+KEPT_LOGS = 100
 _MODULE = ("-m", "fuse")
 
 
@@ -216,6 +217,21 @@ def forget_dead(directory: ClusterDir) -> None:
         for process, where in directory.mounts():
             if _gone(process, where):
                 forget(process)
+
+
+def remove_old_logs(directory: ClusterDir) -> None:
+    """Keep only the `KEPT_LOGS` newest logs of ended mounts. Raises `OSError`.
+
+    Every mount that logs to this directory must also have its pid file there.
+    """
+    if not directory.run.is_dir():
+        return
+    with _name_lock(directory):
+        in_use = {file.stem for file in directory.run.glob("mount*.pid")}
+        ended = [log for log in directory.log.glob("mount-*.log") if log.stem not in in_use]
+        for log in sorted(ended, key=lambda log: log.lstat().st_mtime)[:-KEPT_LOGS]:
+            log.with_suffix(".log.1").unlink(missing_ok=True)
+            log.unlink()
 
 
 def _gone(process: ManagedProcess, where: str) -> bool:

@@ -26,6 +26,7 @@ _UNRESTRICTED = frozenset(
         "map.get",
         "node.status",
         "node.space",
+        "node.survey",
         "gc.wanted",
         "auth.volumes",
         "auth.ticket",

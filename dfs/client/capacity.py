@@ -38,6 +38,7 @@ SPACE_INTERVAL = 30.0  # seconds between polls of the free space
 NEAR_INTERVAL = 1.0  # the same while a disk is near its limit
 MAX_SLOWDOWN = 4  # while nodes are slow, the first two intervals grow by up to this factor
 TIMEOUT = 5.0
+SURVEY_TIMEOUT = 1.0  # seconds of that time for a metadata node to answer for all daemons
 STALL_TIMEOUT = 0.5  # seconds for a volume's replicas to report whether they can write
 FIRST_POLL_TIMEOUT = 0.5  # seconds that `tell_now` waits for the first poll
 # Fields of `node.space`: whether the node's garbage collector is freeing space (None: it runs on
@@ -71,6 +72,8 @@ class ClusterWatch:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._statuses: Statuses = {}
+        self._fresh = True  # whether they were measured after this client asked for them
+        self._surveyor = 0  # the position of the metadata node to ask; all clients begin alike
         self._reported: tuple[str, str, bool] = ("", "", False)
         self._cycles_when_full: dict[int, int] = {}  # node -> GC cycles started before that
         self._volume = b""
@@ -165,31 +168,67 @@ class ClusterWatch:
                 log.debug("the request for a newer cluster map failed: %s", e)
 
     async def _follow_space(self) -> None:
-        """Poll the disks of all servers, more often while one is nearly full."""
+        """Poll the free space, more often while a disk is nearly full."""
+        max_age = 0.0
         while True:
-            found: Statuses = {}
             known = self._cluster.get_map()
-            async with trio.open_nursery() as nursery:
-                for node in known.nodes:
-                    for role in (CHUNK, METADATA):
-                        nursery.start_soon(self._poll, known, node, role, found)
-            self._statuses = found
+            self._statuses, age = await self._poll(known, max_age)
+            self._fresh = not max_age
             self._update_refusal(known)
             self._polled.set()
             await self._request_gc(known)
-            near = {s.get("disk_level", DiskLevel.OK.label) for s in found.values()} - {
-                DiskLevel.OK.label
-            }
-            if near:
-                with trio.move_on_after(NEAR_INTERVAL):
+            ok = DiskLevel.OK.label
+            if any(s.get("disk_level", ok) != ok for s in self._statuses.values()):
+                interval = NEAR_INTERVAL
+                with trio.move_on_after(max(0.0, interval - age)):
                     await self._poll_now.wait()
             else:
-                await self._sleep(SPACE_INTERVAL, self._poll_now)
+                interval = SPACE_INTERVAL
+                await self._sleep(max(0.0, interval - age), self._poll_now)
+            max_age = 0.0 if self._poll_now.is_set() else interval / 2
             self._poll_now = trio.Event()
 
-    async def _poll(self, known: ClusterMap, node: ClusterNode, role: str, found: Statuses) -> None:
-        if node.chunk_addr if role == CHUNK else node.metadata_addr:
-            await _fetch_space(self._cluster, known, node, role, found, TIMEOUT)
+    async def _poll(self, known: ClusterMap, max_age: float) -> tuple[Statuses, float]:
+        """Return the space of all daemons that reply, and its age in seconds.
+
+        A metadata node collects it (`dfs.metadata.space_survey`). This client asks the daemons that
+        the node has not reached, or all of them if the node fails or is of an older release.
+        """
+        deadline = trio.current_time() + TIMEOUT
+        daemons = [(CHUNK, n.number) for n in known.nodes if n.chunk_addr]
+        nodes = [n.number for n in known.nodes if n.metadata_addr]
+        daemons += [(METADATA, number) for number in nodes]
+        found: Statuses = {}
+        age = 0.0
+        if survey := await self._ask_surveyor(known, nodes[self._surveyor % len(nodes)], max_age):
+            age, rows, silent = survey
+            found = {(role, n): space for role, n, space in rows if role == CHUNK or n in nodes}
+            daemons = [daemon for daemon in daemons if daemon in silent]
+        else:
+            self._surveyor += 1
+        with trio.move_on_at(deadline):
+            async with trio.open_nursery() as nursery:
+                for role, n in daemons:
+                    nursery.start_soon(
+                        _fetch_space, self._cluster, known, known.node(n), role, found, TIMEOUT
+                    )
+        return found, age
+
+    async def _ask_surveyor(self, known: ClusterMap, number: int, max_age: float) -> list[Any]:
+        """Return the reply to `node.survey` without its epoch, or nothing if it is of no use."""
+        with trio.move_on_after(SURVEY_TIMEOUT):
+            try:
+                (epoch, *survey), _ = await self._cluster.rpc.call(
+                    known.address(METADATA, number),
+                    "node.survey",
+                    (int(max_age * 1000),),
+                    timeout=TIMEOUT,
+                )
+            except DfsError as e:
+                log.debug("node %d did not report the cluster's free space: %s", number, e)
+            else:
+                return survey if epoch >= known.epoch else []
+        return []
 
     def _update_refusal(self, known: ClusterMap) -> None:
         """Decide whether the volume may grow, and notify the subscriber of a change."""
@@ -219,7 +258,10 @@ class ClusterWatch:
                 continue
             coming = status[GIVES_BACK]
             begun, fruitless = status.get(SEARCHED, (0, 0))
-            if full_now and begun:  # the count restarts with the node
+            if full_now and begun and not self._fresh and number not in self._cycles_when_full:
+                coming = True  # An older count may precede this client's last deletion.
+                self.look()
+            elif full_now and begun:  # the count restarts with the node
                 before = self._cycles_when_full[number] = min(
                     begun, self._cycles_when_full.get(number, begun)
                 )

@@ -24,7 +24,7 @@ from dfs.base.codec import Buffer
 from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.cache import BUDGET
-from dfs.client.data.contents import find_data, find_hole
+from dfs.client.data.contents import find_data
 from dfs.client.data.filelocks import FileLocks, LockClaim
 from dfs.client.data.files import Files
 from dfs.client.data.handles import DirHandle, FileHandle, HandleTable
@@ -725,7 +725,7 @@ class FileSystem:
 
     async def find_hole(self, handle: int, start: int) -> int:
         """Return the offset of the next hole, or the end of the file (SEEK_HOLE). Raises ENXIO."""
-        return await self.ranges.find(self.handles.file(handle).file, start, find_hole)
+        return await self.ranges.find_hole(self.handles.file(handle).file, start)
 
     def _file_to_change(self, handle: int) -> tuple[OpenFile, Callable[[], None]]:
         """Return the file of a writable handle, and a check that its locks are not lost."""

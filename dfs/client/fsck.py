@@ -1,6 +1,6 @@
 """`dfs fsck`: checks the consistency of a volume, and optionally repairs it.
 
-1. V3: the checkpoint's tree is the canonical tree of its content (`dfs.volume.tree.check`).
+1. V3: the checkpoint's tree is the canonical tree of its content (`dfs.volume.shape`).
 2. V1, V2: names, parents, link counts, usage and extents agree (`dfs.volume.check`), in the state
    that the tree and the journal give at one sequence number.
 3. C1: every referenced chunk has at least W good replicas, or k good fragments
@@ -9,23 +9,31 @@
    tree nodes, are always listed, but count as problems only with `all_copies`.
 4. J1: no metadata node knows of a fork of the volume's journal (`dfs.cluster.forks`).
 
-A check only reads, and can run beside writers. A repair uses an exclusive session, so that the
-volume cannot change and no orphan is still open. It commits the plan of `dfs.volume.repair` in
-small transactions, new items first, so an interrupted repair loses nothing and can be repeated. It
-then checks again, and waits for the chunkservers to restore missing replicas. Unrecoverable data is
-listed with its path, range and advice.
+A check changes no file, and can run beside writers. It reads the tree once in key order, and sorts
+names and chunks in scratch space, so its memory grows only with the damage that it reports. It pins
+the state of a large volume, which GC could otherwise remove meanwhile.
 
-If tree nodes are lost on all replicas, `dfs.client.history.salvage` first rebuilds the volume. All
-metadata is held in memory, at about 300 bytes per item, and twice that during a repair.
+A repair uses an exclusive session, so that the volume cannot change and no orphan is still open. It
+commits the plan of `dfs.volume.repair` in small transactions, new items first, so an interrupted
+repair loses nothing and can be repeated. It then checks again, and waits for the chunkservers to
+restore missing replicas. Unrecoverable data is listed with its path, range and advice.
+
+If tree nodes are lost on all replicas, `dfs.client.history.salvage` first rebuilds the volume.
 """
 
-from collections.abc import Callable
+import contextlib
+import logging
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass, field, replace
-from functools import partial
-from typing import Any
+from functools import cache, partial
+from itertools import islice
+from typing import Any, NamedTuple, TypeVar
+
+import trio
 
 from dfs.base.formatting import count, local_time
 from dfs.base.ids import SYSTEM_VOLUME, redundancy_for, redundancy_of
+from dfs.client import pins
 from dfs.client.chunks.replica_check import (
     CheckedChunk,
     Progress,
@@ -42,28 +50,38 @@ from dfs.client.history.damage import (
     trace_chunks,
 )
 from dfs.client.history.salvage import SalvageResult, lost_nodes, salvage
+from dfs.client.history.tree_scan import FETCH as FETCH  # COMPAT(0.3)
+from dfs.client.history.tree_scan import TreeScan, run_steps, take_nodes
 from dfs.client.history.tree_walk import TreeWalk
 from dfs.client.losses import list_restore_points
-from dfs.client.registry import VolumeInfo, open_volume_by_name
+from dfs.client.registry import VolumeInfo, open_registry, open_volume_by_name
 from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import DEADLINE, Session, open_session
-from dfs.client.states import State
+from dfs.client.states import READING, State
 from dfs.cluster.forks import ANY_JOURNAL
 from dfs.cluster.map import ClusterMap
-from dfs.errors import Corrupt, FsError
-from dfs.volume import tree
-from dfs.volume.check import Findings, Range, check
-from dfs.volume.effects import PUT, Effect
+from dfs.errors import Busy, DfsError, FsError
+from dfs.system.scratch import Scratch, ScratchSorter
+from dfs.volume.check import Findings, Range, VolumeChecker
+from dfs.volume.effects import DELETE_RANGE, PUT, Effect
+from dfs.volume.inode_names import InodeNames
 from dfs.volume.node import Missing
-from dfs.volume.nodecache import ALL, NodeCache
-from dfs.volume.repair import plan
+from dfs.volume.repair import RepairPlan
 from dfs.volume.salvage import LOST_CHUNK, RevertedFile
+from dfs.volume.shape import ShapeCheck
 from dfs.volume.view import Txn
 
-FETCH = 256  # tree nodes per request
+T = TypeVar("T")
+log = logging.getLogger(__name__)
+
+PIN_LEVEL = 2  # of the root of a tree that is worth a pin, which means some thousand files
+ATTEMPTS = 5  # to read a state before GC removes it
+BATCH = 4096  # references to chunks that are checked at a time
+LISTED = 100_000  # problems, or restored chunks, with a message; further ones are counted
 PASSES = 3  # repair passes, because one repair may reveal further problems
 EFFECTS = 256  # in one transaction of a repair
 EFFECT_BYTES = 256 << 10
+_PAST = 1 << 64  # in place of an inode, for a use in a restore point; it sorts last
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,16 +123,18 @@ class Report:
     damaged: list[State] = field(default_factory=list)  # restore points that lack tree nodes
     unconverted: int = 0  # bytes of chunks with another redundancy class than the volume asks for
     expiring: list[Loss] = field(default_factory=list)  # losses that only the history has
+    unlisted_problems: int = 0  # beyond `LISTED`
+    unlisted_repairs: int = 0
 
     @property
     def ok(self) -> bool:
         """Whether the volume is sound."""
-        return not self.problems
+        return not self.problems and not self.unlisted_problems
 
     @property
     def status(self) -> int:
         """The exit status, as in fsck(8): 0 sound, 1 all corrected, 4 problems remain."""
-        return 4 if self.problems or self.lost else 1 if self.repaired else 0
+        return 4 if not self.ok or self.lost else 1 if self.repaired else 0
 
     def as_dict(self) -> dict[str, Any]:
         """For `--json`."""
@@ -131,6 +151,8 @@ class Report:
             "unconverted_bytes": self.unconverted,
             "problems": [{"invariant": i, "text": t} for i, t in self.problems],
             "repaired": [{"invariant": i, "text": t} for i, t in self.repaired],
+            "unlisted_problems": self.unlisted_problems,
+            "unlisted_repairs": self.unlisted_repairs,
             "lost": [asdict(loss) for loss in self.lost],
             "lost_in_history": [asdict(loss) for loss in self.expiring],
             "planned": [{"invariant": i, "text": t} for i, t in self.planned],
@@ -140,8 +162,12 @@ class Report:
 
     def lines(self) -> list[str]:
         """Return the report as lines of text."""
-        summary = "sound" if self.ok else count(len(self.problems), "problem")
-        done = f", {count(len(self.repaired), 'repair')}" if self.repaired else ""
+        problems = len(self.problems) + self.unlisted_problems
+        repairs = len(self.repaired) + self.unlisted_repairs
+        summary = "sound" if self.ok else count(problems, "problem")
+        done = f", {count(repairs, 'repair')}" if repairs else ""
+        if unlisted := self.unlisted_problems + self.unlisted_repairs:
+            done += f" ({unlisted} not listed)"
         return [
             *(f"repaired {invariant}: {text}" for invariant, text in self.repaired),
             f"volume {self.volume} at commit {self.seq}: {summary}{done}",
@@ -204,39 +230,158 @@ async def fsck(
     journals = (info.volume_id, SYSTEM_VOLUME, ANY_JOURNAL)
     forks = [fork for fork in await known_forks(cluster) if fork.volume in journals]
     # A repair would change one side of a fork before the operator has chosen.
-    report = await _check(cluster, info, all_copies, repair and not forks, deadline, progress)
+    job = _FsckJob(cluster, info, all_copies, repair and not forks, not forks, deadline, progress)
+    report = await job.run()
     report.problems[:0] = [("J1", fork.describe(cluster.get_map())) for fork in forks]
     return report
 
 
-async def _check(
-    cluster: Cluster,
-    info: VolumeInfo,
-    all_copies: bool,
-    repair: bool,
-    deadline: float,
-    progress: Progress | None,
-) -> Report:
-    """`_fsck`, after a salvage if tree nodes are lost."""
-    try:
-        return await _fsck(cluster, info, all_copies, repair, deadline, progress)
-    except FsError as e:
-        if not lost_nodes(e):
-            raise
-    saved = await salvage(cluster, info, repair=repair, deadline=deadline, progress=progress)
-    if saved is not None and not repair:
-        report = Report(info.name, saved.seq)
-        _add_findings(report, saved.outcome.findings)
-        report.planned = saved.outcome.done
-        _add_salvage(report, saved, repair=False)
-        reader = FixedSession(cluster, info.volume_id, info.params, b"", 0, deadline=deadline)
-        await _check_chunks(reader, saved.outcome.findings, report, all_copies, False, progress)
+class _CheckedState(NamedTuple):
+    """A state whose metadata has been checked."""
+
+    scan: TreeScan
+    checker: VolumeChecker
+    walk: TreeWalk  # for the restore points; it skips the leaves that the checker has read
+    defect: str  # of the tree
+
+
+@dataclass(slots=True)
+class _FsckJob:
+    """One run of `fsck`."""
+
+    cluster: Cluster
+    info: VolumeInfo
+    all_copies: bool
+    repair: bool
+    may_pin: bool
+    deadline: float
+    progress: Progress | None
+
+    async def run(self) -> Report:
+        """Check the volume, after a salvage if tree nodes are lost."""
+        try:
+            return await self._run_intact()
+        except FsError as e:
+            if not lost_nodes(e):
+                raise
+        saved = await salvage(
+            self.cluster,
+            self.info,
+            repair=self.repair,
+            deadline=self.deadline,
+            progress=self.progress,
+        )
+        if saved is not None and not self.repair:
+            report = Report(self.info.name, saved.seq)
+            checker = saved.checker
+            _add_findings(report, checker.found)
+            report.planned = saved.outcome.done
+            _add_salvage(report, saved, repair=False)
+            walk = TreeWalk(self.cluster, deadline=self.deadline)
+            await _ChunkAudit(self, checker, report).run(self._reader(b"", 0), walk)
+            return report
+        report = await self._run_intact()
+        if saved is not None:
+            report.repaired = saved.outcome.done * (not saved.exact) + report.repaired
+            _add_salvage(report, saved, repair=True)
         return report
-    report = await _fsck(cluster, info, all_copies, repair, deadline, progress)
-    if saved is not None:
-        report.repaired = saved.outcome.done * (not saved.exact) + report.repaired
-        _add_salvage(report, saved, repair=True)
-    return report
+
+    def _reader(self, root: bytes, seq: int) -> FixedSession:
+        info = self.info
+        return FixedSession(
+            self.cluster, info.volume_id, info.params, root, seq, deadline=self.deadline
+        )
+
+    async def _run_intact(self) -> Report:
+        report, mode = Report(self.info.name), "rwx" if self.repair else "ro"
+        async with (
+            open_session(
+                self.cluster,
+                self.info.volume_id,
+                mode=mode,
+                name="dfs fsck",
+                deadline=self.deadline,
+            ) as session,
+            contextlib.AsyncExitStack() as stack,
+        ):
+            passes = PASSES * self.repair
+            while True:
+                state, planned = await self._examine(session, stack, report, plan=passes > 0)
+                if not planned.effects:
+                    break
+                del state  # frees its scratch space
+                await self._commit(session, planned.effects)
+                report.repaired += planned.done
+                passes -= 1
+            report.problems += [("V3", state.defect)] if state.defect else []
+            _add_findings(report, state.checker.found)
+            await _ChunkAudit(self, state.checker, report).run(session, state.walk)
+        return report
+
+    async def _examine(
+        self, session: Session, stack: contextlib.AsyncExitStack, report: Report, *, plan: bool
+    ) -> tuple[_CheckedState, RepairPlan]:
+        """Check the current state and plan its repair. Start again if GC removes it meanwhile."""
+        for attempt in range(ATTEMPTS):
+            await session.refresh()
+            source = session
+            if self.may_pin and not self.repair and (attempt or await _is_large(session)):
+                source = await self._pinned(stack) or session
+            root = source.view.root
+            report.seq, report.root = source.view.seq, root.hex()
+            try:
+                state, planned = await self._check_state(source), RepairPlan()
+                if plan:
+                    now = self.cluster.clock.time_ns()
+                    planned = await state.scan.plan_repair(
+                        state.checker, now, session.mint_ino, ordered=not state.defect
+                    )
+            except Missing:
+                continue
+            except FsError:
+                if source.view.root == root:
+                    raise
+            else:
+                return state, planned
+        raise Busy(
+            f"volume {self.info.name} changes faster than it can be checked without a snapshot: run"
+            " `dfs fsck` as a user who may create snapshots of it, or while nothing writes to it"
+        )
+
+    async def _pinned(self, stack: contextlib.AsyncExitStack) -> Session | None:
+        """Retain the current state until `stack` closes, and return its reader, if possible."""
+        cluster, info, by = self.cluster, self.info, "dfs fsck"
+        try:
+            async with open_registry(cluster, deadline=self.deadline) as volumes:
+                state = (await pins.pin(volumes, info, None, by=by, use=READING)).state
+        except DfsError as e:  # The user may only read, or damage prevents a checkpoint.
+            log.info("cannot pin the state of volume %s: %s", info.name, e)
+            return None
+        await stack.enter_async_context(pins.reading(cluster, info, state, by=by, pinned=True))
+        return self._reader(state.root, state.seq)
+
+    async def _check_state(self, session: Session) -> _CheckedState:
+        view = session.view
+        scan = TreeScan(partial(take_nodes, session), view.root, view.copy_changes(), self.progress)
+        checker, shape = VolumeChecker(view.salt, Scratch(), LISTED), ShapeCheck(view.salt)
+        walk = TreeWalk(self.cluster, session.nodes, self.deadline)
+        await scan.check(checker, shape, walk.skip)
+        return _CheckedState(scan, checker, walk, shape.defect)
+
+    async def _commit(self, session: Session, effects: list[Effect]) -> None:
+        done = 0
+        for part in parts(effects):
+            await session.transact(_committing(part))
+            done += len(part)
+            if self.progress is not None:
+                self.progress("repairs", done, len(effects))
+
+
+async def _is_large(session: Session) -> bool:
+    view = session.view
+    return await session.read(
+        lambda _: bool(view.root) and view.nodes.get(view.root).level >= PIN_LEVEL
+    )
 
 
 def _add_salvage(report: Report, saved: SalvageResult, *, repair: bool) -> None:
@@ -259,40 +404,11 @@ def _add_salvage(report: Report, saved: SalvageResult, *, repair: bool) -> None:
     report.lost = _joined(report.lost + wholly)
 
 
-async def _fsck(
-    cluster: Cluster,
-    info: VolumeInfo,
-    all_copies: bool,
-    repair: bool,
-    deadline: float,
-    progress: Progress | None,
-) -> Report:
-    mode = "rwx" if repair else "ro"
-    async with open_session(
-        cluster, info.volume_id, mode=mode, name="dfs fsck", deadline=deadline
-    ) as session:
-        session.nodes = NodeCache(ALL)
-        session.view.nodes = session.nodes
-        await session.refresh()
-        report = Report(info.name)
-        findings = await _read_state(session, report, progress)
-        if repair:
-            findings = await _repair(session, report, findings, progress)
-        _add_findings(report, findings)
-        await _check_chunks(session, findings, report, all_copies, repair, progress)
-        return report
-
-
 def _add_findings(report: Report, findings: Findings) -> None:
     report.problems += findings.problems
-    report.unconverted = sum(
-        length
-        for chunk_id, length in findings.chunks.items()
-        if redundancy_of(chunk_id) != redundancy_for(findings.redundancy, length)
-        and chunk_id != LOST_CHUNK
-    )
+    report.unlisted_problems += findings.unlisted
     report.inodes, report.directories = findings.inodes, findings.directories
-    report.size, report.chunks = findings.file_bytes, len(findings.chunks)
+    report.size = findings.file_bytes
 
 
 def _joined(lost: list[Loss]) -> list[Loss]:
@@ -311,67 +427,7 @@ def _joined(lost: list[Loss]) -> list[Loss]:
     return found
 
 
-def _loss(findings: Findings, where: Range, why: str, advice: str) -> Loss:
-    ino, offset, length = where
-    return Loss(findings.path(ino), offset, length, why, advice)
-
-
-async def _read_state(session: Session, report: Report, progress: Progress | None) -> Findings:
-    while True:
-        root = session.view.root
-        try:
-            await _load_tree(session, root, progress)
-        except Missing:  # this tree was collected, so a newer one exists
-            continue
-        if session.view.root == root:
-            break  # no checkpoint came in between: the rest runs without giving up control
-    view = session.view
-    report.seq, report.root = view.seq, root.hex()
-    report.problems = []
-    try:
-        tree.check(session.nodes.get, root, view.salt)
-    except Corrupt as e:
-        report.problems.append(("V3", str(e)))
-    return check(view.scan(), view.salt)
-
-
-async def _load_tree(session: Session, root: bytes, progress: Progress | None) -> None:
-    row = [root] if root else []
-    loaded = 0
-    while row:
-        absent = [node for node in row if node not in session.nodes]
-        for start in range(0, len(absent), FETCH):
-            await session.fetch(absent[start : start + FETCH])
-            loaded += len(absent[start : start + FETCH])
-            if progress is not None:
-                progress("tree nodes", loaded, loaded)
-        nodes = [session.nodes.get(node) for node in row]  # nothing is evicted: no bound
-        row = [child for node in nodes if node.level for child in node.values]
-
-
 # ------------------------------------------------------------------------------------- repairs
-
-
-async def _repair(
-    session: Session, report: Report, findings: Findings, progress: Progress | None
-) -> Findings:
-    """Plan, commit, and check again, until a plan has nothing to do."""
-    for _ in range(PASSES):
-        view = session.view
-        now = session.cluster.clock.time_ns()
-        planned = plan(view.scan(), view.salt, now, session.mint_ino)
-        if not planned.effects:
-            break
-        done = 0
-        for part in parts(planned.effects):
-            await session.transact(_committing(part))
-            done += len(part)
-            if progress is not None:
-                progress("repairs", done, len(planned.effects))
-        report.repaired += planned.done
-        await session.refresh()
-        findings = await _read_state(session, report, progress)
-    return findings
 
 
 def parts(effects: list[Effect]) -> list[list[Effect]]:
@@ -393,6 +449,8 @@ def _committing(part: list[Effect]) -> Callable[[Txn], None]:
         for effect in part:
             if effect[0] == PUT:
                 txn.put(effect[1], effect[2])
+            elif effect[0] == DELETE_RANGE:
+                txn.delete_range(effect[1], effect[2])
             else:
                 txn.delete(effect[1])
 
@@ -402,50 +460,121 @@ def _committing(part: list[Effect]) -> Callable[[Txn], None]:
 # ------------------------------------------------------------------------------------- chunks
 
 
-async def _check_chunks(
-    session: Session,
-    findings: Findings,
-    report: Report,
-    all_copies: bool,
-    repair: bool,
-    progress: Progress | None,
-) -> None:
-    cluster, chunks = session.cluster, set(findings.chunks)
-    walk = TreeWalk(cluster, session.nodes, session.deadline)
-    points = await list_restore_points(cluster, session.volume)
-    async for _, page in walk.leaves(state.root for state in points):
-        chunks.update(chunk_id for chunk_id, _ in decodable_uses(page))
-    found = await check_replicas(cluster, chunks, progress)
-    if repair:
-        await _repair_chunks(cluster, found, report)
-    node_map = cluster.get_map()
-    short = _shortages(node_map, found, all_copies)
-    for chunk_id, places in findings.references.items():
-        report.copies += found[chunk_id].good
-        if chunk_id in short:
-            report.problems.append(("C1", short.pop(chunk_id)))
-        if found[chunk_id].lost:
-            why, advice = _explain(node_map, chunk_id, found[chunk_id])
-            report.lost += [_loss(findings, where, why, advice) for where in places]
-    for where, why in findings.damaged:
-        advice = "restore it from a backup, or write it again"
-        report.lost.append(_loss(findings, where, why, advice))
-    if short or walk.lost:
-        await _add_restore_points(session, found, short, report, all_copies)
-    report.problems.sort()
-    report.lost, report.expiring = _joined(report.lost), _joined(report.expiring)
+class _ChunkAudit:
+    """Checks the chunks of a state and of the restore points in batches, and adds to a report."""
+
+    def __init__(self, job: _FsckJob, checker: VolumeChecker, report: Report) -> None:
+        self._job = job
+        self._checker = checker
+        self._report = report
+        self._lost: dict[bytes, tuple[str, str]] = {}  # chunks of the state: cause and advice
+        self._past: dict[bytes, CheckedChunk] = {}  # damaged chunks of restore points only
+
+    async def run(self, session: Session, walk: TreeWalk) -> None:
+        job, report, uses = self._job, self._report, self._checker.uses
+        points, done = await list_restore_points(job.cluster, session.volume), 0
+        async for _, page in walk.leaves(state.root for state in points):
+            for chunk_id in {chunk_id for chunk_id, _ in decodable_uses(page)}:
+                uses.add((chunk_id, _PAST, 0, 0, 0))
+            self._show("tree nodes of restore points", done := done + 1, 0)
+        with Scratch() as scratch:
+            poor = ScratchSorter[tuple[bytes, bool, int]](scratch)
+            await self._verify(poor)
+            await self._await_repairs(poor)
+        await self._add_losses()
+        if self._past or walk.lost:
+            short = _shortages(job.cluster.get_map(), self._past, job.all_copies)
+            await _add_restore_points(session, self._past, short, report, job.all_copies)
+        report.problems.sort()
+        report.lost, report.expiring = _joined(report.lost), _joined(report.expiring)
+
+    def _show(self, what: str, done: int, total: int) -> None:
+        if self._job.progress is not None:
+            self._job.progress(what, done, max(done, total))
+
+    async def _verify(self, poor: ScratchSorter[tuple[bytes, bool, int]]) -> None:
+        """Check each chunk once. `poor` gets those for which a repair has to wait."""
+        report, uses, setting = self._report, self._checker.uses, self._checker.found.redundancy
+        last, done = b"", 0
+
+        def show(_what: str, checked: int, _total: int) -> None:
+            self._show("chunk references", done + checked, len(uses))
+
+        for batch in _batches(uses):
+            current: dict[bytes, bool] = {}
+            for chunk_id, ino, _, _, length in batch:
+                if chunk_id == last:
+                    continue
+                last, current[chunk_id] = chunk_id, ino != _PAST
+                if ino != _PAST:
+                    report.chunks += 1
+                    differs = redundancy_of(chunk_id) != redundancy_for(setting, length)
+                    report.unconverted += length if differs and chunk_id != LOST_CHUNK else 0
+            for chunk_id, copies in (
+                await check_replicas(self._job.cluster, current, show)
+            ).items():
+                if self._job.repair and copies.good < copies.total:
+                    poor.add((chunk_id, current[chunk_id], copies.good))
+                else:
+                    self._judge(chunk_id, copies, current=current[chunk_id])
+            self._show("chunk references", done := done + len(batch), len(uses))
+
+    async def _await_repairs(self, poor: ScratchSorter[tuple[bytes, bool, int]]) -> None:
+        report = self._report
+        for number, batch in enumerate(_batches(poor)):
+            self._show("chunks to repair", number * BATCH, len(poor))
+            found = await wait_repaired(self._job.cluster, [chunk_id for chunk_id, *_ in batch])
+            for chunk_id, current, before in batch:
+                now, unit = found[chunk_id].good, found[chunk_id].unit
+                if now > before and len(report.repaired) >= LISTED:
+                    report.unlisted_repairs += 1
+                elif now > before:
+                    text = f"chunk {chunk_id.hex()} has {now} good {unit} again; it had {before}"
+                    report.repaired.append(("C1", text))
+                self._judge(chunk_id, found[chunk_id], current=current)
+
+    def _judge(self, chunk_id: bytes, copies: CheckedChunk, *, current: bool) -> None:
+        report, all_copies, node_map = (
+            self._report,
+            self._job.all_copies,
+            self._job.cluster.get_map(),
+        )
+        if current:
+            report.copies += copies.good
+            if copies.lost:
+                self._lost[chunk_id] = _explain(node_map, chunk_id, copies)
+        if not (short := _shortages(node_map, {chunk_id: copies}, all_copies)):
+            return
+        if current and len(report.problems) < LISTED:
+            report.problems.append(("C1", short[chunk_id]))
+        elif current or (all_copies and not copies.lost and len(self._past) >= LISTED):
+            report.unlisted_problems += 1
+        else:
+            self._past[chunk_id] = copies
+
+    async def _add_losses(self) -> None:
+        checker, advice = self._checker, "restore it from a backup, or write it again"
+        ranges: list[tuple[Range, str, str]] = [(*each, advice) for each in checker.found.damaged]
+        for batch in _batches(checker.uses if self._lost else ()):
+            await trio.lowlevel.checkpoint()
+            for chunk_id, ino, offset, length, _ in batch:
+                if ino != _PAST and chunk_id in self._lost:
+                    ranges.append(((ino, offset, length), *self._lost[chunk_id]))
+        if ranges:
+            names, inodes = InodeNames(), {where[0] for where, *_ in ranges}
+            await run_steps(
+                checker.name(inodes, names), self._job.progress, "names", checker.found.inodes
+            )
+            path = cache(names.path)
+            self._report.lost += [
+                Loss(path(at[0]), at[1], at[2], why, todo) for at, why, todo in ranges
+            ]
 
 
-async def _repair_chunks(
-    cluster: Cluster, found: dict[bytes, CheckedChunk], report: Report
-) -> None:
-    poor = {c: copies.good for c, copies in found.items() if copies.good < copies.total}
-    found.update(await wait_repaired(cluster, poor))
-    for chunk_id, before in poor.items():
-        now, unit = found[chunk_id].good, found[chunk_id].unit
-        if now > before:
-            text = f"chunk {chunk_id.hex()} has {now} good {unit} again; it had {before}"
-            report.repaired.append(("C1", text))
+def _batches(values: Iterable[T]) -> Iterator[list[T]]:
+    left = iter(values)
+    while batch := list(islice(left, BATCH)):
+        yield batch
 
 
 def _shortages(

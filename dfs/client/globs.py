@@ -2,13 +2,17 @@
 
 import errno
 import os
+from collections.abc import Iterator
 from fnmatch import fnmatchcase
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.filesystem import FileSystem
-from dfs.client.paths import list_directory, resolve, split
+from dfs.client.paths import resolve, split, visit_directory
 from dfs.client.posix.attributes import Attr
 from dfs.errors import FsError
+from dfs.system.pacing import Paced
+from dfs.system.scratch import Scratch, ScratchSet, ScratchSorter
+from dfs.system.scratch_list import ScratchList
 
 
 def has_wildcards(path: bytes) -> bool:
@@ -17,6 +21,11 @@ def has_wildcards(path: bytes) -> bool:
 
 
 async def expand_glob(fs: FileSystem, pattern: bytes) -> dict[bytes, Attr]:
+    """Return `glob_matches` as a dictionary, which must fit into memory."""
+    return dict(await glob_matches(fs, pattern))
+
+
+async def glob_matches(fs: FileSystem, pattern: bytes) -> Iterator[tuple[bytes, Attr]]:
     """Return the matching paths in sorted order, with their attributes.
 
     `**` is any number of directories, or everything below a directory if it comes last. Wildcards
@@ -25,35 +34,48 @@ async def expand_glob(fs: FileSystem, pattern: bytes) -> dict[bytes, Attr]:
     parts = split(pattern)
     if parts[-1:] == [b"**"]:
         parts.append(b"*")
-    found = {b"": await fs.getattr(ROOT_INO)}
+    found = ScratchList([(b"", await fs.getattr(ROOT_INO))])
     for index, part in enumerate(parts, 1):
-        directories = [(path, attr) for path, attr in found.items() if attr.is_dir]
-        found = {}
-        while directories:
-            path, directory = directories.pop()
+        pending, found = found, ScratchList()
+        entered = ScratchSet[bytes](scratch := Scratch())
+        async for path, attr in Paced(pending):  # `**` makes the list grow
             if part != b"**":
-                matches = await _matches(fs, directory, part, follow=index < len(parts))
-                found.update((path + b"/" + name, attr) for name, attr in matches)
-            elif path not in found:
-                found[path] = directory
-                below = await _matches(fs, directory, b"*", follow=False)
-                directories += [(path + b"/" + name, attr) for name, attr in below if attr.is_dir]
-    return {path or b"/": found[path] for path in sorted(found, key=split)}
+                await _add_matches(fs, path, attr, part, found, last=index == len(parts))
+            elif (tag := scratch.tag(path)) not in entered:
+                entered.add(tag)
+                found.append((path, attr))
+                await _add_matches(fs, path, attr, b"*", pending, last=False)
+    ordered = ScratchSorter[tuple[list[bytes], Attr]](Scratch())
+    async for path, attr in Paced(found):
+        ordered.add((split(path), attr))
+    return ((b"/" + b"/".join(names), attr) for names, attr in ordered)
 
 
-async def _matches(
-    fs: FileSystem, directory: Attr, part: bytes, *, follow: bool
-) -> list[tuple[bytes, Attr]]:
-    try:
-        if not has_wildcards(part):
-            return [(part, await resolve(fs, part, follow=follow, start=directory.ino))]
-        return [
-            (name, attr)
-            async for name, attr in list_directory(fs, directory.ino)
-            if (part.startswith(b".") or not name.startswith(b"."))
+async def _add_matches(
+    fs: FileSystem,
+    path: bytes,
+    directory: Attr,
+    part: bytes,
+    found: ScratchList[tuple[bytes, Attr]],
+    *,
+    last: bool,
+) -> None:
+    """Add the entries that match a part of a pattern. Only the last part matches files."""
+
+    def visit(entry: tuple[bytes, Attr]) -> None:
+        name, attr = entry
+        if (
+            (last or attr.is_dir)
+            and (part.startswith(b".") or not name.startswith(b"."))
             and fnmatchcase(os.fsdecode(name), os.fsdecode(part))
-        ]
+        ):
+            found.append((path + b"/" + name, attr))
+
+    try:
+        if has_wildcards(part):
+            await visit_directory(fs, directory.ino, directory.size, visit)
+        else:
+            visit((part, await resolve(fs, part, follow=not last, start=directory.ino)))
     except FsError as e:
         if e.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
             raise
-        return []

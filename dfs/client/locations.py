@@ -5,8 +5,8 @@ where the map assigns it. Servers consult only their indexes, and nothing is rea
 """
 
 import errno
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Literal
 
@@ -21,7 +21,7 @@ from dfs.client.session.session import Session
 from dfs.cluster.chunk_replicas import old_replicas_of, replicas_of
 from dfs.errors import DfsError, Forbidden, FsError
 from dfs.volume import extents
-from dfs.volume.items import extent_key
+from dfs.volume.items import MAX_OFFSET, extent_key
 from dfs.volume.view import Txn
 
 PAGE = 1024  # extents that are looked up at once
@@ -66,32 +66,46 @@ class FileLocation:
 
 async def locate_file(session: Session, ino: int) -> FileLocation:
     """Find the data of a file in a volume or a restore point. Raises `FsError`, such as EISDIR."""
+    ranges: list[RangeLocation] = []
+    summary = await locate_ranges(session, ino, ranges.append)
+    return replace(summary, ranges=tuple(ranges))
+
+
+async def locate_ranges(
+    session: Session, ino: int, emit: Callable[[RangeLocation], None]
+) -> FileLocation:
+    """Like `locate_file`, but pass each range to `emit` and keep none, which suits large files."""
     attr = await session.read(lambda txn: get_attr(txn, ino))
     if attr.is_dir:
         raise FsError("Is a directory: name its files, or use a pattern", errno.EISDIR)
-
-    def page(start: int, txn: Txn) -> list[extents.Extent]:
-        keys = extent_key(ino, start), extent_key(ino, attr.size)
-        return extents.decode(txn.scan_range(*keys, PAGE))
-
-    found: list[extents.Extent] = []
-    end = 0
-    while end < attr.size and (more := await session.read(partial(page, end))):
-        found += more
-        end = more[-1].end
-    survey = _ChunkSurvey(session.cluster)
-    await survey.run(sorted({extent.chunk_id for extent in found if extent.data is None}))
-    ranges, end, node_map = [], 0, session.cluster.get_map()
-    for extent in found:
-        if extent.offset > end:
-            ranges.append(RangeLocation(end, extent.offset - end, "hole"))
-        ranges.append(survey.describe(extent))
-        end = extent.end
+    survey, end, state = _ChunkSurvey(session.cluster), 0, STATES[0]
+    while page := await session.read(partial(_page, ino, end, attr.size)):
+        await survey.run(sorted({extent.chunk_id for extent in page if extent.data is None}))
+        for extent in page:
+            if extent.offset > end:
+                emit(RangeLocation(end, extent.offset - end, "hole"))
+            emit(part := survey.describe(extent))
+            end, state = extent.end, max(state, part.state, key=STATES.index)
     if end < attr.size:
-        ranges.append(RangeLocation(end, attr.size - end, "hole"))
-    state = max((part.state for part in ranges), key=STATES.index, default=STATES[0])
-    silent = tuple(map(node_map.name_of, sorted(survey.unreachable)))
-    return FileLocation(attr.size, state, tuple(ranges), silent)
+        emit(RangeLocation(end, attr.size - end, "hole"))
+    silent = tuple(map(session.cluster.get_map().name_of, sorted(survey.unreachable)))
+    return FileLocation(attr.size, state, (), silent)
+
+
+async def first_chunks(session: Session, ino: int, count: int) -> list[bytes]:
+    """Return the IDs of up to `count` different chunks of a file, in the order of their use."""
+    found: dict[bytes, None] = {}
+    end = 0
+    while len(found) < count and (page := await session.read(partial(_page, ino, end, MAX_OFFSET))):
+        found.update((extent.chunk_id, None) for extent in page if extent.data is None)
+        end = page[-1].end
+        await trio.lowlevel.checkpoint()
+    return list(found)[:count]
+
+
+def _page(ino: int, start: int, end: int, txn: Txn) -> list[extents.Extent]:
+    keys = extent_key(ino, start), extent_key(ino, max(start, end))
+    return extents.decode(txn.scan_range(*keys, PAGE))
 
 
 class _ChunkSurvey:

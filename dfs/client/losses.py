@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Any
 
 from dfs.base.formatting import count, human_size
-from dfs.client.chunks.replica_check import check_replicas, find_missing
+from dfs.client.chunks.replica_check import Progress, check_replicas, find_missing
 from dfs.client.connect import Cluster
 from dfs.client.history.damage import (
     ListRestorePoints,
@@ -29,7 +29,7 @@ from dfs.client.registry import open_registry, open_volume_by_name
 from dfs.client.session.session import DEADLINE, Session, open_session
 from dfs.client.states import State
 from dfs.volume import items
-from dfs.volume.check import Findings, Range
+from dfs.volume.inode_names import InodeNames
 
 PAGE = 4000  # items per page
 BATCH_CHUNKS = 100_000  # chunks that are collected before the servers are queried
@@ -91,7 +91,7 @@ class DamagedFile:
 
 
 async def lost_files(
-    cluster: Cluster, name: str, *, deadline: float = DEADLINE
+    cluster: Cluster, name: str, *, deadline: float = DEADLINE, progress: Progress | None = None
 ) -> list[DamagedFile]:
     """Return the files of the volume `name` that have lost data, now or in a restore point.
 
@@ -104,7 +104,7 @@ async def lost_files(
     ) as session:
         await session.refresh()
         points = partial(list_restore_points, cluster, info.volume_id)
-        return await find_damage(cluster, name, session, points)
+        return await find_damage(cluster, name, session, points, progress)
 
 
 async def list_restore_points(cluster: Cluster, volume_id: bytes) -> list[State]:
@@ -117,20 +117,24 @@ _Range = tuple[int, int, tuple[int, ...]]  # offset, length, unresponsive server
 
 
 async def find_damage(
-    cluster: Cluster, name: str, session: Session, restore_points: ListRestorePoints
+    cluster: Cluster,
+    name: str,
+    session: Session,
+    restore_points: ListRestorePoints,
+    progress: Progress | None = None,
 ) -> list[DamagedFile]:
     """Like `lost_files`, for an open session. Lost chunks are reported to the chunkservers."""
     walk = TreeWalk(cluster, session.nodes, session.deadline)
     missing: dict[bytes, tuple[int, ...]] = {}
-    async for chunks in referenced_chunks(walk, session, await restore_points()):
+    async for chunks in referenced_chunks(walk, session, await restore_points(), progress):
         missing |= await find_missing(cluster, chunks)
     if not missing and not walk.lost:
         return []
     gone = await missing_ranges(cluster, session)
-    names = Findings()
+    names = InodeNames()
     if gone:
         async for page in _pages(session):
-            note_links(page, gone, names.links)
+            names.read(page, gone)
     past = await trace_chunks(session, restore_points, missing)
     await check_replicas(cluster, [c for c in past.chunks if not missing[c]][:REPORTED])
 
@@ -157,7 +161,7 @@ async def find_damage(
 
 
 async def referenced_chunks(
-    walk: TreeWalk, session: Session, points: Iterable[State]
+    walk: TreeWalk, session: Session, points: Iterable[State], progress: Progress | None = None
 ) -> AsyncIterator[set[bytes]]:
     """Yield, in batches, the chunks of a volume's checkpoint, journal and restore points.
 
@@ -166,7 +170,11 @@ async def referenced_chunks(
     view = session.view
     recent = [(key, value) for key in view.changed_until(view.seq) if (value := view.changed(key))]
     chunks = {chunk_id for chunk_id, _ in decodable_uses(recent)}
+    done = 0
     async for _, page in walk.leaves([*(state.root for state in points), view.root]):
+        done += 1
+        if progress is not None:
+            progress("tree nodes", done, done)
         chunks.update(chunk_id for chunk_id, _ in decodable_uses(page))
         if len(chunks) >= BATCH_CHUNKS:
             yield chunks
@@ -177,7 +185,7 @@ async def referenced_chunks(
 async def missing_ranges(cluster: Cluster, session: Session) -> dict[int, list[_Range]]:
     """Map each inode to its ranges that no chunkserver has, and report those chunks as lost."""
     gone: dict[int, list[_Range]] = {}
-    uses: dict[bytes, list[Range]] = {}
+    uses: dict[bytes, list[tuple[int, int, int]]] = {}  # inode, offset, length
 
     async def ask() -> None:
         missing = await find_missing(cluster, uses)
@@ -189,17 +197,20 @@ async def missing_ranges(cluster: Cluster, session: Session) -> dict[int, list[_
                 gone.setdefault(ino, []).append((offset, length, unresponsive))
         uses.clear()
 
+    collected = 0  # A file may use one chunk any number of times.
     async for page in _pages(session):
         for chunk_id, use in chunk_uses(page):
             uses.setdefault(chunk_id, []).append(use)
-        if len(uses) >= BATCH_CHUNKS:
+            collected += 1
+        if collected >= BATCH_CHUNKS:
+            collected = 0
             await ask()
     await ask()
     return {ino: sorted(ranges) for ino, ranges in gone.items()}
 
 
 def note_links(page: ItemPage, inodes: Container[int], links: Links) -> None:
-    """Add the names of these inodes, and of all directories, to `links`."""
+    """COMPAT(0.3): add the names of these inodes, and of all directories, to `links`."""
     for key, value in page:
         parent, kind, _ = items.split_key(key)
         if parent != items.ADMIN_INO and kind == items.ENTRY:

@@ -7,20 +7,28 @@ volume's root. A function that needs several file system operations is not atomi
 import errno
 import io
 from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 from functools import partial
+from itertools import islice
 from typing import Any, Protocol
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.filesystem import ROOT, FileSystem
-from dfs.client.lookups import PathWalk
+from dfs.client.lookups import PathWalk, read_current
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.namespace import Caller
 from dfs.errors import FsError
+from dfs.system.pacing import Paced
+from dfs.system.scratch import Scratch, ScratchSet, ScratchSorter
+from dfs.system.scratch_list import ScratchList
 from dfs.volume import items
+from dfs.volume.node import Missing
 from dfs.volume.view import Txn
 
 MAX_LINKS = 40
 BLOCK = 1 << 20
+LARGE_DIRECTORY = 8192  # entries, whose inodes may not fit into the cache of tree nodes together
+PAGE = 512  # entries or inodes that are read at once
 
 OnError = Callable[[bytes, FsError], None]  # gets the path and its error
 
@@ -128,6 +136,57 @@ async def list_directory(fs: FileSystem, ino: int) -> AsyncGenerator[tuple[bytes
         await fs.releasedir(handle)
 
 
+async def visit_directory(
+    fs: FileSystem, ino: int, size: int, visit: Callable[[tuple[bytes, Attr]], None]
+) -> None:
+    """Call `visit` with each (name, attributes) of a directory of about `size` entries.
+
+    A large directory is read in the order of its inodes. In the order of its names, each entry
+    would fetch a tree node again. What can be listed before an error is still visited.
+    """
+    if size <= LARGE_DIRECTORY:
+        async with aclosing(list_directory(fs, ino)) as entries:
+            async for entry in entries:
+                visit(entry)
+        return
+    names, error = ScratchSorter[tuple[int, bytes]](Scratch()), None
+    handle, cookie = await fs.opendir(ino), 0
+    try:
+        while page := await fs.readdir_names(handle, cookie, PAGE):
+            async for name, _, child, _ in Paced(page):
+                names.add((child, name))
+            cookie = page[-1][1]
+    except FsError as e:
+        error = e
+    finally:
+        await fs.releasedir(handle)
+    left = iter(names)
+    while batch := [*islice(left, PAGE)]:
+        found = await read_current(fs.session, partial(_attributes, [child for child, _ in batch]))
+        async for child, name in Paced(batch):
+            if (attr := found.get(child)) and attr.nlink:
+                visit((name, fs.files.overlay(attr)))
+            elif attr := await fs.find(ino, name):  # Another file has replaced it.
+                visit((name, attr))
+    if error is not None:
+        raise error
+
+
+def _attributes(inos: list[int], txn: Txn) -> dict[int, Attr]:
+    """Read those of the inodes that exist. Raises one `Missing` for all of them."""
+    found = {}
+    absent: list[bytes] = []
+    for ino in inos:
+        try:
+            if (value := txn.get(items.inode_key(ino))) is not None:
+                found[ino] = Attr.decode(ino, value)
+        except Missing as e:
+            absent += e.hashes[:1]  # The others are a read-ahead.
+    if absent:
+        raise Missing(*dict.fromkeys(absent))
+    return found
+
+
 async def walk(
     fs: FileSystem,
     path: bytes,
@@ -141,22 +200,25 @@ async def walk(
     If a directory cannot be listed, the walk calls `on_error` and continues, or raises without it.
     `max_depth` limits the number of levels below the path.
     """
-    pending = [(path, attr, 0)]
-    while pending:
-        place, found, depth = pending.pop()
+    # Each directory on the way has the length of its part of `prefix`, and its remaining entries.
+    prefix, levels = b"", [(0, Paced([(path, attr)]))]
+    while levels:
+        length, entries = levels[-1]
+        if (entry := await anext(entries, None)) is None:
+            levels.pop()
+            continue
+        place, found = prefix[:length] + entry[0], entry[1]
         yield place, found
-        if found.is_dir and depth != max_depth:
-            below: list[tuple[bytes, Attr]] = []
+        if found.is_dir and len(levels) - 1 != max_depth:
+            below = ScratchSorter[tuple[bytes, Attr]](Scratch())
             try:
-                async for entry in list_directory(fs, found.ino):
-                    below.append(entry)  # noqa: PERF401 - what was listed before an error counts
+                await visit_directory(fs, found.ino, found.size, below.add)
             except FsError as e:
                 if on_error is None:
                     raise
                 on_error(place, e)
-            below.sort(key=lambda entry: entry[0], reverse=True)
             prefix = place if place.endswith(b"/") or not place else place + b"/"
-            pending += [(prefix + name, a, depth + 1) for name, a in below]
+            levels.append((len(prefix), Paced(below)))
 
 
 async def make_directories(
@@ -200,19 +262,31 @@ async def usage_by_directory(
     on_error: OnError | None = None,
     progress: Callable[[int], None] | None = None,
 ) -> dict[bytes, tuple[int, int, int]]:
+    """Return `directory_usages` as a dictionary, which must fit into memory."""
+    return dict(await directory_usages(fs, path, attr, depth, on_error, progress))
+
+
+async def directory_usages(
+    fs: FileSystem,
+    path: bytes,
+    attr: Attr,
+    depth: int,
+    on_error: OnError | None = None,
+    progress: Callable[[int], None] | None = None,
+) -> ScratchList[tuple[bytes, tuple[int, int, int]]]:
     """Return the `disk_usage` of a path and of the directories up to `depth` levels below it.
 
     A directory comes after its subdirectories. A file counts where its first name is.
     """
     size = nodes = directories = 0
-    seen: set[int] = set()
+    seen = ScratchSet[int](Scratch())
     entered = [(path, 0, 0, 0)]  # one directory per level, with the totals before it
-    usage = {}
+    usage = ScratchList[tuple[bytes, tuple[int, int, int]]]()
 
     def leave(level: int) -> None:
         while len(entered) > level:
             place, *before = entered.pop()
-            usage[place] = size - before[0], nodes - before[1], directories - before[2]
+            usage.append((place, (size - before[0], nodes - before[1], directories - before[2])))
 
     async for place, found in walk(fs, path, attr, on_error):
         if depth and 0 < (level := len(split(place[len(path) :]))) <= depth:
@@ -296,7 +370,7 @@ async def path_of(fs: FileSystem, ino: int) -> bytes | None:
     """Return a current path of an inode, or None if it has none."""
     names: list[bytes] = []
     while ino != ROOT_INO:
-        found = await fs.session.read(partial(_primary_name, ino=ino))
+        found = await _primary_name(fs, ino)
         if found is None:
             return None
         ino, name = found
@@ -304,14 +378,20 @@ async def path_of(fs: FileSystem, ino: int) -> bytes | None:
     return b"/" + b"/".join(reversed(names))
 
 
-def _primary_name(txn: Txn, ino: int) -> tuple[int, bytes] | None:
+async def _primary_name(fs: FileSystem, ino: int) -> tuple[int, bytes] | None:
     """(directory, name) of an inode's first name."""
-    value = txn.get(items.inode_key(ino))
+    value = await fs.session.read(lambda txn: txn.get(items.inode_key(ino)))
     if value is None:
         return None
-    parent = items.Inode.decode(value).parent
-    for _, entries in txn.scan(items.group(parent, items.ENTRY)):
-        for name, number, _kind in items.decode_entries(entries):
-            if number == ino:
-                return parent, name
+    parent, after = items.Inode.decode(value).parent, b""
+
+    def next_page(txn: Txn) -> list[tuple[bytes, bytes]]:
+        return txn.scan(items.group(parent, items.ENTRY), after, PAGE)
+
+    while page := await fs.session.read(next_page):
+        after = page[-1][0]
+        for _, entries in page:
+            for name, number, _kind in items.decode_entries(entries):
+                if number == ino:
+                    return parent, name
     return None

@@ -97,13 +97,14 @@ def _name(volumes: Registry, now: int, use: str) -> str:
 
 @contextlib.asynccontextmanager
 async def reading(
-    cluster: Cluster, info: VolumeInfo, state: State, *, by: str
+    cluster: Cluster, info: VolumeInfo, state: State, *, by: str, pinned: bool = False
 ) -> AsyncIterator[None]:
     """Keep a restore point from expiring for the duration of the block.
 
-    If pinning fails, reading continues for as long as the restore point exists.
+    If pinning fails, reading continues for as long as the restore point exists. With `pinned`,
+    `state` is the caller's own pin, which the block takes over.
     """
-    held: list[State] = []
+    held = [state] if pinned else []
     error: Exception | None = None
     async with trio.open_nursery() as nursery:
         if not state.name or until(state.name) is not None:

@@ -57,6 +57,7 @@ T = TypeVar("T")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 CREATING, CREATED, DELETING = "creating", "created", "deleting"
 GENESIS_TIMEOUT = 15.0
+MAX_FOUND = 1000  # names that a registry remembers
 CHUNK_SIZE = 4 << 20
 SEALED_KEY = "secret"  # the parameter with an encrypted volume's wrapped key
 # Parameters that each attempt generates anew.
@@ -116,7 +117,7 @@ class Registry:
         """Use `open_registry`."""
         self.cluster = cluster
         self.session = session
-        self.found: dict[bytes, str] = {}  # ID -> name of each volume looked up, for errors
+        self.found: dict[bytes, str] = {}  # ID -> name of the last volumes found, for errors
 
     async def list(self) -> builtins.list[VolumeInfo]:
         """All volumes, by name."""
@@ -148,7 +149,10 @@ class Registry:
             )
         if info.state == DELETING:
             raise VolumeNotFound(f"volume {name!r} is being deleted")
+        self.found.pop(info.volume_id, None)
         self.found[info.volume_id] = name
+        if len(self.found) > MAX_FOUND:
+            del self.found[next(iter(self.found))]
         return info
 
     async def read(self, op: Callable[[Txn], T]) -> T:

@@ -6,11 +6,16 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from dfs.client.filesystem import FileSystem
-from dfs.client.paths import OnError, list_directory, resolve_parent
+from dfs.client.paths import OnError, resolve_parent
 from dfs.client.posix.attributes import Attr
 from dfs.errors import FsError
+from dfs.volume.items import DIR
 
 PARALLEL = 12  # files removed at once: their commits go out together
+PAGE = 256  # names per read
+BATCH = 250_000  # names in memory (40 MB), besides a page for each level of the tree
+
+_Names = list[tuple[int, bytes]]  # (inode, name)
 
 
 async def remove_tree(
@@ -54,43 +59,63 @@ class _TreeRemoval:
         if not attr.is_dir:
             await self._remove(self._fs.unlink, parent, name)
             return
-        # (directory, name, inode, whether its subdirectories are above it on the stack)
-        pending = [(parent, name, attr.ino, False)]
+        # (directory, name, inode, the cookie at which its listing continues or None at the end)
+        pending: list[tuple[int, bytes, int, int | None]] = [(parent, name, attr.ino, 0)]
         while pending:
-            parent, name, ino, emptied = pending.pop()
-            if not emptied:
-                pending.append((parent, name, ino, True))
+            parent, name, ino, cookie = pending.pop()
+            if cookie == 0:
                 self._above.append(name)
-                pending += [(ino, child, below, False) for child, below in await self._empty(ino)]
+            if cookie is not None:
+                files, directories, cookie = await self._list(ino, cookie, BATCH - len(pending))
+                pending.append((parent, name, ino, cookie))
+                pending += [(ino, child, below, 0) for below, child in reversed(directories)]
+                await self._unlink(ino, files)
                 continue
             self._above.pop()
             if ino in self._kept:
+                self._kept.remove(ino)
                 self._kept.add(parent)
             else:
                 await self._remove(self._fs.rmdir, parent, name)
 
-    async def _empty(self, ino: int) -> list[tuple[bytes, int]]:
-        """Remove the files of a directory, several at once; returns its subdirectories."""
-        files: list[bytes] = []
-        directories: list[tuple[bytes, int]] = []
+    async def _list(self, ino: int, cookie: int, limit: int) -> tuple[_Names, _Names, int | None]:
+        """List about `limit` names, and at least a page: (files, subdirectories, next cookie).
+
+        Both lists are in inode order. In the order of the listing, each removal from a large
+        directory would fetch a tree leaf of its own, and each checkpoint would rewrite them all.
+        """
+        files: _Names = []
+        directories: _Names = []
+        resume_at = None
         try:
-            async for name, attr in list_directory(self._fs, ino):
-                if attr.is_dir:
-                    directories.append((name, attr.ino))
-                else:
-                    files.append(name)
+            handle = await self._fs.opendir(ino)
+            try:
+                while page := await self._fs.readdir_names(handle, cookie, PAGE):
+                    for name, _, child, kind in page:
+                        (directories if kind == DIR else files).append((child, name))
+                    cookie = page[-1][1]  # a page has all the names with this cookie
+                    if len(files) + len(directories) >= limit:
+                        resume_at = cookie
+                        break
+                    await trio.lowlevel.checkpoint()  # cached pages do not yield
+            finally:
+                await self._fs.releasedir(handle)
         except FsError as e:
             self._failed(ino, b"", e)
-        left = iter(files)
+        return sorted(files), sorted(directories), resume_at
+
+    async def _unlink(self, ino: int, files: _Names) -> None:
+        """Remove files of a directory, several at once. This empties the list."""
+        files.reverse()
 
         async def work() -> None:
-            for name in left:
-                await self._remove(self._fs.unlink, ino, name)
+            while files:
+                await self._remove(self._fs.unlink, ino, files.pop()[1])
+                await trio.lowlevel.checkpoint_if_cancelled()  # under a lease, unlink never waits
 
         async with trio.open_nursery() as nursery:
             for _ in files[:PARALLEL]:
                 nursery.start_soon(work)
-        return directories
 
     async def _remove(
         self, how: Callable[[int, bytes], Awaitable[Attr]], parent: int, name: bytes

@@ -5,10 +5,12 @@ import os
 from pathlib import Path
 
 from dfs.auth.local_trust import VARIABLE, LocalTrust
+from dfs.base.sizes import parse_bytes
 from dfs.cluster.address import is_address
+from dfs.cluster.map import METADATA
 from dfs.daemon.datadir import PROGRAMS
 from dfs.daemon.metrics import parse_listen
-from dfs.errors import ConfigError
+from dfs.errors import ConfigError, InvalidArgument
 from dfs.system.configfile import (
     DAEMON,
     Check,
@@ -24,11 +26,28 @@ from dfs.system.configfile import (
 LEVELS = ("debug", "info", "warning", "error")
 USERS = "local-users"
 METRICS_OFFSET = "DFS_METRICS_PORT_OFFSET"
+INDEX_MEMORY, INDEX_VARIABLE = "index-memory", "DFS_INDEX_MEMORY"
+MIN_INDEX_MIB = 16
 
 
 def _address(text: str) -> None:
     if not is_address(text):
         raise ConfigError(f"must be tcp://HOST:PORT or unix:///PATH, not {format_value(text)}")
+
+
+def _index_bytes(text: str) -> int:
+    advice = f"the index memory must be a size of {MIN_INDEX_MIB}M or more, not {text!r}"
+    try:
+        size = parse_bytes(text)
+    except InvalidArgument:
+        raise ConfigError(advice) from None
+    if size < MIN_INDEX_MIB << 20:
+        raise ConfigError(advice)
+    return size
+
+
+def _misplaced(_value: object) -> str:
+    raise ConfigError("only the metadata daemon has this option: move it to [metadata]")
 
 
 # The options that `dfs.toml` may set: all except --data, --map and --config.
@@ -40,7 +59,18 @@ OPTIONS: dict[str, Check] = {
     "audit": text("audit", check_absolute_path),
     "audit-opens": switch("audit-opens"),
     "log-level": text("log-level", one_of(*LEVELS)),
+    INDEX_MEMORY: text(INDEX_MEMORY, _index_bytes),
 }
+
+
+def options_of(table: str) -> dict[str, Check]:
+    """The checks for the options in one table of `dfs.toml`."""
+    return OPTIONS if table == PROGRAMS[METADATA] else OPTIONS | {INDEX_MEMORY: _misplaced}
+
+
+def service_options(args: argparse.Namespace) -> dict[str, int]:
+    """The keyword arguments for the service of the daemon's role; raises `ConfigError`."""
+    return {"index_bytes": _index_bytes(args.index_memory)} if "index_memory" in args else {}
 
 
 def parse_arguments(role: str, argv: list[str] | None) -> argparse.Namespace:
@@ -55,11 +85,12 @@ def parse_arguments(role: str, argv: list[str] | None) -> argparse.Namespace:
         return given
     words: dict[str, str] = {}
     for table in (DAEMON, PROGRAMS[role]):
-        found, problems = file.as_arguments(table, OPTIONS)
+        found, problems = file.as_arguments(table, options_of(table))
         raise_problems(problems)
         words.update(found)
-    if os.environ.get(VARIABLE):
-        words.pop(USERS, None)
+    for option, variable in ((USERS, VARIABLE), (INDEX_MEMORY, INDEX_VARIABLE)):
+        if os.environ.get(variable):
+            words.pop(option, None)
     # The values from the file become the defaults of the real command line.
     defaults = parser.parse_args([*words.values(), f"--data={given.data}"])
     return parser.parse_args(argv, defaults)
@@ -141,4 +172,14 @@ def make_parser(role: str) -> argparse.ArgumentParser:
     parser.add_argument(
         "--log-level", default="info", choices=LEVELS, help="lowest level of the messages to log"
     )
+    if role == METADATA:
+        parser.add_argument(
+            "--index-memory",
+            metavar="SIZE",
+            default=os.environ.get(INDEX_VARIABLE) or "128M",
+            help=(
+                "most memory for the indexes and filters of the metadata store; can also be set"
+                f" with {INDEX_VARIABLE}"
+            ),
+        )
     return parser

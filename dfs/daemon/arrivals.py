@@ -63,9 +63,10 @@ class ArrivalLog:
         self._forget(min(number, upto))
         for found in sorted(self._cycles):
             if number <= found <= upto:
-                names = self._cycles[found][at if found == number else 0 :][:limit]
+                start = at if found == number else 0
+                names = self._cycles[found][start : start + limit]
                 if names:
-                    at = len(names) + (at if found == number else 0)
+                    at = start + len(names)
                     return pack((self._run, None, found, at)), names
         return pack((self._run, None, number, at)), []
 

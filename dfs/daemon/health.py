@@ -42,6 +42,7 @@ class Health:
         self.disk_fault = ""  # the verdict of the `DiskProbe`, which runs on another thread
         self.trends = Trends()
         self.catching_up: HealthCheck = lambda: ""  # why a healthy daemon is not ready yet
+        self.resources: Callable[[], object] = tuple  # `ProcessResources.measure` in a real daemon
 
     def add(self, check: HealthCheck, *, after: float = 0.0, code: str = "DAEMON_FAILING") -> None:
         """Register a cheap check that returns a description of a problem, or "".
@@ -80,6 +81,7 @@ class Health:
             "catching_up": self.catching_up(),
             "disk_fault": self.disk_fault,
             "exit_reason": self.exit_reason,
+            "resources": self.resources(),
             "awake": self.trends.awake(self._clock.monotonic()),
             **self.trends.fields(),
         }

@@ -33,7 +33,7 @@ from dfs.cluster.disks import misplacement
 from dfs.cluster.eras import era_of
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
 from dfs.daemon import trends
-from dfs.daemon.arguments import metrics_address, parse_arguments
+from dfs.daemon.arguments import metrics_address, parse_arguments, service_options
 from dfs.daemon.datadir import (
     MARKER,
     PROGRAMS,
@@ -53,6 +53,7 @@ from dfs.daemon.metrics import (
     measure_rpc,
     metrics_handler,
 )
+from dfs.daemon.resources import ProcessResources
 from dfs.disk.real import RealDisk
 from dfs.disk.reserving import ReservingDisk
 from dfs.env import Disk, Env
@@ -157,7 +158,7 @@ def _run(role: str, make: MakeService, args: argparse.Namespace) -> None:
         timeslice.set_timeslice(timeslice.SHORT)
         service = _Daemon(
             role,
-            make,
+            partial(make, **service_options(args)),
             marker.number,
             address,
             args.insecure_listen_any,
@@ -299,6 +300,7 @@ class _Daemon:
         service: DaemonService,
     ) -> None:
         service.health.exit_reason = read_exit_reason(disk, env.clock)
+        service.health.resources = ProcessResources().measure
         if self.misplaced:
             log.warning("%s", self.misplaced)
             service.health.warnings.append(("DISK_MISPLACED", self.misplaced))

@@ -308,9 +308,11 @@ class RealDisk:
             os.close(self._lock)
             self._lock = -1
 
-    def open(self, name: str, *, create: bool = False, truncate: bool = False) -> RealFile:
+    def open(
+        self, name: str, *, create: bool = False, truncate: bool = False, read_only: bool = False
+    ) -> RealFile:
         """See `Disk.open`."""
-        flags = os.O_RDWR | os.O_CLOEXEC
+        flags = (os.O_RDONLY if read_only else os.O_RDWR) | os.O_CLOEXEC
         if create:
             flags |= os.O_CREAT
         if truncate:

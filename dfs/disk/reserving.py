@@ -74,9 +74,13 @@ class ReservingDisk(RealDisk):
     def _file(self, fd: int, path: str) -> RealFile:
         return _ReservingFile(fd, path, self)
 
-    def open(self, name: str, *, create: bool = False, truncate: bool = False) -> RealFile:
+    def open(
+        self, name: str, *, create: bool = False, truncate: bool = False, read_only: bool = False
+    ) -> RealFile:
         """See `Disk.open`."""
-        return self.with_reserve(0, super().open, name, create=create, truncate=truncate)
+        return self.with_reserve(
+            0, super().open, name, create=create, truncate=truncate, read_only=read_only
+        )
 
     def rename(self, old: str, new: str) -> None:
         """See `Disk.rename`."""

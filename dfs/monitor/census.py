@@ -7,8 +7,10 @@ only if erasing a disk would leave them without a spare copy.
 
 import errno
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import islice
 
 import trio
 
@@ -18,6 +20,7 @@ from dfs.client import states
 from dfs.client.chunks import replica_check
 from dfs.client.connect import Cluster
 from dfs.client.history.damage import decodable_uses
+from dfs.client.history.tree_walk import TreeWalk
 from dfs.client.losses import chunk_uses, read_page
 from dfs.client.session.fixed import FixedSession
 from dfs.cluster.address import is_nowhere
@@ -25,40 +28,50 @@ from dfs.cluster.availability import DaemonKey
 from dfs.cluster.chunk_replicas import replicas_of
 from dfs.cluster.map import CHUNK, METADATA, ROLES, Row
 from dfs.errors import Busy, DfsError, FsError, NoQuorum
+from dfs.monitor.missing_objects import MissingObjects, MissingUse
 from dfs.monitor.observation import ClusterObservation
 from dfs.monitor.replicas import TIMEOUT, best_replicas, peek
-from dfs.volume.node import decode
+from dfs.system.scratch import Scratch, ScratchSet
+from dfs.volume.node import TreeNode, decode
 
 BATCH = {CHUNK: 1000, METADATA: 128}  # IDs in one request
+USES = 10_000  # references to chunks that are located together
 REPEATS = 4  # passes that may follow the first one, to confirm what is missing
 NEWEST = 1 << 62  # a journal position that no replica has reached
+
+
+class _CensusWalk(TreeWalk):
+    """A walk that gets its nodes from a function, which leaves out the missing ones."""
+
+    def __init__(
+        self, cluster: Cluster, load: Callable[[Sequence[bytes]], Awaitable[dict[bytes, TreeNode]]]
+    ) -> None:
+        super().__init__(cluster)
+        self._loader = load
+
+    async def _load(self, names: Sequence[bytes]) -> dict[bytes, TreeNode]:
+        return await self._loader(names)
 
 
 @dataclass(slots=True)
 class VolumeCensus:
     """What a census has found in one volume. An *object* is a chunk or a tree node."""
 
-    missing: dict[bytes, str] = field(default_factory=dict)  # unreadable object -> role
-    current: set[bytes] = field(default_factory=set)  # those of them in the current state
+    missing: MissingObjects = field(default_factory=MissingObjects)
     points: list[states.State] = field(default_factory=list)
-    parents: dict[bytes, list[bytes]] = field(default_factory=dict)  # of nodes and missing chunks
+    walk: TreeWalk | None = None  # over the restore points, if they lack anything
     short: bool = False  # a readable object has too few copies on working disks
     exposed: bool = False  # and such an object cannot lose another one
     lacking: Counter[DaemonKey] = field(default_factory=Counter)  # copies for each to fetch
     depends: bool = False  # an object cannot be read without the daemons that are `leaving`
-    verified: set[tuple[bytes, int]] = field(default_factory=set)  # intact copies: ID, node
+    verified: ScratchSet[bytes] = field(default_factory=lambda: ScratchSet(Scratch()))  # copies
 
-    def missing_nodes(self) -> set[bytes]:
-        """The unreadable tree nodes. They hide other objects from the census."""
-        return {name for name, role in self.missing.items() if role == METADATA}
-
-    def points_with(self, objects: Iterable[bytes]) -> list[states.State]:
+    def points_with(self, uses: Iterable[MissingUse]) -> list[states.State]:
         """The restore points that contain any of these missing objects."""
-        reached, level = set[bytes](), set(objects)
-        while level:
-            reached |= level
-            level = {parent for x in level for parent in self.parents.get(x, ())} - reached
-        return [point for point in self.points if point.root in reached]
+        nodes, roots = (use.node for use in uses if not use.current), set[bytes]()
+        while self.walk and (batch := set(islice(nodes, USES))):
+            roots.update(point.root for point in self.walk.containing(batch, self.points))
+        return [point for point in self.points if point.root in roots]
 
 
 class CensusTaker:
@@ -102,29 +115,36 @@ class CensusTaker:
         for _ in range(REPEATS):
             self._registry = None
             earlier, found = found, await self._pass(volume)
-            if not found.missing or found.missing_nodes() == earlier.missing_nodes():
-                found.missing = {x: its for x, its in found.missing.items() if x in earlier.missing}
-                found.current.intersection_update(earlier.missing)
+            if not found.missing or found.missing.has_same_nodes(earlier.missing):
+                found.missing.confirm(earlier.missing)
                 return found
         raise Busy("its metadata kept moving during the audit: try again later")
 
     async def _pass(self, volume: bytes) -> VolumeCensus:
-        async with self._opening:
-            self._registry = registry = self._registry or await self._newest(SYSTEM_VOLUME)
         found = VolumeCensus()
-        found.points = await registry.read(
-            lambda txn: [*states.history(txn, volume), *states.snapshots(txn, volume)]
-        )
-        await self._walk(found, [point.root for point in found.points], with_chunks=True)
         session = FixedSession(self._cluster, volume, {"salt": b""}, b"", 0, deadline=TIMEOUT)
-        failure = None
-        try:
-            await self._newest(volume, session)
-        except FsError as e:  # The walk finds out which tree node is missing.
-            failure = e
-        # Later journal entries may have replaced the chunks of this tree.
-        found.current = await self._walk(found, [session.view.root], with_chunks=False)
-        if not found.current:
+        failure: FsError | None = None
+
+        async def restore_points() -> list[states.State]:
+            async with self._opening:
+                known = None if found.missing else self._registry
+                self._registry = registry = known or await self._newest(SYSTEM_VOLUME)
+            found.points = await registry.read(
+                lambda txn: [*states.history(txn, volume), *states.snapshots(txn, volume)]
+            )
+            return found.points
+
+        async def checkpoint() -> list[states.State]:
+            nonlocal failure
+            failure = None
+            try:
+                await self._newest(volume, session)
+            except FsError as e:  # The walk finds out which tree node is missing.
+                failure = e
+            return [states.State(0, 0, session.view.root)]
+
+        found.walk = await self._follow(found, restore_points, current=False)
+        if not await self._follow(found, checkpoint, current=True):
             if failure:
                 raise failure
             await self._scan(found, volume, session)
@@ -135,31 +155,66 @@ class CensusTaker:
             raise NoQuorum(f"no node with the journal of volume {volume.hex()} answers")
         return await peek(self._cluster, volume, self._replicas[volume]._replace(seq=NEWEST), known)
 
+    async def _follow(
+        self,
+        found: VolumeCensus,
+        newest: Callable[[], Awaitable[list[states.State]]],
+        *,
+        current: bool,
+    ) -> TreeWalk | None:
+        """Count the trees that `newest` names, and return the walk if they lack anything.
+
+        Trees are collected during every long walk. The walk therefore continues into their
+        successors, at the cost of the differences, and forgets what only the former trees lack.
+        """
+        walk = _CensusWalk(self._cluster, partial(self._count_nodes, found, current))
+        trees = await newest()
+
+        def lacks() -> bool:
+            return any(use.current == current for use in found.missing)
+
+        def needed(node: bytes) -> bool:
+            return bool(walk.containing([node], trees))
+
+        await self._walk(found, walk, trees, current)
+        for _ in range(REPEATS):
+            if not lacks():
+                break
+            former, trees = trees, await newest()
+            await self._walk(found, walk, trees, current)
+            if {tree.root for tree in former} <= {tree.root for tree in trees}:
+                break
+            await found.missing.retain(needed, current=current)
+        return walk if lacks() else None
+
     async def _walk(
-        self, found: VolumeCensus, roots: Sequence[bytes], *, with_chunks: bool
-    ) -> set[bytes]:
-        """Count the nodes of these trees, and return the missing ones."""
-        todo = sorted(set(filter(None, roots)))
-        visited, missing = set(todo), set[bytes]()
-        while todo:
-            batch = [todo.pop() for _ in range(min(len(todo), BATCH[METADATA]))]
-            missing |= await self._count(found, METADATA, batch)
-            present = [name for name in batch if name not in missing]
-            leaves: dict[bytes, list[bytes]] = defaultdict(list)  # by chunk
-            for name, data in (await self._cluster.blobs.get_many(present)).items():
-                node = decode(data)
-                if node.level:
-                    for child in node.values:
-                        found.parents.setdefault(child, []).append(name)
-                    todo += [child for child in node.values if child not in visited]
-                    visited.update(node.values)
-                elif with_chunks:
-                    page = [*zip(node.keys, node.values, strict=True)]
-                    for chunk_id, _ in decodable_uses(page):  # Restore points cannot be repaired.
-                        leaves[chunk_id].append(name)
-            for chunk_id in await self._count(found, CHUNK, leaves):
-                found.parents.setdefault(chunk_id, []).extend(leaves[chunk_id])
-        return missing
+        self, found: VolumeCensus, walk: TreeWalk, trees: list[states.State], current: bool
+    ) -> None:
+        """Count the unvisited nodes of these trees, and the chunks of restore points."""
+        uses: list[tuple[bytes, bytes]] = []  # chunk, leaf
+
+        async def count_chunks() -> None:
+            missing = await self._count(found, CHUNK, dict(uses))
+            found.missing.add(MissingUse(x, CHUNK, False, leaf) for x, leaf in uses if x in missing)
+            uses.clear()
+
+        async for leaf, page in walk.leaves(sorted(tree.root for tree in trees)):
+            if not current:  # Later journal entries may have replaced the chunks of a checkpoint.
+                # Restore points cannot be repaired, so malformed items are skipped.
+                uses.extend((chunk_id, leaf) for chunk_id, _ in decodable_uses(page))
+            if len(uses) >= USES:
+                await count_chunks()
+        if uses:
+            await count_chunks()
+
+    async def _count_nodes(
+        self, found: VolumeCensus, current: bool, names: Sequence[bytes]
+    ) -> dict[bytes, TreeNode]:
+        """Count tree nodes, and return the readable ones."""
+        missing = await self._count(found, METADATA, names)
+        found.missing.add(MissingUse(name, METADATA, current, name) for name in missing)
+        blobs = await self._cluster.blobs.get_many([x for x in names if x not in missing])
+        return {name: decode(data) for name, data in blobs.items()}
 
     async def _scan(self, found: VolumeCensus, volume: bytes, session: FixedSession) -> None:
         """Count the chunks of the current state."""
@@ -174,7 +229,8 @@ class CensusTaker:
                 page = await read_page(session, start)
             if not page:
                 return
-            found.current |= await self._count(found, CHUNK, dict(chunk_uses(page)))
+            missing = await self._count(found, CHUNK, dict(chunk_uses(page)))
+            found.missing.add(MissingUse(name, CHUNK, True, b"") for name in missing)
             start = page[-1][0] + b"\0"
 
     async def _count(self, found: VolumeCensus, role: str, names: Iterable[bytes]) -> set[bytes]:
@@ -185,8 +241,9 @@ class CensusTaker:
         if self._erase and role == CHUNK:  # Tree nodes are verified whenever they are located.
             last = [x for name in parts for x in self._last_copies(name, homes, holders)]
             await self._verify(found, last)
-            for part, number in set(last) - found.verified:
-                holders[part].discard(number)
+            for part, number in last:
+                if _copy_key(part, number) not in found.verified:
+                    holders[part].discard(number)
         working, leaving, missing = self._working[role], self._leaving[role], set()
         for name, ids in parts.items():
             scheme = scheme_of(name) if role == CHUNK else None
@@ -209,7 +266,6 @@ class CensusTaker:
                 found.exposed |= sound <= needed
                 absent = (n for part in ids for n in homes[part] if n not in holders[part])
                 found.lacking.update((n, role) for n in absent if n in working)
-        found.missing.update(dict.fromkeys(missing, role))
         return missing
 
     def _last_copies(
@@ -226,7 +282,7 @@ class CensusTaker:
 
     async def _verify(self, found: VolumeCensus, copies: list[tuple[bytes, int]]) -> None:
         """Have the servers read these copies. They also begin to repair the corrupt ones."""
-        pending = (copy for copy in copies if copy not in found.verified)
+        pending = (copy for copy in copies if _copy_key(*copy) not in found.verified)
         errors: list[DfsError] = []
 
         async def work() -> None:
@@ -241,7 +297,7 @@ class CensusTaker:
                     nursery.cancel_scope.cancel()
                     return
                 if state == replica_check.GOOD:
-                    found.verified.add((part, number))
+                    found.verified.add(_copy_key(part, number))
 
         async with trio.open_nursery() as nursery:
             for _ in range(replica_check.PARALLEL):
@@ -297,6 +353,10 @@ class CensusTaker:
         if held and failed and role == CHUNK:  # The index is in memory, and outlives the disk.
             await call(address, "chunk.get", (held[0], 0, 1), timeout=timeout)
         return held
+
+
+def _copy_key(part: bytes, number: int) -> bytes:
+    return part + number.to_bytes(8)
 
 
 def _copies(held: list[set[int]], among: set[int]) -> int:

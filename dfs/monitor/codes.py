@@ -369,11 +369,16 @@ _TYPES = (
     CheckType(
         "LIMIT_NEAR",
         WARNING,
-        "A fixed limit is nearly used up",
+        "A limit is nearly used up",
         "80 % are used of a node's session IDs or records of deleted volumes, of a volume's open"
         " sessions, snapshots or starts of site workers, or of the cluster's node numbers or map"
-        " changes. At the limit, requests for more are refused; sites only become slower.",
-        "Replace the node, unmount clients, delete snapshots, link the sites anew or move to a new"
+        " changes. At the limit, requests for more are refused; sites only become slower."
+        " The same warning covers a metadata node's index memory, beyond which lookups become"
+        " slow, and the tree nodes that it holds for nodes that are down. It also covers each"
+        " daemon's open files and memory, and the number of disks for which dfs is designed.",
+        "For index memory or open files, raise `index-memory` or `LimitNOFILE`. For a daemon's"
+        " memory, raise its cgroup's limit or free memory on its machine. Otherwise,"
+        " replace the node, unmount clients, delete snapshots, link the sites anew or move to a new"
         " cluster, as docs/reference/counters.md describes.",
         "reference/counters.md#limits-with-a-warning",
     ),

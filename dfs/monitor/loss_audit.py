@@ -7,6 +7,7 @@ state of the volumes unknown until they have been audited again.
 
 import logging
 from collections.abc import Iterator
+from itertools import groupby
 
 import trio
 
@@ -22,6 +23,7 @@ from dfs.client.registry import CREATED
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import DfsError
 from dfs.monitor.census import CensusTaker, VolumeCensus
+from dfs.monitor.missing_objects import MissingUse
 from dfs.monitor.observation import AuditResult, ClusterObservation
 from dfs.monitor.replicas import TIMEOUT
 from dfs.monitor.report import VolumeSummary
@@ -60,6 +62,7 @@ class LossAudit:
             await self._audit(seen, due, errors)
         basis = _basis(seen)
         self._results = {v.id: self._results[v.id] for v in seen.volumes if v.id in self._results}
+        self._rest_until = {k: t for k, t in self._rest_until.items() if t > trio.current_time()}
         # Damage is reported until an audit shows that it is gone.
         seen.audits = {k: r for k, r in self._results.items() if r.basis == basis or r.damaged}
         seen.unaudited = {
@@ -176,23 +179,39 @@ def _judge(
     result: AuditResult, found: VolumeCensus, taker: CensusTaker, previous: AuditResult
 ) -> AuditResult:
     """Tell lost objects from those that a silent daemon may have, and fill in `result`."""
-    silent = {role: taker.silent(role) for role in set(found.missing.values())}
-    known = set(previous.lost)
-    lost = {name for name, role in found.missing.items() if name in known or not silent[role]}
-    away = found.missing.keys() - lost
-    in_files = {name for name in lost & found.current if found.missing[name] == CHUNK}
-    damaged = found.points_with(lost)
+    silent, known = {role: taker.silent(role) for role in (CHUNK, METADATA)}, set(previous.lost)
+
+    def is_lost(use: MissingUse) -> bool:
+        return use.id in known or not silent[use.role]
+
+    in_files: list[bytes] = []
+    others: list[bytes] = []
+    away: set[str] = set()  # roles
+    lost_chunks, lost_tree, files_away = 0, False, False
+    for _, uses in groupby(found.missing, key=lambda use: use.id):
+        use = max(uses)  # a current one, if there is any
+        if not is_lost(use):
+            away.add(use.role)
+            files_away |= bool(use.current)
+            continue
+        in_file = bool(use.current) and use.role == CHUNK
+        lost_chunks += in_file
+        lost_tree |= bool(use.current) and not in_file
+        if len(named := in_files if in_file else others) < MAX_LOST:
+            named.append(use.id)
+    damaged = found.points_with(filter(is_lost, found.missing))
     snapshots = _snapshot_names(damaged)
-    roles = sorted({found.missing[name] for name in away})
     return result._replace(
-        lost=(*sorted(in_files), *sorted(lost - in_files))[:MAX_LOST],
-        lost_chunks=len(in_files),
-        lost_tree=bool(lost & found.current - in_files),
+        lost=(*in_files, *others)[:MAX_LOST],
+        lost_chunks=lost_chunks,
+        lost_tree=lost_tree,
         damaged_snapshots=snapshots,
         damaged_history=len(damaged) - len(snapshots),
-        files_away=bool(away & found.current),
-        snapshots_away=_snapshot_names(found.points_with(away)),
-        awaited=tuple((number, role) for role in roles for number in silent[role]),
+        files_away=files_away,
+        snapshots_away=_snapshot_names(
+            found.points_with(x for x in found.missing if not is_lost(x))
+        ),
+        awaited=tuple((number, role) for role in sorted(away) for number in silent[role]),
         short=found.short,
         exposed=found.exposed,
         lacking=tuple(sorted(found.lacking.items())),

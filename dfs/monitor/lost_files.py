@@ -11,15 +11,16 @@ from typing import NamedTuple
 import trio
 
 from dfs.client.connect import Cluster
-from dfs.client.losses import PAGE, Links, chunk_uses, note_links, read_page
+from dfs.client.losses import PAGE, chunk_uses, read_page
 from dfs.client.session.fixed import FixedSession
 from dfs.errors import DfsError
 from dfs.monitor.replicas import ReplicaPosition, peek
-from dfs.volume.check import Findings
+from dfs.volume.inode_names import InodeNames
 
 # a changed volume is scanned again after this many times the duration of its scan
 RESCAN_FACTOR = 10
 REST_IF_INTACT = 600.0  # seconds, at least; only a restore can bring a lost chunk back into use
+MAX_FILES = 10_000  # that are named in one volume; any number of files may share a chunk
 
 
 class _ScanResult(NamedTuple):
@@ -27,6 +28,7 @@ class _ScanResult(NamedTuple):
     chunks: frozenset[bytes]
     rest_until: float
     files: dict[str, int]  # path -> lost bytes
+    complete: bool
 
 
 class _VolumeScan:
@@ -38,30 +40,32 @@ class _VolumeScan:
         self._began = trio.current_time()
         self._start = b""
         self._lost: Counter[int] = Counter()
-        self._links: Links | None = None  # in the second pass
+        self._links: InodeNames | None = None  # in the second pass
 
     async def run(self) -> _ScanResult:
         while True:
             await trio.lowlevel.checkpoint()
             page = await read_page(self._session, self._start)
             if self._links is not None:
-                note_links(page, self._lost, self._links)
+                self._links.read(page, self._lost)
             else:
                 for chunk_id, (ino, _, length) in chunk_uses(page):
-                    if chunk_id in self._chunks:
+                    if chunk_id in self._chunks and (
+                        ino in self._lost or len(self._lost) < MAX_FILES
+                    ):
                         self._lost[ino] += length
             if len(page) == PAGE:
                 self._start = page[-1][0] + b"\0"
             elif self._lost and self._links is None:
-                self._start, self._links = b"", {}
+                self._start, self._links = b"", InodeNames()
             else:
-                return self._result(self._links or {})
+                return self._result(self._links or InodeNames())
 
-    def _result(self, links: Links) -> _ScanResult:
-        names, now = Findings(links=links), trio.current_time()
-        files = {names.path(ino): size for ino, size in self._lost.items() if ino in links}
+    def _result(self, names: InodeNames) -> _ScanResult:
+        now, complete = trio.current_time(), len(self._lost) < MAX_FILES
+        files = {names.path(ino): size for ino, size in self._lost.items() if ino in names}
         rest = max(RESCAN_FACTOR * (now - self._began), 0 if files else REST_IF_INTACT)
-        return _ScanResult(self._session.view.seq, self._chunks, now + rest, files)
+        return _ScanResult(self._session.view.seq, self._chunks, now + rest, files, complete)
 
 
 class LostFileSearch:
@@ -98,6 +102,7 @@ class LostFileSearch:
         self, chunks: frozenset[bytes], names: Mapping[bytes, str]
     ) -> tuple[dict[str, int], bool]:
         """Return the lost bytes by VOLUME:/PATH, and whether all named volumes were searched."""
-        results = {names[key]: result for key, result in self._results.items() if key in names}
+        self._results = {key: result for key, result in self._results.items() if key in names}
+        results = {names[key]: result for key, result in self._results.items()}
         files = {f"{name}:{path}": n for name, r in results.items() for path, n in r.files.items()}
-        return files, sum(result.chunks >= chunks for result in results.values()) == len(names)
+        return files, sum(r.complete and r.chunks >= chunks for r in results.values()) == len(names)

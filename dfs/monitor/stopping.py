@@ -83,15 +83,15 @@ async def objections(
         except DfsError as e:
             failures[volume.name] = e
             continue
-        roles = set(census.missing.values())
+        roles = {use.role for use in census.missing}
         if census.depends:
             text = f"some of its data would be {'lost' if erase else 'unreadable'}"
             found.append(StopObjection(DATA if erase else AVAILABILITY, volume.name, text))
         elif erase and any((n, its) in gone for its in roles for n in taker.silent(its)):
             text = "some of its data is on no running daemon, and may be on these disks"
             found.append(StopObjection(DATA, volume.name, text))
-        elif (hidden := census.missing_nodes()) and (
-            taker.silent(METADATA) or hidden & census.current
+        elif METADATA in roles and (
+            taker.silent(METADATA) or any(x.current and x.role == METADATA for x in census.missing)
         ):
             text = "a part of its metadata cannot be read, so its data cannot be located"
             found.append(StopObjection(UNKNOWN, volume.name, text))

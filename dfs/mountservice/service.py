@@ -24,6 +24,7 @@ from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.mount_list import MountList
 from dfs.mountservice.mount_logs import MountLogRelay
 from dfs.mountservice.server import Routes, listen, serve
+from dfs.system.allocator import trim_heap_periodically
 from dfs.system.systemd import READY, notify
 
 log = logging.getLogger(__name__)
@@ -185,6 +186,7 @@ async def _run(
             await nursery.start(manager.run)
             nursery.start_soon(plugin.run)
             nursery.start_soon(relay.run)
+            nursery.start_soon(trim_heap_periodically)
             nursery.start_soon(machine.watch_containers)
             for path in sockets:  # the files remain after shutdown, so that clients keep retrying
                 await nursery.start(serve, listen(path), routes)

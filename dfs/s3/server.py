@@ -57,7 +57,6 @@ async def serving(file: Path, settings: GatewaySettings) -> AsyncIterator[str]:
                     log.info("metrics are at http://%s/metrics", address)
                 accept = partial(trio.serve_listeners, handler_nursery=requests)
                 accepting.start_soon(accept, partial(connections.serve, gateway.handle), listeners)
-                accepting.start_soon(allocator.trim_heap_periodically)
                 accepting.start_soon(volumes.budget.run)
                 systemd.notify(systemd.READY)
                 yield f"{'https' if settings.tls else 'http'}://{settings.host}:{port}"

@@ -7,6 +7,7 @@ replicas. Free memory returns to the kernel once a minute, so that a process shr
 
 import ctypes
 import gc
+from time import thread_time
 
 import trio
 
@@ -17,6 +18,7 @@ TRIM_ABOVE = 256 << 20  # bytes free at the top of the heap before the kernel ge
 TOP_PAD = 16 << 20  # bytes asked for at a time
 ARENAS = 2
 TRIM_INTERVAL = 60.0  # seconds
+FULL_COLLECTION_SHARE = 0.001  # of one core
 
 
 def tune_allocator() -> bool:
@@ -55,12 +57,19 @@ def trim_heap() -> bool:
 
 
 async def trim_heap_periodically() -> None:
-    """Once a minute, collect young reference cycles and trim the heap, until cancelled.
+    """Once a minute, collect reference cycles and trim the heap, until cancelled.
 
-    Every closed connection leaves cycles, and a quiet daemon's collector may not run for hours.
-    Collecting the young generations takes 15 ms per 100,000 objects; a full collection is too slow.
+    Every closed connection and session leaves cycles, and Python's own schedule counts new objects,
+    so it may never run in a quiet process. Only a full collection frees what lived for more than a
+    minute. It takes 30 ms per 100,000 objects, so a large heap gets it less often.
     """
+    full_at = trio.current_time()
     while True:
         await trio.sleep(TRIM_INTERVAL)
-        gc.collect(1)
+        if trio.current_time() < full_at:
+            gc.collect(1)
+        else:
+            began = thread_time()
+            gc.collect()
+            full_at = trio.current_time() + (thread_time() - began) / FULL_COLLECTION_SHARE
         trim_heap()

@@ -59,6 +59,14 @@ class MemoryCgroup:
         """Return the lowest limit in bytes, or None if none is below the machine's memory."""
         return min(filter(None, map(_limit_of, self.directories())), default=None)
 
+    def usage(self) -> tuple[int, int] | None:
+        """Return the bytes that the cgroup's processes hold and its limit, or None without one."""
+        if (limit := self.limit()) is None:
+            return None
+        stat = _counters(self.directories()[0] / "memory.stat")
+        names = ("total_rss", "total_shmem") if "total_rss" in stat else ("anon", "shmem")
+        return sum(stat.get(name, 0) for name in names), limit
+
     def spare(self) -> int:
         """Return the bytes that are free around this cgroup, less a reserve; may be negative.
 

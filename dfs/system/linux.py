@@ -15,8 +15,9 @@ _PR_SET_CHILD_SUBREAPER = 36  # <linux/prctl.h>
 _MFD_CLOEXEC = 1  # <linux/memfd.h>
 # System calls added since Linux 5.1 have the same number on x86, Arm, POWER, RISC-V and s390.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
-_FSOPEN, _FSCONFIG, _FSMOUNT = 430, 431, 432
+_FSOPEN, _FSCONFIG, _FSMOUNT, _FSPICK = 430, 431, 432, 433
 _FS_CLOEXEC, _FSCONFIG_CMD_CREATE = 1, 6  # <linux/mount.h>
+_FSPICK_EMPTY_PATH, _FSCONFIG_CMD_RECONFIGURE = 8, 7
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -58,6 +59,15 @@ def mount_detached(kind: str) -> int:
     try:
         _syscall(_FSCONFIG, context, _FSCONFIG_CMD_CREATE, 0, 0, 0)
         return _syscall(_FSMOUNT, context, _FS_CLOEXEC, 0)
+    finally:
+        os.close(context)
+
+
+def reconfigure(root: int) -> None:
+    """Remount a file system with unchanged options, given a descriptor of its mount's root."""
+    context = _checked(_libc.syscall(_FSPICK, root, b"", _FS_CLOEXEC | _FSPICK_EMPTY_PATH))
+    try:
+        _syscall(_FSCONFIG, context, _FSCONFIG_CMD_RECONFIGURE, 0, 0, 0)
     finally:
         os.close(context)
 

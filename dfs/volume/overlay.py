@@ -6,7 +6,7 @@ base's items in it. An item in the overlay always wins over a range, because del
 dropped all older items.
 """
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from dfs.volume.items import GROUP_SIZE, group_end
@@ -15,6 +15,7 @@ Item = tuple[bytes, bytes]
 Range = tuple[bytes, bytes, int]  # start, end, seq
 
 LOOKUP_BATCH = 64  # items that `merge` looks up together where the base has none
+FEW_UNSORTED = 32  # new keys that are inserted one by one; a sort compares all keys of the group
 
 
 class Overlay:
@@ -33,7 +34,7 @@ class Overlay:
         self.items: dict[bytes, tuple[int, bytes | None]] = {}
         self.ranges: dict[bytes, list[Range]] = {}
         self._index: dict[bytes, list[bytes]] = {}
-        self._unsorted: set[bytes] = set()
+        self._unsorted: dict[bytes, int] = {}  # group -> length of the sorted start of its index
 
     # ----------------------------------------------------------------------- writing
 
@@ -47,7 +48,7 @@ class Overlay:
                 self._index[group] = [key]
             else:
                 if key < keys[-1]:
-                    self._unsorted.add(group)
+                    self._unsorted.setdefault(group, len(keys))
                 keys.append(key)
         items[key] = (self.seq, value)
 
@@ -123,7 +124,7 @@ class Overlay:
         self.items = {}
         self.ranges = {}
         self._index = {}
-        self._unsorted = set()
+        self._unsorted = {}
 
     # ----------------------------------------------------------------------- reading
 
@@ -144,11 +145,25 @@ class Overlay:
         after = bisect_left(ranges, (key + b"\0",))
         return after > 0 and ranges[after - 1][1] > key
 
+    def next_visible(self, key: bytes, end: bytes | None) -> bytes:
+        """Return the first key from `key` on that no removed range hides, or any from `end` on."""
+        ranges = self.ranges.get(key[:GROUP_SIZE], [])
+        for at in range(max(bisect_left(ranges, (key + b"\0",)) - 1, 0), len(ranges)):
+            if not ranges[at][0] <= key < ranges[at][1] or (end is not None and key >= end):
+                break
+            key = ranges[at][1]
+        return key
+
     def indexed(self, group: bytes) -> list[bytes]:
         """Changed keys of a group that have a suffix, in order; the list is not to be changed."""
         if group in self._unsorted:
-            self._unsorted.discard(group)
-            self._index[group].sort()
+            keys, in_order = self._index[group], self._unsorted.pop(group)
+            if len(keys) - in_order > FEW_UNSORTED:
+                keys.sort()
+            else:
+                new, keys[in_order:] = keys[in_order:], ()
+                for key in new:
+                    insort(keys, key)
         return self._index.get(group) or []
 
     def keys(self, start: bytes, end: bytes | None) -> list[bytes]:

@@ -89,11 +89,17 @@ class KeyRangeIndex:
 
     __slots__ = ("_keys", "_overlay", "_own", "_values")
 
-    def __init__(self, view: View, start: bytes, end: bytes) -> None:
+    def __init__(
+        self, view: View, start: bytes, end: bytes, excerpt: Sequence[Item] | None = None
+    ) -> None:
+        """`excerpt` has sorted items of the view's tree, which is then not read."""
         self._overlay = view._overlay
         self._own = self._overlay.keys(start, end)
         self._keys: list[bytes] = []
         self._values: list[bytes] = []
+        if excerpt is not None:
+            self._keys, self._values = [k for k, _ in excerpt], [v for _, v in excerpt]
+            return
         for keys, values in tree.leaves(view.nodes.get, view.root, start, end):
             self._keys += keys
             self._values += values

@@ -15,22 +15,25 @@ consistent items alone, and applies these rules in order:
 
 The repair never guesses. Overlapping extents and lost link targets remain, and `dfs.volume.check`
 still reports them.
+
+`ExcerptRepair` makes the same plan from only the inodes that a check has singled out, so its memory
+grows with the damage and not with the volume.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from dfs.base.ids import ROOT_INO
 from dfs.errors import Corrupt
 from dfs.volume import items
-from dfs.volume.effects import DELETE, PUT, Effect
+from dfs.volume.check import LOST_FOUND, VolumeChecker, inode_fields
+from dfs.volume.effects import DELETE, DELETE_RANGE, PUT, Effect
+from dfs.volume.inode_names import Link
 from dfs.volume.items import DIR, LNK, REG, EntryRecord, Inode
 
-LOST_FOUND = b"lost+found"
 MODES = {DIR: 0o700, REG: 0o600, LNK: 0o777}
 XATTRS = 1  # INODE.flags: it has extended attributes, so they are removed with it
-
-Link = tuple[int, bytes]  # (directory, name)
 
 
 @dataclass(slots=True)
@@ -51,14 +54,7 @@ def plan(
     repair = _Repair(salt, now, mint)
     for key, value in content:
         repair.read(key, value)
-    repair.revive()
-    repair.check_names()
-    repair.check_directories()
-    repair.check_files()
-    repair.count()
-    return RepairPlan(
-        repair.difference(), [(kind, repair.show(text, ino)) for kind, text, ino in repair.done]
-    )
+    return repair.plan()
 
 
 class _Repair:
@@ -82,6 +78,21 @@ class _Repair:
         self.usage = b""
         self.lost_found = 0
         self.made: dict[int, None] = {}  # inodes: nothing in them was wrong
+        # The sound parts of the volume that were not loaded. Entries are counted by directory.
+        self.other_bytes = self.other_inodes = 0
+        self.other_entries: Counter[int] = Counter()
+        self.other_subdirs: Counter[int] = Counter()
+
+    def plan(self) -> RepairPlan:
+        """Apply the rules to the items that were read."""
+        self.revive()
+        self.check_names()
+        self.check_directories()
+        self.check_files()
+        self.count()
+        return RepairPlan(
+            self.difference(), [(kind, self.show(text, ino)) for kind, text, ino in self.done]
+        )
 
     def note(self, invariant: str, text: str, ino: int = 0) -> None:
         self.done.append((invariant, text, ino))
@@ -123,10 +134,7 @@ class _Repair:
                 return  # of a newer version, perhaps
             self.before[key] = value
         elif kind == items.INODE:
-            inode = Inode.decode(value)
-            if inode.kind not in items.KINDS or not all(type(f) is int for f in inode.fields()):
-                raise Corrupt("an inode of unknown type")
-            self.inodes[ino] = inode
+            self.inodes[ino] = Inode(*inode_fields(value)[1:])
             self.before[key] = value
         elif kind == items.ENTRY:
             records = items.decode_entries(value)
@@ -365,7 +373,7 @@ class _Repair:
 
     def count(self) -> None:
         """Recompute the link counts and sizes of directories, and the volume's usage."""
-        total = 0
+        total, inodes = self.other_bytes, self.other_inodes + len(self.inodes)
         for ino in sorted(self.inodes):
             inode = self.inodes[ino]
             if inode.kind == REG:
@@ -373,20 +381,21 @@ class _Repair:
             if inode.kind != DIR:
                 continue
             records = self.names.get(ino, {}).values()
-            nlink = 2 + sum(kind == DIR for _, _, kind in records)
+            nlink = 2 + self.other_subdirs[ino] + sum(kind == DIR for _, _, kind in records)
+            size = self.other_entries[ino] + len(records)
             for what, old, new in (
                 ("nlink", inode.nlink, nlink),
-                ("its number of entries,", inode.size, len(records)),
+                ("its number of entries,", inode.size, size),
             ):
                 if old != new and ino not in self.made:
                     self.note("V2", f"corrected {what} {old} to {new}", ino)
-            inode.nlink, inode.size = nlink, len(records)
-        self.usage = items.encode_usage(total, len(self.inodes))
-        if self.counted != (total, len(self.inodes)):
+            inode.nlink, inode.size = nlink, size
+        self.usage = items.encode_usage(total, inodes)
+        if self.counted != (total, inodes):
             previous = "it was not there"
             if self.counted is not None:
                 previous = f"it said {self.counted[0]} bytes in {self.counted[1]}"
-            self.note("V2", f"the usage is {total} bytes in {len(self.inodes)} inodes; {previous}")
+            self.note("V2", f"the usage is {total} bytes in {inodes} inodes; {previous}")
 
     # ------------------------------------------------------------------------------- the outcome
 
@@ -432,3 +441,47 @@ class _Repair:
             ino, name = links[0]
             parts.append(name)
         return "/" + b"/".join(reversed(parts)).decode(errors="surrogateescape")
+
+
+class ExcerptRepair(_Repair):
+    """Plans from the items of `inodes`, which come from `VolumeChecker.involved`.
+
+    It only counts a directory's other entries, and deletes the extents of a file as one range.
+    """
+
+    def __init__(
+        self, checker: VolumeChecker, inodes: set[int], now: int, mint: Callable[[], int]
+    ) -> None:
+        super().__init__(checker.salt, now, mint)
+        self._found = checker.found
+        self._wanted = inodes
+
+    def read_page(self, page: Iterable[tuple[bytes, bytes]]) -> None:
+        """Load the next items. Those of other inodes are ignored."""
+        for key, value in page:
+            if (ino := int.from_bytes(key[:8])) in self._wanted:
+                self.read(key, value)
+                keys = self.attached.get(ino, [])
+                if len(keys) > 1 and keys[-2][8] == keys[-1][8] == items.EXTENT:
+                    keys.pop()  # The first extent stands for all.
+
+    def _read(self, key: bytes, ino: int, kind: int, suffix: bytes, value: bytes) -> None:
+        if kind == items.ENTRY and ino != items.ADMIN_INO:
+            match items.decode_entries(value):
+                case [(bytes(), int(child), int(what))] if child > 0 and child not in self._wanted:
+                    self.other_entries[ino] += 1
+                    self.other_subdirs[ino] += what == DIR
+                    return
+        super()._read(key, ino, kind, suffix, value)
+
+    def plan(self) -> RepairPlan:
+        """See the function `plan`."""
+        loaded = self.inodes.values()
+        self.other_inodes = self._found.inodes - len(loaded)
+        self.other_bytes = self._found.file_bytes - sum(i.size for i in loaded if i.kind == REG)
+        planned = super().plan()
+        for at, effect in enumerate(planned.effects):
+            if effect[0] == DELETE and effect[1][8] == items.EXTENT:
+                group = effect[1][: items.GROUP_SIZE]
+                planned.effects[at] = DELETE_RANGE, group, items.group_end(group)
+        return planned

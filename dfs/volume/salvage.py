@@ -3,10 +3,13 @@
 A lost node is an unreadable range of keys. `read_surviving` finds these ranges, and `Salvage` fills
 them in two steps:
 
-1. It reconstructs the damaged checkpoint, and the caller builds that tree again. Equal content has
-   equal nodes, so a rebuilt node with a lost node's ID is proven correct (`prove`).
-2. It derives the current state. Unproven ranges hold older data or none, so `complete` makes them
-   consistent with the rest and reports the age of each affected file.
+1. It reconstructs these ranges of the damaged checkpoint. Equal content has equal nodes, so a
+   rebuilt node with a lost node's ID is proven correct (`prove`).
+2. It derives the current state, as changes to the surviving tree (`catch_up`). Unproven ranges hold
+   older data or none, so `reconcile` makes them agree with the items that `read` has picked from
+   the rest. The caller repairs names and counts, and `report` gives the age of each affected file.
+
+Only the lost ranges, the journal and the picked items are in memory.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -18,9 +21,10 @@ from dfs.base.hashing import digest_parts
 from dfs.base.ids import SessionId, prefix_of
 from dfs.errors import Corrupt
 from dfs.volume import effects, items
-from dfs.volume.check import Findings, check
+from dfs.volume.check import Findings
 from dfs.volume.effects import PATCH, PUT, Effect
 from dfs.volume.extents import Extent, decode, in_chunk
+from dfs.volume.inode_names import Link
 from dfs.volume.items import (
     DIR,
     EXTENT,
@@ -31,13 +35,13 @@ from dfs.volume.items import (
     EntryRecord,
     Inode,
 )
-from dfs.volume.node import GetNode, Missing
+from dfs.volume.node import GetNode, Missing, encode, node_id
 from dfs.volume.node import decode as decode_node
 from dfs.volume.overlay import Item, Overlay
-from dfs.volume.repair import plan
-from dfs.volume.treeedit import Nodes
+from dfs.volume.treeedit import Nodes, build
 
 PASSES = 3  # of planning: what one finds may show more
+MAX_LEVELS = 32  # of a tree; each level is at least four times narrower than the one below
 # Lost bytes refer to a chunk that cannot exist, so that reading them fails.
 LOST_CHUNK = digest_parts(b"dfs lost bytes")
 MARKED = 1 << 38  # bytes of one file that are marked so, at most: 65,536 extents
@@ -160,7 +164,6 @@ class RevertedFile:
 class SalvagedVolume:
     """A consistent volume, and how it differs from the lost one."""
 
-    content: list[Item]
     findings: Findings
     done: list[tuple[str, str]]  # (invariant, text), as of `dfs.volume.repair`
     older: list[RevertedFile]
@@ -181,15 +184,19 @@ class Salvage:
 
     def __init__(
         self,
-        found: Iterable[Item],
         gaps: Sequence[Gap],
         fills: Sequence[Fill],
         journal: JournalEffects,
         covered: int,
     ) -> None:
-        """`found` and `gaps` describe the tree at entry `covered`. `fills` cover all gaps."""
+        """`gaps` are those of the tree at entry `covered`, and `fills` cover all of them."""
         self.gaps = list(gaps)
-        self._content = dict(found)
+        self._content: dict[bytes, bytes] = {}  # of the gaps; after `catch_up`, the picked items
+        self._near: list[Span] = []  # the unproven gaps, with the extents that may reach into them
+        self._inodes: list[Span] = []  # all keys of the inodes in these gaps
+        self._distant = b""  # the last picked item, if it only stands for its group
+        self._before: list[tuple[int, bytes, int]] = []  # names before the repair
+        self._below: dict[int, set[int]] = {}  # see `note_links`
         # Replaying the journal brings a newer restore point up to date, so only these lose changes.
         self._older = [fill for fill in fills if fill.seq < journal.floor]
         self._later = [wanted for seq, wanted in journal.entries if seq > covered]
@@ -207,51 +214,104 @@ class Salvage:
                     if fill.seq < journal.floor and key not in written:
                         self._origin[key] = fill
 
-    def checkpoint(self) -> list[Item]:
-        """The volume at the checkpoint, as far as it is known."""
-        return sorted(self._content.items())
-
-    def prove(self, built: Mapping[bytes, bytes]) -> Nodes:
-        """Close the gaps whose nodes are in `built`; return those nodes and their descendants."""
+    def prove(self, salt: bytes) -> Nodes:
+        """Close the gaps whose content yields the lost node; return the nodes of their subtrees."""
         proven: Nodes = {}
-        pending = [gap.node for gap in self.gaps if gap.node in built]
-        self.gaps = [gap for gap in self.gaps if gap.node not in built]
-        while pending:
-            name = pending.pop()
-            proven[name] = built[name]
-            node = decode_node(built[name])
-            if node.level:
-                pending += node.values
+        keys = sorted(self._content)
+        for lost, (low, high) in self.gaps:
+            own = keys[bisect_right(keys, low) : None if high is None else bisect_right(keys, high)]
+            if not own:
+                continue
+            name, built = build([(key, self._content[key]) for key in own], salt)
+            for level in range(decode_node(built[name]).level + 1, MAX_LEVELS):
+                if name == lost:
+                    proven |= built
+                    break
+                data = encode(level, own[-1:], [name])  # Unlike a root, it may have a single child.
+                built[name := node_id(data)] = data
+        self.gaps = [gap for gap in self.gaps if gap.node not in proven]
         return proven
 
     # ------------------------------------------------------------------------- the state of now
 
-    def complete(self, salt: bytes, now: int, mint: Callable[[], int]) -> SalvagedVolume:
-        """Return the current volume, made consistent. See `repair.plan` for the parameters."""
-        self._catch_up()
+    def catch_up(self, state: Overlay) -> None:
+        """Add the gaps' content and the later entries to an overlay of the surviving tree."""
+        for key, value in self._content.items():
+            state.put(key, value)
+        for wanted in self._later:
+            effects.apply(state, wanted)
+            for effect in wanted:
+                if effect[0] != PATCH:  # what a patch leaves of an older item is still older
+                    self._origin.pop(effect[1], None)
         lost = [gap.span for gap in self.gaps]
-        self._origin = {key: fill for key, fill in self._origin.items() if _holds(lost, key)}
+        self._origin = {
+            key: fill
+            for key, fill in self._origin.items()
+            if _holds(lost, key) and state.get(key) is not None
+        }
+        self._content = {}
+        for low, high in lost:
+            self._inodes.append(Span(low[:8], high and high[:8] + b"\xff"))
+            self._near.append(Span(_moved(low, -MAX_EXTENT), high and _moved(high, MAX_EXTENT)))
+
+    def read(self, page: Iterable[Item]) -> None:
+        """Pick what `reconcile` needs from the next items of the state; it must see all in order.
+
+        These are the items in and near the gaps, and the names of their inodes. A file or directory
+        at the edge of a gap may be huge, so the last of its other items stands for each group.
+        """
+        for key, value in page:
+            if _holds(self._near, key) or (
+                key[8] == items.ENTRY and any(self._in_gaps(ino) for _, ino, _ in _entries(value))
+            ):
+                self._content[key] = value
+            elif _holds(self._inodes, key):
+                if self._distant[:GROUP_SIZE] == key[:GROUP_SIZE]:
+                    del self._content[self._distant]
+                self._distant, self._content[key] = key, value
+
+    def _in_gaps(self, ino: int) -> bool:
+        return _holds(self._inodes, items.inode_key(ino))
+
+    def reconcile(self, state: Overlay) -> list[tuple[str, str]]:
+        """Make the older items of the state agree with the newer ones. Returns messages."""
+        lost, picked = [gap.span for gap in self.gaps], dict(self._content)
         self._drop_deleted(lost)
         if self._has_all_names(lost):
             self._drop_unnamed()
         done = self._reconcile_data(lost)
-        before = _links(self._content)
-        for _ in range(PASSES):
-            planned = plan(self.checkpoint(), salt, now, mint)
-            for effect in planned.effects:
-                if effect[0] == PUT:
-                    self._content[effect[1]] = effect[2]
-                else:
-                    del self._content[effect[1]]
-            done += planned.done
-            if not planned.effects:
-                break
-        content = self.checkpoint()
-        findings = check(content, salt)
+        self._before = _links(self._content)
+        for key in picked | self._content:
+            if (value := self._content.get(key)) != picked.get(key):
+                state.put(key, value)
+        return done
+
+    def reported_inodes(self) -> set[int]:
+        """The inodes whose paths `report` may ask for."""
+        return {*map(_ino, self._origin), *(parent for parent, _, _ in self._before)}
+
+    def note_links(self, links: Iterable[tuple[int, list[Link]]]) -> Iterator[None]:
+        """Learn, in small steps, the children of the older directories in the repaired state."""
+        older = {_ino(key) for key in self._origin if key[8] == INODE}
+        for ino, own in links:
+            for parent, _ in own:
+                if parent in older:  # Inode 0 stands for all newer children.
+                    self._below.setdefault(parent, set()).add(ino if ino in older else 0)
+            yield
+
+    def report(
+        self,
+        state: Overlay,
+        path: Callable[[int], str],
+        findings: Findings,
+        done: list[tuple[str, str]],
+    ) -> SalvagedVolume:
+        """Describe how the repaired state differs from the lost one."""
+        lost = [gap.span for gap in self.gaps]
         gone = [
-            f"{findings.path(parent).rstrip('/')}/{name.decode(errors='surrogateescape')}"
-            for parent, name, ino in before
-            if items.inode_key(ino) not in self._content
+            f"{path(parent).rstrip('/')}/{name.decode(errors='surrogateescape')}"
+            for parent, name, ino in self._before
+            if state.get(items.inode_key(ino)) is None
         ]
         unknown = sum(
             _holds(lost, span.low + b"\0")
@@ -259,20 +319,8 @@ class Salvage:
             if not fill.time
             for span in fill.spans
         )
-        return SalvagedVolume(
-            content, findings, done, self._reverted_files(findings), sorted(gone), unknown
-        )
-
-    def _catch_up(self) -> None:
-        """Apply the entries since the checkpoint to everything."""
-        overlay = Overlay(self._content.get)
-        for wanted in self._later:
-            effects.apply(overlay, wanted)
-            for effect in wanted:
-                if effect[0] != PATCH:  # what a patch leaves of an older item is still older
-                    self._origin.pop(effect[1], None)
-        self._content = dict(overlay.merge(self.checkpoint(), b"", None))
-        self._origin = {key: fill for key, fill in self._origin.items() if key in self._content}
+        older = self._reverted_files(state, path)
+        return SalvagedVolume(findings, done, older, sorted(gone), unknown)
 
     def _drop_deleted(self, lost: Sequence[Span]) -> None:
         """Drop the leftover items of files that are known to have been deleted since."""
@@ -290,6 +338,7 @@ class Salvage:
                 if any(
                     kind == DIR and items.inode_key(ino) not in self._content
                     for _, ino, kind in _entries(value)
+                    if key in self._origin or self._in_gaps(ino)
                 ):
                     return False  # that directory's entries are unknown
             elif key[8:] == _INODE and (inode := _inode(value)) and inode.kind == DIR:
@@ -311,7 +360,7 @@ class Salvage:
         """Let newer data override older data, and mark unknown bytes as lost."""
         done: list[tuple[str, str]] = []
         data: dict[int, list[Item]] = {}
-        for key, value in self.checkpoint():
+        for key, value in sorted(self._content.items()):
             if key[8] == EXTENT and key[:8] != _ADMIN:
                 data.setdefault(int.from_bytes(key[:8]), []).append((key, value))
         for ino in dict.fromkeys(
@@ -396,27 +445,23 @@ class Salvage:
         pieces.sort()
         return []
 
-    def _reverted_files(self, findings: Findings) -> list[RevertedFile]:
+    def _reverted_files(self, state: Overlay, path: Callable[[int], str]) -> list[RevertedFile]:
         """List the reverted files by path; a wholly reverted directory stands for its subtree."""
         parts: dict[tuple[int, int], dict[int, None]] = {}
         times: dict[int, int] = {}  # of inodes that are older as a whole, as far as is known
         for key, fill in sorted(self._origin.items()):
-            if key in self._content and key[8] in PARTS:
+            if key[8] in PARTS and state.get(key) is not None:
                 parts.setdefault((_ino(key), fill.time), {})[key[8]] = None
                 if key[8] == INODE:
                     times[_ino(key)] = fill.time
         for ino, time in parts:
             if times.get(ino) != time:
                 times.pop(ino, None)
-        below: dict[int, list[int]] = {}
-        for ino, links in findings.links.items():
-            for parent, _ in links:
-                below.setdefault(parent, []).append(ino)
-        whole = _uniform(times, below)
-        covered = {ino for parent in whole for ino in below[parent]}
+        whole = _uniform(times, self._below)
+        covered = {ino for parent in whole for ino in self._below[parent]}
         found = [
             RevertedFile(
-                findings.path(ino),
+                path(ino),
                 time,
                 "all of it" if ino in whole else ", ".join(PARTS[kind] for kind in kinds),
             )
@@ -432,7 +477,7 @@ class Salvage:
         return sorted(found, key=lambda older: (older.path, older.time))
 
 
-def _uniform(times: Mapping[int, int], below: Mapping[int, Sequence[int]]) -> set[int]:
+def _uniform(times: Mapping[int, int], below: Mapping[int, set[int]]) -> set[int]:
     """Return the directories whose whole subtree has one time. `below` lists their children."""
     above = {ino: parent for parent, inos in below.items() for ino in inos if ino in below}
     differs = [
@@ -456,6 +501,14 @@ _ADMIN = items.ADMIN_INO.to_bytes(8)
 
 def _ino(key: bytes) -> int:
     return int.from_bytes(key[:8].ljust(8, b"\0"))
+
+
+def _moved(key: bytes, by: int) -> bytes:
+    """Return the key that lies `by` bytes from that of an extent, or any other key as it is."""
+    if len(key) <= GROUP_SIZE or key[8] != EXTENT:
+        return key
+    offset = min(items.suffix_u64(key) + by, items.MAX_OFFSET)
+    return items.extent_key(_ino(key), offset) if offset > 0 else key[:GROUP_SIZE]
 
 
 def _inode(value: bytes | None) -> Inode | None:

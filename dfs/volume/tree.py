@@ -17,11 +17,11 @@ from dfs.volume.node import (
     GetNode,
     Missing,
     TreeNode,
-    cutter,
     decode,
     encode,
     node_id,
 )
+from dfs.volume.shape import ShapeCheck
 from dfs.volume.treeedit import apply, build, missing
 
 __all__ = [
@@ -236,33 +236,17 @@ def check(get_node: GetNode, root: bytes, salt: bytes, target: int = TARGET) -> 
 
     Raises `Corrupt` naming the first defect.
     """
-    if not root:
-        return 0
-    top = get_node(root)
-    if top.level and len(top.keys) == 1:
-        raise Corrupt(f"root {root.hex()} has a single child: the tree is taller than need be")
-    level = top.level
-    row: list[tuple[bytes, bytes]] = [(root, top.keys[-1])]
-    while True:
-        cut = cutter(salt, level, target)
-        below: list[tuple[bytes, bytes]] = []
-        absent: list[bytes] = []
-        nodes = _load(get_node, [name for name, _ in row], absent)
-        if absent:
+    shape, count = ShapeCheck(salt, target), 0
+    pending = [(root, get_node(root))] if root else []
+    while pending:
+        name, node = pending.pop()
+        shape.visit(name, node)
+        if shape.defect:
+            raise Corrupt(shape.defect)
+        if not node.level:
+            count += len(node.keys)
+        elif absent := [*_absent(get_node, node.values, len(node.values))]:
             raise Missing(*absent)
-        previous = None
-        for position, ((current, expected), node) in enumerate(zip(row, nodes, strict=True)):
-            if node.level != level or node.keys[-1] != expected:
-                raise Corrupt(f"tree node {current.hex()} is not what its parent says")
-            for i, (key, value) in enumerate(zip(node.keys, node.values, strict=True)):
-                if previous is not None and key <= previous:
-                    raise Corrupt(f"keys of tree node {current.hex()} do not ascend at {key!r}")
-                previous = key
-                ends = i == len(node.keys) - 1
-                if cut(key, len(value)) != ends and not (ends and position == len(row) - 1):
-                    raise Corrupt(f"tree node {current.hex()} is cut wrongly at {key!r}")
-                if level:
-                    below.append((value, key))
-        if level == 0:
-            return sum(len(node.keys) for node in nodes)
-        level, row = level - 1, below
+        else:
+            pending += [(child, get_node(child)) for child in reversed(node.values)]
+    return count

@@ -33,6 +33,46 @@ def build(
     return root, nodes
 
 
+class TreeWriter:
+    """Builds the same tree as `build` from a stream of items, holding one node of each level."""
+
+    def __init__(
+        self, salt: bytes, emit: Callable[[bytes, bytes], None], target: int = TARGET
+    ) -> None:
+        """`emit` gets the ID and the bytes of each node."""
+        self._salt = salt
+        self._emit = emit
+        self._target = target
+        self._levels: list[tuple[Cut, list[bytes], list[bytes]]] = []
+
+    def extend(self, items: Iterable[tuple[bytes, bytes]], level: int = 0) -> None:
+        """Add the next items, whose keys must ascend strictly."""
+        for key, value in items:
+            if level == len(self._levels):
+                self._levels.append((cutter(self._salt, level, self._target), [], []))
+            cut, keys, values = self._levels[level]
+            if keys and cut(keys[-1], len(values[-1])):  # Only a second node needs a level above.
+                self.extend([self._close(level)], level + 1)
+            keys.append(key)
+            values.append(value)
+
+    def finish(self) -> bytes:
+        """Emit the remaining nodes, and return the root."""
+        level = 0
+        while level + 1 < len(self._levels):
+            self.extend([self._close(level)], level + 1)
+            level += 1
+        return self._close(level)[1] if self._levels else b""
+
+    def _close(self, level: int) -> tuple[bytes, bytes]:
+        _, keys, values = self._levels[level]
+        last, data = keys[-1], encode(level, keys, values)
+        self._emit(name := node_id(data), data)
+        keys.clear()
+        values.clear()
+        return last, name
+
+
 def _grow(
     items: Sequence[tuple[bytes, bytes]], level: int, salt: bytes, target: int, nodes: Nodes
 ) -> tuple[bytes, int]:
@@ -136,6 +176,49 @@ def missing(get_node: GetNode, root: bytes, keys: Sequence[bytes]) -> tuple[byte
                         i = bisect_left(node.keys, keys[low], i + 1)
         frontier = below
     return tuple(absent)
+
+
+def prune(
+    get_node: GetNode, root: bytes, ranges: Sequence[tuple[bytes, bytes]]
+) -> tuple[bytes, Nodes]:
+    """(root, new nodes) after dropping the subtrees inside ascending, disjoint [start, end) ranges.
+
+    Only inner nodes at the edges of a range are read, and only a few of its leaves remain. Every
+    node keeps its last child, which is its only boundary, and the root also keeps its first. The
+    result is therefore the canonical tree of the remaining items. Raises `Missing`.
+    """
+    nodes: Nodes = {}
+    absent: list[bytes] = []
+
+    def visit(name: bytes, low: bytes | None, own: Sequence[tuple[bytes, bytes]]) -> bytes:
+        """Return the new ID of a subtree whose keys are all above `low`."""
+        try:
+            node = get_node(name)
+        except Missing as e:
+            absent.extend(e.hashes)
+            return name
+        if not node.level:
+            return name
+        keys, last = node.keys, len(node.keys) - 1
+        children = dict(enumerate(node.values))
+        edges: dict[int, list[tuple[bytes, bytes]]] = {}
+        for start, end in own:
+            first, stop = bisect_left(keys, start), min(bisect_left(keys, end), last)
+            for i in range(first, stop + 1):
+                if i < stop and (i > first or (low is not None and low >= start)):
+                    del children[i]
+                elif node.level > 1:
+                    edges.setdefault(i, []).append((start, end))
+        for i, crossing in edges.items():
+            children[i] = visit(children[i], keys[i - 1] if i else low, crossing)
+        if (values := [*children.values()]) == [*node.values]:
+            return name
+        return _store(node.level, [keys[i] for i in children], values, nodes)
+
+    pruned = visit(root, None, ranges) if root and ranges else root
+    if absent:
+        raise Missing(*absent)
+    return pruned, nodes
 
 
 class _Cursor:

@@ -65,6 +65,10 @@ class View:
         other._overlay.absorb(self._overlay)
         return other
 
+    def copy_changes(self) -> Overlay:
+        """Return a copy of the changes since the tree."""
+        return self.copy()._overlay
+
     # ----------------------------------------------------------------------- following
 
     def apply_entry(self, seq: int, entry: Buffer) -> list[bytes]:
@@ -222,8 +226,19 @@ class View:
         self, start: bytes = b"", end: bytes | None = None, ahead: int = tree.PREFETCH_CHILDREN
     ) -> Iterator[Item]:
         """Items with start <= key < end in order; records nothing.  May raise `Missing`."""
-        base = tree.scan(self.nodes.get, self.root, start, end, ahead)
-        return self._overlay.merge(base, start, end)
+        return self._overlay.merge(self._scan_tree(start, end, ahead), start, end)
+
+    def _scan_tree(self, start: bytes, end: bytes | None, ahead: int) -> Iterator[Item]:
+        """Scan the tree, but jump over deleted ranges, which may hide millions of its items."""
+        overlay, root = self._overlay, self.root
+        while end is None or start < end:
+            for keys, values in tree.leaves(self.nodes.get, root, start, end, ahead):
+                yield from zip(keys, values, strict=True)
+                if overlay.ranges and keys and overlay.hides(keys[-1]):
+                    start = overlay.next_visible(keys[-1], end)
+                    break
+            else:
+                return
 
     def statistics(self) -> dict[str, int]:
         """Counters for status output and metrics."""

@@ -126,12 +126,20 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             ANYBODY,
             (),
             "({name: value},)",
-            "Returns only the fields of `node.status` that describe free space. Every mount polls this method, so "
+            "Returns only the fields of `node.status` that describe free space. This method is polled, so "
             "the size and cost of the reply do not depend on the number of volumes. Older daemons reply with "
             "UnknownMethod.\n"
             "All daemons return disk_total, disk_free, disk_room, disk_level and disk_path. Chunkservers add used. "
             "Metadata nodes add journals_full, and the garbage collector's gives_back, searched and reclaimable; see "
             "`dfs.client.capacity`.",
+        ),
+        "node.survey": RpcMethod(
+            ANYBODY,
+            (("max_age_ms", COUNT),),
+            "(map_epoch, age, ((role, number, {name: value}), ...), ((role, number), ...))",
+            "A metadata node returns the `node.space` of all daemons, from a survey that began at most `max_age_ms` "
+            "before the request and ended `age` seconds ago. Chunkservers with ample space are added up under the "
+            "number -1. The last field names the daemons that did not answer, which the client then asks itself.",
         ),
         "node.workers": RpcMethod(
             ANYBODY,
@@ -968,6 +976,12 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "Summarizes the chunks of the redundancy class `copies`; 0 means the cluster's default. The reply also "
             "lists the classes that occur.",
             needed=0,
+        ),
+        "chunk.sums": RpcMethod(
+            ANYBODY,
+            (("copies", COUNT),),
+            "((copies, ...),) and (partition u16, count u32, sum) for each partition that has chunks",
+            "`chunk.summary` without the empty partitions. Servers of release 0.3 or older reply with UnknownMethod.",
         ),
         "chunk.delete": RpcMethod(
             OPERATOR | NODE,

@@ -42,6 +42,7 @@ class InodeTable:
         "_prune_at",
         "_shrunk_at",
         "budget",
+        "freed",
         "partial",
         "root",
         "used",
@@ -67,6 +68,7 @@ class InodeTable:
         self.root = root
         self.partial = False  # whether the kernel also has inodes from a previous process
         self.used = 0  # bytes, roughly
+        self.freed = 0  # bytes of all inodes that the kernel has ever forgotten
         self._on_displaced = on_displaced
         self._on_history_inode = on_history_inode
         self._prune = prune
@@ -127,6 +129,7 @@ class InodeTable:
         place = self._places.pop(ino, None)
         if place is not None:
             self._leave(ino, place)
+            self.freed += PER_INODE + len(place)
             self._awaited -= 1
             if self.used <= self.budget:
                 self._prune_at = self.budget

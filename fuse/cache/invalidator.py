@@ -7,7 +7,7 @@ because their pages never expire.
 
 The same thread sends FUSE_NOTIFY_PRUNE, which evicts unused inodes as memory pressure does.
 Invalidating their names is no substitute, because open files would appear deleted. Before Linux
-6.18, nothing is therefore pruned.
+6.18, nothing is therefore pruned, and `dfs.fuse.cache.eviction` limits the inodes.
 """
 
 import errno
@@ -30,7 +30,6 @@ NAMES_VALID = 1.0  # seconds until the kernel asks again for a name that was dro
 
 PRUNE_AT_ONCE = 512  # inodes in one notification
 PRUNE_LATER = 1 << 16  # the most inodes that wait to be pruned: two or three batches
-MIB_PER_MILLION = 270  # what `dfs.fuse.cache.inodes` takes for inodes that are not pruned
 
 
 class Invalidator:
@@ -294,9 +293,8 @@ class Invalidator:
             if e.errno != errno.ENODEV:  # that is an unmount
                 log.info(
                     "the kernel cannot be asked to evict inodes (%s), which needs Linux 6.18 or"
-                    " newer; this mount uses about %d MiB for each million files it has seen",
+                    " newer; this mount will remount itself when the kernel holds too many",
                     e.strerror,
-                    MIB_PER_MILLION,
                 )
             with self._condition:
                 self.device = -1

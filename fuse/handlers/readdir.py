@@ -20,6 +20,7 @@ from dfs.fuse.handlers.listing import LargeListings
 from dfs.volume import items
 
 PAGE_MIN, PAGE_FIRST, PAGE_MAX = 32, 256, 2048  # entries that are asked for at once
+WITH_ATTRIBUTES = 256  # of them: each may need a tree leaf, and all must fit into the cache
 
 Fill = Callable[[EntryAttributes, Attr], EntryAttributes]
 
@@ -98,7 +99,7 @@ class DirectoryReader:
         add_entry, entry_key = self._add_entry, items.entry_key
         limit, total, probe = self._page, 0, b""
         while True:
-            entries = await fs.readdir(fh, start, limit)
+            entries = await fs.readdir(fh, start, min(limit, WITH_ATTRIBUTES))
             taken = len(entries)
             valid = self._validity.for_listing(ino, entries) if cacheable else 0.0
             blank.entry_timeout = blank.attr_timeout = valid
@@ -121,7 +122,7 @@ class DirectoryReader:
             if self._done(fh, entries, taken, total):
                 return probe
             total += taken
-            limit = PAGE_MIN
+            limit = max(PAGE_MIN, limit - taken)
 
     async def _names(self, fh: int, start: int, token: Any, add_name: AddName) -> int:
         """Entries without attributes; returns how many."""

@@ -3,13 +3,30 @@
 A node's count is the number of live nodes and roots that reference it. Adding a root increments its
 count, and every node that becomes live increments its children. Removing a root does the reverse. A
 tree thus costs only its difference from the counted trees, and a clone costs one row.
+
+The work can stop after any step, because the nodes that remain to be read are in the database:
+
+- A node in the queue `COUNT` is live, but its children are not counted yet. Counts are too low
+  until this queue is empty.
+- The queue `RELEASE` holds the last reference to each of its nodes. Such a node is not deleted
+  before it is read, and a new tree may share it meanwhile. Counts are only too high.
 """
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
 
 from dfs.errors import Corrupt, DfsError, NoQuorum, NotFound
-from dfs.metadata.gc.refcounts import AT_REPLICAS, CHUNK, NODE, Garbage, RefCounts, Reference
+from dfs.metadata.gc.budget import PhaseBudget
+from dfs.metadata.gc.refcounts import (
+    AT_REPLICAS,
+    CHUNK,
+    COUNT,
+    NODE,
+    RELEASE,
+    Garbage,
+    RefCounts,
+    Reference,
+)
 from dfs.volume.items import EXTENT, decode_extent
 from dfs.volume.node import TreeNode, decode
 
@@ -23,7 +40,7 @@ class Unreadable(DfsError):
 
 
 class RootCounter:
-    """Keeps `counts` consistent with a changing set of roots."""
+    """Keeps `counts` consistent with a changing set of roots. Use it inside a transaction."""
 
     def __init__(self, counts: RefCounts, fetch: Fetch) -> None:
         """`fetch` gets encoded nodes; it raises `NotFound` or `NoQuorum` if it cannot."""
@@ -31,46 +48,81 @@ class RootCounter:
         self._fetch = fetch
         self.read = 0  # nodes
         self.read_bytes = 0
+        self.unreadable: dict[bytes, Unreadable] = {}  # by root
 
-    async def add_root(self, root: bytes, family: bytes) -> None:
-        """Count a root and the nodes that become live. `Unreadable` leaves the counts unchanged."""
-        with self._counts.attempt():
-            todo = self._counts.ref_nodes({root: 1})
-            while todo:
-                children, found = await self._read_children(root, todo)
-                self._counts.ref_chunks(found, family)
-                todo += self._counts.ref_nodes(children)
-            self._counts.put_root(root, family)
+    def add_root(self, root: bytes, family: bytes) -> None:
+        """Add a root. `count` reads its tree."""
+        self._counts.put_root(root, family)
+        self._counts.enqueue(COUNT, root, family, self._counts.ref_nodes({root: 1}))
 
-    async def remove_root(self, root: bytes, family: bytes) -> None:
-        """Remove a root, and record what becomes unreferenced as garbage; raises like `add_root`.
+    def remove_root(self, root: bytes, family: bytes) -> None:
+        """Remove a root. `release` reads its tree."""
+        self._counts.drop_root(root)
+        self._unref(root, family, {root: 1})
+
+    async def count(self, budget: PhaseBudget, obsolete: Container[bytes] = ()) -> bool:
+        """Count the added trees, and return whether only those in `unreadable` remain.
+
+        Raises `NoQuorum`, except for the `obsolete` roots, for the reason that `release` gives.
+        """
+        counts = self._counts
+        for root, family in counts.queued_roots(COUNT).items():
+            while root not in self.unreadable and (names := counts.queued(COUNT, root, AT_ONCE)):
+                if budget.spent:
+                    return False
+                try:
+                    children, found = await self._read_children(root, names)
+                except Unreadable as e:
+                    self.unreadable[root] = e
+                except NoQuorum as e:
+                    if root not in obsolete:
+                        raise
+                    self.unreadable[root] = _unreadable(root, e)
+                else:
+                    counts.dequeue(COUNT, names)
+                    counts.ref_chunks(found, family)
+                    counts.enqueue(COUNT, root, family, counts.ref_nodes(children))
+                    budget.step()
+        return True
+
+    async def release(self, budget: PhaseBudget) -> bool:
+        """Record the garbage of removed trees, and return whether all is done. Raises `Unreadable`.
 
         A node that is only unavailable also counts as unreadable. Another collector may have
         deleted all copies but one on a server that is down, and waiting for it would free nothing.
         """
-        with self._counts.attempt():
-            todo = self._counts.unref_nodes({root: 1})
-            while todo:
-                self._counts.add_garbage(
-                    Garbage(NODE, name, AT_REPLICAS, family, 0, 0) for name in todo[-AT_ONCE:]
-                )
+        counts = self._counts
+        for root, family in counts.queued_roots(RELEASE).items():
+            while names := counts.queued(RELEASE, root, AT_ONCE):
+                if budget.spent:
+                    return False
+                counts.dequeue(RELEASE, names)
+                dead = counts.unref_nodes(dict.fromkeys(names, 1))
+                counts.add_garbage(Garbage(NODE, n, AT_REPLICAS, family, 0, 0) for n in dead)
+                counted = set(dead) - counts.dequeue(COUNT, dead)
+                names = [name for name in names if name in counted]
                 try:
-                    children, gone = await self._read_children(root, todo)
+                    children, gone = await self._read_children(root, names)
                 except NoQuorum as e:
                     raise _unreadable(root, e) from e
-                dead = self._counts.unref_chunks(gone)
-                self._counts.add_garbage(
-                    Garbage(CHUNK, r.chunk_id, AT_REPLICAS, family, 0, r.size) for r in dead
+                chunks = counts.unref_chunks(gone)
+                counts.add_garbage(
+                    Garbage(CHUNK, r.chunk_id, AT_REPLICAS, family, 0, r.size) for r in chunks
                 )
-                todo += self._counts.unref_nodes(children)
-            self._counts.drop_root(root)
+                self._unref(root, family, children)
+                budget.step()
+        return True
+
+    def _unref(self, root: bytes, family: bytes, times: Mapping[bytes, int]) -> None:
+        """Remove references to nodes, but pass the last one of each to the queue."""
+        last = self._counts.unref_nodes(times)
+        self._counts.ref_nodes(dict.fromkeys(last, 1))
+        self._counts.enqueue(RELEASE, root, family, last)
 
     async def _read_children(
-        self, root: bytes, todo: list[bytes]
+        self, root: bytes, names: list[bytes]
     ) -> tuple[Counter[bytes], list[Reference]]:
-        """Pop some nodes from `todo`, and return the nodes and chunks that they reference."""
-        names = todo[-AT_ONCE:]
-        del todo[-AT_ONCE:]
+        """Return the nodes and chunks that these nodes reference."""
         children: Counter[bytes] = Counter()
         found: list[Reference] = []
         try:

@@ -5,6 +5,7 @@ nodes check each deletion themselves.
 """
 
 import logging
+from collections import deque
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -28,6 +29,7 @@ from dfs.env import Priority
 from dfs.errors import DfsError, InvalidArgument, UnknownMethod, VolumeDeleted, VolumeNotFound
 from dfs.metadata.gc import accounts, deleted_volumes, orphans, reclaimable
 from dfs.metadata.gc import refcounts as table
+from dfs.metadata.gc.budget import PhaseBudget
 from dfs.metadata.gc.counting import RootCounter, Unreadable
 from dfs.metadata.gc.history import (
     WRITERS,
@@ -53,8 +55,19 @@ REQUEST = 30.0  # seconds for one
 DAY = 24 * 3600 * 10**9  # grace period in ns of never referenced objects, unless space is low
 SPREAD = 60.0  # seconds that rate-limited deletion may take in one cycle
 SHARE = 2  # while space is low, each cycle expires 1/SHARE of the history
+MAX_SCALE = 32  # times the usual time limits, while trees change faster than they are counted
 
-USERS = "volumes that users may write"  # a note
+# Notes
+USERS = "volumes that users may write"
+SCALE = "scale of the time limits"  # 0 acts as 1, so a single overrun changes no limit
+BEHIND = "garbage is left over"  # by the last cycle, for lack of time
+
+# Values of `GcReport.unfinished`
+COUNTING = "counting references"
+RELEASING = "releasing removed trees"
+MEASURING = "checking quotas"
+LISTING = "checking the objects on servers"
+DELETING = "deleting garbage"
 
 _ROLES = {table.CHUNK: CHUNK, table.NODE: METADATA}
 _METHODS = {table.CHUNK: "chunk", table.NODE: "blob"}
@@ -157,11 +170,18 @@ class GcCycle:
             await self._sweep(ready, number)
             report.swept = True
         self._counts.put_note("round", number)
+        behind = not {COUNTING, RELEASING, DELETING}.isdisjoint(report.unfinished)
+        self._counts.put_note(BEHIND, behind)
+        if not behind:
+            self._counts.put_note(SCALE, self._counts.note(SCALE) // 2)
         stays = {head: roots.named.get(head, b"") for head, _ in roots.heads.values()} | listed
         report.reclaimable = await reclaimable.reclaimable(self._cluster, self._counts, stays)
         report.totals = self._counts.totals()
         report.took = clock.monotonic() - started
         return report
+
+    def _budget(self) -> PhaseBudget:
+        return PhaseBudget(self._clock.monotonic, self._counts.note(SCALE) or 1)
 
     def _expiry_time(self) -> int:
         return self._clock.time_ns() if self._retention_time is None else self._retention_time
@@ -333,7 +353,8 @@ class GcCycle:
     def _surplus(self, info: VolumeInfo, kept: Sequence[State], now: int) -> list[State]:
         times = [state.time for state in kept]
         gone = {*surplus(times, now, policy_of(info.params))}
-        if self.report.need and not self._dry:  # a dry round would free no space by it
+        # Early expiry frees no space in a dry cycle, or while older garbage awaits its turn.
+        if self.report.need and not self._dry and not self._counts.note(BEHIND):
             left = [i for i in range(len(kept)) if i not in gone]
             most = -(-len(left) // SHARE)
             gone |= {left[i] for i in least_useful([times[i] for i in left], now, most)}
@@ -401,18 +422,43 @@ class GcCycle:
         counts, report = self._counts, self.report
         tally = RootCounter(counts, fetch)
         with counts.transaction():
-            old = counts.roots()
-            for root in sorted(roots.named.keys() - old.keys()):
-                try:
-                    await tally.add_root(root, roots.named[root])
-                except Unreadable as e:
-                    self._hold(f"{e}: nothing of its volumes is collected", roots.named[root])
-            for root in sorted(old.keys() - roots.named.keys()):
-                if old[root] not in self._blocked:
-                    await tally.remove_root(root, old[root])
+            if await self._add_roots(tally, roots):
+                for root, family in counts.roots().items():
+                    if root not in roots.named and family not in self._blocked:
+                        tally.remove_root(root, family)
+                if not await tally.release(self._budget()):
+                    report.unfinished.append(RELEASING)
+            else:
+                self._await_count()
+            for root, family in counts.queued_roots(table.COUNT).items():
+                if error := tally.unreadable.get(root):
+                    self._hold(f"{error}: nothing of its volumes is collected", family)
             counts.put_heads(roots.heads)
         report.read += tally.read
         report.read_bytes += tally.read_bytes
+
+    async def _add_roots(self, tally: RootCounter, roots: GcRoots) -> bool:
+        """Finish the count of earlier cycles, then count the new roots. Return whether all is done.
+
+        Deletion needs a cycle that counts all its new roots, so repeated failures raise the limit.
+        """
+        counts, budget = self._counts, self._budget()
+        obsolete = counts.queued_roots(table.COUNT).keys() - roots.named.keys()
+        if not await tally.count(budget, obsolete):
+            return False
+        for root in sorted(roots.named.keys() - counts.roots().keys()):
+            tally.add_root(root, roots.named[root])
+        if await tally.count(budget):
+            return True
+        counts.put_note(SCALE, min(2 * counts.note(SCALE) or 1, MAX_SCALE))
+        return False
+
+    def _await_count(self) -> None:
+        self.report.unfinished.append(COUNTING)
+        self._hold(
+            f"references are still being counted ({self._counts.totals()['nodes']} tree nodes so"
+            " far): nothing is deleted until the count is complete"
+        )
 
     async def _enforce_user_limits(
         self, volumes: Sequence[VolumeInfo], marks: dict[bytes, ForcedCheckpoint], roots: GcRoots
@@ -432,32 +478,51 @@ class GcCycle:
             return answer
 
         servers = [node.number for node in self._cluster.get_map().nodes if node.chunk_addr]
-        failed = await accounts.settle(self._counts, servers, ask, believe=bool(self._blocked))
+        counting = COUNTING in self.report.unfinished
+        believe = counting or bool(self._blocked)
+        failed = await accounts.settle(self._counts, servers, ask, believe=believe)
         self.report.held_up += [f"accounts at node {number}: {e}" for number, e in failed.items()]
         quotas = QuotaEnforcer(self._cluster, self._counts, volumes, roots.named, users)
-        ready = [info.volume_id for info in volumes if info.state == CREATED]
-        closed = await quotas.check({v: marks[v].root for v in ready if v in marks})
+        ready = [info.volume_id for info in volumes if info.state == CREATED and not counting]
+        closed = await quotas.check({v: marks[v].root for v in ready if v in marks}, self._budget())
         self.report.closed = [*closed.values()]
         self.report.held_up += quotas.errors
+        if quotas.unfinished:
+            self.report.unfinished.append(MEASURING)
 
     # ------------------------------------------------------------------------- what goes
 
     async def _check_new_objects(self, ready: set[GcServer], number: int) -> None:
-        """Check each server's new objects, up to two cycles ago, for references."""
-        for server in sorted(ready):
-            cursor = self._counts.cursor(*server)
-            method = f"{_METHODS[server.kind]}.arrived"
-            while True:
-                args = (cursor, max(0, number - self.JUDGED), PAGE)
-                try:
-                    (cursor, found), _ = await self._call(server.kind, server.number, method, args)
-                except DfsError as e:
-                    self.report.held_up.append(f"arrivals at node {server.number}: {e}")
-                    break
+        """Check each server's new objects, up to two cycles ago, for references.
+
+        The servers take turns, so that the full listing of a restarted one delays no other.
+        """
+        budget = self._budget()
+        turns = deque([s for s in sorted(ready) if await self._check_page(s, number)])
+        while turns and not budget.spent:
+            if await self._check_page(server := turns.popleft(), number):
+                turns.append(server)
+            budget.step()
+        if turns:
+            self.report.unfinished.append(LISTING)
+
+    async def _check_page(self, server: GcServer, number: int) -> bool:
+        """Check about `PAGE` of a server's new objects, and return whether it may have more."""
+        method, checked = f"{_METHODS[server.kind]}.arrived", 0
+        while checked < PAGE:
+            args = (self._counts.cursor(*server), max(0, number - self.JUDGED), PAGE)
+            try:
+                (cursor, found), _ = await self._call(server.kind, server.number, method, args)
+            except DfsError as e:
+                self.report.held_up.append(f"arrivals at node {server.number}: {e}")
+                return False
+            with self._counts.transaction():
                 self._note(server, found)
                 self._counts.put_cursor(*server, cursor)
-                if not found:
-                    break
+            if not found:
+                return False
+            checked += len(found)
+        return True
 
     def _note(self, server: GcServer, found: Sequence[tuple[bytes, int]]) -> None:
         """Record the unreferenced ones among a server's new objects as garbage."""
@@ -482,15 +547,23 @@ class GcCycle:
         rate = 0.0 if self._urgent or report.need else report.rate
         most = min(PAGE, max(1, int(rate))) if rate else PAGE
         until = self._clock.monotonic() + SPREAD
-        for kind in (table.CHUNK, table.NODE):
-            after = b"", AT_REPLICAS
+        budget, kinds = self._budget(), (table.CHUNK, table.NODE)
+        first, name, place = self._counts.sweep_position()
+        for kind in kinds[kinds.index(first) :]:
+            after = (name, place) if kind == first else (b"", AT_REPLICAS)
             while page := self._counts.garbage(kind, after, most):
+                if budget.spent and (not rate or self._clock.monotonic() > until):
+                    self._counts.put_sweep_position((kind, *after))
+                    report.unfinished.append(DELETING)
+                    return
+                budget.step()
                 after = page[-1].id, page[-1].place
                 named = self._counts.referenced(kind, [row.id for row in page])
                 due = [row for row in page if row.id not in named and self._due(row)]
                 stayed = await self._delete(kind, due, ready, number)
                 gone = [row for row in due if row.id not in stayed]
-                self._counts.remove_garbage([*gone, *(row for row in page if row.id in named)])
+                with self._counts.transaction():
+                    self._counts.remove_garbage([*gone, *(row for row in page if row.id in named)])
                 report.young += len(page) - len(gone)
                 report.deleted += len(gone)
                 report.deleted_bytes += sum(row.size for row in gone)
@@ -498,6 +571,7 @@ class GcCycle:
                     if self._clock.monotonic() + len(due) / rate > until:
                         return
                     await trio.sleep(len(due) / rate)
+        self._counts.put_sweep_position(None)
 
     def _due(self, row: Garbage) -> bool:
         if self._blocked and (

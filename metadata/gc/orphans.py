@@ -4,6 +4,7 @@ In other volumes, the writing clients purge them (`dfs.client.data.orphans`).
 """
 
 from collections.abc import Sequence
+from itertools import islice
 
 import trio
 
@@ -20,15 +21,16 @@ from dfs.volume.view import Txn
 GROUP = items.group(items.ADMIN_INO, items.ORPHAN)
 TIMEOUT = 10.0  # seconds
 BATCH_SIZE = 200  # in one transaction
+MAX_ORPHANS = 20_000  # of one volume in one cycle
 
 
 async def left_in(cluster: Cluster, root: bytes) -> list[int]:
-    """Inodes of the orphans in a tree."""
+    """Inodes of the first `MAX_ORPHANS` orphans in a tree."""
     nodes = NodeCache()
     while True:
         try:
             found = tree.scan(nodes.get, root, GROUP, items.group_end(GROUP))
-            return [items.suffix_u64(key) for key, _ in found]
+            return [items.suffix_u64(key) for key, _ in islice(found, MAX_ORPHANS)]
         except Missing as e:
             nodes.add(await cluster.blobs.get_many(e.hashes, timeout=TIMEOUT))
 

@@ -20,8 +20,9 @@ from dfs.client.session.session import open_session
 from dfs.cluster.map import METADATA
 from dfs.env import Priority
 from dfs.errors import DfsError
-from dfs.metadata.gc.refcounts import OVER, RefCounts
-from dfs.metadata.gc.sizes import measure
+from dfs.metadata.gc.budget import PhaseBudget
+from dfs.metadata.gc.refcounts import OVER, RELEASE, RefCounts
+from dfs.metadata.gc.sizes import Size, measure
 from dfs.volume import items, tree
 from dfs.volume.effects import ADD, INT_MIN
 from dfs.volume.node import Missing
@@ -34,6 +35,11 @@ BYTES, INODES = 1 << 30, 1 << 16  # by which a volume may grow after it was seen
 PER_INODE = 1 << 10  # bytes of names and attributes that are not counted
 CHUNKS = 2  # times its quota that the chunks of one state may take
 TIMEOUT = 10.0  # seconds
+MIN_FETCHES = 16  # for each volume, even after the time limit; more than the height of any tree
+
+
+class _OutOfTime(Exception):
+    """The measurement of a tree continues in the next cycle, from the cached sizes."""
 
 
 async def writable(cluster: Cluster) -> set[bytes]:
@@ -63,16 +69,20 @@ class QuotaEnforcer:
         self._volumes = [info for info in volumes if info.volume_id in users]
         self._states = Counter(roots.values())
         self._members = Counter(info.params.get("salt", b"") for info in volumes)
-        self._chunks: dict[bytes, int] | None = None  # bytes by family
+        self._chunks = counts.families()  # bytes
+        self._overstated = set(counts.queued_roots(RELEASE).values())  # families
+        self.unfinished = False
         self.errors: list[str] = []
 
-    async def check(self, heads: Mapping[bytes, bytes]) -> dict[bytes, str]:
+    async def check(self, heads: Mapping[bytes, bytes], budget: PhaseBudget) -> dict[bytes, str]:
         """Check the trees `heads`, notify all nodes, and return {closed volume: reason}."""
         closed = {info.volume_id: _why(info) for info in self._volumes if self._is_closed(info)}
         for info in self._volumes:
             if root := heads.get(info.volume_id, b""):
                 try:
-                    await self._check_volume(info, root)
+                    await self._check_volume(info, root, budget)
+                except _OutOfTime:
+                    self.unfinished = True
                 except DfsError as e:
                     self.errors.append(f"the quota of volume {info.name}: {e}")
             if self._is_closed(info) and info.volume_id not in closed:
@@ -83,7 +93,7 @@ class QuotaEnforcer:
         await self._notify_nodes(closed)  # also nodes that have started since
         return closed
 
-    async def _check_volume(self, info: VolumeInfo, root: bytes) -> None:
+    async def _check_volume(self, info: VolumeInfo, root: bytes, budget: PhaseBudget) -> None:
         counts, name = self._counts, f"{OVER}{info.volume_id.hex()}"
         looked, tree_now = f"{name} looked", int.from_bytes(root[:7])
         if counts.note(looked) == tree_now:
@@ -98,16 +108,16 @@ class QuotaEnforcer:
         else:
             was_closed = self._is_closed(info)
             usual = self._cluster.get_map().n
-            size = await measure(counts, self._fetch, root, usual)
+            size = await self._measure(root, usual, budget)
             # Correct clients may replicate all data of an erasure-coded volume.
             stored = size.stored // ((asked and replicas_in(items.decode_copies(asked))) or usual)
             taken = max(size.files, stored, size.items - PER_INODE * size.inodes)
             self._update_note(f"{name} bytes", taken, limits[0], BYTES)
             self._update_note(f"{name} inodes", size.inodes, limits[1], INODES)
             family = info.params.get("salt", b"")
-            if self._members[family] == 1:
+            if self._members[family] == 1 and family not in self._overstated:
                 most = CHUNKS * limits[0] * self._states[family]
-                self._update_note(f"{name} chunks", self._chunks_of(family), most, BYTES)
+                self._update_note(f"{name} chunks", self._chunks.get(family, 0), most, BYTES)
             claimed = (0, 0) if usage is None else items.decode_usage(usage)
             wrong = size.files - claimed[0], size.inodes - claimed[1]
             if any(wrong) or (self._is_closed(info) and not was_closed):
@@ -134,10 +144,18 @@ class QuotaEnforcer:
         elif before > 0 and taken > before + margin:
             counts.put_note(name, -1)
 
-    def _chunks_of(self, family: bytes) -> int:
-        if self._chunks is None:
-            self._chunks = self._counts.families()
-        return self._chunks.get(family, 0)
+    async def _measure(self, root: bytes, copies: int, budget: PhaseBudget) -> Size:
+        fetches = 0
+
+        async def fetch(names: Sequence[bytes]) -> dict[bytes, bytes]:
+            nonlocal fetches
+            if fetches >= MIN_FETCHES and budget.spent:
+                raise _OutOfTime
+            fetches += 1
+            budget.step()
+            return await self._fetch(names)
+
+        return await measure(self._counts, fetch, root, copies)
 
     async def _fetch(self, names: Sequence[bytes]) -> dict[bytes, bytes]:
         return await self._cluster.blobs.get_many(names, timeout=TIMEOUT)

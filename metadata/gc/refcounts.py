@@ -2,7 +2,8 @@
 
 It is scratch data in the node's directory, and is rebuilt from the trees whenever it no longer
 matches them. Unreferenced objects have no count row. IDs are truncated to 16 bytes, which is enough
-for a hundred million objects. A cycle changes the counts in one transaction.
+for a hundred million objects. A cycle changes the counts in one transaction. Triggers keep the
+sums, so that no cycle reads the tables of objects in full.
 """
 
 import contextlib
@@ -11,13 +12,15 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from dfs.base.codec import pack, unpack
 from dfs.errors import Corrupt, DiskFull, StoreFailed, leaves
 
-FORMAT = 1
+FORMAT = 2  # Releases with format 1 would take an unfinished count for a complete one.
 SHORT = 16  # bytes of a name
 CACHE = 32 << 10  # KiB
 NODE, CHUNK = 0, 1
 AT_REPLICAS = -1
+COUNT, RELEASE = 1, -1  # the queues of tree nodes; see `counting.py`
 _PAGE = 500  # names in one query
 
 NO_ORPHANS = "no orphans in "  # a volume, by its id in hex: begins the name of a note
@@ -35,11 +38,26 @@ CREATE TABLE waiting (kind INTEGER, id BLOB, place INTEGER, family BLOB NOT NULL
 CREATE TABLE server (kind INTEGER, number INTEGER, cursor BLOB NOT NULL,
                      PRIMARY KEY (kind, number)) WITHOUT ROWID;
 CREATE TABLE note (name TEXT PRIMARY KEY, value INTEGER NOT NULL) WITHOUT ROWID;
-"""
-# The sizes of counted nodes; see `sizes.py`.
-_SIZES = """
-CREATE TABLE IF NOT EXISTS size (id BLOB PRIMARY KEY, files INTEGER, inodes INTEGER,
-                                 stored INTEGER, items INTEGER) WITHOUT ROWID;
+CREATE TABLE size (id BLOB PRIMARY KEY, files INTEGER, inodes INTEGER,
+                   stored INTEGER, items INTEGER) WITHOUT ROWID;
+CREATE TABLE queued (queue INTEGER, root BLOB, family BLOB, id BLOB);
+CREATE INDEX queued_by_root ON queued (queue, root);
+CREATE INDEX queued_by_id ON queued (queue, id);
+
+CREATE TABLE family (id BLOB PRIMARY KEY, chunks INTEGER, size INTEGER) WITHOUT ROWID;
+CREATE TRIGGER chunk_added AFTER INSERT ON chunk BEGIN
+  INSERT INTO family VALUES (new.family, 1, new.size)
+  ON CONFLICT (id) DO UPDATE SET chunks = chunks + 1, size = size + new.size; END;
+CREATE TRIGGER chunk_removed AFTER DELETE ON chunk BEGIN
+  UPDATE family SET chunks = chunks - 1, size = size - old.size WHERE id = old.family;
+  DELETE FROM family WHERE id = old.family AND chunks = 0; END;
+CREATE TABLE total AS SELECT 0 AS nodes, 0 AS waiting, 0 AS size;
+CREATE TRIGGER node_added AFTER INSERT ON node BEGIN UPDATE total SET nodes = nodes + 1; END;
+CREATE TRIGGER node_removed AFTER DELETE ON node BEGIN UPDATE total SET nodes = nodes - 1; END;
+CREATE TRIGGER garbage_added AFTER INSERT ON waiting BEGIN
+  UPDATE total SET waiting = waiting + 1, size = size + new.size; END;
+CREATE TRIGGER garbage_removed AFTER DELETE ON waiting BEGIN
+  UPDATE total SET waiting = waiting - 1, size = size - old.size; END;
 """
 
 
@@ -67,26 +85,22 @@ class RefCounts:
 
     def __init__(self, path: str) -> None:
         """Open the database, and reset it if it is damaged or of another format."""
+        self._path = path
         self._db = _connect(path)
         try:
             (found,) = self._db.execute("PRAGMA user_version").fetchone()
             intact = found == FORMAT
         except sqlite3.DatabaseError:
             intact = False
-        if intact:
-            self._db.executescript(_SIZES)
-        else:
+        if not intact:
             self.reset()
 
     def reset(self) -> None:
         """Delete all data. No transaction may be open."""
-        db = self._db
-        with contextlib.suppress(sqlite3.DatabaseError):
-            db.execute("ROLLBACK")
-        for (name,) in db.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall():
-            db.execute(f'DROP TABLE "{name}"')
-        db.executescript(_SCHEMA + _SIZES)
-        db.execute(f"PRAGMA user_version = {FORMAT}")
+        self._db.close()
+        _remove(self._path)  # Dropping the tables would read all their pages.
+        self._db = _connect(self._path)
+        self._db.executescript(f"BEGIN; {_SCHEMA} PRAGMA user_version = {FORMAT}; COMMIT")
 
     def close(self) -> None:
         """Close the file, and roll back any open transaction."""
@@ -103,19 +117,6 @@ class RefCounts:
                 self._db.execute("ROLLBACK")
             raise
         self._db.execute("COMMIT")
-
-    @contextlib.contextmanager
-    def attempt(self) -> Iterator[None]:
-        """Like `transaction`, but nested: a failure leaves the outer transaction open."""
-        self._db.execute("SAVEPOINT attempt")
-        try:
-            yield
-        except BaseException:
-            if self._db.in_transaction:
-                self._db.execute("ROLLBACK TO attempt")
-                self._db.execute("RELEASE attempt")
-            raise
-        self._db.execute("RELEASE attempt")
 
     # -- references
 
@@ -216,6 +217,32 @@ class RefCounts:
         keys = ("id", "size", "references", "family", "inode", "since")
         return [dict(zip(keys, row, strict=True)) for row in (*named, *waiting)]
 
+    # -- queues
+
+    def enqueue(self, queue: int, root: bytes, family: bytes, nodes: Iterable[bytes]) -> None:
+        """Queue nodes that were reached from `root`."""
+        self._db.executemany(
+            "INSERT INTO queued VALUES (?, ?, ?, ?)", [(queue, root, family, n) for n in nodes]
+        )
+
+    def queued_roots(self, queue: int) -> dict[bytes, bytes]:
+        """The roots that have queued nodes, in order, and their families."""
+        query = "SELECT root, family FROM queued WHERE queue = ? GROUP BY root ORDER BY root"
+        return dict(self._db.execute(query, (queue,)))
+
+    def queued(self, queue: int, root: bytes, limit: int) -> list[bytes]:
+        """The nodes that were queued last for a root. Going depth first keeps the queue short."""
+        rows = self._db.execute(
+            "SELECT id FROM queued WHERE queue = ? AND root = ? ORDER BY rowid DESC LIMIT ?",
+            (queue, root, limit),
+        )
+        return [name for (name,) in rows][::-1]
+
+    def dequeue(self, queue: int, nodes: Iterable[bytes]) -> set[bytes]:
+        """Remove nodes from a queue, and return those that were in it."""
+        query = "DELETE FROM queued WHERE queue = ? AND id = ?"
+        return {name for name in nodes if self._db.execute(query, (queue, name)).rowcount}
+
     # -- roots
 
     def roots(self) -> dict[bytes, bytes]:
@@ -248,8 +275,8 @@ class RefCounts:
             )
 
     def families(self) -> dict[bytes, int]:
-        """The uncompressed chunk bytes that each family references. It reads the whole table."""
-        return dict(self._db.execute("SELECT family, sum(size) FROM chunk GROUP BY family"))
+        """The uncompressed chunk bytes that each family references."""
+        return dict(self._db.execute("SELECT id, size FROM family"))
 
     def sizes(self) -> dict[bytes, int]:
         """Return the tree sizes that `put_sizes` stored."""
@@ -292,6 +319,16 @@ class RefCounts:
             "DELETE FROM waiting WHERE kind = ? AND id = ? AND place = ?", [row[:3] for row in rows]
         )
 
+    def sweep_position(self) -> tuple[int, bytes, int]:
+        """The kind, name and location of the garbage after which deletion continues."""
+        stored = self.cursor(CHUNK, AT_REPLICAS)
+        kind, name, place = unpack(stored) if stored else (CHUNK, b"", AT_REPLICAS)
+        return kind, name, place
+
+    def put_sweep_position(self, position: tuple[int, bytes, int] | None) -> None:
+        """Set `sweep_position`; None is the beginning."""
+        self.put_cursor(CHUNK, AT_REPLICAS, pack(position) if position else b"")
+
     # -- servers, and other notes
 
     def cursor(self, kind: int, number: int) -> bytes:
@@ -319,13 +356,11 @@ class RefCounts:
         self._db.execute("INSERT OR REPLACE INTO note VALUES (?, ?)", (name, value))
 
     def totals(self) -> dict[str, int]:
-        """Return the totals of all counted objects. This reads the whole table."""
-        nodes, chunks, size = self._db.execute(
-            "SELECT (SELECT count(*) FROM node), count(*), coalesce(sum(size), 0) FROM chunk"
+        """Return the totals of all counted objects."""
+        chunks, size = self._db.execute(
+            "SELECT coalesce(sum(chunks), 0), coalesce(sum(size), 0) FROM family"
         ).fetchone()
-        waiting, garbage = self._db.execute(
-            "SELECT count(*), coalesce(sum(size), 0) FROM waiting"
-        ).fetchone()
+        nodes, waiting, garbage = self._db.execute("SELECT * FROM total").fetchone()
         return {
             "nodes": nodes,
             "chunks": chunks,
@@ -351,13 +386,18 @@ def opened(path: str) -> Iterator[RefCounts]:
                 " until then"
             ) from error
         if not isinstance(error, sqlite3.OperationalError):  # that is: the file itself is damaged
-            for end in ("", "-wal", "-shm"):
-                Path(path + end).unlink(missing_ok=True)
+            _remove(path)
             raise Corrupt(
                 f"{path}: {error}: the file was removed, and the next GC cycle recounts all"
                 " references"
             ) from error
         raise StoreFailed(f"{path}: {error}; check the health of the disk") from error
+
+
+def _remove(path: str) -> None:
+    if path != ":memory:":
+        for end in ("", "-wal", "-shm"):
+            Path(path + end).unlink(missing_ok=True)
 
 
 def _connect(path: str) -> sqlite3.Connection:

@@ -6,7 +6,7 @@ replicas have everything. A node that *saw* a map without itself therefore drops
 it accepts new ones. Deleted data then cannot return, however many replicas come back.
 
 The row `nheld` is format:u8 and a bitmap of the partitions whose rows are current. It changes in
-the same batch as those rows, so a crash leaves either old rows still marked for clearing, or none.
+the batch that drops the last old row, so a crash leaves old rows marked for clearing, or none.
 A node that was down for the whole period cannot detect it this way; see `sync/rejoin.py`.
 """
 

@@ -52,7 +52,8 @@ DISCARD = "d"  # the same for registers that have values: ghosts of what others 
 SETTLE = "j"  # row, BLAKE3 of the register, another or b"" -> whether it replaced it; own node only
 RAW = "o"  # ops, or a function that makes them at its turn -> None; own node only, no registers
 
-CLEARED_AT_ONCE = 1000  # rows read at once while a regained partition is cleared
+CLEARED_AT_ONCE = 5000  # old rows of regained partitions that one batch drops
+CLEARED_BYTES = 8 << 20  # the same for their values
 
 Request = tuple[Any, ...]
 Reply = Any
@@ -190,7 +191,13 @@ class KvReplica:
         return bool(self._unstored)
 
     def scan(
-        self, epoch: int, partition: int, prefix: bytes, after: bytes, limit: int
+        self,
+        epoch: int,
+        partition: int,
+        prefix: bytes,
+        after: bytes,
+        limit: int,
+        max_bytes: int = 0,
     ) -> list[tuple[bytes, bytes]]:
         """Up to `limit` rows of a partition with the prefix after `after`, deleted ones too.
 
@@ -198,7 +205,7 @@ class KvReplica:
         """
         self._fence(epoch, partition)
         self._check_shown(partition)
-        return self._table.scan(prefix, after, limit)
+        return self._table.scan(prefix, after, limit, max_bytes=max_bytes)
 
     def _check_shown(self, partition: int) -> None:
         """Raise `Busy` until the partition has been compared with its other replicas."""
@@ -269,26 +276,26 @@ class KvReplica:
     def _clear(
         self, work: Sequence[tuple[int, Request]], before: dict[bytes, bytes | None]
     ) -> None:
-        """Drop the rows from an earlier period as a replica, before any new row is accepted."""
+        """Drop the rows from an earlier period as a replica, before any new row is accepted.
+
+        A partition that does not fit into this batch stays pending, and the next batch goes on.
+        """
+        rows_left, bytes_left = CLEARED_AT_ONCE, CLEARED_BYTES
         touched = [unpack_from(">H", r[1], 1)[0] for _, r in work if _has_row(r)]
         for partition in self.regained.take(touched):
+            prefix = PREFIX + pack(">H", partition)
             try:
-                rows = self._rows(partition)
+                rows = self._table.scan(prefix, b"", rows_left, max_bytes=bytes_left)
             except Corrupt:  # until `storage-repair` has settled what is lost: see `_one`
                 continue
             for row, old in rows:
                 self._set(row, old, None, before)
+                rows_left -= 1
+                bytes_left -= len(old)
+            if rows_left <= 0 or bytes_left <= 0:
+                break
             self._clearing.append(partition)
         self.regained.cleared(self._clearing)
-
-    def _rows(self, partition: int) -> list[tuple[bytes, bytes]]:
-        prefix = PREFIX + pack(">H", partition)
-        found: list[tuple[bytes, bytes]] = []
-        after = b""
-        while rows := self._table.scan(prefix, after, CLEARED_AT_ONCE):
-            found += rows
-            after = rows[-1][0]
-        return found
 
     def stored(self) -> None:
         """Record that the batch of the last `apply` is durable."""

@@ -272,7 +272,7 @@ async def scan_rows(
         if i % _YIELD == _YIELD - 1:
             await trio.lowlevel.checkpoint()
         head = PREFIX + pack(">H", partition) + bytes((space,)) + prefix
-        found = registers.scan(epoch, partition, head, after, limit - len(rows))
+        found = registers.scan(epoch, partition, head, after, limit - len(rows), PAGE_BYTES)
         for row, register in found:
             rows.append((row, register))
             size += len(row) + len(register)

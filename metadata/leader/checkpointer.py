@@ -5,6 +5,7 @@ records the new root in the journal.
 """
 
 import logging
+from contextlib import nullcontext
 from math import inf
 
 import trio
@@ -28,6 +29,8 @@ REST_AFTER = 5.0  # seconds without a session, so that the next client finds a s
 REST_BYTES = 256 << 10  # bytes of journal that justify a checkpoint of an idle volume
 MAX_CHECKPOINT_BYTES = 32 << 20  # bytes of entries; a build needs about 8 times as much memory
 WINDOW_NAMES = 500_000  # keys and groups in the conflict window that trigger a checkpoint
+LARGE_BYTES = 256 << 10  # of entries; larger checkpoints take turns, because they hold all of them
+TURNS = 2  # large checkpoints that a node builds at once: one for each worker process
 MAX_DELAY = 1.0  # seconds that a commit waits for checkpoints, at most
 POLL = (0.001, 0.05)  # shortest and longest polling interval of a throttled commit, in seconds
 
@@ -36,8 +39,15 @@ class Checkpointer:
     """The checkpoint schedule of one volume replica. It is idle unless the replica leads."""
 
     def __init__(
-        self, replica: VolumeReplica, clock: Clock, nursery: trio.Nursery, builder: TreeBuilder
+        self,
+        replica: VolumeReplica,
+        clock: Clock,
+        nursery: trio.Nursery,
+        builder: TreeBuilder,
+        turns: trio.Semaphore | None = None,
     ) -> None:
+        """`turns` is shared by the volumes of a node, and limits their large checkpoints."""
+        self._turns = turns
         self._replica = replica
         self._clock = clock
         self._nursery = nursery
@@ -55,7 +65,7 @@ class Checkpointer:
             self._in_use_at = now
         if not self._building and now >= self.next_tick():
             self._building = True
-            self._nursery.start_soon(self._checkpoint, term)
+            self._nursery.start_soon(self._take_turn, term)
 
     def next_tick(self) -> float:
         """The monotonic time at which a checkpoint is due, or `inf`.
@@ -96,6 +106,16 @@ class Checkpointer:
             await trio.lowlevel.checkpoint()  # reading may touch the disk
         return upto, size, data
 
+    async def _take_turn(self, term: LeaderTerm) -> None:
+        large = self._replica.tail.uncovered_bytes > LARGE_BYTES
+        try:
+            async with self._turns if large and self._turns else nullcontext():
+                if not term.ended:
+                    await self._checkpoint(term)
+        finally:
+            self._building = False
+        self.tick(self._clock.monotonic())  # the next may be due already
+
     async def _checkpoint(self, term: LeaderTerm) -> None:
         """Build a tree and record it. A concurrent checkpoint by another leader is harmless."""
         core, throttle, name = term.core, self._throttle, self._replica.volume.hex()
@@ -119,15 +139,20 @@ class Checkpointer:
         except DfsError as e:
             pause = throttle.checkpoint_failed(self._clock.monotonic())
             log.warning("volume %s: no checkpoint, next try in %.0f s: %s", name, pause, e)
-        finally:
-            self._building = False
-        self.tick(self._clock.monotonic())  # the next may be due already
 
     def unthrottled(self, core: LeaderCore) -> bool:
         """Whether commits may proceed without a delay."""
-        return self._throttle.unthrottled(
-            self._replica.tail.uncovered_bytes, checkpoint_bytes(core)
-        )
+        return self._throttle.unthrottled(*self._backlog(core))
+
+    def _backlog(self, core: LeaderCore) -> tuple[int, int]:
+        """Return (uncovered bytes, the bytes of such entries that trigger a checkpoint).
+
+        Deletions take little journal but much memory, so for them `WINDOW_NAMES` is the trigger.
+        """
+        uncovered, limit = self._replica.tail.uncovered_bytes, checkpoint_bytes(core)
+        if self._building and (names := core.window_names) > WINDOW_NAMES:
+            limit = min(limit, 1 + uncovered * WINDOW_NAMES // names)
+        return uncovered, limit
 
     async def throttle(self, size: int) -> None:
         """Delay a commit of `size` bytes for a bounded time, so that checkpoints can catch up.
@@ -137,7 +162,7 @@ class Checkpointer:
         """
         began, throttle = self._clock.monotonic(), self._throttle
         while (term := self._replica.term) is not None:
-            uncovered, limit = self._replica.tail.uncovered_bytes, checkpoint_bytes(term.core)
+            uncovered, limit = self._backlog(term.core)
             waited = self._clock.monotonic() - began
             wanted = (
                 MAX_DELAY

@@ -44,7 +44,7 @@ from dfs.metadata.journal.host import MAX_DELETED, JournalHost
 from dfs.metadata.journal.schedule import VolumeSchedule
 from dfs.metadata.leader import session_owners
 from dfs.metadata.leader.checkpoint import TreeBuilder, inline_builder
-from dfs.metadata.leader.checkpointer import Checkpointer
+from dfs.metadata.leader.checkpointer import TURNS, Checkpointer
 from dfs.metadata.leader.control import MAX_SESSIONS
 from dfs.metadata.leader.deletion import answer_for_deleted
 from dfs.metadata.leader.foreign import UnusedSessionIds
@@ -140,6 +140,7 @@ class VolumeDispatcher:
         self._get_map = get_map
         self._journals = journals
         self._builder = builder or inline_builder(blobs)
+        self._turns = trio.Semaphore(TURNS)
         self._is_up = is_up
         self._seal = rpc_sealer(env.rpc, get_map)
         self._support = ReplicaSupport(env.rpc, number, get_map)
@@ -626,7 +627,7 @@ class VolumeDispatcher:
                 tick_soon,
                 self._support,
             )
-            checkpoints = Checkpointer(replica, clock, nursery, self._builder)
+            checkpoints = Checkpointer(replica, clock, nursery, self._builder, self._turns)
             service = VolumeService(replica, checkpoints, clock, nursery)
             self._services[volume] = service
             self._routes[volume] = _Route()

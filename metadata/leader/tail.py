@@ -10,6 +10,7 @@ from dfs.volume import entries
 
 Numbered = tuple[int, bytes]  # (seq, entry)
 TAIL_BYTES = 2 << 20  # kept in memory; the journal has more
+RESTING_BYTES = 32 << 10  # to which a checkpoint shrinks the cache, so idle volumes cost little
 ANSWER_BYTES = 8 << 20  # of entries in one answer
 
 
@@ -54,6 +55,9 @@ class JournalTail:
         uncovered = self._uncovered
         while uncovered and uncovered[0][0] <= seq:
             self.uncovered_bytes -= uncovered.popleft()[1]
+        cached = self._entries
+        while self._bytes > RESTING_BYTES and cached[0][0] <= seq:
+            self._bytes -= len(cached.popleft()[1])
 
     @property
     def uncovered(self) -> int:

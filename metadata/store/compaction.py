@@ -181,13 +181,13 @@ def salvage_table(
     whole = ((meta.first, meta.last + b"\0", meta.name),)
     try:
         source = open_table(disk, prefix, meta, 0)
-        count = len(source.load().first_keys)
+        blocks = source.used_blocks()
     except Corrupt:
         return None, whole
     lost: list[Loss] = []
 
     def intact() -> Iterator[tuple[bytes, Value]]:
-        for i in range(source.first_block(meta.first), count):
+        for i in blocks:
             try:
                 block = source.block(i)
             except Corrupt:
@@ -216,11 +216,12 @@ def check_table(root: str, prefix: str, table: tuple[Any, ...]) -> tuple[tuple[i
     meta = TableMeta(*table)
     try:
         source: SSTable = open_table(disk_at(root), prefix, meta, 0)
-        count = len(source.load().first_keys)
+        source.load_filter()
+        blocks = source.used_blocks()
     except Corrupt as e:
         return ((-1, str(e)),)
     bad: list[tuple[int, str]] = []
-    for i in range(source.first_block(meta.first), count):
+    for i in blocks:
         try:
             source.block(i)
         except Corrupt as e:

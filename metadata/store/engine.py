@@ -180,7 +180,7 @@ class Store:
                     await s.freeze()
 
     async def _merged(self) -> bool:
-        """Do one merge if there are too many runs, and return whether anything changed.
+        """Let merges catch up if there are too many runs, and return whether to check again.
 
         Damage is reported and salvaged by the next step, so it does not fail the batch. Many runs
         of different levels may leave nothing to merge.
@@ -189,7 +189,7 @@ class Store:
         if not s.options.background or len(s.runs) < s.options.max_runs:
             return False
         try:
-            return await self._maintenance.step()
+            return await self._maintenance.catch_up()
         except Corrupt:
             if not s.damaged:
                 raise
@@ -252,14 +252,15 @@ class Store:
         *,
         end: bytes = b"",
         skip_lost: bool = False,
+        max_bytes: int = 0,
     ) -> list[Item]:
         """Return up to `limit` items with the `prefix`, above key `after` and below key `end`.
 
         Raises `Corrupt` if damage hides part of the scanned range. `skip_lost` skips such parts,
-        which `lost` lists.
+        which `lost` lists. With `max_bytes`, the page ends when its values reach that size.
         """
         start, stop = bounds(prefix, after, end)
-        return self._state.reader.scan(start, stop, limit, skip_lost=skip_lost)
+        return self._state.reader.scan(start, stop, limit, skip_lost=skip_lost, max_bytes=max_bytes)
 
     def iterate(
         self,

@@ -87,14 +87,12 @@ def _blocks(
         if table.meta.last < start:
             continue
         try:
-            first_keys = table.load().first_keys
+            index = table.load()
         except Corrupt as e:
             report(run, table, e)
             continue
         begin = max(start, table.meta.first)
-        for i in range(max(0, bisect_right(first_keys, begin) - 1), len(first_keys)):
-            if end and first_keys[i] >= end:
-                return
+        for i in index.blocks(begin, end):
             try:
                 block = fetch(table, i)
             except Corrupt as e:

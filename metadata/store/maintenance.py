@@ -5,7 +5,8 @@ becomes durable, the manifest lists it, and then the replaced files are removed.
 changes nothing, leaves no file and is retried after a pause. `StoreFailed` stops the store.
 
 A merge commits after each output table, and the inputs then keep only the remaining keys. It thus
-needs disk space for only a few tables, and an interruption loses little work.
+needs disk space for only a few tables, and an interruption loses little work. Between two tables,
+it merges the runs that were flushed meanwhile, so that writers never wait for a large merge to end.
 """
 
 import contextlib
@@ -24,13 +25,14 @@ from dfs.metadata.store.compaction import TableSpec
 from dfs.metadata.store.losses import clip, union, without
 from dfs.metadata.store.memtable import Memtable
 from dfs.metadata.store.recovery import table_number
-from dfs.metadata.store.sorted_run import SortedRun
+from dfs.metadata.store.sorted_run import SortedRun, shares_of
 from dfs.metadata.store.state import StoreState
 from dfs.metadata.store.table import SSTable, TableMeta, open_table
 
 JOBS = "dfs.metadata.store.compaction:"
 MAX_PAUSE = 60.0  # seconds between attempts of a job that fails
 POLL_INTERVAL = 600.0  # seconds after which to look whether time alone has made work
+STALL = 0.02  # seconds between the checks of a writer that waits for merges
 MIN_TABLE = 1 << 20  # bytes: smaller tables save no disk space worth having
 LIMITS = DiskLimits()  # from the first level on less may be dead
 FILTER_SHARE = 4  # filters may have one part in so many of `index_bytes`, twice that in memory
@@ -41,18 +43,9 @@ class _Size:
 
     def __init__(self, run: SortedRun, expired: int) -> None:
         self.level = run.level
-        shares = [s for t in run.tables for s in _shares(t.meta, expired)]
+        shares = [s for t in run.tables for s in shares_of(t.meta, expired)]
         self.shares = policy.add_up(shares)
         self.deletions = sum(s.deletions for s in shares)
-
-
-def _shares(meta: TableMeta, expired: int) -> Iterator[policy.KeyShare]:
-    """Return a table's statistics by kind of key, or as a single kind if it has none."""
-    kind = meta.first[0] if meta.first[:1] == meta.last[:1] != b"" else -1
-    whole = (kind, meta.entries - meta.tombstones, meta.plain, meta.tombstones)
-    yield from (policy.KeyShare(*s) for s in meta.shares or (whole,))
-    if meta.expiring and meta.expires <= expired:
-        yield policy.KeyShare(kind, 0, 0, meta.expiring)
 
 
 class Maintenance:
@@ -62,15 +55,20 @@ class Maintenance:
         self._s = state
         self._flushing = trio.Lock()
         self._merging = trio.Lock()
+        self._working: set[str] = set()  # the loops that run, and whose last step did not fail
+        self._older = 0  # runs from the newest input of the current merge on; 0 without a merge
         self.flushes = 0
         self.merges = 0
         self.verify_cursor = ""  # name of the table that `verify_step` checked last
 
     async def run(self) -> None:
         """Work until cancelled; raises `StoreFailed` when the disk cannot be trusted."""
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._loop, "flush", self.flush_oldest)
-            nursery.start_soon(self._loop, "compaction", self.step)
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._loop, "flush", self.flush_oldest)
+                nursery.start_soon(self._loop, "compaction", self.step)
+        finally:
+            self._working.clear()
 
     async def _loop(self, name: str, step: Callable[[], Awaitable[bool]]) -> None:
         pause = 0.0
@@ -78,6 +76,7 @@ class Maintenance:
             # Keep only the error's text. Its frames may hold removed tables open, and with them the
             # space that a full disk needs.
             failure, full, busy = "", False, False
+            self._working.add(name)
             try:
                 busy = await step()
             except StoreFailed as e:
@@ -86,6 +85,7 @@ class Maintenance:
             except DfsError as e:
                 failure, full = f"{name}: {e}", isinstance(e, DiskFull)
             if failure:
+                self._working.discard(name)
                 if full and await self._s.reserve.release():
                     self._s.note(f"{failure}; the reserve is released")
                     continue
@@ -219,6 +219,25 @@ class Maintenance:
             await self._merge(plan)
             return True
 
+    async def catch_up(self) -> bool:
+        """Hold a writer back for a moment; False if no merge could reduce the runs soon.
+
+        The writer merges by itself, and gets the errors, only if the background loop does not work.
+        """
+        if "compaction" not in self._working and not self._merging.locked():
+            return await self.step()
+        if self._newer_merge() is None:
+            return False
+        self._s.wake()
+        await trio.sleep(STALL)
+        return True
+
+    def _newer_merge(self) -> policy.MergePlan | None:
+        """The merge that is due among the runs that are newer than the current merge."""
+        s = self._s
+        newer = s.runs[: max(0, len(s.runs) - self._older)]
+        return policy.full_level([run.level for run in newer], s.options.fanout)
+
     def pending(self) -> policy.MergePlan | None:
         """The merge that is due, if any."""
         s = self._s
@@ -253,6 +272,13 @@ class Maintenance:
                         raise
 
     async def _merge(self, plan: policy.MergePlan) -> None:
+        outer, self._older = self._older, len(self._s.runs) - plan.start
+        try:
+            await self._merge_runs(plan, nested=bool(outer))
+        finally:
+            self._older = outer
+
+    async def _merge_runs(self, plan: policy.MergePlan, *, nested: bool) -> None:
         s = self._s
         inputs = s.runs[plan.start : plan.end]
         drop = plan.end == len(s.runs)
@@ -267,11 +293,18 @@ class Maintenance:
             left = [r for r in left if r.tables or r.lost]
             lost = clip(union(x for r in merged for x in r.lost), b"", rest)
             done = SortedRun(plan.level, tables, lost)
+            join = rest is None and not nested  # the next run may be an input of the outer merge
             with self._or_remove(meta):
-                await s.commit(partial(_replace, merged, left, done, last=rest is None))
-            kept = {t.meta.name for r in left for t in r.tables}
-            await self._drop([t for r in inputs for t in r.tables if t.meta.name not in kept])
+                await s.commit(partial(_replace, merged, left, done, join=join))
+            await self._drop(inputs, left)
             inputs, start = left, rest
+            if inputs:
+                del merged  # It keeps the replaced tables open, and so their disk space.
+                self._older = len(s.runs) - s.runs.index(inputs[0])
+                newer = self._newer_merge()
+                # Only a much smaller merge goes first, which bounds the nesting and the runs.
+                if newer and 2 * _bytes(s.runs[newer.start : newer.end]) < _bytes(inputs):
+                    await self._merge(newer)
         self.merges += 1
 
     async def _merge_step(
@@ -301,11 +334,15 @@ class Maintenance:
             raise
         return self._count(result), rest
 
-    async def _drop(self, tables: list[SSTable]) -> None:
-        for table in tables:
+    async def _drop(self, inputs: list[SortedRun], left: list[SortedRun]) -> None:
+        """Release the tables of `inputs` that a merge step has used up or cut."""
+        kept = {t.meta.name: t for r in left for t in r.tables}
+        replaced = [t for r in inputs for t in r.tables if kept.get(t.meta.name) is not t]
+        for table in replaced:
             self._s.indexes.forget(table)
-            self._s.retired.add(table)
-        await self._s.remove([t.meta.name for t in tables])
+        used_up = [t for t in replaced if t.meta.name not in kept]
+        self._s.retired.update(used_up)
+        await self._s.remove([t.meta.name for t in used_up])
 
     def _found_damaged(self, name: str, why: str) -> None:
         self._s.quarantine(name, why)
@@ -415,6 +452,10 @@ class Maintenance:
         return True
 
 
+def _bytes(runs: Sequence[SortedRun]) -> int:
+    return sum(t.meta.size for r in runs for t in r.tables)
+
+
 def _from(run: SortedRun, start: bytes) -> SortedRun:
     tables = [
         t if t.meta.first >= start else t.cut(start) for t in run.tables if t.meta.last >= start
@@ -428,7 +469,7 @@ def _replace(
     done: SortedRun,
     runs: list[SortedRun],
     *,
-    last: bool,
+    join: bool,
 ) -> list[SortedRun]:
     """Replace a merge's inputs by their unmerged remainders, followed by its output.
 
@@ -440,7 +481,7 @@ def _replace(
     i = runs.index(merged[0])
     older = runs[i + len(merged) :]
     new = [done] if done.tables or done.lost else []
-    if last and new and older and older[0].level == done.level:
+    if join and new and older and older[0].level == done.level:
         joined = sorted((*done.tables, *older[0].tables), key=_first)
         apart = all(a.meta.last < b.meta.first for a, b in pairwise(joined))
         if apart and not done.lost and not older[0].lost:

@@ -16,11 +16,14 @@ Value = bytes | None | tuple[bytes, int]  # None: deleted; with seconds since th
 class Memtable:
     """Maps keys to values or deletions; `segments` are the log segments with the same data."""
 
-    __slots__ = ("__weakref__", "_new", "_sorted", "bytes", "data", "end", "expiring", "segments")
+    __slots__ = (
+        "__weakref__", "_new", "_sorted", "bytes", "data", "deleted", "end", "expiring", "segments",
+    )  # fmt: skip
 
     def __init__(self, segments: list[int]) -> None:
         self.data: dict[bytes, Value] = {}
         self.bytes = 0
+        self.deleted: dict[bytes, int] = {}  # deletions of older keys, by their first byte
         self.expiring = False  # whether any value may expire
         self.segments = segments
         self.end = 0  # log position after the last of them, known once the memtable is frozen
@@ -40,6 +43,8 @@ class Memtable:
             else:
                 new.append(key)
                 size += len(key) + OVERHEAD
+                if value is None:
+                    self.deleted[key[:1]] = self.deleted.get(key[:1], 0) + 1
             if value.__class__ is bytes:
                 size += len(value)
             elif value is not None:

@@ -20,7 +20,7 @@ class LsmOptions:
     fanout: int = 4  # runs of one level that are merged into one of the next
     max_runs: int = 24  # runs at which writers wait for compaction
     cache_bytes: int = 32 << 20  # decoded blocks
-    index_bytes: int = 64 << 20  # block indexes and filters of tables
+    index_bytes: int = 128 << 20  # block indexes and filters of tables
     snapshot_bytes: int = 64 << 20  # memtables that only snapshots still hold
     reserve_bytes: int = (
         0  # disk space set aside for deletes and merges on a full disk, see `reserve`

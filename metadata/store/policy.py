@@ -1,6 +1,6 @@
 """The tiered compaction policy, as a pure function that selects the next runs to merge.
 
-Runs are ordered newest first, and their levels never decrease in that order. The `fanout` runs of a
+Runs are ordered newest first, and their levels normally rise in that order. The `fanout` runs of a
 level become one run of the next, so a byte is rewritten about log_fanout(size / memtable) times.
 Deleted data disappears only in a merge that includes the oldest run. All runs are therefore merged
 when a quarter of the bytes are dead, which writes three bytes per freed byte. On a disk that has
@@ -82,12 +82,20 @@ def pick(runs: Sequence[Sized], fanout: int, *, need: bool = False) -> MergePlan
         or deletions > DELETIONS * (deletions + sum(s.values for s in shares))
     ):
         return everything(runs)
+    return full_level([run.level for run in runs], fanout)
+
+
+def full_level(levels: Sequence[int], fanout: int) -> MergePlan | None:
+    """Return the merge of the newest level that has `fanout` runs, given each run's level.
+
+    Runs that arrive during a long merge may outgrow older ones, which then count as of their level.
+    """
     start = 0
-    while start < len(runs):
+    while start < len(levels):
         end = start
-        while end < len(runs) and runs[end].level == runs[start].level:
+        while end < len(levels) and levels[end] <= levels[start]:
             end += 1
         if end - start >= fanout:
-            return MergePlan(start, end, runs[start].level + 1)
+            return MergePlan(start, end, levels[start] + 1)
         start = end
     return None

@@ -11,6 +11,8 @@ be wrong. A later write of a key ends the loss for that key.
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 from weakref import ref
 
@@ -21,7 +23,7 @@ from dfs.metadata.store.iterate import CHUNK, Item
 from dfs.metadata.store.local_rows import is_own
 from dfs.metadata.store.memtable import Memtable
 from dfs.metadata.store.sorted_run import SortedRun
-from dfs.metadata.store.table import MISSING, SSTable
+from dfs.metadata.store.table import MISSING, Part, SSTable
 
 if TYPE_CHECKING:
     from dfs.metadata.store.bloom import KeyHash
@@ -34,35 +36,39 @@ OnDamage = Callable[
 class IndexBudget:
     """Bounds the memory of loaded indexes and filters, evicting the oldest first.
 
-    It references tables weakly, so the index of an unused table is freed with the table.
+    Filters go last: a lookup tests one in every run, but needs only one index. Tables are
+    referenced weakly, so the parts of an unused table are freed with the table.
     """
 
-    __slots__ = ("_budget", "_loaded", "bytes")
+    __slots__ = ("_budget", "_loaded", "bytes", "evictions")
 
     def __init__(self, budget: int) -> None:
-        """Keep at most `budget` bytes, but never evict the index that is in use."""
+        """Keep at most `budget` bytes, but never evict from the table that is in use."""
         self._budget = budget
-        self._loaded: dict[ref[SSTable], int] = {}
+        self._loaded: dict[Part, dict[ref[SSTable], int]] = {"index": {}, "filter": {}}
         self.bytes = 0
+        self.evictions = 0
 
-    def loaded(self, table: SSTable, size: int) -> None:
-        """Account for a table's index, and evict others if needed. It is the table's `on_load`."""
-        self._loaded[ref(table, self._gone)] = size
+    def loaded(self, table: SSTable, part: Part, size: int) -> None:
+        """Account for a part, and evict others if needed. It is the table's `on_load`."""
+        self._loaded[part][ref(table, partial(self._drop, part))] = size
         self.bytes += size
-        while self.bytes > self._budget and len(self._loaded) > 1:
-            oldest = next(iter(self._loaded))
-            other = oldest()
-            self._gone(oldest)
-            if other is not None:
-                other.index = None
+        for kind, sizes in self._loaded.items():
+            while self.bytes > self._budget and (
+                others := [other for other in list(islice(sizes, 2)) if other() is not table]
+            ):
+                self._drop(kind, others[0])
+                self.evictions += 1
 
-    def _gone(self, table: "ref[SSTable]") -> None:
-        self.bytes -= self._loaded.pop(table, 0)
+    def _drop(self, part: Part, table: "ref[SSTable]") -> None:
+        self.bytes -= self._loaded[part].pop(table, 0)
+        if (alive := table()) is not None:
+            setattr(alive, part, None)
 
     def forget(self, table: SSTable) -> None:
-        """Drop a table's index."""
-        self._gone(ref(table))
-        table.index = None
+        """Drop a table's index and filter."""
+        for part in self._loaded:
+            self._drop(part, ref(table))
 
 
 class StoreReader:
@@ -128,16 +134,24 @@ class StoreReader:
         return data if expires > self._now() else None
 
     def scan(
-        self, start: bytes, end: bytes, limit: int, *, skip_lost: bool = False
+        self, start: bytes, end: bytes, limit: int, *, skip_lost: bool = False, max_bytes: int = 0
     ) -> list[tuple[bytes, bytes]]:
         """Up to `limit` items in [start, end), ascending, without deleted ones.
 
         An empty `end` is the end of the key space.  Raises `Corrupt` when any item of the part
-        that was looked at may be lost; with `skip_lost` those are left out.
+        that was looked at may be lost; with `skip_lost` those are left out. With `max_bytes`,
+        the result ends with the item at which the values reach that size.
         """
         result: list[tuple[bytes, bytes]] = []
+        size = 0
         if limit > 0:
             for stretch in self.stretches(start, end, limit, skip_lost=skip_lost, keep=True):
+                if max_bytes:
+                    for taken, (_, value) in enumerate(stretch, len(result) + 1):
+                        size += len(value)
+                        if size >= max_bytes:
+                            limit = min(limit, taken)
+                            break
                 result += stretch
                 if len(result) >= limit:
                     break

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from dfs.metadata.store.bloom import BLOCK_BITS
 from dfs.metadata.store.maintenance import Maintenance
 from dfs.metadata.store.sorted_run import SortedRun
 from dfs.metadata.store.state import StoreState
@@ -37,6 +38,9 @@ def statistics(s: StoreState, maintenance: Maintenance, counts: StoreCounters) -
         "frozen": len(s.frozen),
         "snapshot_bytes": s.snapshot_bytes(),
         "index_bytes": s.indexes.bytes,
+        "index_needed": sum(t.memory_needed(s.options.block_bytes) for t in tables),
+        "index_budget": s.options.index_bytes,
+        "index_evictions": s.indexes.evictions,
         "cache_bytes": cache["bytes"],
         "cache_hits": cache["hits"],
         "cache_misses": cache["misses"],
@@ -103,8 +107,8 @@ def _write_amplification(s: StoreState, counts: StoreCounters) -> float:
 
 def _level(number: int, runs: list[SortedRun], reads: FilterReads) -> dict[str, Any]:
     metas = [t.meta for r in runs for t in r.tables]
-    loaded = [t for r in runs for t in r.tables if t.index is not None]
-    bits = 8 * sum(t.index.filter_bytes for t in loaded if t.index is not None)
+    loaded = [t for r in runs for t in r.tables if t.filter is not None]
+    bits = BLOCK_BITS * sum(len(t.filter or ()) for t in loaded)
     asked = reads.negatives + reads.false_positives
     return {
         "level": number,

@@ -40,10 +40,11 @@ class StoreSnapshot:
         *,
         end: bytes = b"",
         skip_lost: bool = False,
+        max_bytes: int = 0,
     ) -> list[Item]:
         """See `Store.scan`."""
         start, stop = bounds(prefix, after, end)
-        return self._open().scan(start, stop, limit, skip_lost=skip_lost)
+        return self._open().scan(start, stop, limit, skip_lost=skip_lost, max_bytes=max_bytes)
 
     def iterate(
         self,

@@ -11,7 +11,7 @@ import trio
 from dfs.disk.reserve import Reserve
 from dfs.env import Env
 from dfs.errors import Busy, Corrupt, DiskFull, StoreFailed
-from dfs.metadata.store import expiry
+from dfs.metadata.store import expiry, policy
 from dfs.metadata.store import local_rows as own_rows
 from dfs.metadata.store import manifest as manifests
 from dfs.metadata.store.cache import BlockCache
@@ -21,12 +21,13 @@ from dfs.metadata.store.memtable import Memtable
 from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.store.reader import IndexBudget, StoreReader
 from dfs.metadata.store.recovery import Loaded
-from dfs.metadata.store.sorted_run import SortedRun
+from dfs.metadata.store.sorted_run import SortedRun, shares_of
 from dfs.metadata.store.table import FilterReads, SSTable
 from dfs.metadata.store.wal import WriteAheadLog, pack_batch
 
 MAX_ERRORS = 100  # texts kept
 LOG_SHARE = 4  # bytes of log for each that a memtable may have
+HIDDEN_SHARE = 4  # the same for the bytes in tables that its deletions hide
 
 OnLoss = Callable[[bytes, bytes, str], None]  # first key, end of the range, table
 
@@ -77,7 +78,13 @@ class StoreState:
         return StoreReader(memtables, self.runs, self.cache, self.on_damage, self.now, self.own)
 
     def _count(self) -> None:
-        """Connect each table to the read counters of its level and to the index budget."""
+        """Measure the tables' values, and connect the tables to read counters and index budget."""
+        shares = (s for r in self.runs for t in r.tables for s in shares_of(t.meta, 0))
+        self._mean_sizes = {
+            bytes((s.kind,)): s.bytes // s.values
+            for s in policy.add_up(shares)
+            if s.values and s.kind >= 0
+        }
         for run in self.runs:
             reads = self.reads.setdefault(run.level, FilterReads())
             for table in run.tables:
@@ -109,8 +116,13 @@ class StoreState:
     def is_full(self) -> bool:
         """Whether the memtable or its log has grown large enough for a freeze.
 
-        Repeated writes of one key take no more memory, but the log keeps all of them.
+        Repeated writes of one key take no more memory, but the log keeps all of them. Deletions
+        take little of either, but merges free the deleted values only after the flush.
         """
+        if deleted := self.memtable.deleted:
+            hidden = sum([n * self._mean_sizes.get(kind, 0) for kind, n in deleted.items()])
+            if hidden >= HIDDEN_SHARE * self.limit:
+                return True
         logged = self.log.written - self.since
         return self.memtable.bytes >= self.limit or logged >= LOG_SHARE * self.limit
 
@@ -158,6 +170,7 @@ class StoreState:
         self.frozen.insert(0, memtable)
         self.memtable = Memtable([number])
         self.memtable.apply(kept)
+        self.memtable.deleted.clear()  # restated deletions hide nothing new
         self.limit = self.options.memtable_bytes + self.memtable.bytes
         self.begun = self.log.written
         self.refresh()
@@ -206,10 +219,15 @@ class StoreState:
     def on_damage(self, run: SortedRun, table: SSTable, block: int | None, error: Corrupt) -> None:
         """Mark the keys of a bad block as lost. A block of None means the whole table."""
         meta = table.meta
-        first, last = (meta.first, meta.last + b"\0") if block is None else table.range_of(block)
+        first, last = meta.first, meta.last + b"\0"
+        if block is not None:
+            try:
+                first, last = table.range_of(block)
+            except Corrupt as e:  # without its index, the whole table is lost
+                self.note(str(e))
         lost = first, last, meta.name
         suspected = self.damaged.setdefault(meta.name, [])
-        if lost not in run.lost:
+        if first < last and lost not in run.lost:  # a merge may have passed the block already
             run.lost = (*run.lost, lost)
             suspected.append(lost)
             self.notify_losses([lost])

@@ -17,10 +17,11 @@ epoch).  Tables without any are written as version 1.
 """
 
 import struct
+import threading
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from copy import copy
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import zstandard
 
@@ -29,6 +30,7 @@ from dfs.base.hashing import crc32
 from dfs.env import Disk
 from dfs.errors import Corrupt, DfsError, NotFound, RemoteProtocolError, StoreFailed
 from dfs.metadata.store import bloom
+from dfs.metadata.store.block_index import BYTES_PER_BLOCK, TableIndex
 from dfs.metadata.store.cache import BlockCache
 from dfs.metadata.store.memtable import Value
 
@@ -42,6 +44,8 @@ PLAIN, ZSTD = 0, 1
 
 Block = tuple[tuple[bytes, ...], tuple[Value, ...]]  # keys, ascending, and their values
 ENTRY = 84  # bytes of two object headers and two places in tuples
+FILTER_BLOCK = 104  # bytes of an int of 512 bits and its place in a list
+Part = Literal["index", "filter"]  # the attributes of a table that are loaded on demand
 MISSING = object()  # absent, as opposed to deleted
 
 
@@ -64,14 +68,14 @@ class TableMeta(NamedTuple):
     shares: Shares = ()
 
 
-class TableIndex(NamedTuple):
-    """The part of a table that is kept in memory while it is used."""
+class _PerThread(threading.local):
+    """Shared by all tables, because a decompressor is larger than a table's index."""
 
-    first_keys: tuple[bytes, ...]
-    offsets: tuple[int, ...]
-    filter: list[int]
-    size: int  # bytes of memory, about
-    filter_bytes: int  # in the file
+    def __init__(self) -> None:
+        self.decompress = zstandard.ZstdDecompressor().decompress
+
+
+_zstd = _PerThread()
 
 
 class FilterReads:
@@ -89,8 +93,8 @@ class SSTable:
     """An open table.  The file stays readable while this object lives, even after its removal."""
 
     __slots__ = (
-        "__weakref__", "_decompressor", "_file", "base", "index", "last", "meta", "on_load",
-        "path", "reads",
+        "__weakref__", "_file", "_first_keys", "_index_size", "base", "filter", "index", "last",
+        "meta", "on_load", "path", "reads",
     )  # fmt: skip
 
     def __init__(self, disk: Disk, prefix: str, meta: TableMeta, number: int) -> None:
@@ -99,28 +103,51 @@ class SSTable:
         self.last = meta.last
         self.path = disk.path(f"{prefix}/{meta.name}")
         self._file = disk.open(f"{prefix}/{meta.name}")
-        self._decompressor = zstandard.ZstdDecompressor()
         self.base = number << 32  # block i has the cache key `base + i`
         self.index: TableIndex | None = None
+        self.filter: list[int] | None = None
+        self._index_size = 0  # known from the first load on
+        self._first_keys: tuple[bytes, ...] = ()
         self.reads = FilterReads()
-        # called with the size of a loaded index
-        self.on_load: Callable[[SSTable, int], None] | None = None
+        # called with the size of a loaded part
+        self.on_load: Callable[[SSTable, Part, int], None] | None = None
 
     def cut(self, first: bytes) -> "SSTable":
         """The same file, without the keys below `first`."""
         other = copy(self)
         other.meta = self.meta._replace(first=first)
-        other.index = None  # each has its own, so that the budget counts what there is
+        other.index = other.filter = None  # each has its own, so that the budget counts them
         return other
 
     def load(self) -> TableIndex:
-        """Read index and filter if they are not in memory; raises `Corrupt`."""
+        """Return the index, and read it if it is not in memory; raises `Corrupt`."""
         index = self.index
         if index is None:
-            index = self.index = self._load()
+            index = self.index = TableIndex(*self._read_index())
+            self._index_size = index.size
             if self.on_load is not None:
-                self.on_load(self, index.size)
+                self.on_load(self, "index", index.size)
         return index
+
+    def load_filter(self) -> list[int]:
+        """Return the filter, and read it if it is not in memory; raises `Corrupt`."""
+        blocks = self.filter
+        if blocks is None:
+            _, _, at, length, crc = self._footer()
+            data = self._pread(at, length, "filter")
+            if crc32(data) != crc:
+                raise Corrupt(f"{self.path}: damaged filter")
+            blocks = self.filter = bloom.load(data)
+            if self.on_load is not None:
+                self.on_load(self, "filter", len(blocks) * FILTER_BLOCK)
+        return blocks
+
+    def memory_needed(self, block_bytes: int) -> int:
+        """The bytes that index and filter take when loaded; an estimate before they were read."""
+        meta = self.meta
+        index = self._index_size or BYTES_PER_BLOCK * min(meta.entries, meta.plain // block_bytes)
+        blocks = len(self.filter or ()) or meta.entries * bloom.BITS_PER_KEY // bloom.BLOCK_BITS
+        return index + blocks * FILTER_BLOCK
 
     def learn(self) -> None:
         """Load the table's statistics by kind of key, if it has any. Raises `Corrupt`."""
@@ -142,14 +169,10 @@ class SSTable:
             raise Corrupt(f"{self.path}: format {magic!r} version {version}, this reads {VERSIONS}")
         return at, length, filter_at, filter_length, filter_crc
 
-    def _load(self) -> TableIndex:
-        at, length, filter_at, filter_length, filter_crc = self._footer()
-        filters = self._pread(filter_at, filter_length, "filter")
-        if crc32(filters) != filter_crc:
-            raise Corrupt(f"{self.path}: damaged filter")
+    def _read_index(self) -> tuple[tuple[bytes, ...], tuple[int, ...]]:
+        at, length, *_ = self._footer()
         (first_keys, offsets, _last), _ = self._decode(at, length, "index")
-        memory = len(first_keys) * 100 + sum(map(len, first_keys)) + filter_length * 2
-        return TableIndex(first_keys, offsets, bloom.load(filters), memory, filter_length)
+        return first_keys, offsets
 
     def _pread(self, at: int, length: int, what: str) -> bytes:
         try:
@@ -168,7 +191,7 @@ class SSTable:
             raise Corrupt(f"{self.path}: damaged {what} at offset {at}")
         try:
             if codec == ZSTD:
-                payload = self._decompressor.decompress(payload)
+                payload = _zstd.decompress(payload)
             value = unpack(payload)
         except (zstandard.ZstdError, RemoteProtocolError) as e:
             raise Corrupt(f"{self.path}: undecodable {what} at offset {at}: {e}") from e
@@ -189,44 +212,63 @@ class SSTable:
             raise Corrupt(str(e), i) from e
         return (keys, values), plain
 
-    def first_block(self, key: bytes) -> int:
-        """The block that would hold a key."""
-        return max(0, bisect_right(self.load().first_keys, key) - 1)
+    def _exact_keys(self) -> tuple[bytes, ...]:
+        """The whole first keys. Only a job, or a damaged table until its salvage, keeps them."""
+        if not self._first_keys:
+            self._first_keys = self._read_index()[0]
+        return self._first_keys
+
+    def used_blocks(self) -> range:
+        """Exactly the blocks that may hold keys from `meta.first` on; raises `Corrupt`."""
+        first_keys = self._exact_keys()
+        return range(max(0, bisect_right(first_keys, self.meta.first) - 1), len(first_keys))
 
     def range_of(self, i: int) -> tuple[bytes, bytes]:
-        """[start, end) of the keys that block `i` may hold."""
-        first_keys = self.load().first_keys
+        """[start, end) of the keys that block `i` may hold; raises `Corrupt`."""
+        first_keys = self._exact_keys()
         end = first_keys[i + 1] if i + 1 < len(first_keys) else self.meta.last + b"\0"
         return max(first_keys[i], self.meta.first), end
 
     def find(self, key: bytes, hashed: list[bloom.KeyHash], cache: BlockCache) -> Any:
         """Return the value, None for a deletion, or `MISSING`. Raises `Corrupt`.
 
-        The filter is tested only if that may save a block read. `hashed` caches the key's hash
-        between tables, and starts empty. The key must not be below `meta.first`.
+        `hashed` caches the key's hash between tables, and starts empty. A cached block saves
+        computing it. The key must not be below `meta.first`.
         """
-        index = self.index or self.load()
-        i = bisect_right(index.first_keys, key) - 1
-        block: Block | None = cache.get(self.base + i)
-        if block is None:
-            if not hashed:
-                hashed.append(bloom.key_hash(key))
-            n, mask = hashed[0]
-            filters = index.filter
-            if filters[n % len(filters)] & mask != mask:
-                self.reads.negatives += 1
-                return MISSING
-            block = self.cached_block(i, cache)
-            keys, values = block
-            at = bisect_left(keys, key)
-            if at < len(keys) and keys[at] == key:
-                self.reads.hits += 1
-                return values[at]
-            self.reads.false_positives += 1
+        index = self.index
+        if index is not None and not hashed:
+            block: Block | None = cache.get(self.base + index.last_candidate(key))
+            if block is not None:
+                keys, values = block
+                at = bisect_right(keys, key)
+                if at:
+                    return values[at - 1] if keys[at - 1] == key else MISSING
+        if not hashed:
+            hashed.append(bloom.key_hash(key))
+        n, mask = hashed[0]
+        filters = self.filter or self.load_filter()
+        if filters[n % len(filters)] & mask != mask:
+            self.reads.negatives += 1
             return MISSING
-        keys, values = block
-        at = bisect_left(keys, key)
-        return values[at] if at < len(keys) and keys[at] == key else MISSING
+        keys, values = self._block_of(key, cache)
+        at = bisect_right(keys, key) - 1
+        if keys[at] == key:
+            self.reads.hits += 1
+            return values[at]
+        self.reads.false_positives += 1
+        return MISSING
+
+    def _block_of(self, key: bytes, cache: BlockCache) -> Block:
+        i = max(0, self.load().last_candidate(key))
+        try:
+            block: Block = cache.get(self.base + i) or self.cached_block(i, cache)
+        except Corrupt:
+            if self.range_of(i)[0] <= key:  # otherwise the damage does not concern this key
+                raise
+        else:
+            if block[0][0] <= key:
+                return block
+        return self.cached_block(max(0, i - 1), cache)
 
     def cached_block(self, i: int, cache: BlockCache) -> Block:
         """Return block `i` through the cache."""
@@ -239,7 +281,7 @@ class SSTable:
     def scan(self, start: bytes) -> Iterator[Block]:
         """Yield the keys and values from `start` on, block by block, bypassing the cache."""
         start = max(start, self.meta.first)
-        for n in range(self.first_block(start), len(self.load().first_keys)):
+        for n in self.load().blocks(start):
             keys, values = self.block(n)
             if keys[0] < start:
                 skip = bisect_left(keys, start)

@@ -41,7 +41,7 @@ from dfs.metadata.sync.steps import Call, Item, Merge, Steps
 
 GROUP = 32  # partitions compared at once
 SCAN_ROWS = 2000  # looked at for one answer
-SCAN_BYTES = 8 << 20  # of values read and hashed for one answer
+SCAN_BYTES = 4 << 20  # of values read for one answer
 IN_FLIGHT_AGE = 30_000_000  # us: a younger register may still be on its way to the other replicas
 MAX_CLOCK_SKEW = 3600_000_000  # us: a register from further in the future is not called fresh
 OLDEST = 3 * 3600_000_000  # us: a push that was sent longer ago is refused
@@ -252,8 +252,8 @@ class AntiEntropy:
                         return keys, b""
                     at = row
                     rows_left -= 1
+                    bytes_left -= len(value)
                     if bits >> bucket_of(row) & 1:
-                        bytes_left -= len(value)
                         keys.append((row, self._digest(table, row, value, now)))
                     if rows_left <= 0 or bytes_left <= 0:
                         return keys, b"" if row == until else row

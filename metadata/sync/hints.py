@@ -215,8 +215,10 @@ class HintStore:
         Hints for a partition that has left the target go to all current replicas. If a call fails,
         the hints that were acknowledged before are already removed.
         """
-        done = 0
-        while batch := self._batch(target):
+        done, after = 0, b""
+        # The cursor avoids passing the deleted hints again. Late arrivals may lie before it.
+        while batch := self._batch(target, after) or self._batch(target, b""):
+            after = batch[-1].key
             state = self.targets[target]
             fresh = [h for h in batch if now - h.written <= self.ttl]
             yield from self._hand_over(target, fresh)
@@ -260,10 +262,12 @@ class HintStore:
             else:
                 yield Call(replica, "hints.deliver", (tuple(items),), cluster.epoch)
 
-    def _batch(self, target: int) -> list[Hint]:
+    def _batch(self, target: int, after: bytes) -> list[Hint]:
         found: list[Hint] = []
         size = 0
-        for key, value in self._view.scan(_prefix(target), b"", BATCH_ITEMS):
+        for key, value in self._view.scan(
+            _prefix(target), after, BATCH_ITEMS, max_bytes=BATCH_BYTES
+        ):
             size += len(value)
             if found and size > BATCH_BYTES:
                 break
@@ -293,8 +297,9 @@ class HintStore:
     def drop(self, target: int, now: int) -> Steps[int]:
         """Drop everything kept for a target, and leave it to anti-entropy; returns how many."""
         yield WriteLocal(partial(self.mark_dirty, target, now))
-        dropped = 0
-        while rows := self._view.scan(_prefix(target), b"", 1000):
+        dropped, after = 0, b""
+        while rows := self._view.scan(_prefix(target), after, 1000, max_bytes=BATCH_BYTES):
+            after = rows[-1][0]
             dropped += len(rows)
             yield WriteLocal(partial(self._drop, target, rows))
         yield from self._recount(target)

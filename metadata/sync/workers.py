@@ -100,7 +100,7 @@ class AntiEntropyWorker(SyncWorker):
     def record(self, outcome: ExchangeResult) -> None:
         """Add an exchange to this worker's statistics."""
         self.total.add(outcome)
-        del self.total.errors[:-10]
+        del self.total.errors[:-10], self.total.failed[:-10]
         self.did(outcome.pulled + outcome.pushed)
 
     async def run_once(self) -> int:

@@ -17,6 +17,7 @@ import trio
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
+from dfs.metadata.gc.budget import PhaseBudget
 from dfs.metadata.gc.counting import RootCounter
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.volume import items, tree
@@ -26,6 +27,7 @@ SALT, FAMILY = b"bench of counts.", b"f"
 DIRECTORY = 1000  # files in each
 CHANGES = 10_000
 FIRST = 1 << 25
+ENDLESS = PhaseBudget(lambda: 0.0)
 
 
 def file_items(random, number, parent):
@@ -62,9 +64,11 @@ async def counted(counts, nodes, what, new, old=None):
     tally = RootCounter(counts, nodes.fetch)
     began, cpu = time.perf_counter(), time.process_time()
     with counts.transaction():
-        await tally.add_root(new, FAMILY)
+        tally.add_root(new, FAMILY)
+        await tally.count(ENDLESS)
         if old is not None:
-            await tally.remove_root(old, FAMILY)
+            tally.remove_root(old, FAMILY)
+            await tally.release(ENDLESS)
     print(
         f"{what:34} {time.process_time() - cpu:7.2f} s CPU {time.perf_counter() - began:7.2f} s"
         f" {tally.read:7} nodes {tally.read_bytes / 2**20:8.1f} MiB",
@@ -104,9 +108,9 @@ async def main(files):
         changed, made = tree.apply(nodes.get, larger, sorted(edits.items()), SALT)
         nodes.add(made)
         await counted(counts, nodes, f"{CHANGES} files changed all over", changed, larger)
-        size = size_of(place)
-        print(f"the table takes {size / 2**20:.0f} MiB; {counts.totals()}")
+        totals = counts.totals()
         counts.close()
+        print(f"the table takes {size_of(place) / 2**20:.0f} MiB; {totals}")
 
 
 if __name__ == "__main__":

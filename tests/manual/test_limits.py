@@ -53,6 +53,7 @@ CONSTANTS = {
     ("S3 gateway", "Parts of an upload"): "dfs.s3.store.records:MAX_PARTS",
     ("S3 gateway", "Smallest part"): "dfs.s3.store.multipart:MIN_PART",
     ("S3 gateway", "Volumes that stay open"): "dfs.s3.volumes:MAX_SESSIONS",
+    ("Backups", "Parts of one backup"): "dfs.admin.backups.catalog:MAX_PARTS",
     ("Dashboard", "Events"): "dfs.monitor.poller:MAX_EVENTS",
     ("Dashboard", "Names that are sorted together"): "dfs.dashboard.files:PART",
     ("Dashboard", "Names that a search reads at a time"): "dfs.dashboard.files:SEARCHED",

@@ -36,7 +36,7 @@ from dfs.client.registry import make_root
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
 from dfs.fuse import mount, writeback
-from dfs.fuse.cache import coherence, invalidator
+from dfs.fuse.cache import coherence, eviction, invalidator
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.handlers import listing, operations
 from dfs.fuse.kernel.loop import RequestLoop
@@ -220,6 +220,7 @@ async def main(mountpoint, *flags):
         coherence.InodeTable = few
     if "deaf" in flags:
         invalidator.Invalidator.__init__.__kwdefaults__["prune"] = deaf
+        eviction.INTERVAL = 1.0
     if "large" in flags:
         listing.LargeListings.__init__.__defaults__ = (100,)
         # Only a mount with a lease lists attributes, and the fake leader grants none beside `other`.

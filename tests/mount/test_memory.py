@@ -11,7 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.clusters.localcluster import LocalCluster
+from dfs.system.mountinfo import mounts_at
+from tests.support.clusters.localcluster import ROOT, LocalCluster
+from tests.support.clusters.meteredmount import MeteredMount
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
@@ -46,9 +48,10 @@ def held(m):
     return tuple(map(int, m.other("held").split()))
 
 
-@pytest.mark.skipif(not PRUNES, reason="the kernel cannot be asked to forget before Linux 6.18")
-def test_the_kernel_forgets_only_unused_inodes(mount):
-    m = mount("few")
+@pytest.mark.parametrize("flags", [(), ("deaf",)], ids=["this kernel", "before 6.18"])
+def test_the_kernel_forgets_only_unused_inodes(mount, flags):
+    m = mount("few", *flags)
+    before = mounts_at(m.path)
     sub = m.path / "sub"
     sub.mkdir()
     files(sub, 0, 1, "make")
@@ -61,7 +64,8 @@ def test_the_kernel_forgets_only_unused_inodes(mount):
     ) as watcher:
         files(m.path, 0, 800, "make")
         wait_until(lambda: held(m)[0] <= 1.2 * held(m)[1], 30, "the kernel forgets")
-        assert held(m)[2] > 400
+        assert held(m)[2] > 400 if PRUNES and not flags else held(m)[2] == 0
+        assert mounts_at(m.path) == before
         # A process keeps its working directory and its open file.
         output, _ = watcher.communicate("go\n", timeout=20)
         assert output.split() == [os.fspath(sub), os.fspath(sub / "f000000"), "0"]
@@ -79,6 +83,31 @@ def test_a_kernel_without_prune_support_is_asked_only_once(mount):
     assert os.listdir(m.path) == []
     assert m.log.read_text().count("cannot be asked to evict inodes") == 1
     assert m.unmount() == 0
+
+
+OLD_KERNEL = """
+from dfs.fuse.cache import inodes, invalidator
+inodes.InodeTable.__init__.__defaults__ = (48 << 10, None)
+def refuse(*_):
+    raise OSError(22, "Invalid argument")
+invalidator.Invalidator.__init__.__kwdefaults__["prune"] = refuse
+"""
+
+
+@pytest.mark.slow
+def test_a_remount_keeps_the_dirty_pages_of_an_exclusive_mount(cluster, tmp_path):
+    cluster.dfs("volume", "create", "v")
+    (tmp_path / "sitecustomize.py").write_text(OLD_KERNEL)
+    cluster.env["PYTHONPATH"] = f"{tmp_path}:{ROOT}"
+    m = MeteredMount(cluster, "v", tmp_path / "mnt", "--exclusive", "--survive")
+    with (m / "open").open("wb", buffering=0) as file:
+        file.write(b"before ")
+        files(m.path, 0, 300, "make")
+        wait_until(lambda: m.metric("inodes") < 200, 60, "the kernel forgets")
+        file.write(b"after")
+    files(m.path, 0, 300, "read")
+    m.umount()
+    assert cluster.dfs("cat", "v:/open").stdout == "before after"
 
 
 def resident(pid):

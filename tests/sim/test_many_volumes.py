@@ -19,6 +19,7 @@ from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.network import SimNetwork
 from tests.unit.metadata.leader import routed_cluster as routing
 
+SPACE_METHODS = ("node.survey", "node.space", "node.status")
 VOLUMES = [bytes([n]) * 16 for n in range(1, 9)]
 
 
@@ -61,8 +62,10 @@ async def test_the_replies_to_an_idle_mount_do_not_grow_with_the_number_of_volum
         assert 0 < many["node.space"] < 256
 
 
-@pytest.mark.parametrize("unknown", [(), ("node.space",)], ids=["current", "older"])
-async def test_daemons_of_both_releases_report_their_free_space(unknown):
+@pytest.mark.parametrize(
+    "unknown", [SPACE_METHODS[:n] for n in range(3)], ids=["current", "0.3", "0.2"]
+)
+async def test_daemons_of_all_releases_report_their_free_space(unknown):
     async with make_whole_cluster(Random(2)) as world, trio.open_nursery() as nursery:
         cluster = world.connect("mount")
         sizes, watch = record_replies(cluster, unknown=unknown), ClusterWatch(cluster)
@@ -71,7 +74,7 @@ async def test_daemons_of_both_releases_report_their_free_space(unknown):
         nursery.cancel_scope.cancel()
         rooms = [node.status()["disk_room"] for node in world.nodes("chunk")]
         assert watch.capacity()[1] == sum(rooms) // 3 > 0
-        assert set(sizes) == {"node.status" if unknown else "node.space"}
+        assert set(sizes) == {SPACE_METHODS[len(unknown)]}
 
 
 @pytest.fixture
@@ -176,3 +179,38 @@ async def test_timers_of_a_volume_without_new_entries_still_fire(monkeypatch, ev
         assert core.sessions
         await trio.sleep(20)
         assert not core.sessions
+
+
+async def test_large_checkpoints_of_one_node_take_turns(monkeypatch):
+    monkeypatch.setattr(checkpointer, "CHECKPOINT_AGE", 2.0)
+    monkeypatch.setattr(checkpointer, "LARGE_BYTES", 0)
+    read, reading, counts = checkpointer.Checkpointer._next_entries, set(), []
+
+    async def slowly(self, core):
+        reading.add(self)
+        counts.append(len(reading))
+        await trio.sleep(2)
+        reading.remove(self)
+        return await read(self, core)
+
+    monkeypatch.setattr(checkpointer.Checkpointer, "_next_entries", slowly)
+    async with routing.cluster() as c:
+        replicas = []
+        for volume in VOLUMES[:5]:
+            await c.create(volume)
+            await trio.sleep(0.1)
+            replicas.append(c.nodes[1].node.homes.find(volume))
+            await replicas[-1].take_over()
+        await trio.sleep(15)
+        assert all(replica.term.core.covered for replica in replicas)
+        assert max(counts) == checkpointer.TURNS
+
+
+async def test_node_reports_the_index_memory_that_its_store_needs(monkeypatch):
+    monkeypatch.setattr("dfs.metadata.store.table.SSTable.memory_needed", lambda *_: 103 << 20)
+    async with routing.cluster() as c:
+        node = c.nodes[1].node
+        await node.store.batch([(b"key", b"value")])
+        await node.store.flush()
+        limits = node._limits(node.store.statistics())
+        assert ("MiB of index memory (option index-memory)", 103, 128) in limits

@@ -23,7 +23,7 @@ from dfs.client.fsck import fsck
 from dfs.errors import DfsError
 from dfs.metadata.leader import open_orphans
 from dfs.s3.errors import S3Error
-from dfs.s3.store import multipart, name_index, reading
+from dfs.s3.store import multipart, name_index, reading, sorted_names
 from dfs.s3.store.bucket import Bucket
 from dfs.s3.store.objects import ALWAYS, Condition
 from dfs.s3.store.tree import ObjectTree
@@ -44,6 +44,8 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(multipart, "MIN_PART", 0)
     monkeypatch.setattr(multipart, "EXPIRY", 10 * 10**9)
     monkeypatch.setattr(name_index, "SMALL", 2)
+    monkeypatch.setattr(sorted_names, "LEAF", 1)
+    monkeypatch.setattr(sorted_names, "RESIDENT", 1)
     monkeypatch.setattr(reading, "BLOCK", 4000)
 
 

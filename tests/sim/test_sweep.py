@@ -8,7 +8,7 @@ from dfs.testing.gc import scenario_sweep
 from tests.support.plugins.tiers import tiered
 
 
-@pytest.mark.parametrize("seed", tiered(range(20, 26), default=2))
+@pytest.mark.parametrize("seed", tiered(range(20, 29), default=2))
 def test_invariants_hold_under_faults(seed):
     assert scenario_sweep.run(seed) == []
 

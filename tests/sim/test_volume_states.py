@@ -19,10 +19,11 @@ from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import ConfigError, DfsError, StoreFailed
 from dfs.kubernetes.exposure import find_exposure
 from dfs.metadata.sync.workers import AntiEntropyWorker, DigestCheck, HintDelivery
-from dfs.monitor import census, loss_audit
+from dfs.monitor import census, loss_audit, lost_files
 from dfs.monitor.census import CensusTaker
 from dfs.monitor.poller import ClusterMonitor
 from dfs.monitor.stopping import objections
+from dfs.system import scratch
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.disk import SimDisk
 from dfs.volume.items import extent_key
@@ -35,6 +36,12 @@ STAGED = ("AUTHENTICATION_OFF", "WORKER_PAUSED")  # the checks that the set-up i
 @pytest.fixture(autouse=True)
 def short_stripes(monkeypatch):
     monkeypatch.setattr(ids, "MIN_STRIPE", 50_000)
+
+
+@pytest.fixture(autouse=True)
+def small_batches(monkeypatch):
+    monkeypatch.setattr(census, "USES", 2)
+    monkeypatch.setattr(scratch, "IN_MEMORY", 2)
 
 
 class Stage:
@@ -337,6 +344,48 @@ async def test_a_lost_tree_node_does_not_allow_erasing_the_only_copy_of_a_file(m
     async with staged(one=1) as stage:
         await hide_root(stage, monkeypatch, lambda _: True)
         assert await stage.costs(*stage.holders(), erase=True) == {("unknown", "one")}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("current", [False, True])
+async def test_an_audit_finishes_although_a_tree_is_collected_in_every_pass(monkeypatch, current):
+    async with staged(one=1) as stage:
+        walk, held_by, walks, collected = CensusTaker._walk, CensusTaker._held_by, [], set()
+        volume = await volume_id(stage, "one")
+        await force_checkpoint(stage.connect(), volume)
+        if not current:
+            async with open_registry(stage.connect()) as registry:
+                await create_snapshot(registry, "one", "s")
+
+        async def overtaken(self, found, its_walk, trees, is_current):
+            if is_current == current and its_walk not in walks:
+                walks.append(its_walk)
+                collected.update(tree.root for tree in trees)
+                await stage.write("one")
+                await force_checkpoint(stage.connect(), volume)
+                if not current:
+                    async with open_registry(stage.connect()) as registry:
+                        await delete_snapshot(registry, "one", "s")
+                        await create_snapshot(registry, "one", "s")
+            await walk(self, found, its_walk, trees, is_current)
+
+        async def remaining(*args):
+            return [name for name in await held_by(*args) if name not in collected]
+
+        monkeypatch.setattr(CensusTaker, "_walk", overtaken)
+        monkeypatch.setattr(CensusTaker, "_held_by", remaining)
+        _, volumes = await stage.health()
+        assert (volumes["one"].state, len(walks), len(collected)) == ("healthy", 1, 1)
+
+
+@pytest.mark.full
+async def test_health_says_so_if_it_names_only_some_damaged_files(monkeypatch):
+    monkeypatch.setattr(lost_files, "MAX_FILES", 1)
+    async with staged(one=1) as stage:
+        await stage.write("one")
+        await stage.restart_all(stage.holders())
+        codes, _ = await stage.health()
+        assert sorted(codes["DATA_LOST"]) == ["cluster", "one:/f0"]
 
 
 @pytest.mark.parametrize("disturbed", [1, 2])

@@ -128,7 +128,7 @@ spec:
           startupProbe:
             httpGet: {path: /metrics, port: metrics}
             periodSeconds: 2
-            failureThreshold: 300  # the port opens once the node has recovered from its log
+            failureThreshold: 300  # the port opens before the data is loaded, so a large disk needs no more
           # Checks that the daemon is healthy. Rolling updates and evictions wait for this; dfs itself ignores it.
           readinessProbe:
             httpGet: {path: /healthz, port: metrics}

@@ -14,6 +14,7 @@ The ID of a backup is the generation that began it. README.md explains why the p
 
 import re
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 
 from dfs.admin.backups import documents
@@ -115,8 +116,21 @@ class StoredBackup:
 
     def part_names(self) -> list[str]:
         """Return the names of all parts, in order."""
-        writers = (run.generation for run in self.parts for _ in range(run.count))
-        return [self.part_name(number, writer) for number, writer in enumerate(writers, 1)]
+        return [*map(self.name_of_part, range(1, self.part_count + 1))]
+
+    def name_of_part(self, number: int) -> str:
+        """Return the name of a stored part, or "" if there is none. The first has the number 1."""
+        left = number
+        for run in self.parts:
+            if 0 < left <= run.count:
+                return self.part_name(number, run.generation)
+            left -= run.count
+        return ""
+
+    def number_of_part(self, name: str) -> int:
+        """Return the number of the part with this name, or 0 if there is none."""
+        number = int(name[:8]) if name[:8].isdecimal() else 0
+        return number if self.name_of_part(number) == name else 0
 
 
 Chain = tuple[StoredBackup, ...]  # a full backup, then increments that each need the one before
@@ -227,10 +241,13 @@ class CatalogWriter:
         for backup_id in (await self.store.list(DATA)).folders:
             if backup_id not in clean and self._may_delete(backup_id):
                 folder = f"{DATA}/{backup_id}"
-                backup = listed.get(backup_id)
-                kept = {*backup.part_names(), backup.damage_marker} if backup else set()
-                names = filter(self._may_delete, (await self.store.list(folder)).objects)
-                await self.store.delete(folder, [name for name in names if name not in kept])
+                await self.store.scan(folder, partial(self._sweep, folder, listed.get(backup_id)))
+
+    async def _sweep(self, folder: str, kept: StoredBackup | None, page: dict[str, int]) -> None:
+        names = [*filter(self._may_delete, page)]
+        if kept:
+            names = [n for n in names if n != kept.damage_marker and not kept.number_of_part(n)]
+        await self.store.delete(folder, names)
 
     async def check_current(self) -> None:
         """Raise `RunnerSuperseded` if a later generation has begun."""

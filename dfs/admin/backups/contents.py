@@ -1,6 +1,6 @@
 """Writes, reads and verifies the parts of a stored backup."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -47,34 +47,45 @@ def _extended(checksum: str, part: bytes) -> str:
 
 async def missing_data(store: ObjectStore, backup: StoredBackup) -> str:
     """Describe the damage that the names and sizes of the parts reveal, or return ""."""
-    return _missing(store, backup, (await store.list(backup.folder)).objects)
+    return (await _survey(store, backup))[1]
 
 
 async def known_damage(store: ObjectStore, backup: StoredBackup) -> str:
     """Describe missing data or the failure of the last check, or return ""."""
-    sizes = (await store.list(backup.folder)).objects
-    if backup.damage_marker in sizes:
-        return "it failed the last `dfs backup check`"
-    return _missing(store, backup, sizes)
+    marked, missing = await _survey(store, backup)
+    return "it failed the last `dfs backup check`" if marked else missing
 
 
 async def record_check(store: ObjectStore, backup: StoredBackup, *, damaged: bool) -> None:
     """Store or delete the damage marker of a backup, unless it is already as it should be."""
-    sizes = (await store.list(backup.folder)).objects
-    if backup.damage_marker in sizes:
+    marked, missing = await _survey(store, backup)
+    if marked:
         if not damaged:
             await store.delete(backup.folder, [backup.damage_marker])
-    elif damaged and not _missing(store, backup, sizes):  # The backup may have just expired.
+    elif damaged and not missing:  # The backup may have just expired.
         await store.put(f"{backup.folder}/{backup.damage_marker}", b"")
 
 
-def _missing(store: ObjectStore, backup: StoredBackup, sizes: Mapping[str, int]) -> str:
-    names, where = backup.part_names(), f"{store.location}/{backup.folder}"
-    if missing := [name for name in names if name not in sizes]:
-        return f"{where}/{missing[0]} is missing"
-    if (size := sum(sizes[name] for name in names)) != backup.size:
-        return f"the parts in {where} have {size} bytes instead of {backup.size}"
-    return ""
+async def _survey(store: ObjectStore, backup: StoredBackup) -> tuple[bool, str]:
+    """Return whether a backup has a damage marker, and the result of `missing_data`."""
+    present = bytearray(backup.part_count + 1)  # The catalog allows at most `MAX_PARTS`.
+    marked, size = False, 0
+
+    async def visit(page: dict[str, int]) -> None:
+        nonlocal marked, size
+        marked |= backup.damage_marker in page
+        for name, length in page.items():
+            if (number := backup.number_of_part(name)) and not present[number]:
+                present[number] = True
+                size += length
+
+    await store.scan(backup.folder, visit)
+    where = f"{store.location}/{backup.folder}"
+    if (absent := present.find(0, 1)) > 0:
+        return marked, f"{where}/{backup.name_of_part(absent)} is missing"
+    if size != backup.size:
+        return marked, f"the parts in {where} have {size} bytes instead of {backup.size}"
+    return marked, ""
 
 
 async def usable_length(store: ObjectStore, chain: Chain) -> int:
@@ -92,7 +103,7 @@ class BackupReader:
         self._store = store
         self._backup = backup
         self._progress = progress
-        self._unread = backup.part_names()[::-1]
+        self._unread = range(1, backup.part_count + 1)
         self._checksum = ""
         self._what = f"backup {backup.name} in {store.location}/{backup.folder}"
 
@@ -128,7 +139,7 @@ class BackupReader:
         return fetch
 
     async def _next_part(self) -> bytes:
-        name = self._unread.pop()
+        name, self._unread = self._backup.name_of_part(self._unread[0]), self._unread[1:]
         try:
             part = await self._store.get(f"{self._backup.folder}/{name}")
         except NotFound as e:

@@ -43,7 +43,7 @@ def config_problems(path: Path) -> list[str]:
     """Return a message for each error in a configuration file."""
     from dfs.cli.volumes.mount_cmd import mount
     from dfs.cli.volumes.mount_config import find_mistakes
-    from dfs.daemon.arguments import OPTIONS
+    from dfs.daemon.arguments import options_of
     from dfs.daemon.datadir import PROGRAMS
     from dfs.system.configfile import DAEMON, read
 
@@ -54,7 +54,7 @@ def config_problems(path: Path) -> list[str]:
     problems = found.table_problems()
     if not problems:
         for table in (DAEMON, *PROGRAMS.values()):
-            problems += found.as_arguments(table, OPTIONS)[1]
+            problems += found.as_arguments(table, options_of(table))[1]
         problems += find_mistakes(found, mount)
     return problems
 

@@ -111,6 +111,7 @@ def _lines(found: dict[str, Any]) -> list[str]:
             lines.append(
                 "a disk is filling up: restore points are being expired early to free space"
             )
+        lines += [f"ongoing   {work}" for work in last.get("unfinished", ())]
         lines += [f"held up   {why}" for why in last["held_up"]]
         lines += [f"closed    {why}" for why in last.get("closed", ())]
     if found["next_in"] is not None and not found["paused"]:
@@ -263,18 +264,18 @@ async def _why(file: Path, prefixes: list[bytes]) -> list[dict[str, Any]]:
 async def _why_of(file: Path, place: VolumeLocation) -> list[dict[str, Any]]:
     from dfs.cli.common.client import volume
     from dfs.cli.common.lookup import prefix_errors, stat_location
-    from dfs.client.data.contents import chunks_of
+    from dfs.client.locations import first_chunks
 
     async with volume(file, place.volume, mode="ro") as (fs, _):
         with prefix_errors(place):
             attr = await stat_location(fs, place)
         if attr.is_dir:
             raise InvalidArgument(f"{place} is a directory: name a file in it")
-        chunks = await fs.session.read(lambda txn: chunks_of(txn, attr.ino))
+        chunks = await first_chunks(fs.session, attr.ino, MAX_EXPLAINED + 1)
     if not chunks:
         raise NotFound(
             f"{place} has no chunks: it is empty, or so small that it is kept with the metadata"
         )
     if len(chunks) > MAX_EXPLAINED:
-        warn(f"{place} has {len(chunks)} chunks: these are the first {MAX_EXPLAINED}")
+        warn(f"{place} has more chunks: these are the first {MAX_EXPLAINED}")
     return await _why(file, chunks[:MAX_EXPLAINED])

@@ -121,6 +121,8 @@ def run_async(fn: Callable[..., Awaitable[T]], *args: Any) -> T:
 
     import trio
 
+    from dfs.system.allocator import trim_heap_periodically
+
     level = os.environ.get("DFS_LOG", "critical").upper()
     if level not in logging.getLevelNamesMapping():
         raise ConfigError(
@@ -150,6 +152,7 @@ def run_async(fn: Callable[..., Awaitable[T]], *args: Any) -> T:
         result: list[T] = []
         async with trio.open_nursery() as nursery:
             nursery.start_soon(listen)
+            nursery.start_soon(trim_heap_periodically)  # Some commands run for months.
         if not result:
             raise Interrupted(received[0])
         return result[0]

@@ -5,30 +5,37 @@ import errno
 import os
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from dfs.base.formatting import local_time
 from dfs.cli.common.location import VolumeLocation
 from dfs.client.filesystem import FileSystem
-from dfs.client.globs import expand_glob, has_wildcards
+from dfs.client.globs import glob_matches, has_wildcards
 from dfs.client.paths import exists, resolve
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.session.fixed import FixedSession
 from dfs.errors import DiskFull, FsError, caused_by
+from dfs.system.pacing import Paced
+from dfs.system.scratch_list import ScratchList
 
 _REASON = re.compile(f": {re.escape(os.strerror(errno.ENOSPC))}$")
 # A file name as the client library quotes it in messages.
 _REPR = re.compile(r"""b(?P<q>['"]).*?(?P=q)(?:\.\.\.)?: (?=[^:]+$)""")
 
 
-async def expand_location(fs: FileSystem, place: VolumeLocation) -> list[VolumeLocation]:
-    """Return the matches of a pattern. A path that exists or matches nothing stands for itself."""
-    with prefix_errors(place):
-        if not has_wildcards(place.path) or await exists(fs, place.path):
-            return [place]
-        matches = await expand_glob(fs, place.path)
-    paths = [path for path, attr in matches.items() if attr.is_dir or not place.directory]
-    return [place._replace(path=path) for path in paths] or [place]
+async def expand_location(fs: FileSystem, *places: VolumeLocation) -> Sequence[VolumeLocation]:
+    """Return the matches of patterns. A path that exists or matches nothing stands for itself."""
+    found = ScratchList[VolumeLocation]()
+    for place in places:
+        before = len(found)
+        with prefix_errors(place):
+            if has_wildcards(place.path) and not await exists(fs, place.path):
+                async for path, attr in Paced(await glob_matches(fs, place.path)):
+                    if attr.is_dir or not place.directory:
+                        found.append(place._replace(path=path))
+        if len(found) == before:
+            found.append(place)
+    return found
 
 
 async def stat_location(fs: FileSystem, place: VolumeLocation, *, follow: bool = True) -> Attr:

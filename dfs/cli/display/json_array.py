@@ -2,11 +2,24 @@
 
 import contextlib
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 
 import click
 
 from dfs.cli.common.invocation import JsonObject
+
+PAGE = 256  # items that are encoded at once
+
+
+def echo_json_items(items: Iterable[JsonObject], depth: int = 0) -> None:
+    """Print what `echo_json` would for a list, which is nested in `depth` other values."""
+    left, newline, begun = iter(items), "\n" + " " * depth, False
+    while page := [*islice(left, PAGE)]:
+        text = json.dumps(page, indent=1).removeprefix("[").removesuffix("\n]")
+        click.echo(("," if begun else "[") + text.replace("\n", newline), nl=False)
+        begun = True
+    click.echo(f"{newline}]" if begun else "[]")
 
 
 @contextlib.contextmanager

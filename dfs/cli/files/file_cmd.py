@@ -21,6 +21,7 @@ from dfs.cli.common.invocation import (
     run_async,
 )
 from dfs.cli.common.location import LOCATION, VolumeLocation
+from dfs.cli.display.json_array import echo_json_items
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.errors import AlreadyExists, FsError, InvalidArgument
 
@@ -129,19 +130,26 @@ def ls(
 
     from dfs.cli.common.lookup import expand_location, lstat_location, prefix_errors, stat_location
     from dfs.client.paths import walk
+    from dfs.system.scratch import Scratch, ScratchSet
+    from dfs.system.scratch_list import ScratchList
 
-    async def work(fs: "FileSystem") -> "list[tuple[bytes, Attr]]":
-        with prefix_errors(place):
-            if (matches := await expand_location(fs, place)) != [place]:
-                found: dict[bytes, Attr] = {}
+    entries: ScratchList[tuple[bytes, Attr]] = ScratchList()
+
+    async def work(fs: "FileSystem") -> None:
+        line = ProgressLine(f"listing {place}", lambda: count(len(entries), "name"))
+        with prefix_errors(place), line:
+            matches = await expand_location(fs, place)
+            if len(matches) > 1 or matches[0] != place:
                 depth = None if recursive and not directory else 0
+                walked = ScratchSet[bytes](scratch := Scratch())
                 for match in matches:
-                    if match.path not in found:
-                        below = walk(
-                            fs, match.path, await lstat_location(fs, match), max_depth=depth
-                        )
-                        found |= {path: attr async for path, attr in below}
-                return list(found.items())
+                    if scratch.tag(match.path) not in walked:
+                        attr = await lstat_location(fs, match)
+                        async for entry in walk(fs, match.path, attr, max_depth=depth):
+                            entries.append(entry)
+                            if depth is None:  # A later match may be below this one.
+                                walked.add(scratch.tag(entry[0]))
+                return
             try:
                 attr = await stat_location(fs, place, follow=not directory)
             except FsError as e:
@@ -149,24 +157,25 @@ def ls(
                     raise
                 attr = await lstat_location(fs, place)  # a dangling link
             if directory or not attr.is_dir:
-                return [(place.name or b"/", attr)]
-            below = walk(fs, b"", attr, max_depth=None if recursive else 1)
-            return [entry async for entry in below][1:]
+                entries.append((place.name or b"/", attr))
+                return
+            async for entry in walk(fs, b"", attr, max_depth=None if recursive else 1):
+                if entry[0]:
+                    entries.append(entry)
 
-    entries = _on_volume(cluster_path, place.volume, work, at=at)
+    def size(attr: "Attr") -> str:
+        return human_size(attr.size) if human_readable and not attr.is_dir else str(attr.size)
+
+    _on_volume(cluster_path, place.volume, work, at=at)
     if as_json:
-        echo_json([{"name": os.fsdecode(name), **attributes_json(attr)} for name, attr in entries])
+        echo_json_items({"name": os.fsdecode(name), **attributes_json(a)} for name, a in entries)
         return
-    sizes = [
-        human_size(attr.size) if human_readable and not attr.is_dir else str(attr.size)
-        for _, attr in entries
-    ]
-    width = max(map(len, sizes), default=0)
-    for (name, attr), size in zip(entries, sizes, strict=True):
+    width = max((len(size(attr)) for _, attr in entries), default=0) if long else 0
+    for name, attr in entries:
         if long:
             click.echo(
                 f"{stat_bits.filemode(attr.st_mode)} {attr.nlink:3} {attr.uid:5} {attr.gid:5} "
-                f"{size:>{width}} {local_time(attr.mtime)} ",
+                f"{size(attr):>{width}} {local_time(attr.mtime)} ",
                 nl=False,
             )
         print_name(name)
@@ -401,14 +410,16 @@ def du(
       dfs du photos:/docs
     """
     from dfs.cli.common.lookup import stat_location
-    from dfs.client.paths import usage_by_directory
+    from dfs.client.paths import directory_usages
+    from dfs.system.pacing import Paced
+    from dfs.system.scratch_list import ScratchList
 
-    sums = []
+    sums = ScratchList[dict[str, Any]]()
 
     async def work(fs: "FileSystem", place: VolumeLocation, problems: "ErrorReporter") -> None:
         attr = await stat_location(fs, place, follow=False)
         with ProgressLine(f"measuring {place}") as line:
-            usage = await usage_by_directory(
+            usage = await directory_usages(
                 fs,
                 place.path,
                 attr,
@@ -416,18 +427,19 @@ def du(
                 problems.below(place),
                 partial(line.update, "files"),
             )
-        for path, (size, files, directories) in usage.items():
+        async for path, (size, files, directories) in Paced(usage):
             top = place._replace(path=path)
-            sums.append(
-                {"path": top.text, "bytes": size, "files": files, "directories": directories}
-            )
-            if not as_json:
+            if as_json:
+                sums.append(
+                    {"path": top.text, "bytes": size, "files": files, "directories": directories}
+                )
+            else:
                 counts = f"{count(files, 'file')}, {count(directories, 'directory')}"
                 click.echo(f"{human_size(size):>10}  {counts}  {top}")
 
     problems = on_each(cluster_path, places, work, at=at)
     if as_json:
-        echo_json(sums)
+        echo_json_items(sums)
     problems.finish()
 
 

@@ -4,7 +4,7 @@ import contextlib
 import io
 import os
 import stat
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from functools import partial
 
 import trio
@@ -28,6 +28,7 @@ from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.sync import TreeSync
 from dfs.client.transfer.tree import FileTree, TreeEntry, TreeSlot, target_exists
 from dfs.errors import InvalidArgument
+from dfs.system.scratch_list import ScratchList
 
 
 class _Transfer:
@@ -186,7 +187,7 @@ class GetTransfer(_Transfer):
             await outlet.write_file(self._fs, attr.ino, meter.done)
             self._printer.totals.files, self._printer.totals.bytes = 1, meter.bytes
 
-    async def run(self, sources: list[VolumeLocation], target: bytes) -> None:
+    async def run(self, sources: Sequence[VolumeLocation], target: bytes) -> None:
         """Copy the sources to or into the target; raises only errors that affect all of them."""
         into = os.path.isdir(target)
         if not into and (len(sources) > 1 or target.endswith(b"/")):
@@ -198,7 +199,8 @@ class GetTransfer(_Transfer):
             raise InvalidArgument("the target is empty: use . for the current directory")
         volume = VolumeTree(sources[0].volume, self._fs, None)
         local = LocalTree(target, b".dfs-get-", operands=[target])
-        present, pairs = await resolve_if_present(local, target), []
+        present = await resolve_if_present(local, target)
+        pairs = ScratchList[tuple[TreeEntry, TreeSlot]]()
         for source in sources:
             with self._problems.reporting(), prefix_errors(source):
                 attr = await stat_location(self._fs, source)

@@ -181,6 +181,7 @@ def cp(
     from dfs.cli.files.sync_report import SyncPrinter
     from dfs.client.transfer.job import SyncJob, SyncOptions
     from dfs.client.transfer.sync import TreeSync
+    from dfs.system.scratch_list import ScratchList
 
     if len({source.volume for source in sources}) > 1:
         raise click.UsageError("dfs cp copies from one volume at a time")
@@ -190,11 +191,11 @@ def cp(
     async def work() -> None:
         async with _trees(cluster_path, sources[0], target, at, writes=True) as trees:
             origin, destination = (cast("VolumeTree", tree).fs for tree in trees)
-            places = [match for s in sources for match in await expand_location(origin, s)]
+            places = await expand_location(origin, *sources)
             if len(places) > 1:
                 with prefix_errors(target):
                     await stat_location(destination, target._replace(directory=True))
-            paths = []
+            paths = ScratchList[bytes]()
             for place in places:
                 with printer.problems.reporting(), prefix_errors(place):
                     if (await stat_location(origin, place)).is_dir and not recursive:

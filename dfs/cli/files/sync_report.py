@@ -1,16 +1,19 @@
 """The output of the copy commands: changes, errors, progress and totals."""
 
 import dataclasses
+import json
 
 import click
 
 from dfs.base.formatting import count, human_size, printable
 from dfs.cli.common.invocation import STANDARD_OUTPUT, echo_json, say, warn, writing_stdout
 from dfs.cli.common.lookup import prefix_errors
+from dfs.cli.display.json_array import echo_json_items
 from dfs.cli.display.problems import ErrorReporter
 from dfs.cli.display.progress import ProgressMeter
 from dfs.client.transfer.job import Action, SyncTotals
 from dfs.errors import AlreadyExists, FsError
+from dfs.system.scratch_list import ScratchList
 
 
 class SyncPrinter:
@@ -24,7 +27,7 @@ class SyncPrinter:
         self.totals = SyncTotals()
         self._verbose = verbose
         self._as_json = as_json
-        self._changes: list[dict[str, str]] = []
+        self._changes = ScratchList[dict[str, str]]()
 
     def changed(self, action: Action, path: str) -> None:
         """List the change if the user has asked for that."""
@@ -60,9 +63,13 @@ class SyncPrinter:
     def finish(self, details: str = "", *, dry_run: bool = False) -> None:
         """Print the totals, and exit with status 1 if there were errors."""
         totals = dataclasses.replace(self.totals, errors=self.problems.count)
-        if self._as_json:
-            changes = {"changes": self._changes} if self._verbose else {}
-            echo_json(dataclasses.asdict(totals) | changes)
+        if self._as_json and self._verbose:
+            head = json.dumps(dataclasses.asdict(totals), indent=1).removesuffix("\n}")
+            click.echo(f'{head},\n "changes": ', nl=False)
+            echo_json_items(self._changes, depth=1)
+            click.echo("}")
+        elif self._as_json:
+            echo_json(dataclasses.asdict(totals))
         elif not totals.errors or totals != SyncTotals(errors=totals.errors):
             shared = f" ({human_size(totals.bytes_shared)} by reference)"
             click.echo(

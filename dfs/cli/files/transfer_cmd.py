@@ -170,7 +170,7 @@ def get(
             download = GetTransfer(
                 fs, problems, recursive=recursive, force=force, preserve=preserve
             )
-            places = [match for source in sources for match in await expand_location(fs, source)]
+            places = await expand_location(fs, *sources)
             if into is None:
                 await download.run(places, os.fsencode(target))
             elif len(places) > 1:

@@ -1,13 +1,16 @@
 """`dfs where`, which shows the servers that have the data of a file."""
 
+import json
+from collections.abc import Iterator
 from dataclasses import asdict
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from dfs.base.formatting import human_size
 from dfs.cli.common.at import at_option
-from dfs.cli.common.invocation import cluster_option, echo_json, json_option
+from dfs.cli.common.invocation import cluster_option, json_option
 from dfs.cli.common.location import LOCATION, VolumeLocation
 from dfs.cli.display.tables import print_table
 from dfs.cli.files.file_cmd import on_each
@@ -16,6 +19,8 @@ if TYPE_CHECKING:
     from dfs.cli.display.problems import ErrorReporter
     from dfs.client.filesystem import FileSystem
     from dfs.client.locations import CopyLocation, FileLocation, RangeLocation
+
+ROWS = 16384  # ranges that are aligned and printed together
 
 
 @click.command()
@@ -45,28 +50,63 @@ def where(
       dfs where --at year-end --json 'photos:/summer/*.jpg'
     """
     from dfs.cli.common.lookup import stat_location
-    from dfs.client.locations import locate_file
+    from dfs.cli.display.progress_line import ProgressLine
+    from dfs.client.locations import locate_ranges
+    from dfs.system.scratch import Scratch, ScratchSorter
 
-    documents: list[dict[str, Any]] = []
+    begun = False
 
     async def work(fs: "FileSystem", place: VolumeLocation, _: "ErrorReporter") -> None:
-        found = await locate_file(fs.session, (await stat_location(fs, place)).ino)
-        if as_json:
-            documents.append({"path": place.text, **asdict(found)})
-        else:
-            _print_file(place, found)
+        nonlocal begun
+        attr, progress = await stat_location(fs, place), ProgressLine(str(place))
+        with Scratch() as scratch:  # The ranges wait here, because their summary comes first.
+            waiting = ScratchSorter[tuple[int, Any]](scratch)
+
+            def keep(part: "RangeLocation") -> None:
+                waiting.add((part.offset, json.dumps(asdict(part)) if as_json else _row(part)))
+                progress.update("MiB", part.offset >> 20, attr.size >> 20)
+
+            with progress:
+                found = await locate_ranges(fs.session, attr.ino, keep)
+            ranges = (shown for _, shown in waiting)
+            if as_json:
+                click.echo("," if begun else "[")
+                begun = True
+                await _print_json(place, found, ranges)
+            else:
+                await _print_file(place, found, ranges)
 
     problems = on_each(cluster_path, places, work, at=at)
     if as_json:
-        echo_json(documents)
+        click.echo("\n]" if begun else "[]")
     problems.finish()
 
 
-def _print_file(place: VolumeLocation, found: "FileLocation") -> None:
+async def _print_json(place: VolumeLocation, found: "FileLocation", ranges: Iterator[str]) -> None:
+    import trio
+
+    summary = {"path": place.text, **asdict(found)}
+    del summary["ranges"]
+    click.echo(f' {json.dumps(summary).removesuffix("}")}, "ranges": [', nl=False)
+    comma = ""
+    while page := [f"\n  {part}" for part in islice(ranges, ROWS)]:
+        click.echo(comma + ",".join(page), nl=False)
+        comma = ","
+        await trio.lowlevel.checkpoint()
+    click.echo("]}", nl=False)
+
+
+async def _print_file(
+    place: VolumeLocation, found: "FileLocation", rows: Iterator[tuple[str, ...]]
+) -> None:
+    import trio
+
     click.echo(f"{place}: {human_size(found.size)}, {found.state}")
-    if found.ranges:
-        head = ("OFFSET", "LENGTH", "STORED", "CHUNK", "STATE", "SERVERS")
-        print_table([head, *map(_row, found.ranges)], right=(0, 1))
+    head = [("OFFSET", "LENGTH", "STORED", "CHUNK", "STATE", "SERVERS")]
+    while page := list(islice(rows, ROWS)):
+        print_table([*head, *page], right=(0, 1))
+        head = []
+        await trio.lowlevel.checkpoint()
     if found.unreachable:
         click.echo(f"no answer from {', '.join(found.unreachable)}")
 

@@ -1,5 +1,6 @@
 """`dfs fsck`, which checks and repairs a volume."""
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -136,10 +137,14 @@ def _lost(file: Path, volume: str | None, *, as_json: bool) -> int:
                 known = [x.name for x in await volumes.list() if x.state == CREATED]
                 names = known if volume is None else [(await volumes.find(volume)).name]
             with ProgressLine("looking for lost data") as line:
+
+                def show(number: int, what: str, done: int, total: int) -> None:
+                    line.update(f"{what} of volume {number} of {len(names)}", done, total)
+
                 for done, name in enumerate(names):
                     line.update("volumes", done, len(names))
                     try:
-                        found += await lost_files(cluster, name)
+                        found += await lost_files(cluster, name, progress=partial(show, done + 1))
                     except DfsError as e:  # continue with the other volumes
                         fail(e, f"volume {name}: ")
         return found

@@ -19,12 +19,15 @@ from dfs.cli.common.invocation import (
     warn,
 )
 from dfs.cli.common.location import LOCATION, VolumeLocation
+from dfs.cli.display.json_array import echo_json_items
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.cli.files.file_cmd import KINDS
 from dfs.cli.volumes.oldcopies import warn_of_old_copies
 from dfs.errors import AlreadyExists, FsError, NotFound
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from dfs.client.connect import Cluster
     from dfs.client.history.changes import PathChange
     from dfs.client.history.restore_points import RestorePoints
@@ -178,24 +181,21 @@ def diff(cluster_path: str | None, as_json: bool, volume: str, **moments: str | 
       dfs diff photos --from release --to "2026-12-23 14:30"
     """
     from dfs.client.diagnosis import reached
-    from dfs.client.history.changes import changes_between
-    from dfs.client.history.restore_points import current_state
+    from dfs.client.history.changes import pinned_changes
 
-    async def work() -> "list[PathChange]":
+    async def work() -> "Sequence[PathChange]":
         async with reached(cluster_file(cluster_path)) as cluster:
             past, session = await open_history(cluster, volume)
             now = cluster.clock.time_ns()
             old = past.find(moments["from"] or "", now)
-            if moments["to"] in (None, "now"):  # the live volume, not its last restore point
-                new = await current_state(cluster, session.volume, deadline=quorum_timeout())
-            else:
-                new = past.find(moments["to"] or "", now)
-            return await changes_between(session, old.root, new.root)
+            live = moments["to"] in (None, "now")  # the volume, not its last restore point
+            new = None if live else past.find(moments["to"] or "", now)
+            return await pinned_changes(session, volume, old, new, line.update)
 
-    with ProgressLine(f"comparing the versions of {volume}"):
+    with ProgressLine(f"comparing the versions of {volume}") as line:
         found = run_async(work)
     if as_json:
-        echo_json([_change_as_dict(change) for change in found])
+        echo_json_items(map(_change_as_dict, found))
         return
     for change in found:
         before = f"{_path(change.before)} -> " if change.before is not None else ""

@@ -9,6 +9,7 @@ from dfs.client.backup.parts import PART_SIZE, BufferedSink, StoredParts, part_n
 from dfs.client.backup.s3 import BucketStore
 from dfs.client.backup.sending import StreamSink
 from dfs.errors import Corrupt, InvalidArgument, NotFound
+from dfs.system.scratch import Scratch, ScratchSorter
 
 
 class BucketStream:
@@ -22,8 +23,7 @@ class BucketStream:
 
     async def stored(self) -> StoredParts:
         """Find the parts of an earlier attempt. Raises `Corrupt`."""
-        names = (await self._store.list("")).objects
-        self.parts = next(number for number in count() if part_name(number + 1) not in names)
+        self.parts = await self._count_parts()
         if not self.parts:
             return StoredParts(0, None, None)
         last = await self._store.get(part_name(self.parts))
@@ -35,6 +35,21 @@ class BucketStream:
             return last
 
         return StoredParts(self.parts, await read_parts(fetch, where).head(), end)
+
+    async def _count_parts(self) -> int:
+        try:  # A new stream needs no listing, however much else is under its prefix.
+            await self._store.get(part_name(1))
+        except NotFound:
+            return 0
+        numbers = ScratchSorter[int](Scratch())
+
+        async def visit(page: dict[str, int]) -> None:
+            for name in page:
+                if (stem := name.partition(".")[0]).isdecimal() and part_name(int(stem)) == name:
+                    numbers.add(int(stem))
+
+        await self._store.scan("", visit)
+        return sum(number == place for place, number in enumerate(filter(None, numbers), 1))
 
     @contextlib.asynccontextmanager
     async def appending(self, part_size: int) -> AsyncIterator[StreamSink]:

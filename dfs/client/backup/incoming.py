@@ -5,6 +5,7 @@ the collector may have deleted the chunk by then. Chunks therefore stay in memor
 refers to them, and are stored again if necessary.
 """
 
+from collections import OrderedDict
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
@@ -29,7 +30,7 @@ class IncomingChunks:
         self.stored = 0  # bytes that the cluster did not have, as they are stored
         self._session = session
         self._chunks = chunks
-        self._known: dict[bytes, int] = {}  # ID -> GC epoch, the latest last
+        self._known = OrderedDict[bytes, int]()  # ID -> GC epoch, the latest last
         self._buffered: dict[bytes, Buffer] = {}  # encoded, the latest last
         self._buffered_bytes = 0
 
@@ -97,4 +98,4 @@ class IncomingChunks:
         self._known.pop(chunk_id, None)
         self._known[chunk_id] = stamp
         if len(self._known) > MAX_REMEMBERED:
-            del self._known[next(iter(self._known))]
+            self._known.popitem(last=False)

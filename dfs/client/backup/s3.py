@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from dfs.client.backup.stores import TIMEOUT, StoreListing, run_blocking
+from dfs.client.backup.stores import PAGE, TIMEOUT, StoreListing, VisitPage, run_blocking
 from dfs.errors import (
     AlreadyExists,
     ConfigError,
@@ -114,6 +114,16 @@ class BucketStore:
             {entry["path"].rpartition("/")[2]: entry["size"] for entry in found["objects"]},
             [path.rpartition("/")[2] for path in found["common_prefixes"]],
         )
+
+    async def scan(self, folder: str, visit: VisitPage) -> None:
+        """See `ObjectStore`. It also takes time for the objects in subfolders."""
+        pages = await self._run(folder, lambda: self._bucket.list(folder or None, chunk_size=PAGE))
+        more = True
+        while more:
+            page = await self._run(folder, lambda: [*next(pages, ())])
+            more = bool(page)
+            found = ((entry["path"].rpartition("/"), entry["size"]) for entry in page)
+            await visit({name: size for (above, _, name), size in found if above == folder})
 
     async def delete(self, folder: str, names: Sequence[str]) -> None:
         """See `ObjectStore`."""

@@ -6,6 +6,7 @@ is bounded and a slow consumer slows the sender.
 """
 
 import os
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol
@@ -102,7 +103,7 @@ class StreamSender:
         self._sink = sink
         self._alive = alive
         self._progress = progress
-        self._known: dict[bytes, None] = {}  # chunks that the receiver has, the latest last
+        self._known = OrderedDict[bytes, None]()  # chunks that the receiver has, the latest last
 
     async def run(self, head: StreamHead) -> SendResult:
         """Send everything after the key `head.after`. Errors of reads and writes propagate."""
@@ -208,7 +209,7 @@ class StreamSender:
         known.pop(chunk_id, None)
         known[chunk_id] = None
         if len(known) > MAX_REMEMBERED:
-            del known[next(iter(known))]
+            known.popitem(last=False)  # A dict would step over all its deleted slots.
 
     async def _unreadable(self, head: StreamHead, ino: int, error: DfsError) -> DfsError:
         """Return the error for an unreadable chunk. A partial state must not pass as a backup."""

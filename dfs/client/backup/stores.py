@@ -6,8 +6,9 @@ leaves no multipart state in a bucket.
 
 import errno
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -20,6 +21,9 @@ from dfs.system.durable import make_directory, replacing
 T = TypeVar("T")
 PARTIAL = ".partial"  # the suffix of a file that is being written
 TIMEOUT = 900.0  # seconds for one operation, which moves at most one part
+PAGE = 1000  # objects that `scan` reads at a time
+
+VisitPage = Callable[[dict[str, int]], Awaitable[None]]  # receives names and sizes
 
 
 class StoreListing(NamedTuple):
@@ -51,6 +55,13 @@ class ObjectStore(Protocol):
 
     async def list(self, folder: str) -> StoreListing:
         """List a folder. A folder that does not exist is empty."""
+        ...
+
+    async def scan(self, folder: str, visit: VisitPage) -> None:
+        """List the objects of a folder of any size, in one or more pages that may be empty.
+
+        An object that exists throughout is visited once. `visit` may delete the objects it gets.
+        """
         ...
 
     async def delete(self, folder: str, names: Sequence[str]) -> None:
@@ -88,6 +99,14 @@ class DirectoryStore:
         """See `ObjectStore`."""
         return await self._run(_list, folder)
 
+    async def scan(self, folder: str, visit: VisitPage) -> None:
+        """See `ObjectStore`."""
+        files, more = _files(self._root / folder), True
+        while more:
+            page = await self._run(lambda _: [*islice(files, PAGE)], folder)
+            more = len(page) == PAGE
+            await visit(dict(page))
+
     async def delete(self, folder: str, names: Sequence[str]) -> None:
         """See `ObjectStore`."""
         await self._run(_delete, folder, names)
@@ -124,6 +143,14 @@ def _list(path: Path) -> StoreListing:
                 {entry.name: entry.stat().st_size for entry in entries if not entry.is_dir()},
                 [entry.name for entry in entries if entry.is_dir()],
             )
+
+
+def _files(folder: Path) -> Iterator[tuple[str, int]]:
+    with suppress(FileNotFoundError), os.scandir(folder) as entries:
+        for entry in entries:
+            if not entry.is_symlink() and not entry.is_dir():
+                with suppress(FileNotFoundError):  # deleted since it was listed
+                    yield entry.name, entry.stat().st_size
 
 
 def _delete(folder: Path, names: Sequence[str]) -> None:

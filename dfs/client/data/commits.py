@@ -24,7 +24,13 @@ from typing import TypeVar
 import trio
 
 from dfs.client.data.compaction import Compactor
-from dfs.client.data.contents import INLINE, FileContents, extents_of, shift_extents
+from dfs.client.data.contents import (
+    INLINE,
+    FileContents,
+    ScatteredLookup,
+    extents_of,
+    shift_extents,
+)
 from dfs.client.data.dirty import DirtyFiles
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.openfile import CommitInDoubt, OpenFile, append_offset
@@ -258,6 +264,8 @@ class FileCommitter:
             self._remove_segments(file, part)
             file.cached_extents, file.size, file.rewritten = None, done[0], True
             self._quota.committed(file, done[0])
+            if done[1]:
+                self._schedule_compaction(file, part)
             segments = segments[len(part) :]
             await trio.lowlevel.checkpoint()
 
@@ -281,6 +289,7 @@ class FileCommitter:
         before = [s for s in segments if s.start < start][-1:] if segments[0].start < start else []
         file.commit_count += 1
         scan = not leased or file.commit_count % SCAN_EVERY == 0
+        lookup = ScatteredLookup(ino) if len(new) > 1 else None
 
         def op(txn: Txn) -> _Result:
             if file.buffer is not buffer:  # the transaction may have waited for a new session
@@ -291,7 +300,7 @@ class FileCommitter:
                 file.replaced_path = items.decode_xattr(mark) if mark else b""
             if start >= 0 and (shift := append_offset(inode.size, start, before) - start):
                 placed = shift_extents(new, start, shift)
-            done = self._contents.write(txn, ino, inode, placed, mtime, scan=scan)
+            done = self._contents.write(txn, ino, inode, placed, mtime, scan=scan, lookup=lookup)
             if start >= 0 and isinstance(txn, LocalTxn) and self._session.has_write_lease(ino):
                 self._dirty.recorder.append_placing(ino, position)
             return done
@@ -407,9 +416,12 @@ class FileCommitter:
         self.count += 1
         file.cached_extents, file.size, file.rewritten = None, size, True
         if fragmented:
-            bulk = isinstance(done[0].source, ChunkUpload)
-            self._compactor.schedule(file, [(s.start, s.end) for s in done], bulk=bulk)
+            self._schedule_compaction(file, done)
         self._table.remove_if_unused(file)
+
+    def _schedule_compaction(self, file: OpenFile, written: list[DirtySegment]) -> None:
+        bulk = isinstance(written[0].source, ChunkUpload)
+        self._compactor.schedule(file, [(s.start, s.end) for s in written], bulk=bulk)
 
 
 def _run_both(first: Callable[[Txn], _Result], then: _Then, txn: Txn) -> _Result:

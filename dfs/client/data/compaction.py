@@ -40,6 +40,7 @@ FILE_IDLE_TIMEOUT = 10.0  # seconds after which it is compacted anyway
 MAX_INLINE = 256 << 10  # bytes of a waiting window that may stay in the metadata
 RECHECK = 32  # further extents after which a waiting window is examined again
 MAX_WAITING = 16384  # waiting windows that are remembered; the others are examined more often
+MAX_SCHEDULED = 65536  # windows of a file in the queue; the others wait for their next write
 STRIDE = 128 << 10  # bytes of a file whose extents are fetched at a time
 # Extents of this size are not merged. A window of such extents and the gaps between them still
 # stays below `contents.FRAGMENTED`.
@@ -80,6 +81,8 @@ class Compactor:
         """
         windows = self._scheduled.setdefault(file.ino, set())
         for start, end in written:
+            if len(windows) >= MAX_SCHEDULED:
+                break
             windows.update(range(start // MAX_EXTENT, -(-end // MAX_EXTENT)))
         if file.ino not in self._running:
             self._running.add(file.ino)

@@ -8,11 +8,11 @@ from dfs.client.posix.attributes import fs_error, get_inode, patch_inode, withou
 from dfs.client.posix.namespace import Namespace
 from dfs.client.posix.privileges import drop_capabilities
 from dfs.volume import effects as fx
-from dfs.volume import extents, holes, items
+from dfs.volume import extents, holes, items, tree
 from dfs.volume.items import DIR, REG, Inode
-from dfs.volume.localtxn import LocalTxn
+from dfs.volume.overlay import Item
 from dfs.volume.predecessor import KeyRangeIndex, last_before
-from dfs.volume.view import Txn
+from dfs.volume.view import Txn, View
 
 INLINE = 4 << 10  # bytes up to which a commit needs no chunk
 FRAGMENTED = 32  # extents per 4 MiB of a file that trigger compaction
@@ -22,7 +22,68 @@ INLINE_SHARE = 8
 MAX_CHUNK_ITEM = 128  # bytes; a longer extent item must be inline
 NEAR = 16 << 20  # extents up to so many bytes apart are looked up together
 MAX_COUNTED = 1000  # extents that a truncation reads to count the data that it removes
-STEP = 256  # extents (of up to 16 KiB each) that a copy or hole punch handles per transaction
+STEP = 256  # extents (of up to 16 KiB each) that a copy, punch or seek handles per transaction
+REACH = 512 << 20  # bytes around scattered writes whose extents are looked up in one step
+
+
+class ScatteredLookup:
+    """Finds the extents that writes replace, even if their tree nodes do not fit into the cache.
+
+    Splitting the transaction by offset would reorder the writes. Instead, each attempt continues
+    where the last one raised `Missing`. Only items of the immutable tree are remembered, and the
+    view's changes are read anew. Of the tree's extents before a write, only the last can reach it.
+    """
+
+    def __init__(self, ino: int) -> None:
+        self._ino = ino
+        self._valid_for: tuple[bytes, list[extents.Extent]] = b"", []  # the root, and the writes
+        self._steps: list[list[extents.Extent]] = []  # that remain
+        self._excerpt: dict[bytes, bytes] = {}
+        self._fragmented = False
+
+    def find(self, txn: Txn, new: list[extents.Extent]) -> tuple[list[extents.Extent], bool]:
+        """Return the extents that may overlap `new`, and whether a written range is fragmented."""
+        ino, view = self._ino, txn.view
+        if self._valid_for != (view.root, new):
+            self._valid_for, self._steps, self._excerpt = (view.root, new), _lookup_steps(new), {}
+        bare = View(view.nodes, view.root, view.root_seq, view.salt)
+        while self._steps:
+            _require_leaves(txn, ino, runs := list(nearby_runs(self._steps[-1])))
+            for run in runs:
+                self._excerpt.update(self._near(bare, run, None))
+                self._fragmented = self._fragmented or _scan_run(txn, ino, run)[1]
+            self._steps.pop()
+        txn.reads(items.group(ino, items.EXTENT))
+        found = self._near(view, new, sorted(self._excerpt.items()))
+        return extents.decode(found), self._fragmented
+
+    def _near(
+        self, view: View, run: list[extents.Extent], excerpt: list[Item] | None
+    ) -> list[Item]:
+        ino, key = self._ino, items.extent_key
+        index = KeyRangeIndex(view, *extents.bounds(ino, run[0].offset, run[-1].end + 1), excerpt)
+        return index.near([(key(ino, e.offset), key(ino, e.end + 1)) for e in run])
+
+
+def _lookup_steps(new: list[extents.Extent]) -> list[list[extents.Extent]]:
+    """Split sorted extents into groups whose lookup covers about `REACH` bytes of the file."""
+    steps: list[list[extents.Extent]] = []
+    left = at = 0
+    for extent in new:
+        if left <= 0:
+            steps.append([])
+            left = REACH
+        steps[-1].append(extent)
+        left -= extent.end - at if extent.offset - at <= NEAR else items.MAX_EXTENT
+        at = extent.end
+    return steps
+
+
+def _scan_run(txn: Txn, ino: int, run: list[extents.Extent]) -> tuple[list[extents.Extent], bool]:
+    """Return the extents that may overlap nearby writes, and whether that range is fragmented."""
+    old, seen = find_overwritten(txn, ino, [(e.offset, e.end + 1) for e in run])
+    windows = 1 + (run[-1].end - run[0].offset) // items.MAX_EXTENT
+    return old, seen > FRAGMENTED * (windows + 1)  # The scan also covers the preceding window.
 
 
 class FileContents:
@@ -36,19 +97,33 @@ class FileContents:
         self._clear_privileges = clear_privileges
 
     def write(
-        self, txn: Txn, ino: int, inode: Inode, new: list[extents.Extent], now: int, *, scan: bool
+        self,
+        txn: Txn,
+        ino: int,
+        inode: Inode,
+        new: list[extents.Extent],
+        now: int,
+        *,
+        scan: bool,
+        lookup: ScatteredLookup | None = None,
     ) -> tuple[int, bool]:
         """Write extents over the file's contents. Returns (new size, whether it is fragmented).
 
         `now` is the modification time; 0 leaves the times alone. The quota was checked when the
         writes were accepted. `scan=False` skips counting the existing extents. It also records no
-        read for conflict detection, so it is only correct under the write lease.
+        read for conflict detection, so it is only correct under the write lease. All attempts of
+        a transaction pass the same `lookup`.
         """
         size = max(inode.size, new[-1].end)
         all_inline = None not in [e.data for e in new]
         fragmented, gaps = False, holes.known(inode.flags, inode.dataver)
         data = 0 if gaps else extents.beyond(new, inode.size)
-        for run in nearby_runs(new) if len(new) > 1 else [new]:
+        if new[-1].offset - new[0].offset <= REACH:
+            lookup = None
+        runs = list(nearby_runs(new)) if len(new) > 1 and lookup is None else [new]
+        if len(runs) > 1 and inode.dataver:
+            _require_leaves(txn, ino, runs)
+        for run in runs:
             start, end = run[0].offset, run[-1].end
             if not inode.dataver:  # the file is empty, and a concurrent first write conflicts
                 txn.reads(items.group(ino, items.EXTENT))
@@ -56,11 +131,11 @@ class FileContents:
                     _, key, value = extent.put(ino)
                     txn.put(key, value)
                 continue
-            if scan:
-                old, seen = find_overwritten(txn, ino, [(e.offset, e.end + 1) for e in run])
-                windows = 1 + (end - start) // items.MAX_EXTENT
-                # The scan also covers the preceding window.
-                fragmented = fragmented or seen > FRAGMENTED * (windows + 1)
+            if lookup is not None:
+                old, fragmented = lookup.find(txn, run)
+            elif scan:
+                old, crowded = _scan_run(txn, ino, run)
+                fragmented = fragmented or crowded
             elif start >= inode.size and (not all_inline or end - start >= INLINE):
                 old = []  # an append that will not be merged needs no lookup
             else:
@@ -190,9 +265,18 @@ class FileContents:
 
 
 def _punch(txn: Txn, ino: int, old: Sequence[extents.Extent], start: int, end: int) -> None:
-    if old and isinstance(txn, LocalTxn):  # Reintegration recognises a new hole by its range.
+    # Reintegration recognises a new hole by its range, and scans and checkpoints jump over it.
+    if old:
         txn.delete_range(items.extent_key(ino, start), items.extent_key(ino, end))
-    txn.extend(extents.plan_punch(ino, old, start, end))
+        across = [e for e in old if e.offset < start or e.end > end]
+        txn.extend(extents.plan_punch(ino, across, start, end))
+
+
+def _require_leaves(txn: Txn, ino: int, runs: Sequence[Sequence[extents.Extent]]) -> None:
+    """Raise one `Missing` for all runs, so that the operation does not start again for each."""
+    keys = [key for run in runs for key in extents.bounds(ino, run[0].offset, run[-1].end + 1)]
+    if absent := tree.missing(txn.view.nodes.get, txn.view.root, keys):
+        raise tree.Missing(*absent)
 
 
 def _regular(txn: Txn, ino: int) -> Inode:
@@ -229,19 +313,19 @@ def find_data(txn: Txn, ino: int, start: int) -> int:
     raise fs_error(errno.ENXIO)
 
 
-def find_hole(txn: Txn, ino: int, start: int) -> int:
-    """Return the first offset from `start` on that is in a hole, or the end of the file."""
+def find_hole(txn: Txn, ino: int, start: int, limit: int | None = None) -> int:
+    """Return the first offset from `start` on that is in a hole, or the end of the file.
+
+    The search also stops after `limit` extents. Only a result of `start` then proves a hole.
+    """
     size = get_inode(txn, ino).size
     if start >= size:
         raise fs_error(errno.ENXIO)
-    at = start
-    while at < size:
-        for extent in overlapping(scan_extents(txn, ino, at, at + NEAR), at, at + NEAR):
-            if extent.offset > at:
-                return at
-            at = extent.end
-        if not overlapping(find_extents(txn, ino, at, at + 1), at, at + 1):
+    at, end = start, size if limit is None else min(size, start + limit * items.MAX_EXTENT)
+    for extent in find_extents(txn, ino, start, end, limit):
+        if extent.offset > at:
             break
+        at = max(at, extent.end)
     return min(at, size)
 
 
@@ -251,7 +335,7 @@ def scan_extents(txn: Txn, ino: int, start: int, end: int) -> list[extents.Exten
 
 
 def chunks_of(txn: Txn, ino: int) -> list[bytes]:
-    """Return the IDs of a file's chunks, in the order of their first use."""
+    """COMPAT(0.3): the IDs of a small file's chunks, in the order of their first use."""
     found = (items.decode_extent(value) for _, value in txn.scan(items.group(ino, items.EXTENT)))
     return list(dict.fromkeys(extent[2] for extent in found if extent[1]))
 

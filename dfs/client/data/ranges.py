@@ -7,9 +7,11 @@ first part changed.
 
 import errno
 from collections.abc import Callable
+from functools import partial
 
 import trio
 
+from dfs.client.data.contents import STEP, find_hole
 from dfs.client.data.files import Files
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.truncation import LockCheck
@@ -20,6 +22,7 @@ from dfs.volume.view import Txn
 
 MAX_COPY = 1 << 30  # bytes that one call copies
 MAX_REWRITE = 1 << 20  # bytes that a copy moves rather than end a lease
+FIRST_PAGE = 4  # extents with which the search for a hole begins; the pages grow to `STEP`
 
 
 class RangeOperations:
@@ -102,8 +105,26 @@ class RangeOperations:
         return length if length <= MAX_REWRITE else None
 
     async def find(self, file: OpenFile, start: int, finder: Callable[[Txn, int, int], int]) -> int:
-        """Commit the file's writes, and return the offset that `find_data` or `find_hole` finds."""
+        """Commit the file's writes, and return the offset that `finder` finds in one read."""
         if start < 0:
             raise fs_error(errno.ENXIO)
         await self._files.commits.commit_inode(file.ino)
         return await self._session.read(lambda txn: finder(txn, file.ino, start))
+
+    async def find_hole(self, file: OpenFile, start: int) -> int:
+        """Return the offset of the next hole, reading the extents in pages. Raises ENXIO.
+
+        The result is a hole, or the end of the file, when the last page is read. A hole that is
+        punched behind the search counts as data, which lseek(2) allows.
+        """
+        at, limit = start, FIRST_PAGE
+
+        def advance(txn: Txn) -> int:
+            size = get_inode(txn, file.ino).size  # A truncation may have passed the search.
+            return size if start < size <= at else find_hole(txn, file.ino, at, limit)
+
+        at = await self.find(file, start, partial(find_hole, limit=limit))
+        while (found := await self._session.read(advance)) > at:
+            at, limit = found, min(2 * limit, STEP)
+            await trio.lowlevel.checkpoint()
+        return found

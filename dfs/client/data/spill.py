@@ -1,10 +1,10 @@
 """Spilling: moving small synced writes into a chunk before they reach the journal.
 
 A small synced write becomes an inline extent. The intent log makes it durable, so its batch can
-wait (`dfs.client.session.write_lease`). Before the batch is sent, runs of adjacent inline extents
-are put into a chunk and replaced in the same batch, which holds only final values. The bytes of a
-log file thus never reach the journal or the tree, and need no checkpoint or compaction. Files do
-not share a chunk, because a surviving file would keep the data of a purged one
+wait (`dfs.client.session.write_lease`). Before the batch is sent, the inline extents of each file
+that has enough of them are put into chunks and replaced in the same batch, which holds only final
+values. The bytes of a log, or the pages of a database, thus never reach the journal or the tree.
+Files do not share a chunk, because a surviving file would keep the data of a purged one
 (`dfs.client.history.purge`).
 
 Writes that arrive during the upload stay inline in the batch. The next spill includes them, usually
@@ -29,7 +29,9 @@ from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
 
-MIN_RUN = 32 << 10  # bytes; smaller files stay in the tree, where they are faster to read
+MIN_RUN = 32 << 10  # bytes in all runs of a file; fewer stay in the tree, which is faster to read
+MIN_PAGE = 512  # bytes; a shorter run stays inline, because it would cost a reader a whole block
+MAX_SHARED = 256 << 10  # bytes of a chunk with several runs, all of which one live page keeps
 STEP = 128  # extents that are examined between two checkpoints
 RETRY_DELAY = 10.0  # seconds after a failure
 
@@ -61,27 +63,28 @@ class InlineSpiller:
         )  # extents of the last batch, if anything of it was spilled
 
     async def before_commit(self, keys: Collection[bytes]) -> None:
-        """Spill the long runs among these items. The spill continues if this call is cancelled."""
+        """Spill the inline extents among these items. A cancellation does not stop the spill."""
         if self._clock.monotonic() >= self._not_before:
             self._not_before, done = float("inf"), trio.Event()
             self._tasks.start_soon(self._run, keys, done)
             await done.wait()
 
     async def _run(self, keys: Collection[bytes], done: trio.Event) -> None:
-        runs: list[_Run] = []
+        planned: list[list[_Run]] = []
         try:
-            if runs := await self._find_runs(sorted(self._previous | _extent_keys(keys))):
-                await self._spill([list(group) for _, group in groupby(runs, _file)])
+            runs = await self._find_runs(sorted(self._previous | _extent_keys(keys)))
+            if planned := _plan_chunks(runs):
+                await self._spill(planned)
         except DfsError as e:
             log.info("small writes go through the journal for %g s: %s", RETRY_DELAY, e)
             self._not_before = self._clock.monotonic() + RETRY_DELAY
         else:
             self._not_before = float("-inf")
-        self._previous = _extent_keys(keys) if runs else set()
+        self._previous = _extent_keys(keys) if planned else set()
         done.set()
 
     async def _find_runs(self, keys: list[bytes]) -> list[_Run]:
-        """Return runs of adjacent inline extents of at least `MIN_RUN` bytes, a chunk at most."""
+        """Return runs of adjacent inline extents of at least `MIN_PAGE` bytes, 4 MiB at most."""
         runs: list[_Run] = []
         group, end, remaining = b"", -1, items.MAX_EXTENT
         for first in range(0, len(keys), STEP):
@@ -94,9 +97,9 @@ class InlineSpiller:
                 runs[-1].append(piece)
                 group, end = piece.key[: items.GROUP_SIZE], piece.start + len(piece.data)
             await trio.lowlevel.checkpoint()
-        return [run for run in runs if _end(run) - run[0].start >= MIN_RUN]
+        return [run for run in runs if _length(run) >= MIN_PAGE]
 
-    async def _spill(self, files: list[list[_Run]]) -> None:
+    async def _spill(self, planned: list[list[_Run]]) -> None:
         session = self._session
         generation, began, least = (
             session.generation,
@@ -105,7 +108,7 @@ class InlineSpiller:
         )
         stored: list[tuple[list[_Run], PreparedChunk, int]] = []
         failures: list[DfsError] = []
-        single = len(files) == 1  # its put also syncs it, which saves the round trip of a barrier
+        single = len(planned) == 1  # its put also syncs it, which saves a barrier's round trip
 
         async def store(runs: list[_Run]) -> None:
             try:
@@ -116,7 +119,7 @@ class InlineSpiller:
                 failures.append(e)
 
         async with trio.open_nursery() as nursery:
-            for runs in files:
+            for runs in planned:
                 nursery.start_soon(store, runs)
         if failures:
             raise failures[0]
@@ -129,17 +132,33 @@ class InlineSpiller:
                 self.bytes += await session.transact(replace, oldest=gc_epoch)
 
 
+def _plan_chunks(runs: list[_Run]) -> list[list[_Run]]:
+    """Return the runs of each chunk, for the files that have at least `MIN_RUN` bytes of them."""
+    chunks: list[list[_Run]] = []
+    for _, group in groupby(runs, _file):
+        own, room = list(group), 0
+        if sum(map(_length, own)) >= MIN_RUN:
+            for run in own:
+                if _length(run) > room:
+                    chunks.append([])
+                    room = MAX_SHARED
+                chunks[-1].append(run)
+                room -= _length(run)
+    return chunks
+
+
 def _replace(txn: Txn, runs: list[_Run], chunk: PreparedChunk) -> int:
     """Replace the unchanged parts of a file's runs by the chunk. Returns the bytes replaced."""
     at = spilled = 0
     for run in runs:
         for part in _unchanged(txn, run):
-            length, skipped = _end(part) - part[0].start, part[0].start - run[0].start
+            length, skipped = _length(part), part[0].start - run[0].start
             extent = items.encode_chunk(length, chunk.chunk_id, at + skipped, chunk.length)
-            txn.delete_range(part[0].key, part[-1].key + b"\0")
+            if len(part) > 1:
+                txn.delete_range(part[0].key, part[-1].key + b"\0")
             txn.put(part[0].key, extent)
             spilled += length
-        at += _end(run) - run[0].start
+        at += _length(run)
     return spilled
 
 
@@ -160,8 +179,8 @@ def _file(run: _Run) -> bytes:
     return run[0].key[: items.GROUP_SIZE]
 
 
-def _end(run: _Run) -> int:
-    return run[-1].start + len(run[-1].data)
+def _length(run: _Run) -> int:
+    return run[-1].start + len(run[-1].data) - run[0].start
 
 
 def _unchanged(txn: Txn, run: _Run) -> list[_Run]:

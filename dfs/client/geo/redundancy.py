@@ -15,6 +15,7 @@ from dfs.volume.extents import Extent
 from dfs.volume.salvage import LOST_CHUNK
 
 MAX_COMPARED = 100_000  # pairs of chunks whose comparison is remembered
+MAX_CONVERTED = 4096  # chunks whose conversion is remembered for later batches
 
 
 class SiteChunks:
@@ -30,6 +31,12 @@ class SiteChunks:
         """Forget the last turn, whose unused chunks may have been collected."""
         self.lost.clear()
         self._converted.clear()
+
+    def end_batch(self) -> None:
+        """See `ArrivingChunks.end_batch`."""
+        if len(self._converted) >= MAX_CONVERTED:
+            self._converted.clear()
+            self._store.written.clear()
 
     async def choose(self, extent: Extent, held: Iterable[bytes], setting: Redundancy) -> bytes:
         """See `ArrivingChunks.choose`."""

@@ -13,7 +13,7 @@ from dfs.client.geo.converted_chunks import read_converted
 from dfs.client.geo.fetch import PeerStorage, TreeFetcher
 from dfs.client.geo.merge.applier import Contended
 from dfs.client.geo.merge.editor import EditContext, merge_namespace
-from dfs.client.geo.merge.records import VersionVector
+from dfs.client.geo.merge.records import CONFLICT_KEYS, VersionVector
 from dfs.client.geo.merge.replica import BINDINGS, CAPTURED, SHARED, SiteReplica
 from dfs.client.geo.merge.state import SharedState, SiteActor
 from dfs.client.geo.policy import ConflictPolicy
@@ -81,11 +81,11 @@ class SiteRole(VolumeRole):
         self.problems = []
         self._volume.chunks.begin_turn()
         if await replica.has_work():
-            report.pending = len(await replica.bindings.pending())
+            report.pending = await replica.bindings.count_pending()
             token = self._store.volumes.cluster.random.randbytes(8)
             self.problems = await replica.apply(self._volume, token)
             await self._capture()
-        report.pending = len(await replica.bindings.pending())
+        report.pending = await replica.bindings.count_pending()
         await self._volume.rest()
 
     async def _capture(self) -> None:
@@ -96,7 +96,7 @@ class SiteRole(VolumeRole):
 
     async def _report_state(self) -> None:
         report, state = self._report, self._replica.state
-        self._vector, report.conflicts = await state.vector(), len(await state.conflicts())
+        self._vector, report.conflicts = await state.vector(), await state.tree.count(CONFLICT_KEYS)
         report.shared, report.newest = self._store.root(SHARED), self._vector.by_site()
         report.actors = len(self._vector)
 

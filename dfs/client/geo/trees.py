@@ -24,6 +24,7 @@ Load = Callable[[Sequence[bytes]], Awaitable[Mapping[bytes, bytes]]]
 DOUBTED = "-before-recovery"  # ends the names of trees that a forced recovery may have outdated
 PAGE = 256  # items that are read at once, and edits that are applied at once
 SPILL_ITEMS, SPILL_BYTES = 16_384, 8 << 20  # of edits that a draft keeps in memory
+BUILT_BYTES = 16 << 20  # of new nodes, likewise; each scattered edit rewrites a whole leaf
 
 
 def prefix_end(prefix: bytes) -> bytes:
@@ -178,6 +179,13 @@ class TreeDraft:
         """The items whose keys are longer than `prefix` and begin with it."""
         return PagedRows(partial(self._page, prefix_end(prefix)), after or prefix)
 
+    async def count(self, prefix: bytes) -> int:
+        """The number of items that `scan` yields."""
+        found = 0
+        async for _ in self.scan(prefix):
+            found += 1
+        return found
+
     async def _page(self, end: bytes, after: bytes) -> list[Item]:
         found: list[Item] = []
         start, keys = after + b"\0", self._keys
@@ -203,10 +211,17 @@ class TreeDraft:
             apply = partial(tree.apply, reader.nodes.get, root, edits, reader.salt)
             root, new = await reader.run(apply, built)
             built.update(new)
+            if self._spill and sum(map(len, built.values())) >= BUILT_BYTES:
+                await self._spill(root, await self._used(root, built))
+                self._root, built = root, {}
+        return root, await self._used(root, built)
+
+    async def _used(self, root: bytes, built: Nodes) -> Nodes:
+        reader = self.reader
         used, pending = {}, [root]  # Later slices have replaced some nodes of earlier ones.
         while pending:
             if (name := pending.pop()) in built:
                 used[name] = built[name]
                 node = await reader.run(partial(reader.nodes.get, name), built)
                 pending += node.values if node.level else ()
-        return root, used
+        return used

@@ -123,7 +123,10 @@ async def _has_discarded(session: FixedSession, state: State, names: Names) -> b
     paths = TreePaths(session, state.root, {})
     if not names or (parent := await paths.find(names[:-1])) is None:
         return False
-    return stem_of(names[-1]) in {stem_of(name) async for name in paths.all_names(parent.ino)}
+    stem, found = stem_of(names[-1]), False
+    async for name in paths.all_names(parent.ino):
+        found |= stem_of(name) == stem
+    return found
 
 
 async def _has(session: FixedSession, state: State, inos: set[int]) -> bool:

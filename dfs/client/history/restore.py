@@ -12,10 +12,9 @@ expires. Each chunk is therefore renewed before a commit refers to it.
 import contextlib
 import errno
 import os
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import trio
 
@@ -26,12 +25,22 @@ from dfs.client.chunks.renewal import renew_chunks
 from dfs.client.data.quota import read_limits
 from dfs.client.data.replication import read_copies
 from dfs.client.filesystem import FileSystem
-from dfs.client.paths import list_directory, resolve_parent, split
+from dfs.client.paths import resolve_parent, split, visit_directory
 from dfs.client.posix.attributes import FLAG_XATTRS, Attr, fs_error, get_inode, patch_inode
 from dfs.client.posix.namespace import RENAME_EXCHANGE, RENAME_NOREPLACE
 from dfs.client.session.fixed import FixedSession
 from dfs.client.treeremoval import remove_tree
-from dfs.errors import AlreadyExists, DfsError, FsError, InvalidArgument, Outdated
+from dfs.errors import (
+    AlreadyExists,
+    DfsError,
+    FsError,
+    InvalidArgument,
+    Outdated,
+    from_wire,
+    to_wire,
+)
+from dfs.system.scratch import Scratch, ScratchMap
+from dfs.system.scratch_list import ScratchList
 from dfs.volume import effects as fx
 from dfs.volume import items
 from dfs.volume.items import DIR, LNK, REG, Inode
@@ -104,11 +113,13 @@ class Restore:
         self._chunks = chunks
         self._clock = fs.session.cluster.clock
         self._done = done
-        self._linked: dict[int, int] = {}  # inodes with several names: old number -> new
-        self._directories: list[tuple[int, Inode]] = []  # whose times are set in the end
+        self._linked = ScratchMap[int, int](Scratch())  # of hard links: old number -> new
+        self._directories = ScratchList[tuple[int, int]]()  # with the mtimes to set in the end
         self._batch = _Batch()
         self._unreadable = unreadable
-        self._lost: dict[int, FsError] = {}  # new numbers of files that are left out
+        # The new numbers of the files that are left out, with the encoded errors.
+        self._lost = ScratchMap[int, tuple[int, str, tuple[Any, ...]]](Scratch())
+        self._lost_count = 0
         self._replaced = (0, 0)  # bytes and inodes that are removed in the end
         self._made = (0, 0)  # bytes and inodes that take their place, so far
         self._begun: _Node | None = None  # the last file of which only a part was in one batch
@@ -178,7 +189,7 @@ class Restore:
                 raise AlreadyExists(f"{name!r} exists already")
             if there is not None and self._lost:
                 raise FsError(
-                    f"the target is unchanged, because {count(len(self._lost), 'file')} cannot be"
+                    f"the target is unchanged, because {count(self._lost_count, 'file')} cannot be"
                     " restored: restore the other files to another path",
                     errno.EIO,
                 )
@@ -197,7 +208,7 @@ class Restore:
 
     async def copy_into(self, top: int, parent: int, name: bytes) -> None:
         """Copy the inode `top` to a new name. Unlike `run`, an error leaves a partial copy."""
-        pending = [(*await self._add(parent, name, top, b""), b"")]
+        pending = ScratchList([(*await self._add(parent, name, top, b""), b"")])
         while pending:
             old, new, path = pending.pop()
             group, after = items.group(old, items.ENTRY), b""
@@ -215,11 +226,11 @@ class Restore:
     async def _set_times(self) -> None:
         """Restore the mtime of directories, which creating their entries has changed."""
         while self._directories:
-            part, self._directories = self._directories[:BATCH], self._directories[BATCH:]
+            part = [self._directories.pop() for _ in range(min(BATCH, len(self._directories)))]
 
-            def set_times(txn: Txn, part: list[tuple[int, Inode]] = part) -> None:
-                for ino, inode in part:
-                    patch_inode(txn, ino, (items.F_MTIME, fx.LAST, inode.mtime))
+            def set_times(txn: Txn, part: list[tuple[int, int]] = part) -> None:
+                for ino, mtime in part:
+                    patch_inode(txn, ino, (items.F_MTIME, fx.LAST, mtime))
 
             await self._fs.session.transact(set_times)
 
@@ -237,8 +248,8 @@ class Restore:
     async def _add(self, parent: int, name: bytes, old: int, path: bytes) -> tuple[int, int]:
         """Queue an inode, or another link to it. Return its old and its new number."""
         batch, ino = self._batch, self._linked.get(old)
-        if ino is not None and ino in self._lost:
-            self._unreadable(path, self._lost[ino])
+        if ino is not None and (why := self._lost.get(ino)):
+            self._unreadable(path, _not_restored(from_wire(*why)))
         elif ino is not None:
             batch.links.append((ino, parent, name, path))
         else:
@@ -248,7 +259,7 @@ class Restore:
                 self._linked[old] = ino
             if inode.kind == DIR:  # it is made empty, and a file with a single name
                 inode.nlink, inode.size = 2, 0
-                self._directories.append((ino, inode))
+                self._directories.append((ino, inode.mtime))
             else:
                 inode.nlink = 1
             own = [(_renumbered(key, ino), value) for key, value in below]
@@ -350,12 +361,9 @@ class Restore:
             chunk = _chunk(key, value)
             if chunk is not None and chunk[0] in lost:
                 ino = int.from_bytes(key[:8], "big")
-                why = lost[chunk[0]]
-                files[ino] = FsError(
-                    f"not restored, because its data cannot be read: {why}", errno.EIO
-                )
-                files[ino].__cause__ = why
-        self._lost |= files
+                files[ino] = _not_restored(lost[chunk[0]])
+                self._lost[ino] = to_wire(lost[chunk[0]])
+        self._lost_count += len(files)
         batch.items = [e for e in batch.items if int.from_bytes(e[0][:8], "big") not in files]
         gone = {node.path: node.ino for node in batch.nodes if node.ino in files}
         gone |= {path: ino for ino, _, _, path in batch.links if ino in files}
@@ -420,27 +428,32 @@ class LiveCopy(Restore):
         return page
 
 
+def _not_restored(why: DfsError) -> FsError:
+    error = FsError(f"not restored, because its data cannot be read: {why}", errno.EIO)
+    error.__cause__ = why
+    return error
+
+
 async def _freed_by(fs: FileSystem, top: Attr) -> tuple[int, int]:
     """The bytes and inodes that removing a file or a tree frees: not those with other names."""
     size = inodes = 0
-    names: Counter[int] = Counter()  # seen so far, of the files that have several
-    directories: list[int] = []
+    names = ScratchMap[int, int](Scratch())  # seen so far, of the files that have several
+    directories = ScratchList[tuple[int, int]]()  # with their sizes
 
     def add(attr: Attr) -> None:
         nonlocal size, inodes
         if attr.is_dir:
-            directories.append(attr.ino)
+            directories.append((attr.ino, attr.size))
         elif attr.nlink > 1:
-            names[attr.ino] += 1
-            if names[attr.ino] != attr.nlink:
+            names[attr.ino] = seen = (names.get(attr.ino) or 0) + 1
+            if seen != attr.nlink:
                 return
         size += attr.size if attr.is_file else 0
         inodes += 1
 
     add(top)
     while directories:
-        async for _, attr in list_directory(fs, directories.pop()):
-            add(attr)
+        await visit_directory(fs, *directories.pop(), lambda entry: add(entry[1]))
     return size, inodes
 
 

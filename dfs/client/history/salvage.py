@@ -1,17 +1,23 @@
 """Rebuilds a volume whose current tree has lost nodes, from restore points and the journal.
 
 This module fetches the inputs and stores the result, and `dfs.volume.salvage` computes it. "Lost
-tree nodes" in README.md has the steps. All metadata is held in memory, at about 1 KB per item.
+tree nodes" in README.md has the steps. The tree is copied to scratch space. The items of the lost
+ranges and of the journal are held in memory, at about 1 KB each.
 """
 
 import contextlib
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
+
+import trio
 
 from dfs.client import states
 from dfs.client.chunks.replica_check import Progress
 from dfs.client.connect import Cluster
+from dfs.client.history.node_copies import FETCH, TIMEOUT, NodeCopies
 from dfs.client.history.restore_points import read_restore_points
+from dfs.client.history.tree_scan import TreeScan, run_steps
 from dfs.client.registry import Registry, VolumeInfo, open_registry
 from dfs.client.session.backlog import read_backlog
 from dfs.client.session.session import DEADLINE, Session, open_session
@@ -19,14 +25,19 @@ from dfs.client.session.tree_replacement import replace_tree
 from dfs.client.snapshots import check_there, list_found
 from dfs.client.states import State
 from dfs.errors import Corrupt, FsError, InUse, NotFound
-from dfs.volume import entries, items, tree
+from dfs.system.scratch import Scratch, ScratchSet
+from dfs.volume import effects, entries, items, tree
+from dfs.volume.check import VolumeChecker
+from dfs.volume.checkpoint import build_checkpoint
 from dfs.volume.effects import of_entry
 from dfs.volume.extents import decode
+from dfs.volume.inode_names import InodeNames
 from dfs.volume.node import ID_SIZE, Missing, TreeNode
 from dfs.volume.nodecache import ALL, NodeCache
-from dfs.volume.overlay import Item
+from dfs.volume.overlay import Item, Overlay
 from dfs.volume.salvage import (
     EVERYTHING,
+    PASSES,
     Fill,
     Gap,
     JournalEffects,
@@ -36,10 +47,11 @@ from dfs.volume.salvage import (
     read_surviving,
     without,
 )
+from dfs.volume.slices import slices
+from dfs.volume.treeedit import TreeWriter
 from dfs.volume.view import Txn
 
-FETCH = 256  # tree nodes per request
-TIMEOUT = 60.0  # seconds for them
+LISTED = 100_000  # problems of the salvaged state that get a message
 PUT_BYTES = 4 << 20  # of nodes that are stored at a time
 PIN = "unfinished-repair"  # prefix of the temporary snapshots of a repair
 _NOTHING = TreeNode(0, (), ())
@@ -53,6 +65,7 @@ class SalvageResult(NamedTuple):
     outcome: SalvagedVolume
     damaged: list[State]  # restore points that lack the same nodes, oldest first
     seq: int  # of the last journal entry in it
+    checker: VolumeChecker  # which has checked the salvaged state
 
 
 def lost_nodes(error: FsError) -> tuple[bytes, ...]:
@@ -81,7 +94,8 @@ async def salvage(
         open_registry(cluster, mode="rw" if repair else "ro") as volumes,
         _opened(cluster, info.volume_id, nodes, "rwx" if repair else "ro", deadline) as session,
     ):
-        return await _Job(volumes, info, session, nodes, progress).run(repair=repair)
+        with Scratch() as scratch:
+            return await _Job(volumes, info, session, nodes, scratch, progress).run(repair=repair)
 
 
 class _Holes(NodeCache):
@@ -140,13 +154,17 @@ class _Job:
         volumes: Registry,
         info: VolumeInfo,
         session: Session,
-        nodes: _Holes,
+        holes: _Holes,
+        scratch: Scratch,
         progress: Progress | None,
     ) -> None:
         self._volumes = volumes
         self._info = info
         self._session = session
-        self._nodes = nodes
+        self._holes = holes
+        self._scratch = scratch
+        self._nodes = NodeCopies(volumes.cluster, scratch)
+        self._stored = ScratchSet[bytes](scratch)  # the readable nodes of the damaged tree
         self._blobs = volumes.cluster.blobs
         self._progress = progress
 
@@ -154,17 +172,24 @@ class _Job:
         session, salt = self._session, self._session.params["salt"]
         while True:
             root, covered = session.view.root, session.view.root_seq
-            found, gaps = await self._look(root)
+            gaps = await self._survey(root)
             if not gaps:
                 return None
             journal, checkpoints = await self._read_journal()
             if session.view.root == root and journal.floor <= covered:
                 break  # otherwise GC may have collected this tree
         listed = await self._listed()
-        fills, used = await self._fill(gaps, _newest_first(root, (*listed, *checkpoints)))
-        job = Salvage(found, gaps, fills, journal, covered)
-        _, built = tree.build(job.checkpoint(), salt)
-        repaired = job.prove(built)
+        past, lost = _newest_first(root, (*listed, *checkpoints)), len(gaps)
+        for older in past:
+            if journal.floor <= older.seq < covered and await self._repeat_checkpoint(
+                older, journal, covered
+            ):
+                break
+        if self._nodes.recovered:
+            gaps = await self._survey(root)
+        fills, used = await self._fill(gaps, past, journal.floor)
+        job = Salvage(gaps, fills, journal, covered)
+        proven = job.prove(salt)
         await session.refresh()  # a heartbeat, because the computation takes a while
         now = self._volumes.cluster.clock.time_ns()
         exact = not job.gaps
@@ -174,19 +199,85 @@ class _Job:
                 " no restore point: nothing was changed; receive a backup under another name (`dfs"
                 " receive`)"
             )
-        outcome = job.complete(salt, now, session.mint_ino)
+        state = Overlay(partial(tree.get, self._node_or_nothing, root))
+        scan = TreeScan(self._nodes.load, root, state, self._progress)
+        outcome, checker = await self._complete(job, scan, now)
         if repair:
-            await self._put(repaired)
+            await self._put(self._nodes.recovered | proven)
             if not exact:
                 await session.refresh()
-                await self._replace(root, outcome, [s for s in used if s in listed], now)
+                await self._replace(scan, [s for s in used if s in listed], now)
         damaged = [] if exact else await self._damaged(job.gaps, listed)
         seq = journal.entries[-1][0] if journal.entries else covered
-        return SalvageResult(len(gaps), exact, outcome, damaged, seq)
+        return SalvageResult(lost, exact, outcome, damaged, seq, checker)
+
+    async def _complete(
+        self, job: Salvage, scan: TreeScan, now: int
+    ) -> tuple[SalvagedVolume, VolumeChecker]:
+        """Turn `scan` into the current state of the volume, and make that consistent."""
+        session, state = self._session, scan.changes
+        job.catch_up(state)
+        if job.gaps:
+            await scan.read(job.read)
+        done = job.reconcile(state)
+        for passes_left in range(PASSES, -1, -1):
+            await scan.check(checker := VolumeChecker(session.params["salt"], Scratch(), LISTED))
+            if not passes_left:
+                break
+            planned = await scan.plan_repair(checker, now, session.mint_ino)
+            done += planned.done
+            if not planned.effects:
+                break
+            effects.apply(state, planned.effects)
+        names = InodeNames(self._scratch)
+        for steps in checker.name(job.reported_inodes(), names), job.note_links(checker.links()):
+            await run_steps(steps, self._progress, "names", checker.found.inodes)
+        return job.report(state, names.path, checker.found, done), checker
+
+    async def _repeat_checkpoint(self, state: State, journal: JournalEffects, upto: int) -> bool:
+        """Compute the nodes that the journal has added to an older tree, if that is readable.
+
+        This recovers a lost root, whose range is the whole volume, from the few nodes that changed.
+        """
+        nodes, root, salt = self._nodes, state.root, self._session.params["salt"]
+        wanted = [e for seq, some in journal.entries if state.seq < seq <= upto for e in some]
+        for part, _ in slices(wanted):
+            while True:
+                try:
+                    root, made = build_checkpoint(nodes.get, root, salt, part)
+                    break
+                except Missing as e:
+                    if nodes.lost.issuperset(e.hashes):
+                        return False
+                    await self._fetch(e.hashes)
+            nodes.add_computed(made)
+            await trio.lowlevel.checkpoint()
+        return True
 
     # ------------------------------------------------------------------------- reading
 
-    async def _look(self, root: bytes, span: Span = EVERYTHING) -> tuple[list[Item], list[Gap]]:
+    async def _survey(self, root: bytes) -> list[Gap]:
+        """Copy the readable nodes of a tree, and return its gaps in key order."""
+        self._stored, gaps = ScratchSet(self._scratch), []
+
+        async def descend(children: list[tuple[bytes, Span]]) -> None:
+            await self._fetch([name for name, _ in children])
+            for name, span in children:
+                if name in self._nodes.lost:
+                    gaps.append(Gap(name, span))
+                    continue
+                self._stored.add(name)
+                if (node := self._nodes.get(name)).level:
+                    spans = map(Span, (span.low, *node.keys), node.keys)
+                    await descend(list(zip(node.values, spans, strict=True)))
+
+        await descend([(root, EVERYTHING)] if root else [])
+        return gaps
+
+    def _node_or_nothing(self, name: bytes) -> TreeNode:
+        return _NOTHING if name in self._nodes.lost else self._nodes.get(name)
+
+    async def _look(self, root: bytes, span: Span) -> tuple[list[Item], list[Gap]]:
         """Return the readable items and the lost ranges in a span of a tree."""
         while True:
             try:
@@ -196,18 +287,12 @@ class _Job:
                     await self._fetch(e.hashes[start : start + FETCH])
 
     async def _fetch(self, names: Sequence[bytes]) -> None:
-        """Get nodes into the cache, or note that they are lost; raises `NoQuorum`."""
+        """Copy nodes, or note that they are lost; raises `NoQuorum`."""
         nodes = self._nodes
-        while wanted := [name for name in names if name not in nodes]:
-            try:
-                nodes.add(await self._blobs.get_many(wanted, timeout=TIMEOUT))
-            except (NotFound, Corrupt) as e:
-                lost = [name for name in wanted if name in e.details]
-                if not lost:
-                    raise
-                nodes.lost.update(dict.fromkeys(lost))
+        await nodes.fetch(names)
+        self._holes.lost.update((name, None) for name in names if name in nodes.lost)
         if self._progress is not None:
-            self._progress("tree nodes", len(nodes), len(nodes))
+            self._progress("tree nodes", nodes.fetched, nodes.fetched)
 
     async def _read_journal(self) -> tuple[JournalEffects, list[State]]:
         """Read the remaining journal entries and the checkpoints that they name."""
@@ -230,7 +315,7 @@ class _Job:
         return [state for state in found.by_time() if state.name != PIN]
 
     async def _fill(
-        self, gaps: Sequence[Gap], past: Sequence[State]
+        self, gaps: Sequence[Gap], past: Sequence[State], floor: int
     ) -> tuple[list[Fill], list[State]]:
         """Fill each lost range from the newest restore point that has it. Also return those."""
         fills: list[Fill] = []
@@ -244,7 +329,7 @@ class _Job:
                 fill.content.update(found)
                 fill.spans += without(gap.span, more)
                 left += more
-            for span in fill.spans:
+            for span in fill.spans if state.seq < floor else ():  # else the journal has the rest
                 await self._reach_in(state.root, fill, span)
             if fill.spans:
                 fills.append(fill)
@@ -300,17 +385,23 @@ class _Job:
         if part:
             await self._blobs.put_many(part, timeout=TIMEOUT)
 
-    async def _replace(
-        self, root: bytes, outcome: SalvagedVolume, used: Sequence[State], now: int
-    ) -> None:
-        """Install the result as the volume's tree in place of `root`."""
+    async def _build(self, scan: TreeScan) -> tuple[bytes, dict[bytes, bytes]]:
+        """Return the root of a state's tree, and its nodes that the last surveyed tree lacks."""
+        new: dict[bytes, bytes] = {}
+
+        def keep(name: bytes, data: bytes) -> None:
+            if name not in self._stored:
+                new[name] = data
+
+        writer = TreeWriter(self._session.params["salt"], keep)
+        await scan.read(writer.extend)
+        return writer.finish(), new
+
+    async def _replace(self, scan: TreeScan, used: Sequence[State], now: int) -> None:
+        """Install the state of `scan` as the volume's tree."""
         volumes, info, session = self._volumes, self._info, self._session
-        new_root, built = tree.build(outcome.content, session.params["salt"])
-        stored: set[bytes] = set()
-        for _ in tree.reachable(self._nodes.get, root, stored):
-            pass
-        stored -= self._nodes.lost.keys()
-        new = {name: data for name, data in built.items() if name not in stored}
+        base = scan.root
+        new_root, new = await self._build(scan)
         pins = [state._replace(name=f"{PIN}-from-{state.seq}") for state in used]
         pins.append(State(session.view.seq, now, new_root, PIN, ("dfs fsck",)))
 
@@ -329,6 +420,11 @@ class _Job:
                 states.drop_snapshot(txn, info.volume_id, state.name)
 
         async def put() -> None:
+            nonlocal base, new
+            await session.refresh()
+            if session.view.root != base:  # GC may delete what a later checkpoint has replaced.
+                await self._survey(base := session.view.root)
+                _, new = await self._build(scan)
             await self._put(new)
 
         await list_found(volumes, put, write)

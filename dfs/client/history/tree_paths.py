@@ -14,11 +14,14 @@ from dfs.client.posix.namespace import Namespace
 from dfs.client.session.fixed import FixedSession
 from dfs.client.states import State
 from dfs.errors import FsError
+from dfs.system.pacing import Paced
+from dfs.system.scratch import Scratch, ScratchMap, ScratchSet
 from dfs.volume import items
 from dfs.volume.items import DIR, Inode
 from dfs.volume.view import Txn
 
 PAGE = 2000  # entries looked at in one step
+MAX_HINTS = 16_384  # names that searches remember
 PARALLEL = 16  # states in which a path is looked up at once
 
 Names = tuple[bytes, ...]  # of a path, from the root down
@@ -43,7 +46,7 @@ class TreePaths:
         self._root = root
         self._hints = hints
         self._namespace = Namespace(session.params["salt"])
-        self._above: dict[int, tuple[int, bytes]] = {}  # directory -> its location
+        self._above = ScratchMap[int, tuple[int, bytes]](Scratch())  # directory -> its location
 
     async def inode(self, ino: int) -> Inode | None:
         """Return an inode, or None if the restore point lacks it."""
@@ -104,21 +107,36 @@ class TreePaths:
 
         await self._session.read_tree(self._root, hinted)
         left -= found.keys()
+        for ino, name in (await self.search(parent, left, len(left), most)).items():
+            found[ino] = name
+            if len(self._hints) < MAX_HINTS:
+                self._hints[ino] = name
+        return found
+
+    async def search(
+        self, parent: int, wanted: set[int] | ScratchSet[int], count: int, most: int = 0
+    ) -> ScratchMap[int, bytes]:
+        """Like `names`, without hints, for `count` inodes that need not fit into memory."""
+        found = ScratchMap[int, bytes](Scratch())
         group, after, seen = items.group(parent, items.ENTRY), b"", 0
-        while left and (not most or seen < most):
-            page = await self._entries(group, after)
-            if not page:
-                break
+        while count and (not most or seen < most) and (page := await self._entries(group, after)):
             after = page[-1][0]
-            for _, value in page:
+            async for _, value in Paced(page):
                 for name, ino, kind in items.decode_entries(value):
                     seen += 1
                     if kind == DIR:
                         self._above[ino] = (parent, name)
-                    if ino in left:
-                        left.remove(ino)
-                        found[ino] = self._hints[ino] = name
+                    if ino in wanted and ino not in found:
+                        found[ino] = name
+                        count -= 1
         return found
+
+    async def has_entry(self, parent: int, name: bytes, ino: int) -> bool:
+        """Whether a name in a directory refers to this inode."""
+        record = await self._session.read_tree(
+            self._root, lambda txn: self._namespace.find(txn, parent, name)
+        )
+        return record is not None and record[1] == ino
 
     async def all_names(self, parent: int) -> AsyncIterator[bytes]:
         """The names in a directory."""

@@ -9,6 +9,7 @@ from dfs.client.connect import Cluster
 from dfs.client.session.session import DEADLINE
 from dfs.client.states import State
 from dfs.errors import Corrupt, NotFound
+from dfs.system.scratch import Scratch, ScratchSet
 from dfs.volume import items
 from dfs.volume.check import Range
 from dfs.volume.node import TreeNode, decode
@@ -37,7 +38,7 @@ def chunk_uses(page: ItemPage) -> Iterator[tuple[bytes, Range]]:
 
 
 class TreeWalk:
-    """Visits each node once, however many trees share it, and keeps only the IDs in memory.
+    """Visits each node once, however many trees share it, and keeps the IDs in scratch space.
 
     `lost` collects the nodes that no replica has. The walk continues around them.
     """
@@ -50,27 +51,38 @@ class TreeWalk:
         self._cluster = cluster
         self._cached = NodeCache() if cached is None else cached
         self._deadline = deadline
-        self._parents: dict[bytes, list[bytes]] = {}
+        self._scratch = Scratch(
+            "CREATE TABLE edges (child, parent, PRIMARY KEY (child, parent)) WITHOUT ROWID"
+        )
+        self._seen = ScratchSet[bytes](self._scratch)
+
+    def skip(self, leaf: bytes) -> None:
+        """Count a leaf as visited."""
+        self._seen.add(leaf)
+
+    def _unvisited(self, names: Iterable[bytes]) -> list[bytes]:
+        new = [name for name in dict.fromkeys(names) if name and name not in self._seen]
+        self._seen.update(new)
+        return new
 
     async def leaves(self, roots: Iterable[bytes]) -> AsyncIterator[tuple[bytes, ItemPage]]:
         """Yield the ID and the items of each unvisited leaf. Raises `NoQuorum`."""
-        pending = [root for root in dict.fromkeys(roots) if root and root not in self._parents]
-        self._parents.update({root: [] for root in pending})
+        pending = self._unvisited(roots)
         while pending:
             batch, pending[-FETCH:] = pending[-FETCH:], []
             for name, node in (await self._load(batch)).items():
                 if not node.level:
                     yield name, list(zip(node.keys, node.values, strict=True))
                     continue
-                for child in node.values:
-                    if child not in self._parents:
-                        pending.append(child)
-                    self._parents.setdefault(child, []).append(name)
+                pending += self._unvisited(node.values)
+                edges = ((child, name) for child in node.values)
+                self._scratch.execute_many("INSERT OR IGNORE INTO edges VALUES (?, ?)", edges)
 
     def containing(self, nodes: Collection[bytes], points: Iterable[State]) -> list[State]:
         """Return the restore points whose trees contain any of these visited nodes."""
         above, row = set(nodes), set(nodes)
-        while row := {parent for node in row for parent in self._parents[node]}:
+        sql = "SELECT parent FROM edges WHERE child = ?"
+        while row := {parent for node in row for (parent,) in self._scratch.rows(sql, node)}:
             above |= row
         return [state for state in points if state.root in above]
 

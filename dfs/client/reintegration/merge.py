@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.data.contents import nearby_runs
 from dfs.client.posix.attributes import patch_inode
 from dfs.client.posix.namespace import Namespace
 from dfs.client.session.stranded import StrandedOperation
@@ -206,8 +207,9 @@ def _apply(
     # Compaction moves the borders of extents and leaves the inode alone, so writes are planned
     # again. An extent that the operation deletes lies in one of its ranges or new extents.
     for ino, new in written_extents(op).items():
-        old = _extents_near(txn, ino, new[0].offset, new[-1].end)
-        txn.extend(extents.plan_write(ino, old, new))
+        for run in nearby_runs(new):
+            old = _extents_near(txn, ino, run[0].offset, run[-1].end)
+            txn.extend(extents.plan_write(ino, old, run))
     for key, value in op.txn.changes.items():
         if key[8] not in (items.INODE, items.EXTENT, items.USAGE):
             txn.extend([(fx.DELETE, key) if value is None else (fx.PUT, key, value)])

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from dfs.client.chunks.renewal import renew_chunks
 from dfs.client.chunks.store import ChunkStore
+from dfs.client.data.contents import nearby_runs
 from dfs.client.posix.namespace import Namespace
 from dfs.client.reintegration import merge
 from dfs.client.reintegration.journal_search import last_commit_of
@@ -19,6 +20,7 @@ from dfs.volume.extents import Extent
 from dfs.volume.view import Txn
 
 GROUP, GROUP_BYTES = 200, 256 << 10  # operations and bytes per transaction
+LOOKUP_BYTES = 2 << 10  # count for each further place in a file, whose tree nodes must be cached
 
 
 class SentOperations(NamedTuple):
@@ -72,7 +74,7 @@ class StrandedReplay:
         moved = MovedDirectories(self._stranded, self._namespace, session)
         self._barred |= await moved.endangered_by(self.waiting)
         while self.waiting:
-            sizes = accumulate(op.size for op in self.waiting[:GROUP])
+            sizes = accumulate(map(_weight, self.waiting[:GROUP]))
             group = self.waiting[: max(1, sum(size <= GROUP_BYTES for size in sizes))]
             self._barred |= await moved.endangered_by(group)
             commit = partial(self._merge, session, group, moved)
@@ -127,6 +129,11 @@ class StrandedReplay:
                 self._barred |= merge.subjects(op) - created
         self._barred |= damaged
         return oldest
+
+
+def _weight(op: StrandedOperation) -> int:
+    places = sum(len([*nearby_runs(new)]) - 1 for new in merge.written_extents(op).values())
+    return op.size + places * LOOKUP_BYTES
 
 
 def _infer_outcome(sent: SentOperations, txn: Txn) -> tuple[int, set[int]]:

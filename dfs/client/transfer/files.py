@@ -5,8 +5,8 @@ import errno
 import os
 import stat
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass, field
 from functools import partial
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -28,6 +28,7 @@ from dfs.client.transfer.tree import (
     target_exists,
 )
 from dfs.errors import FsError
+from dfs.system.scratch import Scratch, ScratchMap, ScratchSet
 
 PIECE = 4 << 20  # bytes read at once: one chunk
 ATTEMPTS = 10  # to copy a file that keeps being replaced
@@ -41,22 +42,17 @@ REFUSALS = {
 Reached = Callable[[int], None]  # receives the offset up to which a file is dealt with
 
 
-@dataclass(slots=True)
-class _LinkGroup:
-    """The names of one source file. The first is copied, and the others are linked to the copy."""
-
-    turn: trio.Lock = field(default_factory=trio.Lock)
-    copy: TreeEntry | None = None
-
-
 class FileSync:
     """Compares and copies the files of one job. Several tasks may use it at once."""
 
     def __init__(self, job: SyncJob) -> None:
         self._job = job
-        self._groups: dict[tuple[int, int], _LinkGroup] = {}  # by identity in the source
-        self._linked: dict[bytes, _LinkGroup] = {}  # by the path of their copy
-        self._claimed: set[tuple[int, int]] = set()  # kept target files that have several names
+        self._scratch = scratch = Scratch()
+        # The first name of a source file is copied, and the others are linked to the copy.
+        self._copies = ScratchMap[bytes, TreeEntry](scratch)  # by the key of the original
+        self._turns = WeakValueDictionary[bytes, trio.Lock]()  # likewise
+        self._linked = ScratchMap[bytes, bytes](scratch)  # those keys, by the path of the copy
+        self._claimed = ScratchSet[bytes](scratch)  # kept target files that have several names
         rate = job.options.bandwidth
         self._limit = BandwidthLimit(rate) if rate else None
         self._piece = min(PIECE, 1 << (rate // 4).bit_length()) if rate else PIECE
@@ -112,21 +108,21 @@ class FileSync:
         if original.nlink <= 1:
             await self._keep_or_copy(original, slot, present, reached)
             return
-        group = self._groups.setdefault(original.identity, _LinkGroup())
-        async with group.turn:
-            if group.copy is None or not await self._tolerate(
-                self._link(group.copy, slot, present)
-            ):
-                group.copy = await self._keep_or_copy(original, slot, present, reached)
-                self._linked[slot.path] = group
+        async with self._turns.setdefault(key := original.key, trio.Lock()):
+            copy = self._copies.get(key)
+            if copy is None or not await self._tolerate(self._link(copy, slot, present)):
+                self._copies[key] = await self._keep_or_copy(original, slot, present, reached)
+                self._linked[self._scratch.tag(slot.path)] = key
 
     @contextlib.asynccontextmanager
     async def _draft(self, slot: TreeSlot) -> AsyncIterator[FileDraft]:
         replace = self._job.options.existing != "refuse"
         async with self._job.target.draft(slot, replace=replace) as draft:
             yield draft
-        if group := self._linked.pop(slot.path, None):  # Two operands have the same name.
-            group.copy = None
+        place = self._scratch.tag(slot.path)
+        if key := self._linked.get(place):  # Two operands have the same name.
+            self._linked.discard(place)
+            self._copies.discard(key)
 
     async def _tolerate(self, change: Awaitable[None]) -> bool:
         """Return whether the target accepts a change. Only a lenient copy survives a refusal."""
@@ -239,10 +235,10 @@ class FileSync:
             present is not None
             and job.options.existing == "update"
             and await self._same_content(original, present, reached)
-            and present.identity not in self._claimed  # by another source file
+            and present.key not in self._claimed  # by another source file
         ):
             if present.nlink > 1:
-                self._claimed.add(present.identity)
+                self._claimed.add(present.key)
             if await self.attributes_differ(original, present):
                 if not job.options.dry_run:
                     await self.copy_attributes(original, present)

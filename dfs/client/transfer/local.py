@@ -6,6 +6,7 @@ import os
 import stat
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Iterator
+from itertools import groupby
 
 import trio
 
@@ -14,9 +15,18 @@ from dfs.client.posix import acl
 from dfs.client.posix.namespace import Caller
 from dfs.client.transfer.preserve import keeps_xattr
 from dfs.client.transfer.staging import staged_locally
-from dfs.client.transfer.tree import TEMPORARY, FileTree, TreeEntry, TreeSlot, Xattrs, target_exists
+from dfs.client.transfer.tree import (
+    TEMPORARY,
+    FileTree,
+    TreeEntry,
+    TreeListing,
+    TreeSlot,
+    Xattrs,
+    target_exists,
+)
 from dfs.errors import FsError
 from dfs.system.mountinfo import KIND, mounts
+from dfs.system.scratch import Scratch, ScratchSet, ScratchSorter
 
 SMALL = 256 << 10  # bytes up to which a read or write is cheaper than a thread
 
@@ -34,7 +44,7 @@ class LocalTree:
         self._temporary = temporary
         self._spellings = {os.path.realpath(path): path.rstrip(b"/") for path in operands}
         self._tops = [os.path.join(os.path.realpath(top), b"")]
-        self._new_links: set[tuple[int, int]] = set()  # the identities of symbolic links made here
+        self._new_links = ScratchSet[bytes](Scratch())  # the symbolic links made here
         self._mounts = {  # the names of volumes by device number
             os.makedev(*map(int, mount.device.split(":"))): mount.source.removeprefix("dfs:")
             for mount in mounts()
@@ -68,7 +78,7 @@ class LocalTree:
         for name in path.split(b"/"):
             found = os.lstat(step := os.path.join(above, name))
             if stat.S_ISLNK(found.st_mode) and (
-                (found.st_dev, found.st_ino) in self._new_links
+                _entry(step, found).key in self._new_links
                 or self._crosses_new_link(os.path.join(above, os.readlink(step)))
             ):
                 return True
@@ -84,7 +94,7 @@ class LocalTree:
     async def refresh(self, entry: TreeEntry) -> TreeEntry:
         return _entry(entry.path, os.lstat(reachable(entry.path)))
 
-    async def list(self, directory: TreeEntry) -> dict[bytes, TreeEntry]:
+    async def list(self, directory: TreeEntry) -> TreeListing:
         return await trio.to_thread.run_sync(_list, directory.path)
 
     async def readlink(self, entry: TreeEntry) -> bytes:
@@ -121,7 +131,7 @@ class LocalTree:
             if not replace and os.path.lexists(path):
                 raise target_exists()
             if stat.S_ISLNK((made := os.lstat(temporary)).st_mode):
-                self._new_links.add((made.st_dev, made.st_ino))
+                self._new_links.add(_entry(path, made).key)
 
     async def mkdir(self, slot: TreeSlot, mode: int, owner: Caller) -> TreeEntry:
         with self._changing(slot) as path:
@@ -178,6 +188,7 @@ class LocalTree:
                 if unlock:
                     self._writers[directory.path] -= 1
                     if not self._writers[directory.path]:
+                        del self._writers[directory.path]
                         os.chmod(path, directory.mode)
 
 
@@ -286,12 +297,17 @@ def _pinned(path: bytes) -> Iterator[bytes]:
         yield b"/proc/self/fd/%d" % descriptor
 
 
-def _list(path: bytes) -> dict[bytes, TreeEntry]:
-    entries = {}
-    with _opened(path, os.O_RDONLY | os.O_DIRECTORY) as directory:
-        for name in map(os.fsencode, os.listdir(directory)):
+def _list(path: bytes) -> TreeListing:
+    names, entries = ScratchSorter[bytes](Scratch()), TreeListing(Scratch())
+    with _opened(path, os.O_RDONLY | os.O_DIRECTORY) as directory, os.scandir(directory) as found:
+        for entry in found:
+            trio.from_thread.check_cancelled()
+            names.add(os.fsencode(entry.name))
+        for name, _ in groupby(names):  # A name that is replaced meanwhile may appear twice.
+            trio.from_thread.check_cancelled()
             with contextlib.suppress(FileNotFoundError):  # removed since it was listed
-                entries[name] = _entry(os.path.join(path, name), os.lstat(name, dir_fd=directory))
+                status = os.lstat(name, dir_fd=directory)
+                entries.add((name, _entry(os.path.join(path, name), status)))
     return entries
 
 

@@ -11,7 +11,7 @@ from dfs.base.codec import Buffer
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.filesystem import FileSystem
 from dfs.client.history.restore import LiveCopy, RestoreProgress
-from dfs.client.paths import list_directory, real_path, resolve
+from dfs.client.paths import real_path, resolve, visit_directory
 from dfs.client.posix import acl
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.namespace import Caller
@@ -21,12 +21,14 @@ from dfs.client.transfer.tree import (
     TEMPORARY,
     FileTree,
     TreeEntry,
+    TreeListing,
     TreeSlot,
     Xattrs,
     source_changed,
     target_exists,
 )
 from dfs.errors import FsError
+from dfs.system.scratch import Scratch
 
 log = logging.getLogger(__name__)
 
@@ -65,10 +67,15 @@ class VolumeTree:
     async def refresh(self, entry: TreeEntry) -> TreeEntry:
         return _entry(entry.path, await self.fs.getattr(entry.ino))
 
-    async def list(self, directory: TreeEntry) -> dict[bytes, TreeEntry]:
-        prefix = os.path.join(directory.path, b"")
-        entries = list_directory(self.fs, directory.ino)
-        return {name: _entry(prefix + name, attr) async for name, attr in entries}
+    async def list(self, directory: TreeEntry) -> TreeListing:
+        prefix, entries = os.path.join(directory.path, b""), TreeListing(Scratch())
+
+        def add(entry: tuple[bytes, Attr]) -> None:
+            name, attr = entry
+            entries.add((name, _entry(prefix + name, attr)))
+
+        await visit_directory(self.fs, directory.ino, directory.size, add)
+        return entries
 
     async def readlink(self, entry: TreeEntry) -> bytes:
         return await self.fs.readlink(entry.ino)
@@ -138,6 +145,7 @@ class _Content:
         self._fs = fs
         self._ino = attr.ino
         self._dataver = attr.dataver
+        self._data = range(0)  # found last; a comparison asks again at each hole of the other file
         self.handle = handle
         self.size = attr.size
 
@@ -150,13 +158,14 @@ class _Content:
             return offset, self.size
         try:
             start = await self._fs.find_data(self.handle, offset)
-            end = await self._fs.find_hole(self.handle, start)
+            if start not in self._data:
+                self._data = range(start, await self._fs.find_hole(self.handle, start))
         except FsError as e:
             if e.errno != errno.ENXIO:
                 raise
             only_holes = (await self._fs.getattr(self._ino)).size >= self.size
             return self.size if only_holes else offset, self.size
-        return min(start, self.size), min(end, self.size)
+        return min(start, self.size), min(self._data.stop, self.size)
 
     async def read(self, offset: int, length: int) -> Buffer:
         return await self._fs.read(self.handle, offset, length)

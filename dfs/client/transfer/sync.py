@@ -4,8 +4,8 @@ import errno
 import os
 import re
 import unicodedata
-from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from itertools import chain, islice
 from typing import NamedTuple, TypeVar
 
 import trio
@@ -18,8 +18,11 @@ from dfs.client.transfer.job import SyncJob
 from dfs.client.transfer.local import LocalTree
 from dfs.client.transfer.operands import resolve_operands, type_conflict
 from dfs.client.transfer.staging import CLEANUP_TIMEOUT
-from dfs.client.transfer.tree import TEMPORARY, FileTree, TreeEntry, TreeSlot
+from dfs.client.transfer.tree import TEMPORARY, FileTree, TreeEntry, TreeListing, TreeSlot
 from dfs.errors import FsError
+from dfs.system.pacing import Paced
+from dfs.system.scratch import Scratch, ScratchMap, ScratchSet
+from dfs.system.scratch_list import ScratchList
 
 T = TypeVar("T")
 
@@ -49,6 +52,9 @@ class _Extra(NamedTuple):
     relative: bytes
 
 
+_Match = tuple[bytes, TreeEntry | None, TreeEntry | None]  # a name, its original and its copy
+
+
 class TreeSync:
     """Runs one job. Errors go to the job's observer."""
 
@@ -57,10 +63,15 @@ class TreeSync:
         self._options = job.options
         self._clock = clock
         self._files = FileSync(job)
-        self._extras: list[_Extra] = []
-        self._blocked: list[_Pair] = []  # files whose place is taken by one of the extras
-        self._directories: list[tuple[TreeEntry, TreeEntry]] = []  # (original, copy), parents first
-        self._retimed: set[tuple[bytes, bytes]] = set()  # those that only get a new time
+        self._scratch = Scratch()
+        self._extras = ScratchList[_Extra]()
+        self._blocked = ScratchList[_Pair]()  # files whose place is taken by one of the extras
+        # The original and the copy of each directory, parents first.
+        self._directories = ScratchList[tuple[TreeEntry, TreeEntry]]()
+        self._retimed = ScratchSet[bytes](self._scratch)  # those that only get a new time
+
+    def _tag(self, *paths: bytes) -> bytes:
+        return self._scratch.tag(b"\0".join(paths))
 
     async def run(self, sources: Sequence[bytes], target: bytes, *, into: bool = False) -> None:
         """Copy each source to the target; see `resolve_operands` for `into`."""
@@ -69,14 +80,14 @@ class TreeSync:
     async def copy(self, operands: Sequence[tuple[TreeEntry, TreeSlot]]) -> None:
         """Copy each original to its slot. A slot without a name stands for its directory."""
         try:
-            await self._run([_Pair(original, slot, None, b"") for original, slot in operands])
+            await self._run(_Pair(original, slot, None, b"") for original, slot in operands)
         except BaseException:
             if isinstance(self._job.target, LocalTree):  # or its new directories stay private
                 with trio.CancelScope(relative_deadline=CLEANUP_TIMEOUT, shield=True):
-                    await _for_each(self._directories[::-1], self._finish_directory)
+                    await _for_each(reversed(self._directories), self._finish_directory)
             raise
 
-    async def _run(self, tops: list[_Pair]) -> None:
+    async def _run(self, tops: Iterable[_Pair]) -> None:
         send, receive = trio.open_memory_channel[_Pair](LOOKAHEAD)
 
         async def work() -> None:
@@ -93,13 +104,13 @@ class TreeSync:
         else:
             await self._delete_extras()
         if not self._options.dry_run:
-            await _for_each(self._directories[::-1], self._finish_directory)
+            await _for_each(reversed(self._directories), self._finish_directory)
 
     async def _operands(
         self, sources: Sequence[bytes], target: bytes, *, into: bool
-    ) -> list[_Pair]:
-        pairs: dict[bytes, _Pair] = {}
-        for source in sources:
+    ) -> Iterable[_Pair]:
+        pairs, taken = ScratchList[_Pair](), ScratchSet[bytes](self._scratch)
+        async for source in Paced(sources):
             with self._job.attempt(target):
                 pair = _Pair(*await resolve_operands(self._job, source, target, into=into), b"")
                 directory, name = pair.slot
@@ -109,14 +120,18 @@ class TreeSync:
                         errno.EINVAL,
                     )
                 with self._job.reading(source):
-                    if pairs.setdefault(pair.slot.path, pair) is not pair:
+                    if (place := self._tag(pair.slot.path)) in taken:
                         raise FsError("not copied: an earlier source has its name", errno.EEXIST)
-        return list(pairs.values())
+                taken.add(place)
+                pairs.append(pair)
+        return pairs
 
-    async def _walk(self, tops: list[_Pair], files: "trio.MemorySendChannel[_Pair]") -> None:
-        pending = tops[::-1]
-        while pending:
-            pair = pending.pop()
+    async def _walk(self, tops: Iterable[_Pair], files: "trio.MemorySendChannel[_Pair]") -> None:
+        levels = [iter(tops)]  # the remaining entries of each directory on the current path
+        while levels:
+            if (pair := next(levels[-1], None)) is None:
+                levels.pop()
+                continue
             with self._job.attempt(pair.slot.path):
                 if not pair.relative and pair.present is None:  # an earlier operand may create it
                     slot = pair.slot
@@ -124,7 +139,7 @@ class TreeSync:
                     pair = pair._replace(present=present)
                 if pair.original.is_dir:
                     await trio.lowlevel.checkpoint()
-                    pending += reversed(await self._enter(pair))
+                    levels.append(iter(await self._enter(pair)))
                     continue
                 self._job.observer.progress(pair.original.size, 0)
                 if pair.present is not None and pair.present.is_dir:
@@ -132,7 +147,7 @@ class TreeSync:
                 else:
                     await files.send(pair)
 
-    async def _enter(self, pair: _Pair) -> list[_Pair]:
+    async def _enter(self, pair: _Pair) -> Iterable[_Pair]:
         """Find or create the copy of a directory, and match the entries of both."""
         job, (original, _, copy, _) = self._job, pair
         with job.reading(original.path):
@@ -141,7 +156,7 @@ class TreeSync:
             copy = job.target.enter_link(copy) or copy
         if copy is None or not copy.is_dir:
             try:
-                copy, copies = await self._make_directory(pair), {}
+                copy, matches = await self._make_directory(pair), _match(originals, ())
             except (FsError, OSError) as e:  # Another copy may have created it meanwhile.
                 copy = await job.target.find(pair.slot) if e.errno == errno.EEXIST else None
                 if copy is None or not copy.is_dir:
@@ -150,22 +165,23 @@ class TreeSync:
             self._directories.append((original, copy))
         else:
             copies = await job.target.list(copy)
-            await self._match_spellings(copy, pair.relative, originals, copies)
+            matches = await self._match_spellings(copy, pair.relative, originals, copies)
             if self._options.lenient and not self._options.preserve:
-                self._retimed.add((original.path, copy.path))
+                self._retimed.add(self._tag(original.path, copy.path))
             if self._options.existing == "update" or self._options.lenient:
                 self._directories.append((original, copy))
                 if await self._files.attributes_differ(original, copy):
                     job.record("update", copy.path)
         reserved = RESERVED if _is_volume_root(job.target, copy) else ()
-        if _is_volume_root(job.source, original):
-            originals.pop(S3_STAGING, None)
-        pairs = []
-        for name in sorted(originals.keys() | copies.keys()):
-            wanted, present = originals.get(name), copies.get(name)
+        hidden = S3_STAGING if _is_volume_root(job.source, original) else None
+        pairs = ScratchList[_Pair]()
+        async for name, listed, present in Paced(matches):
+            wanted = None if name == hidden else listed
+            if (entry := wanted or present) is None:
+                continue
             slot, relative = TreeSlot(copy, name), os.path.join(pair.relative, name)
             temporary = not self._options.lenient and _TEMPORARY.fullmatch(name)
-            if temporary and not (wanted or copies[name]).is_dir:
+            if temporary and not entry.is_dir:
                 if (
                     present
                     and not wanted
@@ -181,35 +197,41 @@ class TreeSync:
             elif wanted is not None:
                 pairs.append(_Pair(wanted, slot, present, relative))
             elif self._options.delete:
-                self._extras.append(_Extra(slot, copies[name], relative))
+                self._extras.append(_Extra(slot, entry, relative))
         return pairs
 
     async def _match_spellings(
-        self,
-        directory: TreeEntry,
-        relative: bytes,
-        originals: dict[bytes, TreeEntry],
-        copies: dict[bytes, TreeEntry],
-    ) -> None:
-        """Give copies the names of their originals, if the target takes both names as the same.
+        self, directory: TreeEntry, relative: bytes, originals: TreeListing, copies: TreeListing
+    ) -> Iterator[_Match]:
+        """Match copies with their originals, also if the target takes two names as the same.
 
         Otherwise, a disk that ignores letter case would lose the copy as an extra.
         """
-        if not isinstance(self._job.target, LocalTree) or copies.keys() <= originals.keys():
-            return
-        unmatched: defaultdict[object, list[bytes]] = defaultdict(list)
-        for name in copies.keys() - originals.keys():
-            unmatched[_folded(name)].append(name)
-            unmatched[copies[name].identity].append(name)
-        for name in sorted(originals.keys() - copies.keys()):
-            if found := await self._job.target.find(TreeSlot(directory, name)):
-                aliases = unmatched[_folded(name)] or unmatched[found.identity]
+        if not isinstance(self._job.target, LocalTree):
+            return _match(originals, copies)
+        scratch, tag = Scratch(), self._tag
+        unmatched = ScratchMap[bytes, list[bytes]](scratch)  # by folded name, and by identity
+        async for name, wanted, present in Paced(_match(originals, copies)):
+            if present and not wanted:
+                for key in (tag(_folded(name)), present.key):
+                    names = unmatched.get(key) or []
+                    names.append(name)
+                    unmatched[key] = names
+        if not unmatched:
+            return _match(originals, copies)
+        revised = ScratchMap[bytes, _Match](scratch)
+        async for name, wanted, present in Paced(_match(originals, copies)):
+            slot = TreeSlot(directory, name)
+            if wanted and not present and (found := await self._job.target.find(slot)):
+                aliases = unmatched.get(tag(_folded(name))) or unmatched.get(found.key) or []
                 for alias in aliases:
-                    copies.pop(alias, None)
+                    revised[tag(alias)] = alias, None, None
                 if any(self._excludes(os.path.join(relative, alias), found) for alias in aliases):
-                    self._skip(originals.pop(name), "excluded")
+                    self._skip(wanted, "excluded")
+                    revised[tag(name)] = name, None, None
                 else:
-                    copies[name] = found
+                    revised[tag(name)] = name, wanted, found
+        return (revised.get(tag(match[0])) or match for match in _match(originals, copies))
 
     def _skip(self, original: TreeEntry, why: str) -> None:
         path = self._job.source.describe(original.path)
@@ -246,35 +268,35 @@ class TreeSync:
 
     async def _delete_extras(self) -> None:
         """Remove the extras, except for excluded files and the directories that lead to them."""
-        kept: set[bytes] = set()  # paths that remain
-        directories: list[_Extra] = []  # parents first
+        kept, tag = ScratchSet[bytes](self._scratch), self._tag  # paths that remain
+        directories = ScratchList[_Extra]()  # parents first
 
         async def remove(extra: _Extra) -> None:
-            if extra.entry.path in kept or not await self._remove(extra):
-                kept.update((extra.entry.path, extra.slot.directory.path))
+            if tag(extra.entry.path) in kept or not await self._remove(extra):
+                kept.update((tag(extra.entry.path), tag(extra.slot.directory.path)))
 
-        async def empty(extras: list[_Extra]) -> None:
-            directories.extend(extra for extra in extras if extra.entry.is_dir)
-            await _for_each([extra for extra in extras if not extra.entry.is_dir], remove)
+        async def empty(extras: Iterable[_Extra]) -> None:
+            files = ScratchList[_Extra]()
+            async for extra in Paced(extras):
+                (directories if extra.entry.is_dir else files).append(extra)
+            await _for_each(files, remove)
 
         await empty(self._extras)
         for _, directory, relative in directories:  # the list grows
-            kept.add(directory.path)
+            kept.add(tag(directory.path))
             with self._job.attempt(directory.path):
-                entries = await self._job.target.list(directory)
-                extras = [
-                    _Extra(TreeSlot(directory, name), entry, relative + b"/" + name)
-                    for name, entry in sorted(entries.items())
-                    if not self._excludes(relative + b"/" + name, entry)
-                ]
+                entries, extras = await self._job.target.list(directory), ScratchList[_Extra]()
+                async for name, entry in Paced(entries):
+                    if not self._excludes(below := relative + b"/" + name, entry):
+                        extras.append(_Extra(TreeSlot(directory, name), entry, below))
                 if len(extras) == len(entries):
-                    kept.remove(directory.path)
+                    kept.discard(tag(directory.path))
                 await empty(extras)
         for extra in reversed(directories):
             await remove(extra)
         for original, slot, _, _ in self._blocked:
             with self._job.attempt(slot.path):
-                if slot.path in kept:
+                if tag(slot.path) in kept:
                     raise FsError(
                         "a file cannot replace this directory, which has excluded or undeletable"
                         " files: remove them first",
@@ -296,7 +318,7 @@ class TreeSync:
         original, copy = pair
         with self._job.attempt(copy.path):
             copy = await self._job.target.refresh(copy)
-            if (original.path, copy.path) in self._retimed:
+            if self._tag(original.path, copy.path) in self._retimed:
                 await self._job.target.set_attributes(
                     copy, copy.mode, copy.owner, original.mtime, None, original.atime
                 )
@@ -305,22 +327,39 @@ class TreeSync:
         await trio.lowlevel.checkpoint()
 
 
-def _folded(name: bytes) -> str:
-    return unicodedata.normalize("NFD", os.fsdecode(name)).casefold()
+def _match(originals: TreeListing, copies: Iterable[tuple[bytes, TreeEntry]]) -> Iterator[_Match]:
+    """Join two sorted listings by name."""
+    left, right = iter(originals), iter(copies)
+    one, other = next(left, None), next(right, None)
+    while one or other:
+        name = min(side[0] for side in (one, other) if side)
+        wanted = present = None
+        if one and one[0] == name:
+            wanted, one = one[1], next(left, None)
+        if other and other[0] == name:
+            present, other = other[1], next(right, None)
+        yield name, wanted, present
+
+
+def _folded(name: bytes) -> bytes:
+    text = unicodedata.normalize("NFD", os.fsdecode(name)).casefold()
+    return text.encode(errors="surrogatepass")
 
 
 def _is_volume_root(tree: FileTree, directory: TreeEntry) -> bool:
     return directory.ino == ROOT_INO and tree.volume_of(directory) is not None
 
 
-async def _for_each(items: Sequence[T], function: Callable[[T], Awaitable[None]]) -> None:
+async def _for_each(items: Iterable[T], function: Callable[[T], Awaitable[None]]) -> None:
     """Call a function on several items at once, starting them in order."""
-    left = iter(items)
+    rest = iter(items)
+    first = [*islice(rest, WORKERS)]
+    left = chain(first, rest)
 
     async def work() -> None:
         for item in left:
             await function(item)
 
     async with trio.open_nursery() as nursery:
-        for _ in items[:WORKERS]:
+        for _ in first:
             nursery.start_soon(work)

@@ -10,6 +10,7 @@ from typing import NamedTuple, Protocol
 from dfs.base.codec import Buffer
 from dfs.client.posix.namespace import Caller
 from dfs.errors import AlreadyExists, FsError
+from dfs.system.scratch import ScratchSorter
 
 TEMPORARY = b".dfs-sync-"  # the prefix of incomplete files
 MAY_BE_TORN = "changed while it was being copied, so the copy may mix two versions: copy it again"
@@ -38,6 +39,11 @@ class TreeEntry(NamedTuple):
         return self.device, self.ino
 
     @property
+    def key(self) -> bytes:
+        """`identity` as the key of a `ScratchMap`."""
+        return b"%x/%x" % self.identity
+
+    @property
     def kind(self) -> int:
         """The file type, such as `stat.S_IFREG`."""
         return stat.S_IFMT(self.st_mode)
@@ -51,6 +57,9 @@ class TreeEntry(NamedTuple):
     def is_dir(self) -> bool:
         """Whether this is a directory."""
         return stat.S_ISDIR(self.st_mode)
+
+
+TreeListing = ScratchSorter[tuple[bytes, TreeEntry]]  # the entries of a directory, by name
 
 
 class TreeSlot(NamedTuple):
@@ -134,7 +143,7 @@ class FileTree(Protocol):
     async def refresh(self, entry: TreeEntry) -> TreeEntry:
         """Read the attributes again."""
 
-    async def list(self, directory: TreeEntry) -> dict[bytes, TreeEntry]:
+    async def list(self, directory: TreeEntry) -> TreeListing:
         """Return all entries by name, never only a part of them."""
 
     async def readlink(self, entry: TreeEntry) -> bytes:

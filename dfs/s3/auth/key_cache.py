@@ -24,7 +24,7 @@ class _CachedKey(NamedTuple):
 
 
 class AccessKeyCache:
-    """Holds the keys that clients have used.
+    """Holds the keys that clients have used recently.
 
     Unknown IDs are not cached, so a new key works at once and clients cannot fill the cache.
     """
@@ -33,10 +33,14 @@ class AccessKeyCache:
         self._store = store
         self._clock = clock
         self._cached: dict[str, _CachedKey] = {}
+        self._sweep_at = clock.monotonic()
 
     async def find(self, key_id: str) -> tuple[AccessKey, Grants | None]:
         """Return a key in any state, and its user's record; raises `S3Error`."""
         now = self._clock.monotonic()
+        if now >= self._sweep_at:
+            self._sweep_at = now + MAX_AGE
+            self._cached = {k: c for k, c in self._cached.items() if now < c.read_at + MAX_AGE}
         if cached := self._cached.get(key_id):
             if now < cached.refresh_at:
                 return cached.key, cached.grants

@@ -186,7 +186,7 @@ class MultipartUploads:
     ) -> tuple[list[PartInfo], bool]:
         """Return the parts with numbers above `after`, and whether more follow."""
         directory, _ = await self._tree.read(partial(self._require, key, upload_id))
-        names = (await self._indexes.get(directory.ino)).names
+        names = (await self._indexes.get(directory.ino)).page(b"0", MAX_PARTS)
         numbers = [n for n in map(int, filter(_PART_NAME.fullmatch, names)) if n > after]
         found = await self._read_all(partial(self._find_part, directory.ino), numbers[:limit])
         return [part[1] for part in found if part], 0 < limit < len(numbers)
@@ -262,10 +262,20 @@ class MultipartUploads:
 
     async def clean_up(self) -> None:
         """Delete the uploads that have expired, and the remains of those that have ended."""
-        ids = await self._all_ids()
-        for upload_id, live in zip(ids, await self._read_all(self._is_live, ids), strict=True):
-            if not live:
-                await self._remove(upload_id)
+        staging = await self._tree.read(lambda txn: self._tree.directories(txn, [STAGING])[1:])
+        if not staging:
+            return
+
+        def page(cookie: int, txn: Txn) -> Sequence[listing.Name]:
+            return [*listing.names(txn, staging[0], cookie, BATCH, ())]
+
+        cookie = 0
+        while entries := await self._session.read(partial(page, cookie)):
+            cookie = entries[-1][1]
+            ids = [*filter(_UPLOAD_ID.fullmatch, (entry[0].decode("latin-1") for entry in entries))]
+            for upload_id, live in zip(ids, await self._read_all(self._is_live, ids), strict=True):
+                if not live:
+                    await self._remove(upload_id)
 
     def _is_live(self, txn: Txn, upload_id: str) -> bool:
         found = self._find(txn, upload_id)
@@ -292,23 +302,6 @@ class MultipartUploads:
             log.warning("the parts of upload %s cannot be deleted yet: %s", upload_id, e)
 
     # ------------------------------------------------------------------ listing
-
-    async def _all_ids(self) -> list[str]:
-        """Return the IDs of all upload directories."""
-        staging = await self._tree.read(lambda txn: self._tree.directories(txn, [STAGING])[1:])
-        if not staging:
-            return []
-        index = await self._indexes.get(staging[0])
-
-        def exists(txn: Txn, name: bytes) -> bool:
-            found = self._tree.child(txn, staging[0], name.rstrip(b"/"), is_dir=True)
-            if found is None:
-                index.discard([name])
-            return found is not None
-
-        await self._read_all(exists, index.names[:])
-        ids = (name.rstrip(b"/").decode("latin-1") for name in index.names)
-        return [*filter(_UPLOAD_ID.fullmatch, ids)]
 
     async def list(
         self,

@@ -1,18 +1,21 @@
 """The names of directories in the order of keys.
 
 A volume stores entries in hash order, so sorting needs the whole directory. The sorted names of
-large directories are therefore cached and updated from the journal.
+large directories are therefore cached and updated from the journal. A request that is cancelled
+while it sorts them leaves its progress to the next one.
 """
 
-import heapq
-from bisect import bisect_left
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from itertools import islice
 
 import trio
 
 from dfs.client.session.session import Session
+from dfs.errors import DfsError
+from dfs.s3.store.sorted_names import SortedNames
+from dfs.system.scratch import Scratch, ScratchSorter
 from dfs.volume import items
 from dfs.volume.items import DIR, REG
 from dfs.volume.view import Txn
@@ -20,6 +23,7 @@ from dfs.volume.view import Txn
 SMALL = 128  # entries below which a directory is not cached
 RUN = 4096  # entries that are read or merged without yielding to other tasks
 BUDGET = 32 << 20  # bytes of all cached indexes except the largest
+MAX_MEMORY = 6 << 20  # bytes that an index counts at most, because the rest is on disk
 NAME_OVERHEAD = 48  # bytes of memory per name, besides its characters
 MAX_CHANGES = 20_000  # changed entries after which an unused index is dropped
 
@@ -40,31 +44,59 @@ class NameIndex:
     """
 
     def __init__(self, names: list[bytes]) -> None:
-        self.names = names
-        self.memory = 0  # bytes
-        self.loaded = False
+        self.size = 0  # bytes that all names would take in memory
+        self.failure: DfsError | None = None  # of a temporary file, which invalidates the index
+        self.loaded_to: bytes | None = b""  # the key of the last entry read; None after the end
         self.changed: dict[bytes, None] = {}  # keys of entries that may have new names
         self.updating = trio.Lock()
+        self._names = SortedNames()
+        self._collected = ScratchSorter[bytes](Scratch())
+        self._merged: Iterator[bytes] | None = None
+        self.add(*names)
 
     def page(self, first: bytes, limit: int) -> list[bytes]:
         """Return up to `limit` names from `first` on."""
-        at = bisect_left(self.names, first)
-        return self.names[at : at + limit]
+        with self._valid():
+            return self._names.page(first, limit)
 
-    def add(self, name: bytes) -> None:
-        """Insert a name unless it is present."""
-        at = bisect_left(self.names, name)
-        if self.names[at : at + 1] != [name]:
-            self.names.insert(at, name)
-            self.memory += _memory([name])
+    def add(self, *names: bytes) -> None:
+        """Insert the names that are not present."""
+        with self._valid():
+            self.size += _memory([name for name in names if self._names.add(name)])
 
     def discard(self, missing: Sequence[bytes]) -> None:
-        """Remove sorted names of one `page`, which the view lacks at this moment."""
-        if missing:
-            span = slice(*(bisect_left(self.names, n) for n in (missing[0], missing[-1] + b"\0")))
-            gone = set(missing)
-            self.names[span] = [name for name in self.names[span] if name not in gone]
-            self.memory -= _memory(missing)
+        """Remove names of one `page`, which the view lacks at this moment."""
+        with self._valid():
+            for name in missing:
+                self._names.discard(name)
+        self.size -= _memory(missing)
+
+    def collect(self, names: Sequence[bytes]) -> None:
+        """Keep names for `merge_some`. That is much cheaper than `add` in random order."""
+        with self._valid():
+            for name in names:
+                self._collected.add(name)
+        self.size += _memory(names)
+
+    def merge_some(self) -> bool:
+        """Insert the next collected names, and return whether there were any."""
+        with self._valid():
+            if self._merged is None:  # The iterator frees the sorter's file at its end.
+                self._merged = iter(self._collected)
+                del self._collected
+            for name in (names := [*islice(self._merged, RUN)]):
+                self._names.add(name)
+        return bool(names)
+
+    @contextmanager
+    def _valid(self) -> Iterator[None]:
+        if self.failure is not None:
+            raise self.failure
+        try:
+            yield
+        except DfsError as e:
+            self.failure = e
+            raise
 
 
 class NameIndexes:
@@ -85,20 +117,22 @@ class NameIndexes:
             for key in keys:
                 if index := self._cached.get(key[: items.GROUP_SIZE]):
                     index.changed[key] = None
-                    if len(index.changed) > MAX_CHANGES:
+                    # The budget counts only names, so changes must stay in proportion to them.
+                    if len(index.changed) > min(MAX_CHANGES, SMALL + index.size // NAME_OVERHEAD):
                         del self._cached[key[: items.GROUP_SIZE]]
 
     async def get(self, ino: int) -> NameIndex:
         """Return an index with every name that the directory has had since before this call."""
         group = items.group(ino, items.ENTRY)
+        if group in self._cached and self._cached[group].failure is not None:
+            del self._cached[group]
         if group not in self._cached:
             page = await self._session.read(partial(_scan, group, b"", SMALL))
             if len(page) < SMALL:
                 return NameIndex(await self._sorted_names(page))
         index = self._cached[group] = self._cached.pop(group, NameIndex([]))
         async with index.updating:
-            if not index.loaded:
-                await self._load(group, index)
+            await self._load(group, index)
             changed = list(index.changed)
             for at in range(0, len(changed), SMALL):
                 await self._session.read(partial(self._update, index, changed[at : at + SMALL]))
@@ -107,18 +141,15 @@ class NameIndexes:
         return index
 
     async def _load(self, group: bytes, index: NameIndex) -> None:
-        runs, after = [], b""
-        while page := await self._session.read(partial(_scan, group, after, RUN)):
-            runs.append(await self._sorted_names(page))
-            after = page[-1][0]
+        while index.loaded_to is not None:
+            page = await self._session.read(partial(_scan, group, index.loaded_to, RUN))
+            index.collect(await self._sorted_names(page))
+            index.loaded_to = page[-1][0] if page else None
+            if page:
+                self._evict()
+                await trio.lowlevel.checkpoint()
+        while index.merge_some():
             await trio.lowlevel.checkpoint()
-        index.names, index.memory = [], 0
-        merged = heapq.merge(*runs)
-        while names := list(islice(merged, RUN)):
-            index.names += names
-            index.memory += _memory(names)
-            await trio.lowlevel.checkpoint()
-        index.loaded = True
 
     async def _sorted_names(self, page: Sequence[tuple[bytes, bytes]]) -> list[bytes]:
         names: list[bytes] = []
@@ -131,21 +162,18 @@ class NameIndexes:
         return self._naming(txn, [e for bucket in buckets for e in items.decode_entries(bucket)])
 
     def _update(self, index: NameIndex, keys: Sequence[bytes], txn: Txn) -> None:
-        for name in self._names(filter(None, map(txn.get, keys)), txn):
-            index.add(name)
+        index.add(*self._names(filter(None, map(txn.get, keys)), txn))
         for key in keys:
             index.changed.pop(key, None)
 
     def _evict(self) -> None:
         """Drop unused indexes. The largest is exempt, or each of its pages could sort it again."""
-        sizes = {group: index.memory for group, index in self._cached.items()}
+        sizes = {group: index.size for group, index in self._cached.items()}
         sizes.pop(max(sizes, key=sizes.__getitem__, default=b""), None)
-        excess = sum(sizes.values()) - BUDGET
+        excess = sum(min(size, MAX_MEMORY) for size in sizes.values()) - BUDGET
         for group in list(self._cached)[:-1]:
             if excess > 0 and group in sizes:
-                excess -= self._cached.pop(group).memory
-        if excess > 0:  # the index in use exceeds the budget too, so it becomes the exempt one
-            self._cached = dict([self._cached.popitem()])
+                excess -= min(self._cached.pop(group).size, MAX_MEMORY)
 
 
 def _scan(group: bytes, after: bytes, limit: int, txn: Txn) -> list[tuple[bytes, bytes]]:

@@ -67,8 +67,8 @@ async def _old_stamp(self: Any, chunk_id: bytes, stripe: StripeSurvey) -> Fetche
     return await _obtain(self, chunk_id, stripe)
 
 
-async def _new_stamp(self: Any, partition: int) -> Any:
-    stripes, silent = await _survey(self, partition)
+async def _new_stamp(self: Any, partition: int, ids: range) -> Any:
+    stripes, silent = await _survey(self, partition, ids)
     for stripe in stripes.values():
         stripe.stamp = self._worker._env.clock.time_ns()
     return stripes, silent

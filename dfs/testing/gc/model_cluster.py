@@ -341,10 +341,11 @@ class SweepCluster:
             await self._pull(server)
         for server in self.chunkservers:
             node = server.chunks
+            server.hand_over._unavailable.clear()  # as at the start of each of its passes
             parts = {partition_of(i) for i in server.names() if self._foreign(server, i)}
             for partition in sorted(parts) if server.up else ():
                 if server.number not in self.map.old_replicas(CHUNK, partition):
-                    entries = node.store.index.partition(partition, 0)
+                    entries = node.store.index.page(partition, b"", len(node.store.index))
                     await server.hand_over._hand_over(partition, 0, entries, 0)
         up = [server for server in self.metadata if server.up]
         rows = {row: data for server in up for row, data in server.rows.rows.items()}

@@ -1,11 +1,8 @@
 """Fast, small substitutes for the clocks, disks and stores of `scenario_sweep`."""
 
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeVar, cast
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
 
-from dfs.base.hashing import PARTITIONS, partition_of
-from dfs.chunkserver.index import SUMMARY, ChunkEntry, ChunkIndex
 from dfs.testing.gc.fast_loop import Loop
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.sync.model_nodes import Op, Rows
@@ -42,39 +39,20 @@ class QuickDisk(SimDisk):
         fdatasync()
 
 
-class _Parts(defaultdict[int, dict[bytes, ChunkEntry]]):
-    """The partitions of an index, most of which are empty."""
-
-    def __init__(self) -> None:
-        super().__init__(dict)
-
-
-class SmallIndex(ChunkIndex):
-    """A chunk index that is cheap to create while it has few chunks."""
-
-    def __init__(self) -> None:
-        self._parts = cast("Any", _Parts())
-        self._summaries = {0: bytearray(SUMMARY.size * PARTITIONS)}
-        self._count = self._bytes = 0
-
-    def after(self, chunk_id: bytes, limit: int, last: int = 0) -> list[tuple[bytes, ChunkEntry]]:
-        del last
-        found = [i for i in self if i > chunk_id][:limit]
-        return [(i, self._parts[partition_of(i)][i]) for i in found]
-
-    def __iter__(self) -> Iterator[bytes]:
-        parts = cast("Any", self._parts)
-        return iter(sorted([i for part in parts.values() for i in part]))
-
-
 class BlobRows(Rows):
     """The part of a metadata node's store that `BlobService` uses."""
 
     def scan(
-        self, prefix: bytes, after: bytes = b"", limit: int = 1000, *, skip_lost: bool = False
+        self,
+        prefix: bytes,
+        after: bytes = b"",
+        limit: int = 1000,
+        *,
+        skip_lost: bool = False,
+        **bounds: Any,
     ) -> list[tuple[bytes, bytes]]:
         del skip_lost
-        return super().scan(prefix, after, limit)
+        return super().scan(prefix, after, limit, **bounds)
 
     async def batch(self, ops: Sequence[Op], *, sync: bool = True, essential: bool = False) -> None:
         del sync, essential

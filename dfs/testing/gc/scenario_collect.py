@@ -48,6 +48,7 @@ NAME = "collect"
 VOLUME = "v"
 SECONDS = 300.0  # virtual, with faults
 SETTLE = 60.0
+MAX_UNFINISHED = 500  # cycles in a row, with shrunk limits
 PAYLOADS = 8
 FILES = 6  # of each client
 _HISTORY = states.history  # the original, which a mutant replaces
@@ -370,7 +371,9 @@ async def _judge(
                 found += await _wrong(fs, path, data)
         table = RefCounts(":memory:")
         for _ in range(5):
-            await _Round(cluster, table, urgent=True).run()
+            for _ in range(MAX_UNFINISHED):
+                if not (await _Round(cluster, table, urgent=True).run()).unfinished:
+                    break
             await trio.sleep(1)
         named: set[bytes] = set()
         for volume in (VOLUME, *history.clones):

@@ -22,7 +22,7 @@ from typing import Any
 
 from dfs.base.gc_epochs import gc_cycle_of
 from dfs.base.ids import SYSTEM_VOLUME
-from dfs.chunkserver import ledger, segmentfiles, segments, transfers, writes
+from dfs.chunkserver import segmentfiles, segments, transfers, writes
 from dfs.chunkserver.handlers import ChunkHandlers
 from dfs.chunkserver.records import TOUCH
 from dfs.client import diagnosis, registry, rollback, snapshots, states
@@ -40,8 +40,8 @@ from dfs.daemon.arrivals import ArrivalLog
 from dfs.disk import groupsync
 from dfs.errors import DfsError
 from dfs.metadata import blobs
+from dfs.metadata.gc import budget, counting, deleted_volumes
 from dfs.metadata.gc import cycle as collecting
-from dfs.metadata.gc import deleted_volumes
 from dfs.metadata.gc.counting import RootCounter
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
@@ -51,11 +51,11 @@ from dfs.testing.gc import fast_loop
 from dfs.testing.gc.fast_loop import Loop, Task, sleep
 from dfs.testing.gc.model_cluster import MAX_LATE_DELAY, SweepCluster, SweepServer, maps
 from dfs.testing.gc.model_leaders import SweepLeaders, SweepSnapshotSession
-from dfs.testing.gc.model_machines import SmallIndex
 from dfs.testing.gc.workload import SALT, SweepProgram, SweepWriter, payloads
 
 NAME = "sweep"
 ROUNDS = 16
+MAX_UNFINISHED = 200  # cycles in a row
 MUTANTS = {
     "late_commit": "leaders accept commits whose chunks were put or touched a round too early",
     "any_commit": "leaders accept every commit",
@@ -69,6 +69,7 @@ MUTANTS = {
     "untouched": "a touch leaves the stamp as it is",
     "unjudged": "new chunks on a server are never checked for references",
     "for_ever": "a tree that was counted once is never given up",
+    "half_counted": "a cycle deletes although it ran out of time while it counted",
 }
 _WAIT = (  # modules whose coroutines run in `fast_loop`
     *(hedging, blobs, checkpointer, chunkclient, collecting, dedup, groupsync, checkpoints, put),
@@ -79,6 +80,7 @@ _PATIENT = [  # older clients, which wait for each server until it answers or ti
     (selector, "HEAD_START", inf), (hedging, "STRAGGLER_TIMEOUT", inf),
     (touch, "REPLY_TIMEOUT", inf), (touch, "GRACE", inf),
 ]  # fmt: skip
+_SHORT = [(budget, "MILLISECONDS", 0), (counting, "AT_ONCE", 2), (collecting, "PAGE", 4)]
 
 
 class SweepWorld:
@@ -120,7 +122,8 @@ class SweepWorld:
         self.tasks = [loop.start(writer.run()) for writer in writers]
         self.tasks += [loop.start(self.keep()), loop.start(self.weather())]
         collectors = [loop.start(self.collect(i)) for i in range(random.choice((1, 1, 2)))]
-        while self.rounds < ROUNDS and not self.found:
+        rounds = ROUNDS if budget.MILLISECONDS else 3 * ROUNDS  # Most short cycles only count.
+        while self.rounds < rounds and not self.found:
             await sleep(every)
         for task in (*collectors, *self.tasks):
             task.kill()
@@ -250,6 +253,7 @@ class SweepWorld:
             self.rounds += 1
             self.counts["collected"] += report.deleted
             self.counts["swept"] += report.swept
+            self.counts.update(report.unfinished)
             self.judge()
 
     # --------------------------------------------------------------------------------- checks
@@ -284,7 +288,10 @@ class SweepWorld:
                 await self.catch_up()
                 for server in cluster.metadata:  # keep writing during the cycles
                     passing |= {*await server.blobs.put([b"%d" % self.loop.now])}
-                report = await GcCycle(program.cluster, table, urgent=True).run()
+                for _ in range(MAX_UNFINISHED):
+                    report = await GcCycle(program.cluster, table, urgent=True).run()
+                    if not report.unfinished:
+                        break
         except DfsError as e:
             self.found.append(f"liveness: nobody can collect when all is well: {e!r}")
             return
@@ -321,11 +328,14 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
 
 
 def play(seed: int, *, mutant: str | None = None) -> SweepWorld:
-    """Run one seed and return the final world. Odd seeds use the `_PATIENT` clients."""
+    """Run one seed and return the final world.
+
+    Odd seeds use the `_PATIENT` clients, and every fifth seed uses `_SHORT` cycles.
+    """
     changes = [
-        (ledger, "ChunkIndex", SmallIndex),
         *_broken(mutant),
         *(_PATIENT if seed % 2 else ()),
+        *(_SHORT if seed % 5 == 3 else ()),
     ]
     with _replaced(changes), fast_loop.replacing(_WAIT):
         world = SweepWorld(seed)
@@ -367,7 +377,8 @@ def _broken(mutant: str | None) -> list[tuple[Any, str, Any]]:
         "no_node_recheck": [(ArrivalLog, "old", lambda *_: True)],
         "untouched": [(segments, "resolve_write", _untouched(writes.resolve_write))],
         "unjudged": [(GcCycle, "_check_new_objects", _doing_nothing)],
-        "for_ever": [(RootCounter, "remove_root", _doing_nothing)],
+        "for_ever": [(RootCounter, "remove_root", lambda *_: None)],
+        "half_counted": [(GcCycle, "_await_count", lambda _: None)],
     }
     return changes[mutant] if mutant else []
 

@@ -73,6 +73,9 @@ class MemoryObjects(dict[bytes, bytes]):
     async def are_readable(self, ids: set[bytes], *, ask: bool) -> bool:
         return ids <= self.keys()
 
+    def end_batch(self) -> None:
+        """Nothing is converted."""
+
 
 class MemoryTrees(TreeStore):
     """A `TreeStore` whose `save` returns in the step in which it takes effect."""

@@ -43,6 +43,7 @@ from dfs.client.geo.merge.state import SharedState, SiteActor
 from dfs.client.geo.policy import NEWEST, ConflictPolicy
 from dfs.client.posix.attributes import get_inode
 from dfs.errors import Corrupt, Fenced
+from dfs.system import scratch
 from dfs.testing.geo import merge_mutants
 from dfs.testing.geo.memory_site import (
     SALT,
@@ -275,6 +276,9 @@ def run_beside(old: type[SiteReplica] | None, seed: int, mutant: str | None = No
         stack.enter_context(merge_mutants.broken(mutant))
         for module, name, values in small_limits:
             stack.enter_context(mock.patch.object(module, name, random.choice(values)))
+        if seed % 3 == 2 and not mutant:  # Everything overflows into scratch space.
+            stack.enter_context(mock.patch.multiple(scratch, IN_MEMORY=2, PAGE=2, FAN_IN=2))
+            stack.enter_context(mock.patch.object(trees, "BUILT_BYTES", 2000))
         sites = [
             _Site(f"s{n}", objects, policy, oracle, random, old if old and n % 2 else SiteReplica)
             for n in range(random.choice([3, 3, 4, 5]))

@@ -14,6 +14,18 @@ from dfs.errors import DiskFull
 Op = tuple[bytes, bytes | None]  # None: delete
 
 
+def cut_page(
+    rows: list[tuple[bytes, bytes]], end: bytes = b"", max_bytes: int = 0
+) -> list[tuple[bytes, bytes]]:
+    """Apply the `end` and `max_bytes` of `Store.scan` to the rows that a fake store has found."""
+    size = 0
+    for i, (key, value) in enumerate(rows):
+        if b"" < end <= key or 0 < max_bytes <= size:
+            return rows[:i]
+        size += len(value)
+    return rows
+
+
 class DictStore:
     """Rows in key order, with undo records for the unsynced batches."""
 
@@ -28,7 +40,13 @@ class DictStore:
         return self._rows.get(key)
 
     def scan(
-        self, prefix: bytes, after: bytes = b"", limit: int = 1000
+        self,
+        prefix: bytes,
+        after: bytes = b"",
+        limit: int = 1000,
+        *,
+        end: bytes = b"",
+        max_bytes: int = 0,
     ) -> list[tuple[bytes, bytes]]:
         """Up to `limit` rows of the prefix with keys greater than `after`."""
         keys, rows = self._keys, self._rows
@@ -38,7 +56,7 @@ class DictStore:
             if not key.startswith(prefix):
                 break
             found.append((key, rows[key]))
-        return found
+        return cut_page(found, end, max_bytes)
 
     def rows(self) -> dict[bytes, bytes]:
         return dict(self._rows)

@@ -348,7 +348,10 @@ class SimDisk:
             raise NotFound(f"open {self.path(name)}: No such file or directory")
         return inode
 
-    def open(self, name: str, *, create: bool = False, truncate: bool = False) -> SimFile:
+    def open(
+        self, name: str, *, create: bool = False, truncate: bool = False, read_only: bool = False
+    ) -> SimFile:
+        del read_only  # A simulated file always opens for writing.
         if create and name not in self._names:
             parent = name.rpartition("/")[0]
             if parent not in self._dirs:

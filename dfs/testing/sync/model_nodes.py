@@ -30,6 +30,7 @@ from dfs.metadata.sync.steps import (
     WriteLocal,
 )
 from dfs.metadata.sync.tombstones import Tombstones
+from dfs.testing.kv.store import cut_page
 
 T = TypeVar("T")
 Op = tuple[bytes, bytes | None]
@@ -54,7 +55,13 @@ class Rows:
         return self.rows.get(key)
 
     def scan(
-        self, prefix: bytes, after: bytes = b"", limit: int = 1000
+        self,
+        prefix: bytes,
+        after: bytes = b"",
+        limit: int = 1000,
+        *,
+        end: bytes = b"",
+        max_bytes: int = 0,
     ) -> list[tuple[bytes, bytes]]:
         keys = self._keys
         at = bisect_left(keys, prefix) if after < prefix else bisect_right(keys, after)
@@ -67,7 +74,7 @@ class Rows:
             self._check(
                 max(prefix, after), found[-1][0] if len(found) == limit else prefix + b"\xff"
             )
-        return found
+        return cut_page(found, end, max_bytes)
 
     def apply(self, ops: Sequence[Op]) -> None:
         for key, value in ops:

@@ -47,7 +47,8 @@ exclusive = true
 DAEMONS = """
 ## Daemon options
 
-These options belong in `[daemon]`, `[metadata]` or `[chunkserver]`. The flags `--data DIR` and `--map FILE`, which
+These options belong in `[daemon]`, `[metadata]` or `[chunkserver]`, and `index-memory` only in `[metadata]`.
+The flags `--data DIR` and `--map FILE`, which
 identify a daemon, exist only on its command line. See also [Security](../security.md) and [Prometheus](../prometheus.md).
 """
 MOUNTS = """
@@ -96,6 +97,7 @@ VARIABLES = """
 | `DFS_KEY_COMMAND` | none | Command that prints the key. It runs without a shell. |
 | `DFS_S3_INSTANCE_CREDENTIALS` | `0` | `1` lets [backups to S3](../backup.md#backing-up-to-s3) use the IAM role of the machine or pod if no access key is set. |
 | `DFS_REQUIRE_ENCRYPTION` | `0` | `1` makes commands, mounts and the library refuse unencrypted volumes. |
+| `DFS_INDEX_MEMORY` | `128M` | The option `index-memory` of a metadata daemon. On Kubernetes, set it in the chart value `metadata.env`. |
 | `DFS_LOCAL_USERS` | none | Comma-separated users and `@groups` to trust on loopback connections, or `any`. See `local-users`. |
 | `DFS_METRICS_PORT_OFFSET` | `0` | Added to the metrics port of a daemon. The unit of each [disk](../disks.md#files-and-limits) sets it. |
 | `DFS_SURVIVE` | `0` | `1` is the same as `dfs mount --survive`. |

@@ -2,13 +2,15 @@
 
 from dfs.cluster.map import ClusterMap
 from dfs.cluster.node import ClusterNode, ReplicationParams
+from dfs.testing.kv.store import cut_page
 
 
 class Dict(dict):
     """A table that is a dict."""
 
-    def scan(self, prefix, after=b"", limit=1000):
-        return sorted((k, v) for k, v in self.items() if k.startswith(prefix) and k > after)[:limit]
+    def scan(self, prefix, after=b"", limit=1000, **bounds):
+        rows = sorted((k, v) for k, v in self.items() if k.startswith(prefix) and k > after)
+        return cut_page(rows[:limit], **bounds)
 
 
 class KeepsHints:

@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
+from unittest import mock
 
 import pytest
 import trio
@@ -49,10 +50,27 @@ class MemoryStore:
         folders = sorted({name.split("/")[0] for name in below if "/" in name})
         return StoreListing({name: below[name] for name in below if "/" not in name}, folders)
 
+    async def scan(self, folder, visit):
+        found = [*(await self.list(folder)).objects.items()]
+        for at in range(0, len(found) + 1, 2):
+            await visit(dict(found[at : at + 2]))
+
     async def delete(self, folder, names):
         for name in names:
             await self.before("delete", f"{folder}/{name}")
             self.objects.pop(f"{folder}/{name}", None)
+
+
+async def scanned(store, folder):
+    found = []
+
+    async def visit(page):
+        assert len(page) <= 2
+        found.extend(page.items())
+
+    with mock.patch("dfs.client.backup.stores.PAGE", 1), mock.patch("dfs.client.backup.s3.PAGE", 1):
+        await store.scan(folder, visit)
+    return sorted(found)
 
 
 async def check_store_contract(store):
@@ -64,6 +82,8 @@ async def check_store_contract(store):
         assert await store.get(name) == data
     assert await store.list("") == ({}, ["a"])
     assert await store.list("a/b") == ({"1": 3, "2": 0}, [])
+    for folder in ("", "a", "a/b", "absent"):
+        assert await scanned(store, folder) == sorted((await store.list(folder)).objects.items())
     await store.delete("a/b", [])
     await store.delete("a/b", ["1", "absent"])
     assert await store.list("a/b") == ({"2": 0}, [])

@@ -1,5 +1,6 @@
 """Unmounting without a kernel: the errors when a mount process fails or does not exit."""
 
+import os
 import signal
 import subprocess
 import sys
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from dfs.admin import mounts, unmount
+from dfs.admin.local import ClusterDir
 from dfs.errors import ConfigError, DfsError
 from dfs.system.mountinfo import MountEntry as Mounted
 
@@ -123,3 +125,17 @@ def test_a_previously_detached_mount_is_not_waited_for(mount, monkeypatch):
         unmount, "mount_point", lambda pid: str(m.path) if pid == 1 else m.mount_point(pid)
     )
     unmount.unmount(m.path)
+
+
+def test_only_the_oldest_logs_of_ended_mounts_are_removed(tmp_path, monkeypatch):
+    monkeypatch.setattr(mounts, "KEPT_LOGS", 2)
+    directory = ClusterDir(tmp_path)
+    directory.run.mkdir()
+    directory.log.mkdir()
+    (directory.run / "mount-in.use.pid").touch()
+    old, new = ["other.log", "mount-in.use.log"], ["mount-b.log.1", "mount-b.log", "mount-a.log"]
+    for age, name in enumerate([*old, "mount-z.z.log.1", "mount-z.z.log", *new]):
+        (directory.log / name).touch()
+        os.utime(directory.log / name, (age, age))
+    mounts.remove_old_logs(directory)
+    assert {log.name for log in directory.log.iterdir()} == {*old, *new}

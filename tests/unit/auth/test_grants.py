@@ -68,7 +68,8 @@ def test_a_user_without_grants_cannot_learn_about_other_users():
         if may(Grants(b"k1"), name, *([b"?"] * len(method.takes)))
     }
     assert free == {
-        "ping", "map.get", "node.status", "node.space", "gc.wanted", "auth.volumes", "auth.ticket",
+        "ping", "map.get", "node.status", "node.space", "node.survey", "gc.wanted",
+        "auth.volumes", "auth.ticket",
         "blob.get", "chunk.door", "chunk.get", "chunk.report",
     }  # fmt: skip
     status = {"disk_room": 1, "volumes": ((READ, 1, 1),), "errors": (("table of volume x", 1),)}

@@ -4,7 +4,7 @@ import trio
 
 from dfs.base.clock import SystemClock
 from dfs.client.connect import Cluster
-from dfs.errors import Unreachable
+from dfs.errors import UnknownMethod, Unreachable
 
 MIB = 1 << 20
 
@@ -44,7 +44,7 @@ class Map:
 
 
 class Nodes:
-    """Node 2 knows a newer map; node 3 is dead."""
+    """Node 2 knows a newer map; node 3 is dead. They are of release 0.3."""
 
     def __init__(self):
         disk = {"disk_total": 3000 * MIB, "disk_free": 400 * MIB, "disk_path": "/data"}
@@ -63,5 +63,7 @@ class Nodes:
         if method == "gc.wanted":
             self.wanted.append(to)
             return (), b""
+        if method == "node.survey":
+            raise UnknownMethod(method)
         assert method == "node.space"
         return (self.status[to],), b""

@@ -36,7 +36,8 @@ def number_of(copy):
     return int(copy.node.removeprefix("n"))
 
 
-async def test_ranges_cover_the_file_with_chunks_holes_and_inline_data():
+async def test_ranges_cover_the_file_with_chunks_holes_and_inline_data(monkeypatch):
+    monkeypatch.setattr("dfs.client.locations.PAGE", 1)
     async with volume() as (_, v):
         async with v.open("file", "wb") as file:
             await file.write(DATA)

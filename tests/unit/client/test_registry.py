@@ -292,3 +292,13 @@ async def test_a_quorum_error_uses_the_name_of_the_volume():
         await world.create_volume("v")
         with pytest.raises(NoQuorum, match="volume v: no quorum within 5 s"):
             await ask(world.connect("c"))
+
+
+async def test_a_registry_remembers_only_the_last_names_that_it_found(monkeypatch):
+    monkeypatch.setattr("dfs.client.registry.MAX_FOUND", 2)
+    async with open_registry(new_leader().client()) as volumes:
+        for name in "abc":
+            await volumes.create(name)
+        for name in "abac":
+            await volumes.find(name)
+        assert list(volumes.found.values()) == ["a", "c"]

@@ -13,7 +13,9 @@ from dfs.errors import Busy, Corrupt, DiskFull, InvalidArgument
 from dfs.metadata import blobs as module
 from dfs.metadata.blobs import PREFIX, REPLY, BlobService
 from dfs.metadata.digests import BLOBS, PartitionDigests, partition_of_row, recompute
+from dfs.metadata.store import policy
 from dfs.metadata.store.engine import Store
+from dfs.metadata.store.options import LsmOptions
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.processes import SimProcesses
 
@@ -50,6 +52,23 @@ async def test_put_get_has():
     assert blobs.get(digest(b"mine")) == b"mine"
     assert blobs.held == 1
     assert blobs.errors == []
+
+
+@pytest.mark.parametrize("restart", [False, True])
+async def test_space_returns_although_the_deletions_fill_no_memtable(monkeypatch, restart):
+    monkeypatch.setattr(policy, "MUCH", 64 << 10)
+    env, options = make_env(), LsmOptions(memtable_bytes=32 << 10)
+    blobs = BlobService(store := await Store.open(env, options=options))
+    names = await blobs.put([env.random.randbytes(8 << 10) for _ in range(40)])
+    await store.compact()
+    assert await blobs.discard(names, lambda: True) == 40
+    if restart:
+        store.close()
+        blobs = BlobService(store := await Store.open(env, options=options))
+    await blobs.put([b"each GC cycle writes a little"])
+    with trio.move_on_after(10):
+        await store.run()
+    assert store.statistics()["tables"] == 0
 
 
 async def test_a_bad_copy_that_was_replaced_meanwhile_is_not_removed():

@@ -70,6 +70,26 @@ async def test_empty_cycles_are_reported_and_a_paused_collector_promises_no_spac
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("dry", [False, True])
+async def test_unfinished_work_continues_at_once_and_stays_urgent_unless_it_was_dry(dry):
+    async with make_whole_cluster(Random(3)) as world:
+        await create_volume(world.connect("operator"), "v")
+        collector, calls, wakes = world.machines[0].services["metadata"].collector, [], []
+        await collector._volumes.find(SYSTEM_VOLUME).take_over()
+
+        async def collect(urgent, _dry):
+            calls.append(urgent)
+            return GcReport(swept=True, unfinished=["work"], totals={"waiting": 0}).as_dict()
+
+        collector._collect, collector.wake = collect, lambda: wakes.append(len(calls))
+        collector.run_urgently(dry=dry)
+        for _ in range(6):
+            await collector.run_once()
+        assert (calls, wakes) == ([True] + [not dry] * 5, [*range(7)])
+        assert collector.can_free_space
+
+
+@pytest.mark.full
 async def test_a_client_that_waits_for_space_starts_the_next_cycle_after_a_pause():
     async with make_whole_cluster(Random(3)) as world:
         await create_volume(world.connect("operator"), "v")

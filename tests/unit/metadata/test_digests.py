@@ -17,6 +17,7 @@ from dfs.metadata.digests import (
     bucket_row,
     recompute,
 )
+from dfs.testing.kv.store import cut_page
 
 pytestmark = pytest.mark.full
 
@@ -33,11 +34,11 @@ class DictStore(dict):
             raise Corrupt(f"{key!r} is lost")
         return super().get(key)
 
-    def scan(self, prefix, after=b"", limit=1000):
+    def scan(self, prefix, after=b"", limit=1000, **bounds):
         keys = sorted(k for k in self if k.startswith(prefix) and k > after)[:limit]
         if any(k in self.lost for k in keys):
             raise Corrupt("a key of the range is lost")
-        return [(k, self[k]) for k in keys]
+        return cut_page([(k, self[k]) for k in keys], **bounds)
 
     def apply(self, ops):
         for key, value in ops:

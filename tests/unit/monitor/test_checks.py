@@ -151,6 +151,8 @@ CASES = [
     ("", {"m1": {"old_clients": (("node2/metadata", "10.0.0.1", (b"\0",)),)}}),
     ("LIMIT_NEAR v", {"volume": {"snapshots": 8000}}),
     ("LIMIT_NEAR v", {"volume": {"site_actors": 80_000}}),
+    ("LIMIT_NEAR node2", {"c2": {"resources": (("open files", 80, 100),)}}),
+    ("", {"m2": {"resources": (("open files", 79, 100),)}}),
     ("LIMIT_NEAR node2", {"m2": {"limits": (("session IDs", 80, 100),)}}),
     ("", {"m2": {"limits": (("session IDs", 79, 100),)}, "volume": {"snapshots": 7999}}),
     ("LIMIT_NEAR cluster", {"node_map": replace(MAP, banned=((7000, b"n" * 16),))}),
@@ -306,3 +308,9 @@ def test_a_dead_chunkserver_of_a_departing_node_can_be_given_up_once():
     assert removal not in advised(leaving, m4=DOWN)
     lost = apply_edits(leaving, [declare_lost(MAP.node(4))])
     assert removal not in advised(lost, c4=DOWN, m4=DOWN)
+
+
+@pytest.mark.parametrize(("limit", "expected"), [(5, "LIMIT_NEAR cluster"), (6, "")])
+def test_a_warning_precedes_the_limit_of_disks(monkeypatch, limit, expected):
+    monkeypatch.setattr("dfs.monitor.limit_checks.MAX_DISKS", limit)
+    assert raised() == expected

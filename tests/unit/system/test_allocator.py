@@ -4,10 +4,12 @@ import gc
 import subprocess
 import sys
 import weakref
+from itertools import count
 
 import pytest
 import trio
 
+from dfs.system import allocator
 from dfs.system.allocator import TRIM_INTERVAL, trim_heap_periodically
 
 PROGRAM = """
@@ -78,3 +80,19 @@ async def test_cycles_are_freed_every_minute():
             nursery.cancel_scope.cancel()
     finally:
         gc.set_threshold(*thresholds)
+
+
+@pytest.mark.parametrize(("cost", "minutes"), [(0.01, 1), (0.28, 5)])
+async def test_old_cycles_are_freed_as_often_as_the_cost_allows(monkeypatch, cost, minutes):
+    monkeypatch.setattr(allocator, "thread_time", count(0, cost).__next__)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(trim_heap_periodically)
+        session = Cycle()
+        ended = weakref.ref(session)
+        await trio.sleep(1.5 * TRIM_INTERVAL)
+        del session
+        await trio.sleep((minutes - 1) * TRIM_INTERVAL)
+        assert ended() is not None
+        await trio.sleep(TRIM_INTERVAL)
+        assert ended() is None
+        nursery.cancel_scope.cancel()

@@ -15,8 +15,9 @@ from dfs.cli.volumes import mount_config
 from dfs.cli.volumes.mount_cmd import mount
 from dfs.client import encryption
 from dfs.daemon import arguments
-from dfs.daemon.arguments import OPTIONS, make_parser, parse_arguments
+from dfs.daemon.arguments import OPTIONS, make_parser, parse_arguments, service_options
 from dfs.errors import ConfigError
+from dfs.metadata.store.options import LsmOptions
 from dfs.system.configfile import FILE
 
 PAGE = Path(__file__).resolve().parents[3] / "docs/reference/configuration.md"
@@ -95,6 +96,9 @@ def test_flags_override_the_environment_which_overrides_the_file(write, tmp_path
         ("[metadata]\naudit = 'x'", "must be an absolute path"),
         ("[metadata]\nlisten = '1.2.3.4'", "must be tcp://HOST:PORT"),
         ("[metadata]\nlog-level = 'inf'", "'inf' is not a valid value; did you mean info"),
+        ("[metadata]\nindex-memory = 256", "must be a size of 16M or more, not '256'"),
+        ("[metadata]\nindex-memory = 'lots'", "must be a size of 16M or more"),
+        ("[daemon]\nindex-memory = '1G'", r"move it to \[metadata\]"),
         ("[metadta]\n", r"line 1: \[metadta\]: unknown table; did you mean metadata"),
         ("metrics = 1", "line 1: metrics: unknown option outside of a table"),
         ("mount = 1", "mount is a table"),
@@ -173,3 +177,16 @@ def test_a_mount_is_refused_as_long_as_the_file_is_wrong(write, mounted):
     write("[mount]\nrootsquash = true\n")
     with pytest.raises(ConfigError, match="did you mean root-squash"):
         mounted()
+
+
+def test_index_memory_comes_from_flag_environment_file_or_default(write, tmp_path, monkeypatch):
+    def size(*options):
+        return service_options(daemon(tmp_path, *options))["index_bytes"]
+
+    assert size() == LsmOptions().index_bytes
+    write("[metadata]\nindex-memory = '1G'")
+    assert size() == 1 << 30
+    monkeypatch.setenv("DFS_INDEX_MEMORY", "2Gi")
+    assert size() == 2 << 30
+    assert size("--index-memory=3G") == 3 << 30
+    assert service_options(daemon(tmp_path, role="chunk")) == {}

@@ -65,3 +65,22 @@ def test_the_index_finds_changed_keys_of_a_group_in_order():
     assert overlay.keys(inode, items.group_end(inode)) == [inode]
     assert overlay.keys(items.group(7, items.INODE), items.group(7, items.ENTRY)) == []
     assert overlay.keys(b"", None) == sorted(overlay.items)
+
+
+def test_a_lookup_after_a_random_write_does_not_sort_all_keys():
+    class Counted(bytes):
+        comparisons = 0
+
+        def __lt__(self, other):
+            Counted.comparisons += 1
+            return super().__lt__(other)
+
+    overlay = Overlay(lambda key: None)
+    for n in range(0, 4000, 2):
+        overlay.put(Counted(key(n)), b"v")
+    Counted.comparisons = 0
+    for n in (901, 4001, 7):
+        overlay.put(Counted(key(n)), b"v")
+    found = overlay.indexed(GROUP)
+    assert Counted.comparisons < 50
+    assert found == sorted(overlay.items)

@@ -5,11 +5,12 @@ import random
 
 import pytest
 
+from dfs.system.scratch import Scratch
 from dfs.volume import effects, items
-from dfs.volume.check import check
+from dfs.volume.check import VolumeChecker, check
 from dfs.volume.items import DIR, LNK, REG, Inode
 from dfs.volume.overlay import Overlay
-from dfs.volume.repair import plan
+from dfs.volume.repair import ExcerptRepair, plan
 from tests.unit.volume.damaged_volumes import DAMAGES, SALT, sound
 
 NOW = 77
@@ -23,7 +24,17 @@ FOR_PEOPLE = {  # damage that cannot be repaired is still reported afterwards
 def applied(state, wanted):
     overlay = Overlay(state.get)
     effects.apply(overlay, wanted)
-    return {k: v for k, v in {**state, **{k: v[1] for k, v in overlay.items.items()}}.items() if v}
+    return {k: v for k in {*state, *overlay.items} if (v := overlay.get(k))}
+
+
+def plan_from_excerpt(state):
+    checker, inodes = VolumeChecker(SALT, Scratch()), set()
+    checker.read(sorted(state.items()))
+    list(checker.finish())
+    list(checker.involved(inodes))
+    repair = ExcerptRepair(checker, inodes, NOW, itertools.count(1000).__next__)
+    repair.read_page(sorted(state.items()))
+    return repair.plan()
 
 
 def repaired(state):
@@ -31,6 +42,8 @@ def repaired(state):
     mint = itertools.count(1000)
     first = plan(sorted(state.items()), SALT, NOW, lambda: next(mint))
     after = applied(state, first.effects)
+    bounded = plan_from_excerpt(state)
+    assert (applied(state, bounded.effects), bounded.done) == (after, first.done)
     again = plan(sorted(after.items()), SALT, NOW, lambda: next(mint))
     assert (again.effects, again.done) == ([], [])
     return after, first.done
@@ -253,6 +266,44 @@ def test_a_volume_with_any_lost_or_garbled_items_can_be_repaired(seed):
     assert all(text.endswith("has no target") for text in left), left
     kept = [k for k in state if k[8] == items.EXTENT]
     assert all(after.get(k) == state[k] for k in kept), "data of a file was dropped"
+
+
+def scramble(state, rnd):
+    """Make one change that leaves all items readable."""
+    key, ino = rnd.choice(sorted(state)), rnd.choice([1, *range(10, 62)])
+    parent, what = (
+        rnd.choice([int.from_bytes(k[:8]) for k in state if k[8] == items.ENTRY]),
+        rnd.random(),
+    )
+    if what < 0.2:
+        del state[key]
+    elif what < 0.3:
+        state[items.orphan_key(ino)] = items.ORPHAN_VALUE
+    elif key[8] == items.INODE:
+        inode = Inode.decode(state[key])
+        field = rnd.choice(["kind", "nlink", "size", "parent"])
+        setattr(inode, field, rnd.choice([0, 1, DIR, REG, parent]))
+        state[key] = inode.encode()
+    elif key[8] == items.ENTRY:
+        name, child, kind = items.decode_entries(state[key])[0]
+        target = rnd.choice([key, name_key(parent, name), name_key(ino, name), key[:-2] + b"xx"])
+        if rnd.random() < 0.5:
+            del state[key]
+        there = items.decode_entries(state[target]) if target in state else ()
+        state[target] = items.encode_entries((*there, (name, rnd.choice([child, ino]), kind)))
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_an_excerpt_gives_the_plan_of_the_whole_volume(seed, monkeypatch):
+    monkeypatch.setattr("dfs.system.scratch.IN_MEMORY", 16)
+    rnd = random.Random(seed)
+    state = big(rnd)
+    for _ in range(rnd.randrange(1, 9)):
+        scramble(state, rnd)
+    whole = plan(sorted(state.items()), SALT, NOW, itertools.count(1000).__next__)
+    bounded = plan_from_excerpt(state)
+    assert bounded.done == whole.done
+    assert applied(state, bounded.effects) == applied(state, whole.effects)
 
 
 def big(rnd):

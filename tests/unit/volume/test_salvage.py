@@ -1,10 +1,23 @@
 """What can be read of a tree that lacks nodes; `tests/unit/client/history/test_salvage.py` has the rest."""
 
+from random import Random
+
 import pytest
 
-from dfs.volume import tree
+from dfs.volume import extents, items, tree
 from dfs.volume.node import Missing, decode
-from dfs.volume.salvage import EVERYTHING, Gap, Span, read_surviving, without
+from dfs.volume.overlay import Overlay
+from dfs.volume.salvage import (
+    EVERYTHING,
+    Fill,
+    Gap,
+    JournalEffects,
+    Salvage,
+    Span,
+    read_surviving,
+    without,
+)
+from dfs.volume.treeedit import TreeWriter
 
 ITEMS = [(b"%05d" % number, b"x" * 20) for number in range(2000)]
 
@@ -47,3 +60,49 @@ def test_gaps_are_taken_out_of_a_span():
     assert without(span, [gap(b"b", b"c"), gap(b"f", b"g")]) == [Span(b"c", b"f"), Span(b"g", b"m")]
     assert without(span, [gap(b"h", b"m")]) == [Span(b"b", b"h")]
     assert without(EVERYTHING, [gap(b"h", None)]) == [Span(b"", b"h")]
+
+
+def test_a_stream_of_items_gives_the_same_tree_as_a_list():
+    for count in range(80):
+        content, salt, nodes = [(b"%03d" % n, bytes(40)) for n in range(count)], b"%d" % count, {}
+        writer = TreeWriter(salt, nodes.__setitem__, 128)
+        writer.extend(content[:7])
+        writer.extend(content[7:])
+        assert (writer.finish(), nodes) == tree.build(content, salt, 128)
+
+
+def files(random):
+    """The items of three nameless files, with extents of any length and with holes."""
+    content = {}
+    for ino in (5, 6, 7):
+        at = 0
+        for _ in range(random.randrange(1, 30)):
+            length = random.choice((1, 1 << 20, 3 << 20, 4 << 20))
+            _, key, value = extents.in_chunk(at, length, random.randbytes(32), 0, length).put(ino)
+            content[key] = value
+            at += length + random.choice((0, 0, 1 << 20))
+        content[items.inode_key(ino)] = items.Inode(items.REG, 0o644, size=at).encode()
+    return dict(sorted(content.items()))
+
+
+def reconciled(seed, *, pick):
+    random = Random(seed)
+    older, newer = files(random) if seed % 3 else {}, files(random)
+    ends = sorted(random.sample([*newer], 4))
+    spans = [Span(*ends[:2]), Span(*ends[2:])]
+    inside = {key for key in older | newer if any(span.holds(key) for span in spans)}
+    fill = Fill(1, 1, spans, {key: older[key] for key in older if key in inside})
+    surviving = {key: newer[key] for key in newer if key not in inside}
+    job = Salvage([Gap(b"lost", span) for span in spans], [fill], JournalEffects(5, []), 5)
+    job.catch_up(state := Overlay(surviving.get))
+    if not pick:
+        job._near = [EVERYTHING]
+    job.read(state.merge(surviving.items(), b"", None))
+    job.reconcile(state)
+    return list(state.merge(surviving.items(), b"", None))
+
+
+def test_the_picked_items_give_the_same_result_as_all_items(monkeypatch):
+    assert all(reconciled(seed, pick=True) == reconciled(seed, pick=False) for seed in range(60))
+    monkeypatch.setattr("dfs.volume.salvage._moved", lambda key, by: key)  # a mutant
+    assert any(reconciled(seed, pick=True) != reconciled(seed, pick=False) for seed in range(60))

@@ -37,6 +37,8 @@ def effect(r):
         return (PATCH, inode_key(ino), ((F_SIZE, SET, r.randrange(1 << 30)),))
     if x < 0.9:
         return (DELETE, inode_key(ino))
+    if x < 0.95:
+        return (DELETE_RANGE, *(extent_key(ino, n) for n in sorted(r.sample(range(10), 2))))
     return (DELETE_RANGE, group(ino, EXTENT), group_end(group(ino, EXTENT)))
 
 
@@ -116,13 +118,34 @@ def test_only_one_part_of_many_effects_is_in_memory_at_a_time():
         list(slices(Counted(wanted, 3), 100, 1000))
 
 
-def test_a_group_with_a_removed_range_is_in_one_part(monkeypatch):
-    monkeypatch.setattr("dfs.volume.slices.STEP", 1)
-    span = (DELETE_RANGE, group(3, EXTENT), group_end(group(3, EXTENT)))
+def test_a_file_with_a_removed_range_is_cut():
+    span = (DELETE_RANGE, extent_key(3, 10), extent_key(3, 20))
     several = [(PUT, extent_key(3, n), b"") for n in range(40)]
-    wanted = [(PUT, inode_key(2), b""), *several, span, *several, (DELETE, inode_key(4))]
-    found = [part for part, _ in slices(wanted, 1, 10)]
-    assert found == [[wanted[0]], [*several, span, *several], [wanted[-1]]]
+    assert [len(part) for part, _ in slices([*several, span], 10)] == [10, 10, 10, 1]
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_ranges_across_subtrees_slices_and_parts_leave_the_canonical_tree(seed, monkeypatch):
+    monkeypatch.setattr("dfs.volume.slices.STEP", 1)
+    r, cache, wanted = Random(seed), NodeCache(), []
+    state = {extent_key(3, n): bytes(r.randrange(60)) for n in range(0, 1000, 2)}
+    root, old = tree.build(sorted(state.items()), SALT, TARGET)
+    cache.add(old)
+    for _ in range(r.randrange(1, 5)):
+        for n in r.sample(range(1000), r.choice([0, 8])):
+            state[extent_key(3, n)] = value = r.randbytes(9)
+            wanted.append((PUT, extent_key(3, n), value))
+        ends = r.sample([0, 500, 1000, *r.sample(range(1000), 3)], 2)
+        start, end = (extent_key(3, n) for n in sorted(ends))
+        wanted.append((DELETE_RANGE, start, end))
+        state = {key: value for key, value in state.items() if not start <= key < end}
+    expected, needed = tree.build(sorted(state.items()), SALT, TARGET)
+    for result, stored, *_ in (
+        build_checkpoint(cache.get, root, SALT, wanted, TARGET),
+        apart(cache, root, wanted, 3, share=7),
+    ):
+        assert result == expected
+        assert needed.keys() - old.keys() <= stored.keys() <= needed.keys()
 
 
 def settled_too_early(held, root, beyond):
@@ -173,7 +196,8 @@ def test_related_effects_stay_in_one_slice_in_order():
     assert found == [
         ([(DELETE, a), (PUT, a, b"2")], b),
         ([(PUT, b, b"1"), (DELETE, b)], group(3, EXTENT)),
-        ([(PUT, extent_key(3, 9), b"early"), span, (PUT, extent_key(3, 5), b"late")], b""),
+        ([span], extent_key(3, 5)),
+        ([(PUT, extent_key(3, 5), b"late")], b""),
     ]
     assert list(slices([])) == []
 

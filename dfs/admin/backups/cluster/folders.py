@@ -1,9 +1,10 @@
 """The folders `volumes/NAME.ID` of a cluster policy, each laid out like that of a volume policy."""
 
 from collections.abc import Sequence
+from functools import partial
 
 from dfs.admin.backups.catalog import CATALOG, DATA, Chain, IncludedVolume, find_catalog
-from dfs.client.backup.stores import ObjectStore, StoreListing
+from dfs.client.backup.stores import ObjectStore, StoreListing, VisitPage
 from dfs.errors import Corrupt
 
 VOLUMES = "volumes"
@@ -32,15 +33,23 @@ class VolumeFolder:
         """See `ObjectStore`."""
         return await self._parent.list(f"{self._path}/{folder}".rstrip("/"))
 
+    async def scan(self, folder: str, visit: VisitPage) -> None:
+        """See `ObjectStore`."""
+        await self._parent.scan(f"{self._path}/{folder}".rstrip("/"), visit)
+
     async def delete(self, folder: str, names: Sequence[str]) -> None:
         """See `ObjectStore`."""
         await self._parent.delete(f"{self._path}/{folder}".rstrip("/"), names)
 
     async def erase(self) -> None:
         """Delete all backups and the catalog."""
+
+        async def delete(folder: str, page: dict[str, int]) -> None:
+            await self.delete(folder, [*page])
+
         backups = [f"{DATA}/{name}" for name in (await self.list(DATA)).folders]
         for folder in (*backups, DATA, CATALOG):
-            await self.delete(folder, [*(await self.list(folder)).objects])
+            await self.scan(folder, partial(delete, folder))
         await self.delete("", [])
 
 

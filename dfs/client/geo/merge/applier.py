@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable, Sequence
 from enum import IntEnum, auto
 from functools import partial
+from itertools import islice
 from typing import NamedTuple, Protocol, TypeVar
 
 from dfs.base.ids import ROOT_INO
@@ -25,6 +26,7 @@ from dfs.client.geo.merge.state import SharedState
 from dfs.client.geo.policy import NEWEST, ConflictPolicy
 from dfs.client.posix.attributes import get_inode
 from dfs.errors import Busy, Corrupt
+from dfs.system.scratch import Key, Scratch, ScratchMap, ScratchSorter
 from dfs.volume import items
 from dfs.volume.commitsize import EFFECT_OVERHEAD, TooLarge
 from dfs.volume.items import DIR, REG, Inode
@@ -106,8 +108,9 @@ class ChangeApplier:
         self._policy = policy
         self._turn = ApplyTurn()
         self._seen = VersionVector()
-        self._receipts: dict[int, bytes] = {}  # of this turn; empty for a removed inode
-        self._new_inos: dict[FileId, int] = {}
+        self._scratch = scratch = Scratch()
+        self._receipts = ScratchMap[int, bytes](scratch)  # of this turn; empty for a removed inode
+        self._new_inos = ScratchMap[FileId, int](scratch)
 
     async def run(self) -> None:
         """Apply what local changes allow, and remove the receipts of the last turn."""
@@ -116,38 +119,43 @@ class ChangeApplier:
         steps = await self._plan()
         if not steps:
             await self._transact(lambda _txn, _ctx: None)
-        for first in range(0, len(steps), BATCH):
-            await self._apply(steps[first : first + BATCH])
+        left = iter(steps)
+        while batch := list(islice(left, BATCH)):
+            await self._apply(batch)
+            self._volume.chunks.end_batch()
 
-    async def _plan(self) -> list[_Step]:
+    async def _plan(self) -> ScratchSorter[_Step]:
         async def shared_parent(directory: FileId) -> FileId:
             return (await self._state.file(directory)).locations[0][0]
 
         async def local_parent(ino: int) -> int:
             return (await self._trees.run(partial(get_inode, self._captured, ino))).parent
 
-        steps, shared_depths, local_depths = [], {ROOT_ID: 0}, {ROOT_INO: 0}
-        for family_id in sorted(await self._bindings.pending()):
+        steps = ScratchSorter[_Step](self._scratch)
+        shared_depths = ScratchMap[FileId, int](self._scratch)
+        local_depths = ScratchMap[int, int](self._scratch)
+        shared_depths[ROOT_ID] = local_depths[ROOT_INO] = 0
+        async for family_id in self._bindings.each_pending():
             family = await shown_family(self._state, family_id)
             for copy, file in family.members.items():
                 file_id = family_id + copy
                 if family.kind == DIR:
                     depth = await _depth(file_id, shared_parent, shared_depths)
-                    steps.append(_Step(_Phase.DIRECTORIES, depth, file_id))
-                    steps.append(_Step(_Phase.DIRECTORY_TIMES, 0, file_id))
+                    steps.add(_Step(_Phase.DIRECTORIES, depth, file_id))
+                    steps.add(_Step(_Phase.DIRECTORY_TIMES, 0, file_id))
                 elif file.keeps and await self._stays_in_place(file_id, file):
-                    steps.append(_Step(_Phase.KEPT_FILES, 0, file_id))
+                    steps.add(_Step(_Phase.KEPT_FILES, 0, file_id))
                 else:
-                    steps.append(_Step(_Phase.FILES, 0, file_id))
+                    steps.add(_Step(_Phase.FILES, 0, file_id))
             for binding in await self._bindings.of_family(family_id):
                 if binding.file_id[FAMILY_SIZE:] in family.members:
                     continue
                 if binding.kind == DIR:
                     depth = await _depth(binding.ino, local_parent, local_depths)
-                    steps.append(_Step(_Phase.DELETED_DIRECTORIES, -depth, binding.file_id))
+                    steps.add(_Step(_Phase.DELETED_DIRECTORIES, -depth, binding.file_id))
                 else:
-                    steps.append(_Step(_Phase.DELETED_FILES, 0, binding.file_id))
-        return sorted(steps)
+                    steps.add(_Step(_Phase.DELETED_FILES, 0, binding.file_id))
+        return steps
 
     async def _stays_in_place(self, file_id: FileId, file: SharedFile) -> bool:
         binding = await self._bindings.of_file(file_id)
@@ -361,15 +369,18 @@ class ChangeApplier:
         return result
 
 
-async def _depth(directory: T, parent_of: Callable[[T], Awaitable[T]], known: dict[T, int]) -> int:
-    below: dict[T, None] = {}
-    while directory not in known:
+async def _depth(
+    directory: Key, parent_of: Callable[[Key], Awaitable[Key]], known: ScratchMap[Key, int]
+) -> int:
+    below: dict[Key, None] = {}
+    while (depth := known.get(directory)) is None:
         if directory in below:
             raise Corrupt(f"directory {directory!r} is its own ancestor: run `dfs fsck`")
         below[directory] = None
         directory = await parent_of(directory)
-    known.update((each, known[directory] + n) for n, each in enumerate(reversed(below), 1))
-    return known[directory] + len(below)
+    for each in reversed(below):
+        known[each] = depth = depth + 1
+    return depth
 
 
 def _weight(extent: bytes) -> int:

@@ -2,15 +2,19 @@
 
 from collections.abc import Iterable, Sequence
 from functools import partial
+from itertools import islice
 from typing import Protocol
 
 from dfs.base.ids import Redundancy
 from dfs.client.data.contents import find_extents
 from dfs.client.geo.trees import TreeReader
 from dfs.client.posix.object_marks import MAX_EXTENTS
+from dfs.system.scratch import Scratch, ScratchSet
 from dfs.volume import extents, items
 from dfs.volume.extents import Extent
 from dfs.volume.view import Txn
+
+ASKED = 4096  # chunks that are checked at a time
 
 
 class ArrivingChunks(Protocol):
@@ -27,6 +31,10 @@ class ArrivingChunks(Protocol):
         """Whether none of the chunks is known to be lost. With `ask`, the servers are asked."""
         ...
 
+    def end_batch(self) -> None:
+        """Note that each chunk chosen so far is either committed or no longer needed."""
+        ...
+
 
 class ArrivingExtents:
     """Translates for one file. `inos` show its family in the last capture, which is `captured`."""
@@ -39,7 +47,7 @@ class ArrivingExtents:
         self._trees = trees
         self._captured = captured
         self._inos = inos
-        self._added: set[bytes] = set()
+        self._added: ScratchSet[bytes] = ScratchSet(Scratch())
 
     async def translate(self, offset: bytes, value: bytes) -> bytes:
         """The value that the volume gets for an extent of the shared file."""
@@ -61,7 +69,10 @@ class ArrivingExtents:
         A fetch checks only the chunks that are new to the shared state. The volume may have stopped
         using the older chunks of a file, so that their loss went unnoticed.
         """
-        return await self._chunks.are_readable(self._added, ask=bool(self._inos))
+        readable, added = True, iter(self._added)
+        while part := set(islice(added, ASKED)):
+            readable &= await self._chunks.are_readable(part, ask=bool(self._inos))
+        return readable
 
     def _read_local(self, extent: Extent) -> tuple[list[bytes], Redundancy]:
         held = [

@@ -16,7 +16,7 @@ the inode: it lists the KEPT facts whose effects local programs have been able t
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import NamedTuple
 
 from dfs.base.codec import pack, unpack
@@ -194,10 +194,18 @@ class BindingTable:
                 await self.tree.put(_BY_ID + new.file_id, pack((items.VERSION, new.ino)))
 
     async def pending(self) -> set[bytes]:
-        """The families that the volume may not show correctly."""
-        return {key[len(_PENDING) :] async for key, _ in self.tree.scan(_PENDING)}
+        """COMPAT(0.3): all of `each_pending`."""
+        return {family_id async for family_id in self.each_pending()}
 
-    async def put_pending(self, families: set[bytes]) -> None:
-        """Replace `pending`."""
-        for family_id in sorted(families ^ await self.pending()):
-            await self.tree.put(_PENDING + family_id, PRESENT if family_id in families else None)
+    async def each_pending(self) -> AsyncIterator[bytes]:
+        """Yield the families that the volume may not show correctly, in order."""
+        async for key, _ in self.tree.scan(_PENDING):
+            yield key[len(_PENDING) :]
+
+    async def count_pending(self) -> int:
+        """The number of pending families."""
+        return await self.tree.count(_PENDING)
+
+    async def set_pending(self, family_id: bytes, pending: bool) -> None:
+        """Add a family to the pending ones, or remove it."""
+        await self.tree.put(_PENDING + family_id, PRESENT if pending else None)

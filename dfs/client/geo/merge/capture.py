@@ -5,7 +5,7 @@ state holds has not reached the volume yet, so no program has seen it, and it is
 """
 
 import os
-from collections import defaultdict
+from collections.abc import Iterable
 from functools import partial
 from typing import NamedTuple
 
@@ -56,6 +56,7 @@ from dfs.client.geo.trees import TreeReader
 from dfs.client.posix.attributes import get_target
 from dfs.client.posix.namespace import Namespace
 from dfs.errors import Corrupt, InvalidArgument
+from dfs.system.scratch import Scratch, ScratchMap, ScratchSet, ScratchSorter
 from dfs.volume import items
 from dfs.volume.items import DIR, LNK, REG, Inode
 
@@ -90,18 +91,21 @@ class LocalCapture:
         self._bindings = bindings
         self._actor = actor
         self._chunks = chunks
+        self._scratch = scratch = Scratch()
         # The inodes that may have changed, with names that they may have besides the bound ones.
-        self._suspects: defaultdict[int, list[LocalName]] = defaultdict(list)
-        self._new_extents: set[int] = set()
-        self._directories: dict[int, FileId] = {ROOT_INO: ROOT_ID}
-        self._directory_inos: dict[FileId, int] = {}
-        self._removed_names: set[Location] = set()
+        # A name maps to True if it needs no lookup, because the difference shows it.
+        self._suspects = ScratchMap[int, dict[LocalName, bool]](scratch)
+        self._new_extents = ScratchSet[int](scratch)
+        self._directories = ScratchMap[int, FileId](scratch)
+        self._directories[ROOT_INO] = ROOT_ID
+        self._directory_inos = ScratchMap[FileId, int](scratch)
+        self._removed_names = ScratchSorter[Location](scratch)
 
     async def run(self, before: SharedState, merger: StateMerger) -> None:
         """Add the changes to `merger`, which begins with `before`, and update the bindings."""
         await self._find_suspects()
         await self._update_bindings(merger)
-        for ino in sorted(self._suspects):
+        for ino in self._suspects:
             await self._capture(ino, merger)
         if self._removed_names and await before.has_conflicts():
             for file_id in await chosen_files(before, merger.state, self._removed_names):
@@ -114,8 +118,8 @@ class LocalCapture:
             for ino in await new_receipts(self._trees.open(old), self._volume):
                 await self._accept_receipt(ino, merger)
         else:  # Without bindings, the volume shows nothing of what the shared state may have.
-            families = merger.state.tree.scan(FAMILY_KEYS)
-            merger.changed.update([key[len(FAMILY_KEYS) :] async for key, _ in families])
+            async for key, _ in merger.state.tree.scan(FAMILY_KEYS):
+                merger.changed.add(key[len(FAMILY_KEYS) :])
 
     async def directory(self, file_id: FileId) -> FileFamily:
         """A directory as the volume has it, for `StateMerger`."""
@@ -132,13 +136,19 @@ class LocalCapture:
             ino, kind, _ = items.split_key(key)
             if ino in (items.ADMIN_INO, items.REGISTRY_INO):
                 continue
-            self._suspects.setdefault(ino, [])
+            self._suspect(ino, ())
             if kind == items.EXTENT:
                 self._new_extents.add(ino)
             elif kind == items.ENTRY:
                 for value in filter(None, (old, new)):
                     for name, child, _ in items.decode_entries(value):
-                        self._suspects[child].append((ino, name))
+                        self._suspect(child, [(ino, name)], present=value == new)
+
+    def _suspect(self, ino: int, names: Iterable[LocalName], *, present: bool = False) -> None:
+        known = self._suspects.get(ino) or {}
+        for name in names:
+            known[name] = present or known.get(name, False)
+        self._suspects[ino] = known
 
     async def _accept_receipt(self, ino: int, merger: StateMerger) -> None:
         bindings = self._bindings
@@ -152,12 +162,12 @@ class LocalCapture:
             displaced = await bindings.of_file(new.file_id)
             await bindings.replace(displaced, None)
             if new.kind == DIR:  # Its entries may be in the inode that it had before.
-                entries = await merger.state.entries(new.file_id)
-                merger.changed.update(child[:FAMILY_SIZE] for _, child in entries)
+                async for child in merger.state.children(new.file_id):
+                    merger.changed.add(child[:FAMILY_SIZE])
         await bindings.replace(old, new)
         self._new_extents.discard(ino)
         for binding in filter(None, (old, new, displaced)):
-            self._suspects[binding.ino] += binding.names
+            self._suspect(binding.ino, binding.names)
             merger.changed.add(binding.file_id[:FAMILY_SIZE])
 
     async def _captured_inode(self, ino: int) -> Inode | None:
@@ -165,15 +175,16 @@ class LocalCapture:
         return await self._trees.run(partial(linked_inode, captured, ino))
 
     async def _observe(self, ino: int, binding: InodeBinding | None) -> _Observed | None:
-        names = {*self._suspects.get(ino, ()), *(binding.names if binding else ())}
+        names = dict.fromkeys(binding.names if binding else (), False)
+        names |= self._suspects.get(ino) or {}
         return await self._trees.run(partial(self._read, ino, names))
 
-    def _read(self, ino: int, names: set[LocalName]) -> _Observed | None:
+    def _read(self, ino: int, names: dict[LocalName, bool]) -> _Observed | None:
         txn, values = self._txn, {}
         if (inode := linked_inode(txn, ino)) is None:
             return None
         for name in sorted(names):
-            if (entry := self._namespace.find(txn, *name)) and entry[1] == ino:
+            if names[name] or ((entry := self._namespace.find(txn, *name)) and entry[1] == ino):
                 values[name_aspect(name)] = b""
         if not values and ino != ROOT_INO:
             raise Corrupt(f"inode {ino} has no name: repair the volume with `dfs fsck --repair`")
@@ -262,7 +273,8 @@ class LocalCapture:
         before = {key for _, keys in old.aspects.values() for key in keys}
         after = {key for _, keys in new.aspects.values() for key in keys} if new else set()
         replaced = before - after
-        self._removed_names |= {location_of(field) for field, _ in replaced if field[:1] == NAME}
+        for field in {field for field, _ in replaced if field[:1] == NAME}:
+            self._removed_names.add(location_of(field))
         joined.facts[copy] = {f for f in joined.facts[copy] if (f.field, f.dot) not in replaced}
         joined.facts[copy] |= {f for f in facts.values() if (f.field, f.dot) in after}
         version = new and new.version
@@ -293,11 +305,11 @@ class LocalCapture:
         return facts
 
     async def _directory_id(self, ino: int) -> FileId:
-        if ino not in self._directories:
+        if (file_id := self._directories.get(ino)) is None:
             binding = await self._bindings.of_inode(ino)
             file_id = binding.file_id if binding else self._actor.new_file_id()
             self._directories[ino], self._directory_inos[file_id] = file_id, ino
-        return self._directories[ino]
+        return file_id
 
     async def _first_binding(self, ino: int, inode: Inode) -> InodeBinding:
         if ino == ROOT_INO:  # A new site's root must not override the attributes at other sites.

@@ -4,7 +4,6 @@
 leave entries in a deleted directory, a cycle of directories, or two files with one name.
 """
 
-from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 from dfs.base.codec import pack
@@ -32,9 +31,11 @@ from dfs.client.geo.merge.records import (
     name_field,
 )
 from dfs.client.geo.merge.state import SharedState, SiteActor, author_of
+from dfs.client.geo.merge.worklist import Worklist
 from dfs.client.posix import acl
 from dfs.client.site_names import TAG_SIZE, conflict_name, parse_conflict
 from dfs.errors import Corrupt
+from dfs.system.scratch import Scratch, ScratchSet
 from dfs.volume.items import DIR, REG
 
 MAX_COPIES = 10  # conflict copies of one name from one site
@@ -59,15 +60,18 @@ class StateMerger:
         sources: Iterable[FindFamily],
     ) -> None:
         self.state = state
-        self.changed: set[bytes] = set()  # family IDs
+        scratch = Scratch()
+        self.changed = ScratchSet[bytes](scratch)  # family IDs
         self._actor = actor
         self._reconciler = reconciler
         self._sources = (state.family, *sources)
-        # What `repair` has yet to check. Dicts keep the order reproducible.
-        self._parents: dict[FileId, None] = {}
-        self._moved: dict[FileId, None] = {}
-        self._names: dict[Location, None] = {}
-        self._rooted = {ROOT_ID}  # directories that reach the root, which no repair changes
+        # What `repair` has yet to check.
+        self._parents = Worklist[FileId]()
+        self._moved = Worklist[FileId]()
+        self._names = Worklist[Location]()
+        # The directories that reach the root, which no repair changes.
+        self._rooted = ScratchSet[FileId](scratch)
+        self._rooted.add(ROOT_ID)
 
     async def add(
         self,
@@ -121,11 +125,11 @@ class StateMerger:
         """Make the names a tree again. Each repair relies on those listed before it."""
         while True:
             if self._parents:
-                await self._revive(self._parents.popitem()[0])
+                await self._revive(self._parents.pop())
             elif self._moved:
-                await self._break_cycle(self._moved.popitem()[0])
+                await self._break_cycle(self._moved.pop())
             elif self._names:
-                location = self._names.popitem()[0]
+                location = self._names.pop()
                 await self._separate(location)
                 await self._limit_copies(location)
             else:
@@ -137,7 +141,7 @@ class StateMerger:
         """Bring a deleted directory back if it has entries."""
         if directory == ROOT_ID or (old := await self.state.family(directory)).members:
             return
-        if await self.state.entries(directory):
+        if await self.state.has_entries(directory):
             family = await self._directory(directory)
             former = family.members[ORIGINAL]
             name = rules.new_name(former.locations[0], self._actor)
@@ -196,11 +200,10 @@ class StateMerger:
                 await self._rename(loser, {at: None})
                 return True
         elif same_access:
-            moves: defaultdict[FileId, dict[Location, Location]] = defaultdict(dict)
-            for location, child in await self.state.entries(loser):
-                moves[child][location] = winner, location[1]
-            for child, names in moves.items():
-                await self._rename(child, names)
+            async for child in self.state.children(loser):
+                locations = (await self.state.file(child)).locations
+                if names := {old: (winner, old[1]) for old in locations if old[0] == loser}:
+                    await self._rename(child, names)
         else:
             return False
         kept, gone = await self.state.file(winner), await self.state.file(loser)
@@ -290,11 +293,12 @@ class StateMerger:
         if new.kind == REG:
             await self._move_contents(family_id, old, new, contents)
         for location, file_id in await self.state.put_family(family_id, old, new):
-            self._names[location] = self._parents[location[0]] = None
+            self._names.add(location)
+            self._parents.add(location[0])
             if new.kind == DIR:
-                self._moved[file_id] = None
+                self._moved.add(file_id)
         if new.kind == DIR and not new.members:
-            self._parents[family_id + ORIGINAL] = None
+            self._parents.add(family_id + ORIGINAL)
 
     async def _move_contents(
         self, family_id: bytes, old: FileFamily, new: FileFamily, contents: Contents

@@ -11,12 +11,14 @@ A *turn* is one pass of applying changes. It removes the receipts of the turn be
 its transactions checks and advances the first item. That fences a second worker.
 """
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from dfs.base.codec import pack, unpack
 from dfs.client.geo.merge.bindings import InodeBinding
 from dfs.client.geo.trees import TreeDraft, prefix_end
 from dfs.errors import Fenced
+from dfs.system.scratch import Scratch, ScratchSet
 from dfs.volume import items
 from dfs.volume.view import Txn
 
@@ -68,17 +70,16 @@ async def read_receipt(volume: TreeDraft, ino: int) -> InodeBinding | None:
     return InodeBinding.decode(ino, b"".join(parts)) if parts[0] else None
 
 
-async def new_receipts(old: TreeDraft, new: TreeDraft) -> list[int]:
-    """The inodes that got receipts between two states of the volume."""
+async def new_receipts(old: TreeDraft, new: TreeDraft) -> Iterable[int]:
+    """The inodes that got receipts between two states of the volume, in order."""
     before, now = [ApplyTurn.decode(await volume.get(TURN_KEY)) for volume in (old, new)]
     if now == before or not now.follows(before):
         return []
-    found = {
-        int.from_bytes(key[-10:-2])
-        async for key, value in new.scan(RECEIPT_KEYS)
-        if now.token != before.token or await old.get(key) != value
-    }
-    return sorted(found)
+    found = ScratchSet[int](Scratch())
+    async for key, value in new.scan(RECEIPT_KEYS):
+        if now.token != before.token or await old.get(key) != value:
+            found.add(int.from_bytes(key[-10:-2]))
+    return found
 
 
 def _key(ino: int, part: int) -> bytes:

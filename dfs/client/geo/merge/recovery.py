@@ -16,6 +16,7 @@ from dfs.client.geo.merge.receipts import TURN_KEY, ApplyTurn, new_receipts, rea
 from dfs.client.geo.merge.records import FAMILY_SIZE, MODE, MTIME, NAME, OWNER, XATTR, Fact
 from dfs.client.geo.merge.removals import RemovedInode, recorded_removals, state_hash
 from dfs.client.posix import acl
+from dfs.system.scratch import ScratchSet
 from dfs.volume.items import DIR, Inode
 
 
@@ -26,14 +27,14 @@ class RecoveryCapture(LocalCapture):
         receipts = await self._valid_receipts()
         for ino in receipts:
             await self._accept_receipt(ino, merger)
-        for ino in sorted(self._suspects.keys() - receipts):
-            if binding := await self._bindings.of_inode(ino):
-                self._suspects[ino] += binding.names
+        for ino in self._suspects:
+            if ino not in receipts and (binding := await self._bindings.of_inode(ino)):
+                self._suspect(ino, binding.names)
                 await self._bindings.replace(binding, await self._trusted_part(binding))
                 merger.changed.add(binding.file_id[:FAMILY_SIZE])
-        removals = recorded_removals(self._bindings.tree)
-        for removed in [each async for each in removals if each.ino in self._suspects]:
-            await self._bind_again(removed, merger)
+        async for removed in recorded_removals(self._bindings.tree):
+            if removed.ino in self._suspects:
+                await self._bind_again(removed, merger)
 
     async def _bind_again(self, removed: RemovedInode, merger: StateMerger) -> None:
         """Bind an unchanged inode whose removal was lost, so that the next turn repeats it."""
@@ -48,19 +49,19 @@ class RecoveryCapture(LocalCapture):
         await self._bindings.replace(None, binding)
         merger.changed.add(file_id[:FAMILY_SIZE])
 
-    async def _valid_receipts(self) -> list[int]:
+    async def _valid_receipts(self) -> ScratchSet[int]:
         """The inodes with receipts that are newer than the bindings, but not than the state."""
         volumes = self._trees.open(self._roots[0]), self._volume
         before, now = [ApplyTurn.decode(await volume.get(TURN_KEY)) for volume in volumes]
+        valid = ScratchSet[int](self._scratch)
         if now.token == before.token and now.transactions < before.transactions:
-            return []
-        valid = []
+            return valid
         for ino in await new_receipts(*volumes):
             if binding := await read_receipt(self._volume, ino):
                 dots = [dot for _, facts in binding.aspects.values() for _, dot in facts]
                 dots += [binding.version.dot] if binding.version else []
                 if all(map(self._actor.seen.covers, dots)):
-                    valid.append(ino)
+                    valid.add(ino)
         return valid
 
     async def _trusted_part(self, binding: InodeBinding) -> InodeBinding | None:

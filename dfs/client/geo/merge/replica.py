@@ -152,7 +152,7 @@ class SiteReplica:
     async def has_work(self) -> bool:
         """Whether `apply` would change the volume."""
         receipts = self._store.open(self._store.root(CAPTURED)).scan(RECEIPT_KEYS)
-        return bool(await anext(receipts, None) or await self.bindings.pending())
+        return bool(await anext(receipts, None) or await self.bindings.count_pending())
 
     async def apply(self, volume: LiveVolume, token: bytes) -> list[str]:
         """Update the volume, and describe the files that do not fit. `token` must be unique."""

@@ -4,34 +4,45 @@ A user who removes one version relies on the others. The capture marks those as 
 at another site may be making the opposite choice.
 """
 
-from collections.abc import Set
+from collections.abc import Iterable
 
 from dfs.client.geo.merge.records import FileId, Location
-from dfs.client.geo.merge.state import SharedState
+from dfs.client.geo.merge.state import NamedFile, SharedState
+from dfs.client.geo.merge.worklist import Worklist
+from dfs.system.scratch import Scratch, ScratchSet, ScratchSorter
 from dfs.volume.items import DIR
 
 
 async def chosen_files(
-    before: SharedState, after: SharedState, removed: Set[Location]
-) -> list[FileId]:
+    before: SharedState, after: SharedState, removed: ScratchSorter[Location]
+) -> Iterable[FileId]:
     """The files that remain of the conflicts in which local programs have removed these names.
 
     A directory stands for all files below it.
     """
-    todo: set[FileId] = set()
-    for location in sorted(removed):
-        contenders = dict(await before.contenders(location))
+    scratch, todo = Scratch(), Worklist[FileId]()
+    gone = ScratchSet[bytes](scratch)
+    in_conflict = ScratchSorter[tuple[Location, list[NamedFile]]](scratch)
+    for location in removed:
+        gone.add(scratch.tag(b"".join(location)))
+        if named := await before.contenders(location):
+            in_conflict.add((location, named))
+    for location, named in in_conflict:
+        contenders = dict(named)
         # An editor that saves by renaming a new file to the name has resolved nothing.
-        if contenders and {*await after.files_at(location)} <= {*contenders.values()}:
+        if {*await after.files_at(location)} <= {*contenders.values()}:
             for at, file_id in contenders.items():
                 # A renamed file is marked already, but the files in a renamed directory are not.
-                if at not in removed or (await after.family(file_id)).kind == DIR:
+                stays = scratch.tag(b"".join(at)) not in gone
+                if stays or (await after.family(file_id)).kind == DIR:
                     todo.add(file_id)
-    files, visited = [], set()
+    files, visited = ScratchSet[FileId](scratch), ScratchSet[FileId](scratch)
     while todo:
         visited.add(file_id := todo.pop())
         if (await after.family(file_id)).kind == DIR:
-            todo |= {child for _, child in await after.entries(file_id)} - visited
+            async for child in after.children(file_id):
+                if child not in visited:
+                    todo.add(child)
         elif await after.find(file_id):
-            files.append(file_id)
-    return sorted(files)
+            files.add(file_id)
+    return files

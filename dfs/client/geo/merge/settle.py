@@ -15,15 +15,28 @@ from dfs.client.geo.merge.records import (
     SharedFile,
 )
 from dfs.client.geo.merge.state import SharedState
+from dfs.system.scratch import Scratch, ScratchSet, ScratchSorter
 from dfs.volume.items import DIR
 
 
-async def settle(state: SharedState, bindings: BindingTable, changed: set[bytes]) -> None:
-    """Bring `BindingTable.pending` up to date after changes of these families."""
-    families = sorted(changed | await bindings.pending())
-    for family_id in families:
-        await _rebind(state, bindings, family_id)
-    await bindings.put_pending({f for f in families if not await _is_shown(state, bindings, f)})
+async def settle(state: SharedState, bindings: BindingTable, changed: ScratchSet[bytes]) -> None:
+    """Bring `BindingTable.pending` up to date after changes of these families.
+
+    The families that were pending are added to `changed`.
+    """
+    with Scratch() as scratch:
+        before, flipped = ScratchSet[bytes](scratch), ScratchSorter[tuple[bytes, bool]](scratch)
+        async for family_id in bindings.each_pending():
+            before.add(family_id)
+            changed.add(family_id)
+        for family_id in changed:
+            await _rebind(state, bindings, family_id)
+        for family_id in changed:
+            pending = not await _is_shown(state, bindings, family_id)
+            if pending != (family_id in before):
+                flipped.add((family_id, pending))
+        for family_id, pending in flipped:
+            await bindings.set_pending(family_id, pending)
 
 
 async def shown_family(state: SharedState, family_id: bytes) -> FileFamily:

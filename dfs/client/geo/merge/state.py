@@ -1,5 +1,7 @@
 """Typed access to a shared state, and the actor that adds changes to it."""
 
+from collections.abc import AsyncIterator
+
 from dfs.base.codec import pack
 from dfs.base.hashing import digest
 from dfs.client.geo.merge.content import StoredContent
@@ -124,6 +126,15 @@ class SharedState:
     async def entries(self, directory: FileId, prefix: bytes = b"") -> list[NamedFile]:
         """The entries of a directory whose names begin with `prefix`."""
         return await self._named(ENTRY_KEYS + directory + prefix)
+
+    async def children(self, directory: FileId) -> AsyncIterator[FileId]:
+        """Yield the file of each entry of a directory, which may have any size."""
+        async for key, _ in self.tree.scan(ENTRY_KEYS + directory):
+            yield key[-ID_SIZE:]
+
+    async def has_entries(self, directory: FileId) -> bool:
+        """Whether a directory has any entry."""
+        return await anext(self.tree.scan(ENTRY_KEYS + directory), None) is not None
 
     async def files_at(self, location: Location) -> list[FileId]:
         """The files with this name. There are several only during a merge."""

@@ -8,6 +8,7 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.chunks.client import ChunkClient
+from dfs.client.data import spill
 from dfs.client.data.contents import chunks_of, scan_extents
 from dfs.client.fsck import fsck
 from dfs.cluster.map import METADATA
@@ -71,6 +72,26 @@ async def test_a_log_does_not_pass_through_the_journal_and_small_files_do():
         assert (await log.inline(), await small.inline()) == (0, 9000)
         assert journal_bytes(world) - before < 9000 + 2000
         assert fs.files.statistics()["spilled"] == 20 * 4096
+
+
+async def test_scattered_pages_go_into_small_chunks_and_survive_a_power_loss(monkeypatch):
+    monkeypatch.setattr(spill, "MAX_SHARED", 8 * 4096)
+    async with writing() as (world, fs, (table, *_)):
+        await table.sync(bytes(50 * 4096))
+        await trio.sleep(1)
+        before = journal_bytes(world)
+        for n in Random(1).sample(range(0, 48, 2), 20):
+            await table.sync(Random(n).randbytes(4096), n * 4096)
+        await table.sync(b"too short", 49 * 4096)
+        await trio.sleep(0.7)
+        assert await table.inline() == len(b"too short")
+        assert 0 < journal_bytes(world) - before < 0.05 * 20 * 4096
+        found = await fs.session.read(lambda txn: scan_extents(txn, table.ino, 0, 1 << 30))
+        assert {e.chunk_length // 4096 for e in found if e.chunk_id} == {50, 8, 4}
+        for machine in world.machines:
+            machine.crash()
+        for machine in world.machines:
+            await machine.start()
 
 
 async def test_files_that_are_written_together_share_no_chunk():

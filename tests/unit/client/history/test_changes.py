@@ -1,15 +1,26 @@
 """What differs between two states, as paths."""
 
 import os
+from functools import partial
 from random import Random
 
 import pytest
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.history.changes import changes_between
+from dfs.client import states
+from dfs.client.history.changes import changes_between, pinned_changes
 from dfs.client.history.versions import ATTRIBUTES, CHANGED, CREATED, REMOVED, RENAMED
 from dfs.client.paths import resolve_parent
+from dfs.client.registry import open_registry
+from dfs.errors import NotFound
+from dfs.volume.items import Inode
 from tests.unit.client.history.support import past
+from tests.unit.client.tiny_pages import count_instances, use_tiny_pages
+
+
+@pytest.fixture(autouse=True)
+def tiny_pages(monkeypatch):
+    use_tiny_pages(monkeypatch)
 
 
 def text(names):
@@ -151,3 +162,33 @@ async def test_the_changes_turn_the_first_state_into_the_second(seed):
         assert {c.path for c in changes if c.what == CHANGED} <= {
             tuple(filter(None, path.encode().split(b"/"))) for path in after if path not in known
         }
+
+
+@pytest.mark.full
+async def test_a_comparison_holds_few_inodes_and_pins_a_state_that_expires():
+    async with past() as p, p.open() as v:
+        for n in range(60):
+            await v.fs.mkdir(ROOT_INO, b"%d" % n, 0o755)
+        first = await p.keep("first")
+        for n in range(60):
+            await v.fs.setattr((await v.stat(str(n))).ino, mode=0o700)
+            await v.fs.rename(ROOT_INO, b"%d" % n, ROOT_INO, b"new%d" % n)
+        await v.fs.session.sync()
+        session, alive, counts, pinned = await p.session(), count_instances(Inode), [], []
+        fetch = session.fetch
+
+        async def snapshots():
+            async with open_registry(p.cluster) as volumes:
+                return await volumes.read(partial(states.count, volume_id=session.volume))
+
+        async def fetch_if_pinned(hashes):
+            pinned.append(await snapshots() > 1)
+            if not pinned[-1]:
+                raise session.unreadable("a node", NotFound("collected"))
+            await fetch(hashes)
+
+        session.fetch = fetch_if_pinned
+        found = await pinned_changes(session, "v", first, None, lambda *_: counts.append(alive()))
+        assert [change.what for change in found] == [RENAMED, ATTRIBUTES] * 60
+        assert max(counts) < 40
+        assert (pinned[:2], await snapshots()) == ([False, True], 1)

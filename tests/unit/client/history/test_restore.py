@@ -15,6 +15,12 @@ from dfs.volume import commitsize, items
 from dfs.volume.items import DIR
 from tests.unit.client.history.sample_tree import BIG, described, fill, sound
 from tests.unit.client.history.support import past
+from tests.unit.client.tiny_pages import use_tiny_pages
+
+
+@pytest.fixture(autouse=True)
+def tiny_pages(monkeypatch):
+    use_tiny_pages(monkeypatch)
 
 
 def refuse(path, error):

@@ -3,10 +3,12 @@
 import contextlib
 import errno
 from random import Random
+from unittest.mock import AsyncMock
 
 import pytest
 
 from dfs.base.formatting import local_time
+from dfs.client.data.contents import scan_extents
 from dfs.client.fsck import fsck
 from dfs.client.history import salvage
 from dfs.client.history.restore_points import current_state, read_restore_points
@@ -19,7 +21,7 @@ from dfs.cluster.map import METADATA
 from dfs.errors import Corrupt, DfsError, FsError, InUse
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
-from dfs.volume import items, tree
+from dfs.volume import extents, items, tree
 from dfs.volume.nodecache import NodeCache
 from tests.support.plugins.tiers import tiered
 from tests.unit.client.history.support import past
@@ -292,6 +294,79 @@ async def test_a_volume_of_which_nothing_is_left_is_not_replaced_by_an_empty_one
                 await fsck(p.cluster, "v", repair=repair)
         monkeypatch.undo()
         assert (await fsck(p.cluster, "v", repair=True)).status == 1  # the journal had it
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("lost", ["root", "leaf", "leaf, not repeated", "leaf and journal"])
+async def test_a_salvage_holds_only_the_lost_part_of_a_large_file(lost, monkeypatch):
+    step, count, held = items.MAX_EXTENT // 4, 3000, []
+
+    class Measured(salvage.Salvage):
+        def prove(self, salt):
+            held.append(len(self._content))
+            return super().prove(salt)
+
+        def reconcile(self, state):
+            held.append(len(self._content))
+            return super().reconcile(state)
+
+    async def put(v, numbers, data):
+        wanted = [extents.inline(n * step, data).put(ino) for n in numbers]
+        await v.fs.session.transact(lambda txn: txn.extend(wanted))
+        await v.fs.session.commit_pending()
+
+    monkeypatch.setattr(salvage, "Salvage", Measured)
+    if lost == "leaf and journal":
+        monkeypatch.setattr(salvage, "read_backlog", short_backlog)
+    elif lost == "leaf, not repeated":
+        monkeypatch.setattr(salvage._Job, "_repeat_checkpoint", AsyncMock(return_value=False))
+    async with past() as p:
+        async with p.open() as v:
+            await v.write_bytes("large", b"")
+            ino = (await v.stat("large")).ino
+            await v.fs.setattr(ino, size=count * step)
+            await put(v, range(count), b"old" * 30)
+            await p.keep()
+            await put(v, [1500], b"new" * 30)
+        root, nodes = await newest(p)
+        await lose(p, root if lost == "root" else leaf(nodes, items.extent_key(ino, 1500 * step)))
+        done = await fsck(p.cluster, "v", repair=True)
+        assert done.status == 1, done.lines()
+        assert max(held) < count / 8
+        reverted = lost == "leaf and journal"
+        assert [(x.path, x.what) for x in done.older] == [("/large", "data")] * reverted
+        async with p.open() as v:
+            found = await v.fs.session.read(lambda txn: scan_extents(txn, ino, 0, count * step))
+        assert len(found) == count
+        assert [e.offset for e in found if e.data != b"old" * 30] == [1500 * step] * (not reverted)
+
+
+@pytest.mark.full
+async def test_a_salvage_does_not_rely_on_nodes_that_a_checkpoint_replaces_meanwhile(monkeypatch):
+    build = salvage._Job._build
+
+    async def overtaken(job, scan):
+        monkeypatch.undo()
+        built = await build(job, scan)
+        await job._session.transact(lambda txn: txn.delete(key))
+        await job._session.commit_pending()
+        await current_state(p.cluster, job._session.volume)
+        await lose(p, leaf(nodes, key))  # as GC would
+        return built
+
+    monkeypatch.setattr(salvage, "read_backlog", short_backlog)
+    monkeypatch.setattr(salvage._Job, "_build", overtaken)
+    async with past() as p:
+        async with p.open() as v:
+            for number in range(30):
+                await v.write_bytes(f"{number}", bytes(4000))
+            await p.keep()
+            await v.write_bytes("29", b"x" * 4000)
+            key, last = [items.extent_key((await v.stat(name)).ino, 0) for name in ("12", "29")]
+        _, nodes = await newest(p)
+        await lose(p, leaf(nodes, last))
+        assert (await fsck(p.cluster, "v", repair=True)).status == 1
+        assert (await fsck(p.cluster, "v")).status == 0
 
 
 async def change(v, random, names):

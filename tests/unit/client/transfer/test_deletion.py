@@ -8,6 +8,12 @@ import pytest
 from dfs.cli.runner import run
 from dfs.client.transfer.exclusions import ExcludePatterns
 from dfs.client.transfer.local import LocalTree
+from tests.unit.client.tiny_pages import use_tiny_pages
+
+
+@pytest.fixture(autouse=True)
+def tiny_pages(monkeypatch):
+    use_tiny_pages(monkeypatch)
 
 
 def create(*names):

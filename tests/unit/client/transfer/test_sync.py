@@ -24,10 +24,16 @@ from dfs.client.transfer.sync import TreeSync
 from dfs.errors import FsError, InvalidArgument
 from tests.support.workloads.randomtrees import differences, mutate, paths
 from tests.unit.client.support import filesystem, names, new_leader
+from tests.unit.client.tiny_pages import use_tiny_pages
 
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="changes owners")
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 6))]
 SEEDS += [pytest.param(seed, marks=pytest.mark.slow) for seed in range(6, 60)]
+
+
+@pytest.fixture(autouse=True)
+def tiny_pages(monkeypatch):
+    use_tiny_pages(monkeypatch)
 
 
 class Recorder:

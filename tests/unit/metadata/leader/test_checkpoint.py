@@ -126,12 +126,12 @@ async def test_a_slice_that_needs_more_memory_gets_it(monkeypatch):
     effects = [(PUT, extent_key(7, n), encode_inline(bytes(200))) for n in range(3000)]
     root, _ = await build_tree(blobs, b"", SALT, [data(effects)])
     monkeypatch.setattr(checkpoint, "CACHE_BYTES", 100_000)
-    everything = (DELETE_RANGE, group(7, EXTENT), group_end(group(7, EXTENT)))
-    emptied, _ = await build_tree(blobs, root, SALT, [data([everything, effect(r)])])
-    assert emptied != root
+    scattered = [(DELETE, extent_key(7, n)) for n in range(0, 3000, 10)]
+    thinned, _ = await build_tree(blobs, root, SALT, [data([*scattered, effect(r)])])
+    assert thinned != root
     monkeypatch.setattr(checkpoint, "ROUNDS", 1 << 30)  # a mutant: it gets none
     with pytest.raises(AssertionError, match="again and again"):
-        await build_tree(blobs, root, SALT, [data([everything])])
+        await build_tree(blobs, root, SALT, [data(scattered)])
 
 
 @pytest.mark.full

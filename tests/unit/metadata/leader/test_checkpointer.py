@@ -112,8 +112,9 @@ async def test_a_failed_checkpoint_is_retried(monkeypatch):
 
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", [False, True], ids=["right", "mutant"])
-async def test_commits_that_outrun_checkpoints_are_slowed(monkeypatch, mutant):
-    monkeypatch.setattr(checkpointer, "CHECKPOINT_BYTES", 2000)
+@pytest.mark.parametrize("limit", [("CHECKPOINT_BYTES", 2000), ("WINDOW_NAMES", 40)])
+async def test_commits_that_outrun_checkpoints_are_slowed(monkeypatch, mutant, limit):
+    monkeypatch.setattr(checkpointer, *limit)
     if mutant:  # nothing slows them
         monkeypatch.setattr(throttle, "STALL_AT", 1 << 30)
     may_fold = trio.Event()
@@ -132,7 +133,8 @@ async def test_commits_that_outrun_checkpoints_are_slowed(monkeypatch, mutant):
             return (trio.current_time() - began) / count
 
         assert await commits(20) < 0.1
-        await commits(150)  # some 60 bytes each: more than three times 2000
+        await commits(150)  # some 60 bytes each: more than three times the limit
+        await trio.sleep(2)  # until the checkpoint has begun
         took = await commits(5)
         assert (1 <= took < 1.5) == (not mutant), took  # slowed, not stopped
         may_fold.set()

@@ -53,3 +53,14 @@ def test_checkpoints_cover_entries_but_not_each_other():
     assert (tail.uncovered, tail.uncovered_bytes) == (1, len(DATA))
     tail.cover(4)
     assert (tail.uncovered, tail.uncovered_bytes) == (0, 0)
+
+
+def test_checkpoint_frees_the_entries_that_it_covers(monkeypatch):
+    monkeypatch.setattr(module, "RESTING_BYTES", 2 * len(DATA))
+    tail = JournalTail()
+    for seq in range(1, 10):
+        tail.append(seq, DATA)
+    tail.cover(4)
+    assert len(tail) == len(tail.between(4, 9)) == 5
+    tail.cover(9)
+    assert len(tail) == 2

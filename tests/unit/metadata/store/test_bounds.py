@@ -15,6 +15,7 @@ from dfs.metadata.store import bloom
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.filters import MAX_BITS, MIN_BITS, allocate
 from dfs.metadata.store.options import LsmOptions
+from dfs.metadata.store.table import FILTER_BLOCK
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.processes import SimProcesses
 
@@ -66,7 +67,8 @@ async def test_memory_stays_within_the_budget_whatever_the_size():
         assert memory["cache"] <= options.cache_bytes
         assert memory["memtables"] <= options.memtable_bytes * (options.max_frozen + 2)
         tables = [t for r in store._state.runs for t in r.tables]
-        assert memory["indexes"] == sum(t.index.size for t in tables if t.index is not None)
+        filters = FILTER_BLOCK * sum(len(t.filter or ()) for t in tables)
+        assert memory["indexes"] == filters + sum(t.index.size for t in tables if t.index)
         assert memory["indexes"] <= options.index_bytes + 20_000  # always the one in use
 
     random = Random(1)

@@ -183,3 +183,11 @@ def test_the_stored_format():
     for damaged in (stored[:-1], b"\x01", b"\x96\x02" + stored[2:]):
         with pytest.raises(Corrupt):
             AccessKey.decode(damaged)
+
+
+def test_the_gateway_forgets_keys_that_are_no_longer_used(site):
+    other = tuple(line.split("=")[1] for line in command("key", "add", "alice").split())
+    site.caller(other)
+    site.now += 60
+    site.caller()
+    assert list(site.gate._keys._cached) == [site.key[0]]

@@ -1,19 +1,31 @@
 """Listings, compared with a sorted list."""
 
 from random import Random
+from unittest import mock
 
 import pytest
+import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.paths import write_path
-from dfs.s3.store import name_index
+from dfs.errors import DiskFull
+from dfs.s3.store import name_index, sorted_names
 from dfs.s3.store.objects import ALWAYS
 from dfs.s3.store.tree import ObjectTree
+from dfs.system.scratch import Scratch
 from tests.support.plugins.tiers import tiered
 from tests.unit.client.support import VOLUME, new_leader
+from tests.unit.client.tiny_pages import use_tiny_pages
 from tests.unit.s3.store.support import listed, open_bucket, put, refused
 
 DELIMITERS = [b"", b"", b"/", b"/", b"-", b"a", b"/a", b"a/", "é".encode()]
+
+
+@pytest.fixture(autouse=True)
+def tiny_pages(monkeypatch):
+    use_tiny_pages(monkeypatch)
+    monkeypatch.setattr(sorted_names, "LEAF", 1)
+    monkeypatch.setattr(sorted_names, "RESIDENT", 1)
 
 
 def random_key(random):
@@ -100,3 +112,40 @@ async def test_deleting_page_by_page_takes_linear_work(restart, monkeypatch):
             after = b"" if restart else page.next_after
         assert await listed(bucket) == []
         assert len(work) < 6 * count
+
+
+async def test_an_index_survives_cancellations_and_a_full_disk_and_holds_few_names(monkeypatch):
+    monkeypatch.setattr(name_index, "SMALL", 2)
+    monkeypatch.setattr(name_index, "RUN", 4)
+    keys, scan, scans = sorted(b"%d" % n for n in range(40)), name_index._scan, []
+
+    def scan_and_cancel(*args):
+        scans.append(scope.cancel())
+        return scan(*args)
+
+    async with open_bucket(new_leader()) as bucket:
+        for key in keys:
+            await put(bucket, key)
+        with (
+            mock.patch.object(Scratch, "execute", side_effect=DiskFull("full")),
+            pytest.raises(DiskFull),
+        ):
+            await bucket._indexes.get(ROOT_INO)
+        monkeypatch.setattr(name_index, "_scan", scan_and_cancel)
+        for _ in range(15):
+            with trio.CancelScope() as scope:
+                index = await bucket._indexes.get(ROOT_INO)
+        assert (await listed(bucket), len(scans)) == (keys, 12)
+        assert sum(map(len, index._names._resident.values())) < 4
+
+
+async def test_an_unused_index_does_not_collect_more_changes_than_it_has_names(monkeypatch):
+    monkeypatch.setattr(name_index, "SMALL", 2)
+    async with open_bucket(new_leader()) as bucket:
+        indexes = name_index.NameIndexes(bucket.fs.session)
+        for n in range(12):
+            await bucket.fs.mkdir(ROOT_INO, b"%d" % n, 0o755)
+            if n == 2:
+                await indexes.get(ROOT_INO)
+                assert indexes._cached
+        assert not indexes._cached

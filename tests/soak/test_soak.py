@@ -1,0 +1,131 @@
+"""An hour of mixed work, during which every process must level off; see `README.md`."""
+
+import contextlib
+import os
+import time
+from pathlib import Path
+from unittest import mock
+
+import httpx
+import pytest
+
+from dfs.admin.mounts import KEPT_LOGS, servers_of, serving
+from tests.soak import readings
+from tests.soak.levels import MIB, WINDOWS, Reading, leaks, levels
+from tests.soak.workload import HOME, TIMEOUT, SoakWorkload
+from tests.support.census import leaked_objects
+from tests.support.clusters.localcluster import ROLES, ROOT, LocalCluster
+from tests.support.plugins.watchdog import SOAK_LIMIT
+from tests.support.services import csidriver
+from tests.support.services.dashboardserver import DashboardServer
+from tests.support.services.s3gateway import GatewayProcess, add_user
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.mount, pytest.mark.slow]
+
+SECONDS = int(os.environ.get("DFS_SOAK_SECONDS", "3600"))
+CORES = float(os.environ.get("DFS_SOAK_CORES", "0.25"))
+MAX_PAUSE = 30  # seconds, so that the gateway keeps its session
+CENSUSES = max(4, SECONDS // 300)
+STRIDE = 2  # cycles between censuses; odd and even cycles differ
+
+
+class SoakRun:
+    """The long-lived processes, which `stack` ends."""
+
+    def __init__(self, base, stack):
+        self.base = base
+        self.cluster = cluster = LocalCluster(base)
+        stack.callback(cluster.destroy)
+        cluster.init()
+        path = f"{Path(__file__).parent / 'probe'}:{ROOT}"
+        with mock.patch.dict(cluster.env, PYTHONPATH=path, DFS_CENSUS=str(base)):
+            cluster.up().dfs("volume", "create", "--history", "none", HOME)
+            options = ("--hard", "--cache", 4)
+            plain = cluster.mount(HOME, base / "plain", *options)
+            surviving = cluster.mount(HOME, base / "surviving", "--survive", *options)
+            gateway = stack.enter_context(GatewayProcess(cluster))
+            dashboard = stack.enter_context(DashboardServer(cluster))
+            self.driver = driver = stack.enter_context(csidriver.running(base, cluster))
+        self.pids = {f"{n}-{role}": cluster.pid(n, role) for n in cluster.nodes for role in ROLES}
+        self.pids |= {
+            "mount": serving(plain)[0],
+            "supervisor": serving(surviving)[0],
+            "gateway": gateway.process.pid,
+            "dashboard": dashboard.process.pid,
+            "csi": driver.process.pid,
+            "mount-service": driver.mounts.process.pid,
+        }
+        s3 = gateway.client(add_user(cluster, "soak", "--admin"))
+        self.work = SoakWorkload(cluster, (plain, surviving), s3, dashboard, driver)
+        self._began, self._setup_cpu = time.monotonic(), self._cpu()
+
+    def elapsed(self):
+        return time.monotonic() - self._began
+
+    def _cpu(self):
+        return readings.cpu_seconds([os.getpid(), *self.pids.values()]) + self.work.unmounted_cpu
+
+    def paced_cycle(self):
+        self.work.cycle()
+        cpu = self._cpu() - self._setup_cpu
+        time.sleep(min(MAX_PAUSE, max(0, cpu / CORES - self.elapsed())))
+        print(f"cycle {self.work.cycles}: {self.elapsed():.0f} s, {cpu:.0f} s of CPU", flush=True)
+
+    def census(self):
+        pids = dict(self.pids)
+        (pids["surviving mount"],) = servers_of(pids.pop("supervisor"))
+        return {name: readings.request_census(pid, self.base) for name, pid in pids.items()}
+
+    def sample(self):
+        cluster, found, statuses = self.cluster, {}, {}
+
+        def all_answered():
+            statuses.update(cluster.node_status())
+            return len(statuses) == len(cluster.nodes)
+
+        wait_until(all_answered, TIMEOUT, "all metadata nodes report their status")
+        caches = {f"{node}-metadata": readings.store_caches(s) for node, s in statuses.items()}
+        for name, pid in self.pids.items():
+            found |= readings.read_process(name, pid, *caches.get(name, ()))
+        for node, status in statuses.items():
+            url = f"http://{status['metrics']}/metrics"
+            page = httpx.get(url, timeout=TIMEOUT, trust_env=False).raise_for_status().text
+            found[f"{node}-metadata", "metric series"] = Reading(page.count("\n"))
+        tops = [*cluster.dir.glob("node*/*/"), cluster.dir / "log", cluster.dir / "run"]
+        for top in (*tops, self.driver.mounts.secrets):
+            found |= readings.read_directory(str(top.relative_to(self.base)), top)
+        return found | readings.read_directory("state", self.driver.mounts.state, KEPT_LOGS + 1)
+
+
+def test_every_process_levels_off(tmp_path, request):
+    if watchdog := request.config.pluginmanager.get_plugin("watchdog"):
+        watchdog.allow(request.node.nodeid, SECONDS + SOAK_LIMIT)
+    with contextlib.ExitStack() as stack:
+        run, censuses, samples = SoakRun(tmp_path, stack), [], []
+        # A census collects reference cycles, which would hide their memory. It ends first.
+        for _ in range(CENSUSES):
+            for _ in range(STRIDE):
+                run.paced_cycle()
+            censuses.append(run.census())
+        objects = {
+            (name, what): counts
+            for name in censuses[0]
+            for what, counts in leaked_objects([c[name] for c in censuses]).items()
+        }
+        print("leaked objects:", *objects.items(), sep="\n  ", flush=True)
+        while run.elapsed() < SECONDS or len(samples) < WINDOWS:
+            run.paced_cycle()
+            samples.append(run.sample())
+        print_levels(samples)
+        run.work.verify()
+        logs = [log.name for log in tmp_path.glob("*/log/*") if b"Traceback" in log.read_bytes()]
+        assert (objects, leaks(samples), logs) == ({}, {}, [])
+
+
+def print_levels(samples):
+    print("The floor in each window without caches, and the peak with them; sizes are in MiB.")
+    for (subject, kind), floors in sorted(levels(samples).items()):
+        peak = max(sample[subject, kind].value for sample in samples)
+        unit = MIB if kind in ("memory", "disk") else 1
+        print(f"{subject:28} {kind:14}", *(f"{round(n / unit, 1):7g}" for n in (*floors, peak)))

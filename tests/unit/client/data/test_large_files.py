@@ -1,0 +1,167 @@
+"""No step of an operation on a large file reads more than a few of its extents."""
+
+import contextlib
+import errno
+from functools import cache
+from random import Random
+
+import pytest
+import trio
+
+from dfs.client.data import contents
+from dfs.client.locations import first_chunks
+from dfs.client.transfer.remote import _Content
+from dfs.errors import FsError
+from dfs.metadata.leader.checkpoint import build_tree
+from dfs.volume import entries, extents, items, tree
+from dfs.volume.items import MAX_EXTENT
+from dfs.volume.view import NodeCache, View
+from tests.unit.client.support import PARAMS, VOLUME, filesystem, new_leader
+
+INO, COUNT, SALT = 77, 20_000, PARAMS["salt"]
+SIZE = COUNT * MAX_EXTENT
+CACHE = 1 << 20  # bytes; a third of the file's tree nodes
+
+
+@pytest.fixture(autouse=True)
+def read_ahead_that_suits_the_cache(monkeypatch):
+    monkeypatch.setattr(tree, "FURTHEST", 8)
+
+
+@cache
+def planted():
+    """The tree of a dense file of 78 GiB, whose chunks do not exist."""
+    extent = items.encode_chunk(MAX_EXTENT, b"c" * 32, 0, MAX_EXTENT)
+    inode = items.Inode(items.REG, 0o644, size=SIZE, parent=1, dataver=1)
+    data = [(items.extent_key(INO, at), extent) for at in range(0, SIZE, MAX_EXTENT)]
+    return tree.build([(items.inode_key(INO), inode.encode()), *data], SALT)
+
+
+class CountedNodes(dict):
+    """Stored tree nodes, of which only `left` more may be fetched."""
+
+    left = 1000
+
+    def __getitem__(self, name):
+        self.left -= 1
+        assert self.left >= 0, "too many tree nodes were fetched"
+        return super().__getitem__(name)
+
+
+@contextlib.asynccontextmanager
+async def large_file(*, leased=False):
+    leader = new_leader()
+    leader.delegates = leased
+    leader.volumes[VOLUME].root, leader.blobs.stored = planted()[0], CountedNodes(planted()[1])
+    async with filesystem(leader, delegate=leased) as fs:
+        handle = await fs.open(INO, writable=True)
+        for _ in range(10):  # A client that keeps writing asks for the lease.
+            await fs.setattr(INO, mode=0o644)
+            await trio.sleep(0.05)
+        assert fs.session.has_write_lease(INO) == leased
+        fs.session.nodes.clear()
+        fs.session.nodes.budget, fs.session.nodes._compress = CACHE, None
+        yield leader, fs, handle
+
+
+async def test_seeking_a_hole_needs_no_room_for_the_whole_file():
+    async with large_file() as (leader, fs, handle):
+        leader.blobs.stored.left = 2 * len(planted()[1])
+        assert await fs.find_hole(handle, 5) == SIZE
+        await fs.clear(handle, 600 * MAX_EXTENT + 1, 600 * MAX_EXTENT + 2)
+        assert await fs.find_hole(handle, 5) == 600 * MAX_EXTENT + 1
+
+
+async def test_a_comparison_with_a_sparse_file_seeks_through_a_dense_one_once():
+    async with large_file() as (leader, fs, handle):
+        leader.blobs.stored.left = 2 * len(planted()[1])
+        content = _Content(fs, await fs.getattr(INO), handle)
+        for at in range(5):
+            assert await content.next_data(at) == (at, SIZE)
+
+
+async def test_the_search_for_a_few_chunks_stops_when_it_has_them():
+    async with large_file() as (leader, fs, _):
+        assert await first_chunks(fs.session, INO, 2) == [b"c" * 32]
+        leader.blobs.stored.left = 50
+        assert await first_chunks(fs.session, INO, 1) == [b"c" * 32]
+
+
+@pytest.mark.parametrize("size", [3, 9, SIZE // 20 + 1])
+async def test_a_truncation_during_a_seek_ends_it(size, monkeypatch):
+    async with large_file() as (_, fs, handle):
+        find = type(fs.ranges).find
+
+        async def overtaken(*args):
+            first_page = await find(*args)
+            await fs.setattr(INO, size=size)
+            return first_page
+
+        monkeypatch.setattr(type(fs.ranges), "find", overtaken)
+        if size > 5:
+            assert await fs.find_hole(handle, 5) == size
+        else:
+            with pytest.raises(FsError) as caught:
+                await fs.find_hole(handle, 5)
+            assert caught.value.errno == errno.ENXIO
+
+
+@pytest.mark.parametrize("leased", [False, True])
+@pytest.mark.parametrize("how", ["truncate", "punch"])
+async def test_neither_a_seek_nor_a_checkpoint_reads_removed_extents(how, leased):
+    async with large_file(leased=leased) as (leader, fs, handle):
+        await (fs.setattr(INO, size=9) if how == "truncate" else fs.clear(handle, 9, SIZE))
+        await fs.write(handle, SIZE, b"x")
+        await fs.fsync(handle)
+        leader.blobs.stored.left = 40
+        assert await fs.find_hole(handle, 0) == 9
+        assert await fs.find_data(handle, 9) == SIZE
+        log = [e for e in leader.volumes[VOLUME].log if entries.decode(e).kind == entries.DATA]
+        leader.blobs.stored.left = 15
+        root, _ = await build_tree(leader.blobs, planted()[0], SALT, log)
+        assert leader.blobs.stored.keys() - planted()[1].keys() == {root}
+        leader.blobs.stored.left, fs.session.nodes.budget = 1000, 64 << 20
+        content = await fs.session.read(lambda txn: list(txn.view.scan()))
+        assert root == tree.build(content, SALT)[0]
+
+
+@pytest.mark.parametrize("leased", [False, True])
+async def test_scattered_writes_are_one_transaction_however_small_the_cache(leased, monkeypatch):
+    monkeypatch.setattr(contents, "REACH", 16 * MAX_EXTENT)
+    places = [n * MAX_EXTENT + 5 for n in sorted(Random(1).sample(range(COUNT), 200))]
+    async with large_file(leased=leased) as (leader, fs, handle):
+        for at in places:
+            await fs.write(handle, at, b"%20d" % at)
+        leader.blobs.gets = 0
+        await fs.fsync(handle)
+        assert leader.blobs.gets < 30
+        assert (await fs.getattr(INO)).dataver == 2
+        for at in places:
+            found = await fs.session.read(
+                lambda t, at=at: contents.find_extents(t, INO, at, at + 1)
+            )
+            assert found[0].end == at
+            assert found[-1] == extents.inline(at, b"%20d" % at)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_lookup_that_is_repeated_sees_later_changes_and_trees(seed, monkeypatch):
+    monkeypatch.setattr(contents, "REACH", 100)
+    random, view = Random(seed), View(NodeCache(), b"", 0, SALT)
+
+    def writes():
+        ends = iter(sorted(random.sample(range(1000), 2 * random.randrange(2, 30))))
+        return [extents.inline(at, random.randbytes(next(ends) - at)) for at in ends]
+
+    lookup, new = contents.ScatteredLookup(INO), writes()
+    for seq in range(1, 20):
+        old, txn = extents.decode(view.scan()), view.begin()
+        found, _ = lookup.find(txn, new)
+        assert extents.plan_write(INO, found, new) == extents.plan_write(INO, old, new)
+        assert items.group(INO, items.EXTENT) in txn.groups
+        cut = extents.plan_truncate(INO, old, random.randrange(1000))
+        view.apply_effects(seq, extents.plan_write(INO, old, writes()) if seq % 3 else cut)
+        if not seq % 4:
+            root, nodes = tree.build(view.scan(), SALT, 256)
+            view.nodes.add(nodes)
+            view.rebase(root, seq)
