@@ -18,11 +18,13 @@ _numbers = itertools.count()
 
 def pytest_collection_modifyitems(items):
     """On pyfuse3, skip the tests that are marked for the kernel transport only."""
-    if transport.default_transport() == transport.KERNEL:
-        return
+    on_pyfuse3 = transport.default_transport() != transport.KERNEL
     for item in items:
         if mark := item.get_closest_marker("kernel_transport"):
-            item.add_marker(pytest.mark.skip(reason=mark.args[0]))
+            if not mark.args:
+                raise pytest.UsageError(f"{item.nodeid}: give the mark `kernel_transport` a reason")
+            if on_pyfuse3:
+                item.add_marker(pytest.mark.skip(reason=mark.args[0]))
 
 
 def pytest_generate_tests(metafunc):

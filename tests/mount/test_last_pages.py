@@ -65,7 +65,7 @@ def test_a_flush_is_confirmed_only_with_all_pages(mount):
         assert m.other("sum", "mapped") == "160"
 
 
-@pytest.mark.kernel_transport
+@pytest.mark.kernel_transport("pyfuse3 cannot tell written-back pages from a write(2)")
 def test_a_failed_commit_does_not_make_the_kernel_drop_later_pages(mount):
     m = mount()
     with dirty_pages(m) as writer:
