@@ -156,7 +156,7 @@ fi
 
 # A CI service may keep only the end of the output, so the errors and the failed tests are repeated there.
 for name in "${failed[@]}"; do
-    [ ! -f "$logs/$name" ] || grep -aE '^(E  |FAILED |ERROR |\S+\.py:[0-9]+: )' "$logs/$name" | cut -c -300 | tail -n 30
+    [ ! -f "$logs/$name" ] || grep -aE '^(E  |FAILED |ERROR[ :]|INTERNALERROR>|\S+\.py:[0-9]+: )' "$logs/$name" | cut -c -300 | tail -n 30
 done
 printf '\nFinished after:\n'
 printf '%s\n' "${summary[@]}"
