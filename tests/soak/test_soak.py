@@ -1,6 +1,7 @@
 """An hour of mixed work, during which every process must level off; see `README.md`."""
 
 import contextlib
+import json
 import os
 import time
 from pathlib import Path
@@ -75,7 +76,14 @@ class SoakRun:
     def census(self):
         pids = dict(self.pids)
         (pids["surviving mount"],) = servers_of(pids.pop("supervisor"))
-        return {name: readings.request_census(pid, self.base) for name, pid in pids.items()}
+        found = {name: readings.request_census(pid, self.base) for name, pid in pids.items()}
+        return self._record("censuses", found)
+
+    def _record(self, name, found):
+        line = {"cycle": self.work.cycles, "seconds": self.elapsed(), "found": list(found.items())}
+        with (self.base / f"{name}.jsonl").open("a") as file:
+            print(json.dumps(line), file=file)
+        return found
 
     def sample(self):
         cluster, found, statuses = self.cluster, {}, {}
@@ -95,7 +103,8 @@ class SoakRun:
         tops = [*cluster.dir.glob("node*/*/"), cluster.dir / "log", cluster.dir / "run"]
         for top in (*tops, self.driver.mounts.secrets):
             found |= readings.read_directory(str(top.relative_to(self.base)), top)
-        return found | readings.read_directory("state", self.driver.mounts.state, KEPT_LOGS + 1)
+        found |= readings.read_directory("state", self.driver.mounts.state, KEPT_LOGS + 1)
+        return self._record("samples", found)
 
 
 def test_every_process_levels_off(tmp_path, request):
@@ -107,6 +116,7 @@ def test_every_process_levels_off(tmp_path, request):
         for _ in range(CENSUSES):
             for _ in range(STRIDE):
                 run.paced_cycle()
+                run.sample()
             censuses.append(run.census())
         objects = {
             (name, what): counts
