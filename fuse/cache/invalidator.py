@@ -46,6 +46,7 @@ class Invalidator:
         """Start the thread; the two invalidation functions are those of a `FuseTransport`."""
         self.device = -1  # the mount's, once there is one; before that nothing is pruned
         self._notify_prune = prune
+        self._prune_refused = False
         self._to_prune: list[int] = []
         self._limit = limit
         self._inode = invalidate_inode
@@ -98,7 +99,7 @@ class Invalidator:
     @property
     def can_prune(self) -> bool:
         """Whether `prune` is believed to work; only its first use reveals an old kernel."""
-        return self.device >= 0
+        return self.device >= 0 and not self._prune_refused
 
     def prune(self, inos: list[int]) -> None:
         """Queue the eviction of those inodes that are unused, at the lowest priority.
@@ -106,7 +107,7 @@ class Invalidator:
         The request is dropped if too many inodes are already waiting.
         """
         with self._condition:
-            if self.device >= 0 and len(self._to_prune) <= PRUNE_LATER:
+            if self.can_prune and len(self._to_prune) <= PRUNE_LATER:
                 self._to_prune += inos
                 self._condition.notify()
 
@@ -297,5 +298,5 @@ class Invalidator:
                     e.strerror,
                 )
             with self._condition:
-                self.device = -1
+                self._prune_refused = True  # `extend` still needs the device.
                 self._to_prune = []

@@ -1,6 +1,7 @@
 """The memory of a mount and its nodes does not grow with the number of files that they have seen."""
 
 import json
+import mmap
 import os
 import platform
 import statistics
@@ -85,6 +86,33 @@ def test_a_kernel_without_prune_support_is_asked_only_once(mount):
     assert m.unmount() == 0
 
 
+@pytest.mark.kernel_transport("pyfuse3 delivers no locks")
+def test_a_kernel_without_prune_support_still_gets_new_sizes_after_a_lock(mount):
+    m = mount("few", "deaf")
+    files(m.path, 0, 300, "make")
+    wait_until(lambda: "cannot be asked" in m.log.read_text(), 30, "the kernel refuses to prune")
+    (m.path / "log").write_text("one")
+    with (m.path / "log").open("r+b", buffering=0) as log:
+        assert m.other("append", "log", "-two") == m.other("rename", "log", "moved") == "ok"
+        m.other("hear")
+        subprocess.run(["flock", m.path / "lock", "true"], check=True)
+        os.pwritev(log.fileno(), [b"-three"], -1, os.RWF_APPEND)
+        os.fsync(log)
+    assert m.other("read", "moved") == "one-two-three"
+
+
+def test_a_remount_keeps_the_flags_of_the_mount_and_of_its_file_system(mount):
+    def line():
+        return next(x for x in Path("/proc/mounts").read_text().splitlines() if f" {m.path} " in x)
+
+    m = mount()
+    subprocess.run(["mount", "-i", "-o", "remount,ro,sync,lazytime,noexec", m.path], check=True)
+    before, visitor = line(), [sys.executable, "-m", "dfs.fuse.processes.remount"]
+    subprocess.run([*visitor, m.path, mounts_at(m.path)[-1].device], check=True)
+    assert line() == before
+    assert " ro,sync," in before
+
+
 OLD_KERNEL = """
 from dfs.fuse.cache import inodes, invalidator
 inodes.InodeTable.__init__.__defaults__ = (48 << 10, None)
@@ -100,14 +128,20 @@ def test_a_remount_keeps_the_dirty_pages_of_an_exclusive_mount(cluster, tmp_path
     (tmp_path / "sitecustomize.py").write_text(OLD_KERNEL)
     cluster.env["PYTHONPATH"] = f"{tmp_path}:{ROOT}"
     m = MeteredMount(cluster, "v", tmp_path / "mnt", "--exclusive", "--survive")
-    with (m / "open").open("wb", buffering=0) as file:
+    (m / "mapped").write_bytes(b"......")
+    with (m / "mapped").open("r+b") as file:
+        pages = mmap.mmap(file.fileno(), 0)
+    with pages, (m / "open").open("wb", buffering=0) as file:
+        pages[:3] = b"one"
         file.write(b"before ")
         files(m.path, 0, 300, "make")
         wait_until(lambda: m.metric("inodes") < 200, 60, "the kernel forgets")
         file.write(b"after")
+        pages[3:] = b"two"
     files(m.path, 0, 300, "read")
     m.umount()
     assert cluster.dfs("cat", "v:/open").stdout == "before after"
+    assert cluster.dfs("cat", "v:/mapped").stdout == "onetwo"
 
 
 def resident(pid):
