@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import logging
 import os
 import re
 import select
@@ -17,6 +18,8 @@ from dfs.admin.mount_users import pids
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, from_wire
 from dfs.system.command_line import command_line
 from dfs.system.mountinfo import KIND, canonical, mounts_at
+
+log = logging.getLogger(__name__)
 
 NAMES_TIMEOUT = 10.0  # seconds to wait for the lock on mount names
 READY_TIMEOUT = 60.0  # seconds a mount may take
@@ -76,6 +79,7 @@ def start_mount(
             child = launch(process, arguments, writer, variables or {})
             if replacing is None:
                 process.pid_file.with_suffix(".mountpoint").write_bytes(os.fsencode(where) + b"\n")
+                _remove_old_logs(directory)
         os.close(writer)
         writer = -1
         end = time.monotonic() + timeout
@@ -219,19 +223,25 @@ def forget_dead(directory: ClusterDir) -> None:
                 forget(process)
 
 
-def remove_old_logs(directory: ClusterDir) -> None:
-    """Keep only the `KEPT_LOGS` newest logs of ended mounts. Raises `OSError`.
+def _remove_old_logs(directory: ClusterDir) -> None:
+    """Keep only the `KEPT_LOGS` newest logs of ended mounts. The caller holds the name lock."""
+    try:
+        named = {file.stem for file in directory.run.glob("mount*.pid")}
+        others = [file for file in directory.log.glob("mount-*.log") if file.stem not in named]
+        if old := sorted(others, key=lambda file: file.lstat().st_mtime)[:-KEPT_LOGS]:
+            in_use = set(_open_logs())  # A mount with `--pid-file` has no name in this directory.
+            for file in old:
+                if file.resolve() not in in_use:
+                    file.with_suffix(".log.1").unlink(missing_ok=True)
+                    file.unlink()
+    except OSError as e:
+        log.warning("the logs of earlier mounts cannot be removed: %s", e)
 
-    Every mount that logs to this directory must also have its pid file there.
-    """
-    if not directory.run.is_dir():
-        return
-    with _name_lock(directory):
-        in_use = {file.stem for file in directory.run.glob("mount*.pid")}
-        ended = [log for log in directory.log.glob("mount-*.log") if log.stem not in in_use]
-        for log in sorted(ended, key=lambda log: log.lstat().st_mtime)[:-KEPT_LOGS]:
-            log.with_suffix(".log.1").unlink(missing_ok=True)
-            log.unlink()
+
+def _open_logs() -> Iterator[Path]:
+    for pid in filter(mount_point, pids()):
+        with contextlib.suppress(OSError):  # It has ended, or belongs to another user.
+            yield Path(f"/proc/{pid}/fd/2").readlink()
 
 
 def _gone(process: ManagedProcess, where: str) -> bool:

@@ -25,7 +25,7 @@ from dfs.admin.fstab import program_arguments
 from dfs.admin.local import ClusterDir, ManagedProcess
 from dfs.admin.mount_points import release, try_to_protect
 from dfs.admin.mount_users import copies
-from dfs.admin.mounts import check_mount_point, forget_dead, remove_old_logs, serving, start_mount
+from dfs.admin.mounts import check_mount_point, forget_dead, serving, start_mount
 from dfs.admin.sharedfile import replace_file
 from dfs.admin.unmount import is_hard, unmount
 from dfs.daemon.metrics_socket import SOCKET_VARIABLE
@@ -177,10 +177,6 @@ class LocalMountBackend:
             where.mkdir(parents=True, exist_ok=True)
             check_mount_point(where)
             try_to_protect(where)
-            try:
-                remove_old_logs(self._runtime_dir)
-            except OSError as e:
-                log.warning("the logs of earlier mounts cannot be removed: %s", e)
             forget_dead(self._runtime_dir)
             file, volume, arguments = self._command_line(target, mount)
             try:

@@ -133,9 +133,23 @@ def test_only_the_oldest_logs_of_ended_mounts_are_removed(tmp_path, monkeypatch)
     directory.run.mkdir()
     directory.log.mkdir()
     (directory.run / "mount-in.use.pid").touch()
-    old, new = ["other.log", "mount-in.use.log"], ["mount-b.log.1", "mount-b.log", "mount-a.log"]
+    old = ["other.log", "mount-in.use.log", "mount-own-pid-file.log"]
+    new = ["mount-b.log.1", "mount-b.log", "mount-a.log"]
     for age, name in enumerate([*old, "mount-z.z.log.1", "mount-z.z.log", *new]):
         (directory.log / name).touch()
         os.utime(directory.log / name, (age, age))
-    mounts.remove_old_logs(directory)
+
+    def launch(_process, _arguments, ready, _variables):
+        os.write(ready, b"ready\n")
+        return running
+
+    command = ["sh", "-c", "echo; read _", "-m", "fuse", tmp_path / "elsewhere"]
+    with (
+        (directory.log / old[-1]).open("ab") as log,
+        subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log
+        ) as running,
+    ):
+        running.stdout.readline()
+        mounts.start_mount(tmp_path / "cluster.json", "v", tmp_path / "mnt", [], launch=launch)
     assert {log.name for log in directory.log.iterdir()} == {*old, *new}
