@@ -37,7 +37,7 @@ NONCE_SIZE = 12
 class Scratch:
     """A temporary database for one thread at a time. Its methods block on the local disk.
 
-    They raise `DiskFull` or `StoreFailed` if the file cannot be written; the data is then invalid.
+    They raise `DiskFull` or `StoreFailed` if the file cannot be written, and from then on.
     A statement cannot be interrupted, so each one should do bounded work for each row of output.
     """
 
@@ -45,6 +45,7 @@ class Scratch:
         """`schema` holds SQL statements, which run at the first use."""
         self._schema = schema
         self._serials = itertools.count()
+        self._failure: tuple[int, str] | None = None  # SQLite's code and message
 
     def __enter__(self) -> Self:
         return self
@@ -68,6 +69,19 @@ class Scratch:
         )
         return db
 
+    def _intact(self) -> sqlite3.Connection:
+        if self._failure:
+            raise _explained(*self._failure)
+        return self._db
+
+    def _fail(self, error: sqlite3.OperationalError) -> Exception:
+        """Return the error to raise. Without a journal, a failed write corrupts the database."""
+        code = error.sqlite_errorcode & 0xFF
+        if code not in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN):
+            return error
+        self._failure = code, str(error)
+        return _explained(*self._failure)
+
     def table(self, definition: str) -> str:
         """Create a table from the SQL that follows its name, and return the name."""
         name = f"t{next(self._serials)}"
@@ -77,23 +91,23 @@ class Scratch:
     def execute(self, sql: str, *values: Any) -> int:
         """Run a statement, and return the number of rows that it changed."""
         try:
-            return self._db.execute(sql, values).rowcount
+            return self._intact().execute(sql, values).rowcount
         except sqlite3.OperationalError as e:
-            raise _explained(e) from None
+            raise self._fail(e) from None
 
     def execute_many(self, sql: str, rows: Iterable[Sequence[Any]]) -> int:
         """Run a statement for each row, and return the number of rows that it changed."""
         try:
-            return self._db.executemany(sql, rows).rowcount
+            return self._intact().executemany(sql, rows).rowcount
         except sqlite3.OperationalError as e:
-            raise _explained(e) from None
+            raise self._fail(e) from None
 
     def rows(self, sql: str, *values: Any) -> Iterator[Any]:
         """Yield the rows of a query, whose tables must not change meanwhile."""
         try:
-            yield from iter(self._db.execute(sql, values).fetchone, None)
+            yield from iter(self._intact().execute(sql, values).fetchone, None)
         except sqlite3.OperationalError as e:
-            raise _explained(e) from None
+            raise self._fail(e) from None
 
     def row(self, sql: str, *values: Any) -> Any:
         """Return the first row of a query, or None."""
@@ -124,15 +138,13 @@ class Scratch:
         return blake3(name, key=self._tag_key).digest(16)
 
 
-def _explained(error: sqlite3.OperationalError) -> Exception:
-    code = error.sqlite_errorcode & 0xFF
-    if code not in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN):
-        return error
+def _explained(code: int, error: str) -> Exception:
+    variable = "SQLITE_TMPDIR" if os.getenv("SQLITE_TMPDIR") else "TMPDIR"
     places = *map(os.getenv, ("SQLITE_TMPDIR", "TMPDIR")), "/var/tmp", "/usr/tmp", "/tmp", "."  # noqa: S108
     place = next((p for p in places if p and os.access(p, os.W_OK | os.X_OK)), "any directory")
     return (DiskFull if code == sqlite3.SQLITE_FULL else StoreFailed)(
         f"cannot write temporary data in {place} on {os.uname().nodename}: {error};"
-        " set TMPDIR to a writable directory with free space"
+        f" set {variable} to a writable directory with free space"
     )
 
 

@@ -76,6 +76,15 @@ def test_a_full_disk_is_explained(scratch):
         ScratchSet(scratch).update(range(10_000))
 
 
+def test_a_database_is_not_read_after_a_failed_write(scratch):
+    members = ScratchSet(scratch)
+    scratch.execute("PRAGMA max_page_count = 4")
+    with pytest.raises(DiskFull):
+        members.update(range(10_000))
+    with pytest.raises(DiskFull):
+        assert 0 in members
+
+
 def test_no_call_of_a_sorter_handles_many_pages(scratch, monkeypatch):
     sorter, calls, unseal = ScratchSorter(scratch), [], scratch.unseal
     monkeypatch.setattr(scratch, "unseal", lambda page: calls.append(page) or unseal(page))
