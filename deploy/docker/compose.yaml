@@ -102,7 +102,7 @@ services:
     <<: *service
     profiles: [tools]
     restart: "no"
-    volumes: ["cluster:/cluster"]  # writable, so that the operator's credential can be rotated
+    volumes: ["cluster:/cluster", "scratch:/var/tmp"]  # /cluster is writable, so that the operator's credential can be rotated
     command: [dfs, cluster, status]
 
   # Mounts the volume `default` at ${DFS_MOUNTS:-/mnt/dfs}/fs of the host:
@@ -119,6 +119,7 @@ services:
     security_opt: ["apparmor:unconfined"]
     volumes:
       - cluster:/cluster:ro
+      - scratch:/var/tmp
       - sessions:/run/dfs  # lets a mount take over the previous session immediately after a crash
       - {type: bind, source: "${DFS_MOUNTS:-/mnt/dfs}", target: /dfs, bind: {propagation: rshared, create_host_path: true}}
     healthcheck:  # the image's own health check works only for daemons
@@ -141,7 +142,7 @@ services:
     stop_grace_period: 40s
     networks: [storage, s3]
     ports: ["127.0.0.1:9000:9000"]
-    volumes: ["cluster:/cluster:ro"]
+    volumes: ["cluster:/cluster:ro", "scratch:/var/tmp"]
     command: [dfs, s3, serve, --listen, "0.0.0.0:9000", --behind-proxy, --metrics, "0.0.0.0:9100"]
 
 networks:
@@ -151,6 +152,7 @@ networks:
 
 volumes:
   cluster:
+  scratch:  # for the clients' unlinked temporary files, which would take memory in /tmp
   sessions:
   node1:
   node2:

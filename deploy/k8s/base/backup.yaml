@@ -40,6 +40,9 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: cluster, mountPath: /etc/dfs, readOnly: true}
+            - {name: dfs-scratch, mountPath: /var/tmp}
       volumes:
         - name: cluster
           configMap: {name: dfs-cluster}
+        - name: dfs-scratch
+          emptyDir: {}

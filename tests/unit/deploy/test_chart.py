@@ -318,6 +318,18 @@ def test_the_disk_cache_is_a_host_directory_of_the_mount_service():
             render({"mounts": {name: value}})
 
 
+def test_pods_that_read_volumes_have_a_temporary_directory_on_disk():
+    for name, pod in pods(render(EVERYTHING)).items():
+        container = pod["containers"][0]
+        if container["securityContext"].get("readOnlyRootFilesystem") and "csi-node" not in name:
+            mounts = {m["mountPath"]: m["name"] for m in container["volumeMounts"]}
+            first = mounts.get("/var/tmp") or mounts.get("/tmp")
+            assert {"name": first, "emptyDir": {}} in pod["volumes"], name
+    own = {"name": "own", "mountPath": "/var/tmp"}
+    pod = pods(render({"backup": {"enabled": True, "volumeMounts": [own]}}))["Deployment/backup"]
+    assert pod["containers"][0]["volumeMounts"][1:] == [own]
+
+
 def test_the_backup_pod_has_its_keys_and_targets_and_continues_after_a_failed_run():
     disk, where = {"name": "nas", "hostPath": {"path": "/a: b"}}, {"name": "nas", "mountPath": "/b"}
     values = {"enabled": True, "interval": 10**6, "envSecret": "123", "serviceAccountName": "iam"}

@@ -238,6 +238,13 @@ def test_compose_names_nodes_and_volumes_consistently():
     assert used == set(compose["volumes"])
 
 
+def test_compose_keeps_scratch_files_out_of_memory():
+    services = yaml.safe_load((DEPLOY / "docker" / "compose.yaml").read_text())["services"]
+    for name in services.keys() - {"init", "bootstrap", "wait-for-mounts"}:
+        place = services[name]["environment"].get("SQLITE_TMPDIR", "/var/tmp")
+        assert any(str(v).endswith(f":{place}") for v in services[name]["volumes"]), name
+
+
 def test_the_host_resolves_every_compose_daemon_to_its_fixed_address():
     docker = DEPLOY / "docker"
     services = yaml.safe_load((docker / "compose.plugin.yaml").read_text())["services"]

@@ -27,11 +27,16 @@ spec:
           args: [sh, -c, "while :; do dfs backup run; sleep {{ int $backup.interval }}; done"]
           volumeMounts:
             - {name: cluster, mountPath: /etc/dfs, readOnly: true}
+            {{- if not (toJson $backup.volumeMounts | regexMatch `"mountPath":"/var/tmp/?"`) }}
+            - {name: dfs-scratch, mountPath: /var/tmp}
+            {{- end }}
             {{- range $backup.volumeMounts }}
             - {{ toJson . }}
             {{- end }}
       volumes:
         {{- include "dfs.clusterVolume" . | nindent 8 }}
+        - name: dfs-scratch
+          emptyDir: {}
         {{- range $backup.volumes }}
         - {{ toJson . }}
         {{- end }}

@@ -71,8 +71,11 @@ spec:
             timeoutSeconds: 5
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
+            - {name: dfs-scratch, mountPath: /var/tmp}
             - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
       volumes:
         - name: tmp
           emptyDir: {medium: Memory}
+        - name: dfs-scratch
+          emptyDir: {}
         {{- include "dfs.tokenVolume" . | nindent 8 }}
