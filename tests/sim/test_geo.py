@@ -10,7 +10,7 @@ from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
 from dfs.client import states
 from dfs.client.fsck import fsck
 from dfs.client.geo import control, fetch, linking, replicator, roles
-from dfs.client.geo.conflicts import list_conflicts, resolve_conflict
+from dfs.client.geo.conflicts import FileConflict, list_conflicts, resolve_conflict
 from dfs.client.geo.site import LINGER
 from dfs.client.history.purge import purge
 from dfs.client.history.restore_points import read_restore_points
@@ -41,6 +41,7 @@ from dfs.wire.geo_report import MIRROR, SITE
 from tests.sim.linked_sites import linked, sent, write
 from tests.sim.shared_mounts import ROUND_TRIP, round_trips, untar
 from tests.support.plugins.tiers import tiered
+from tests.unit.client.tiny_pages import count_instances, use_tiny_pages
 
 full = pytest.mark.full
 
@@ -333,7 +334,8 @@ async def test_data_lost_in_a_forced_recovery_is_not_deleted_at_other_sites(role
 
 
 @full
-async def test_conflicts_are_listed_resolved_and_discarded():
+async def test_conflicts_are_listed_resolved_and_discarded(monkeypatch):
+    use_tiny_pages(monkeypatch)
     async with linked() as (a, b):
         await a.operate(control.set_policy, ["cache=newest"])
         await sent(a)
@@ -343,7 +345,11 @@ async def test_conflicts_are_listed_resolved_and_discarded():
             await write(site, **dict.fromkeys(("cache", "f.txt", "g", long), site.name.encode()))
         await a.operate(control.synchronize, 30)
         info = await a.operate(Registry.find)
-        f, g, x = await list_conflicts(a.connect(), info.volume_id, 10)
+        in_memory = count_instances(FileConflict)
+        found = await list_conflicts(a.connect(), info.volume_id, 10)
+        assert in_memory() < len(found)
+        f, g, x = found
+        assert [*await list_conflicts(a.connect(), info.volume_id, 10, "g")] == [g]
         assert [(v.site, v.size) for v in x.versions] == [("b", 1), ("a", 1)]
         async with a.mount() as volume:
             await volume.write_bytes("g", b"edited")
@@ -352,7 +358,7 @@ async def test_conflicts_are_listed_resolved_and_discarded():
             await volume.remove(g.versions[1].name)
             await resolve_conflict(volume.fs.session, f, "both")
             await resolve_conflict(volume.fs.session, x, "a")
-        assert await list_conflicts(a.connect(), info.volume_id, 10) == []
+        assert not await list_conflicts(a.connect(), info.volume_id, 10)
         assert await a.files() == {
             "cache": b"b",
             "f.txt": b"b",

@@ -9,11 +9,12 @@ from dfs.base.formatting import human_size, local_time, printable
 from dfs.cli.common.invocation import (
     cluster_file,
     cluster_option,
-    echo_json,
     json_option,
     quorum_timeout,
     run_async,
 )
+from dfs.cli.display.json_array import echo_json_items
+from dfs.cli.display.progress_line import ProgressLine
 from dfs.cli.display.tables import table_lines
 from dfs.cli.replication import geo
 from dfs.errors import Busy, InvalidArgument, NotFound
@@ -54,34 +55,38 @@ def conflicts(
     from dfs.client.geo.control import require_site
     from dfs.client.opening import find_volume
     from dfs.client.session.session import open_session
+    from dfs.system.pacing import Paced
+    from dfs.system.scratch import Scratch, ScratchSorter
 
     problems, timeout = ErrorReporter(), quorum_timeout()
     if ":" in volume and path == "/":
         volume, _, path = volume.partition(":")
 
-    async def work() -> "list[FileConflict]":
+    async def work() -> "ScratchSorter[FileConflict]":
         async with reached(cluster_file(cluster_path)) as cluster:
             info, _ = await find_volume(cluster, volume, timeout=timeout)
             if info.params:  # A user cannot read the registry.
                 require_site(info)
-            found = await list_conflicts(cluster, info.volume_id, timeout)
-            found = [conflict for conflict in found if conflict.is_under(path)]
+            found = await list_conflicts(cluster, info.volume_id, timeout, path, line.update)
             if keep is None or not found:
                 return found
-            resolved, by = [], session_name(cluster)
+            resolved: ScratchSorter[FileConflict] = ScratchSorter(Scratch())
+            by = session_name(cluster)
             async with open_session(cluster, info.volume_id, name=by, deadline=timeout) as session:
-                for conflict in found:
+                async for conflict in Paced(found):
+                    line.update("resolved", len(resolved), len(found))
                     try:
                         kept = await resolve_conflict(session, conflict, keep)
                     except (Busy, InvalidArgument, NotFound) as e:
                         problems.report(e)
                     else:
-                        resolved.append(conflict._replace(versions=kept))
+                        resolved.add(conflict._replace(versions=kept))
             return resolved
 
-    shown = run_async(work)
+    with ProgressLine(f"conflicts of {volume}") as line:
+        shown = run_async(work)
     if as_json:
-        echo_json([_as_dict(conflict) for conflict in shown])
+        echo_json_items(map(_as_dict, shown))
     elif not shown and not problems.count:
         click.echo(printable(f"{volume}:{path} has no conflicts"), err=True)
     else:

@@ -1,9 +1,12 @@
 """Lists the conflicts of an active-active volume, and resolves them as `mv` and `rm` would."""
 
 import os
+from collections.abc import Callable
 from functools import partial
 from itertools import count
 from typing import NamedTuple
+
+import trio
 
 from dfs.base.codec import unpack
 from dfs.base.formatting import printable
@@ -19,6 +22,7 @@ from dfs.client.posix.namespace import Namespace
 from dfs.client.session.session import Session
 from dfs.client.site_names import parse_conflict, stem_of
 from dfs.errors import Busy, InvalidArgument, NotFound
+from dfs.system.scratch import Scratch, ScratchSet, ScratchSorter
 from dfs.volume.nodecache import NodeCache
 from dfs.volume.view import Txn
 from dfs.wire.geo_report import GeoReport
@@ -52,8 +56,17 @@ class FileConflict(NamedTuple):
         return any((self.path(name) + "/").startswith(prefix) for name in names)
 
 
-async def list_conflicts(cluster: Cluster, volume_id: bytes, timeout: float) -> list[FileConflict]:
-    """The conflicts by path. It waits up to `timeout` seconds for the worker to see the present."""
+async def list_conflicts(
+    cluster: Cluster,
+    volume_id: bytes,
+    timeout: float,
+    top: str = "/",
+    progress: Callable[[str, int], None] = lambda _what, _count: None,
+) -> ScratchSorter[FileConflict]:
+    """The conflicts at or below `top`, by path.
+
+    It waits up to `timeout` seconds for the worker to see the present.
+    """
     since = cluster.clock.elapsed_ns() + WRITE_BACK
 
     def is_current(report: GeoReport) -> bool:
@@ -65,14 +78,22 @@ async def list_conflicts(cluster: Cluster, volume_id: bytes, timeout: float) -> 
         raise Busy(f"the geo-replication worker has not seen the latest changes ({why}): try again")
     state = SharedState(reader_of(cluster, NodeCache()).open(report.shared))
     seen = await state.vector()
-    copies = {(at[0], stem_of(at[1])): at for at, _ in await state.conflicts()}
-    found = []
-    for (parent, stem), location in copies.items():
+    scratch, done = Scratch(), 0
+    found, listed = ScratchSorter[FileConflict](scratch), ScratchSet[bytes](scratch)
+    async for location, _ in state.conflicts():
+        await trio.lowlevel.checkpoint()
+        parent, stem = location[0], stem_of(location[1])
+        if (tag := scratch.tag(parent + stem)) in listed:
+            continue
+        listed.add(tag)
         files = await state.contenders(location)
         versions = [await _describe(state, seen, at[1], each) for at, each in files]
         name = stem if parse_conflict(versions[0].name) else versions[0].name
-        found.append(FileConflict(tuple(await state.path(parent)), name, versions))
-    return sorted(found)
+        conflict = FileConflict(tuple(await state.path(parent)), name, versions)
+        if conflict.is_under(top):
+            found.add(conflict)
+        progress("conflicts", done := done + 1)
+    return found
 
 
 async def _describe(

@@ -140,9 +140,10 @@ class SharedState:
         """The files with this name. There are several only during a merge."""
         return [file_id for _, file_id in await self.entries(location[0], location[1] + b"\0")]
 
-    async def conflicts(self) -> list[NamedFile]:
-        """All entries with conflict names."""
-        return await self._named(CONFLICT_KEYS)
+    async def conflicts(self) -> AsyncIterator[NamedFile]:
+        """Yield all entries with conflict names."""
+        async for key, _ in self.tree.scan(CONFLICT_KEYS):
+            yield _named_file(key)
 
     async def has_conflicts(self) -> bool:
         """Whether any entry has a conflict name."""
@@ -162,8 +163,7 @@ class SharedState:
         ] + copies
 
     async def _named(self, prefix: bytes) -> list[NamedFile]:
-        rests = [key[len(ENTRY_KEYS) :] async for key, _ in self.tree.scan(prefix)]
-        return [((r[:ID_SIZE], r[ID_SIZE : -ID_SIZE - 1]), r[-ID_SIZE:]) for r in rests]
+        return [_named_file(key) async for key, _ in self.tree.scan(prefix)]
 
     async def path(self, directory: FileId) -> list[bytes]:
         """The names from the root down to a directory."""
@@ -172,3 +172,8 @@ class SharedState:
             directory, name = (await self.file(directory)).locations[0]
             names.append(name)
         return names[::-1]
+
+
+def _named_file(key: bytes) -> NamedFile:
+    rest = key[len(ENTRY_KEYS) :]
+    return (rest[:ID_SIZE], rest[ID_SIZE : -ID_SIZE - 1]), rest[-ID_SIZE:]
