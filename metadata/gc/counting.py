@@ -49,6 +49,7 @@ class RootCounter:
         self.read = 0  # nodes
         self.read_bytes = 0
         self.unreadable: dict[bytes, Unreadable] = {}  # by root
+        self._timeout: NoQuorum | None = None  # of an obsolete root
 
     def add_root(self, root: bytes, family: bytes) -> None:
         """Add a root. `count` reads its tree."""
@@ -64,9 +65,12 @@ class RootCounter:
         """Count the added trees, and return whether only those in `unreadable` remain.
 
         Raises `NoQuorum`, except for the `obsolete` roots, for the reason that `release` gives.
+        After one of those has timed out, the others count as unreadable without a request.
         """
         counts = self._counts
         for root, family in counts.queued_roots(COUNT).items():
+            if self._timeout and root in obsolete:
+                self.unreadable.setdefault(root, _unreadable(root, self._timeout))
             while root not in self.unreadable and (names := counts.queued(COUNT, root, AT_ONCE)):
                 if budget.spent:
                     return False
@@ -77,7 +81,7 @@ class RootCounter:
                 except NoQuorum as e:
                     if root not in obsolete:
                         raise
-                    self.unreadable[root] = _unreadable(root, e)
+                    self._timeout, self.unreadable[root] = e, _unreadable(root, e)
                 else:
                     counts.dequeue(COUNT, names)
                     counts.ref_chunks(found, family)

@@ -444,11 +444,14 @@ class GcCycle:
         """
         counts, budget = self._counts, self._budget()
         obsolete = counts.queued_roots(table.COUNT).keys() - roots.named.keys()
+        # These come from an earlier cycle on this node, so another collector may have deleted them.
+        obsolete |= {previous for _, previous in roots.heads.values()}
+        obsolete |= {root for root, family in roots.named.items() if family in self._blocked}
         if not await tally.count(budget, obsolete):
             return False
         for root in sorted(roots.named.keys() - counts.roots().keys()):
             tally.add_root(root, roots.named[root])
-        if await tally.count(budget):
+        if await tally.count(budget, obsolete):
             return True
         counts.put_note(SCALE, min(2 * counts.note(SCALE) or 1, MAX_SCALE))
         return False

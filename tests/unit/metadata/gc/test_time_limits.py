@@ -186,3 +186,32 @@ async def test_a_family_is_blocked_for_as_long_as_it_retains_an_unreadable_node(
         assert one._due(Garbage(CHUNK, b"", 1, SALT, 0, 0)) == (not roots)
         assert one._due(Garbage(CHUNK, b"", 1, b"another", 0, 0))
         assert len(one.report.held_up) == len(roots)
+
+
+@pytest.mark.parametrize("cycles", [1, 2])
+async def test_a_returning_collector_waits_once_for_trees_that_another_has_deleted(
+    monkeypatch, cycles
+):
+    forest, counts, timeouts = Forest(Random(1)), RefCounts(":memory:"), []
+    *deleted, newest = forest.reach
+
+    async def get_many(names, timeout):
+        timeouts.extend(forest.hidden.intersection(names))
+        return await forest.fetch(names)
+
+    async def count(heads):
+        clock, blobs = SimpleNamespace(monotonic=lambda: 0.0), SimpleNamespace(get_many=get_many)
+        one = cycle.GcCycle(SimpleNamespace(clock=clock, blobs=blobs), counts)
+        await one._count(cycle.GcRoots({r: SALT for x in heads.values() for r in x if r}, heads))
+        return one.report
+
+    if cycles == 2:  # The next cycle continues this count, and does not even add its roots.
+        await count({b"v": (newest, b"")})
+    assert (await count({root: (root, b"") for root in deleted})).unfinished
+    monkeypatch.setattr(budget, "MILLISECONDS", 1)
+    forest.hidden, forest.error = set(deleted), NoQuorum  # The other collector's node is down.
+    assert (await count({root: (newest, root) for root in deleted})).held_up
+    assert len(timeouts) == 1
+    await count(heads := dict.fromkeys(deleted, (newest, b"")))
+    assert not (await count(heads)).held_up
+    assert counts.totals()["nodes"] == len(forest.reach[newest][NODE])
