@@ -22,6 +22,7 @@ from dfs.client.posix.namespace import Namespace
 from dfs.client.posix.object_marks import mark_converted
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, NotFound, Outdated
+from dfs.system.scratch import Scratch, ScratchSet
 from dfs.volume import extents, items
 from dfs.volume.items import GROUP_SIZE
 from dfs.volume.salvage import LOST_CHUNK
@@ -69,7 +70,7 @@ async def recopy(
         await work.run()
         if work.chunks == before:
             break
-    return RecopyResult(work.chunks, work.bytes, len(work.lost) - 1)
+    return RecopyResult(work.chunks, work.bytes, work.lost_chunks)
 
 
 async def recopy_extents(
@@ -112,8 +113,9 @@ class _Recopier:
         self._chunks = chunks
         self._copies = copies
         self._progress = progress
-        self.chunks = self.bytes = 0
-        self.lost = {LOST_CHUNK}
+        self.chunks = self.bytes = self.lost_chunks = 0
+        self.lost = ScratchSet[bytes](Scratch())
+        self.lost.add(LOST_CHUNK)
 
     async def run(self) -> None:
         """Go through the volume once."""
@@ -179,6 +181,7 @@ class _Recopier:
         new: dict[bytes, bytes] = {}
         gc_epochs: list[int] = []
         errors: list[DfsError] = []
+        lost: list[bytes] = []
         left = iter(sorted(wanted))
 
         async def work() -> None:
@@ -191,7 +194,7 @@ class _Recopier:
                     prepared = await self._chunks.prepare_encoded(encoded, self._copies)
                     gc_epoch = await self._chunks.put_prepared(prepared, durable=True, least=least)
                 except NotFound:
-                    self.lost.add(chunk_id)
+                    lost.append(chunk_id)
                 except DfsError as e:
                     errors.append(e)
                 else:
@@ -204,6 +207,8 @@ class _Recopier:
                 nursery.start_soon(work)
         if errors:
             raise errors[0]
+        self.lost_chunks += sum(chunk_id not in self.lost for chunk_id in lost)
+        self.lost.update(lost)
         return new, gc_epochs
 
 

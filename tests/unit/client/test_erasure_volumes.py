@@ -12,8 +12,9 @@ from dfs.client.history.purge import purge
 from dfs.client.paths import write_path
 from dfs.client.rollback import roll_back
 from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot
-from dfs.errors import DfsError, InvalidArgument
+from dfs.errors import DfsError, InvalidArgument, NotFound
 from dfs.metadata.gc.sizes import measure
+from dfs.system import scratch
 from dfs.volume import items
 from tests.support.clusters.redundancy import classes_of
 from tests.unit.client.backup.streams import send, take
@@ -136,3 +137,16 @@ async def test_bad_parameters_create_nothing():
 def test_only_a_factor_or_a_whole_scheme_is_a_valid_setting(value):
     with pytest.raises(DfsError):
         check_items(((items.COPIES_KEY, items.encode_copies(value)),), b"")
+
+
+async def test_a_conversion_counts_each_lost_chunk_once_beyond_its_memory(monkeypatch):
+    async def lost(_client, chunk_id):
+        raise NotFound(chunk_id.hex())
+
+    monkeypatch.setattr(scratch, "IN_MEMORY", 2)
+    async with coded_cluster() as c:
+        async with c.open() as fs:
+            await write_path(fs, b"twin", FILES["noise"])
+        monkeypatch.setattr(conversion, "BATCH", 1)
+        monkeypatch.setattr(conversion.ChunkClient, "read_encoded", lost)
+        assert await c.convert(2) == (0, 0, len(FILES))
