@@ -81,6 +81,7 @@ class VolumeReplica:
         self._taking: _Attempt | None = None
         self._covered = 0  # by the newest checkpoint seen here
         self._configuring = False
+        self._stopped = False
         journal.subscribe(self._on_chosen, self._reset)
 
     def is_leader(self) -> bool:
@@ -135,7 +136,7 @@ class VolumeReplica:
         before, self._covered = self._covered, covered
         self.tail.cover(covered)
         self.checkpoint_at = self._clock.monotonic()
-        if before:
+        if before and not self._stopped:
             self._nursery.start_soon(self._trim, before + 1)
 
     async def _trim(self, below: int) -> None:
@@ -201,6 +202,8 @@ class VolumeReplica:
         """
         if self.is_leader():
             return
+        if self._stopped:
+            raise OwnershipLost(f"node {self.number} is stopping")
         if self._taking is None:
             self._taking = _Attempt()
             self._nursery.start_soon(self._take_over, self._taking, prepared)
@@ -221,7 +224,7 @@ class VolumeReplica:
             begun = await self._read() if prepared else None
             await self.journal.acquire(self._quorum.stretch(ACQUIRE_TIMEOUT))
             core = await self._rebuild(begun)
-            if self.journal.is_leader:
+            if self.journal.is_leader and not self._stopped:
                 self.term = LeaderTerm(
                     self.volume,
                     core,
@@ -291,6 +294,12 @@ class VolumeReplica:
         if self.term is not None:
             self.term.end(f"volume {self.volume.hex()} was deleted")
         self._wake_watchers()
+
+    def stop(self) -> None:
+        """End the term and start no more tasks, because the nursery is about to close."""
+        self._stopped = True
+        if self.term is not None:
+            self.term.end(f"node {self.number} is stopping")
 
     def _on_term_ended(self) -> None:
         self.term = None

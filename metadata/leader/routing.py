@@ -163,19 +163,27 @@ class VolumeDispatcher:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             task_status.started()
-            while True:
-                for volume in self._ticks.take_due(self._env.clock.monotonic()):
-                    # Every replica needs its service, which trims the journal after checkpoints.
-                    service = self._find(volume)
-                    if service is not None:
-                        self._excuse_sessions(service, frozen=False)
-                        service.tick(self._env.clock.monotonic())
-                        self._ticks.visit_at(volume, service.next_tick())
-                asleep_at = self._env.clock.monotonic()
-                await trio.sleep(TICK)
-                if self._env.clock.monotonic() - asleep_at > OUTAGE / 2:
-                    for service in self._services.values():
-                        self._excuse_sessions(service, frozen=True)
+            try:
+                await self._tick_forever()
+            finally:  # Journals and connections may still call back, and must then start no task.
+                self._nursery = None
+                for service in self._services.values():
+                    service.replica.stop()
+
+    async def _tick_forever(self) -> None:
+        while True:
+            for volume in self._ticks.take_due(self._env.clock.monotonic()):
+                # Every replica needs its service, which trims the journal after checkpoints.
+                service = self._find(volume)
+                if service is not None:
+                    self._excuse_sessions(service, frozen=False)
+                    service.tick(self._env.clock.monotonic())
+                    self._ticks.visit_at(volume, service.next_tick())
+            asleep_at = self._env.clock.monotonic()
+            await trio.sleep(TICK)
+            if self._env.clock.monotonic() - asleep_at > OUTAGE / 2:
+                for service in self._services.values():
+                    self._excuse_sessions(service, frozen=True)
 
     def _excuse_sessions(self, service: VolumeService, *, frozen: bool) -> None:
         """Restart the sessions' timeouts if this leader was frozen, or is cut off."""
@@ -613,7 +621,7 @@ class VolumeDispatcher:
             if journal is None:
                 return None
             if self._nursery is None:
-                raise OwnershipLost(f"node {self._number} is still starting")
+                raise OwnershipLost(f"node {self._number} is still starting, or is stopping")
             clock, nursery = self._env.clock, self._nursery
             tick_soon = partial(self._ticks.visit_soon, volume)
             replica = VolumeReplica(

@@ -19,7 +19,7 @@ from dfs.errors import (
     Unreachable,
     VolumeNotFound,
 )
-from dfs.metadata.leader import control, requests, service
+from dfs.metadata.leader import control, requests, routing, service
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
 from dfs.testing.clusters.metadata_cluster import MetadataCluster, RawVolumeClient, nonce
@@ -617,3 +617,30 @@ async def test_a_full_disk_at_the_leader_is_an_error_and_another_replica_helps()
         c.nodes[owner].disk.full = False
         await trio.sleep(5)
         assert (await a.commit(txn([put(7)]), base=answer[1]))[1] == (True,)
+
+
+async def test_a_commit_that_is_decided_after_the_dispatcher_has_stopped_starts_no_task(
+    monkeypatch,
+):
+    run, scopes = routing.VolumeDispatcher.run, {}
+
+    async def stoppable(self, *, task_status):
+        with trio.CancelScope() as scopes[self]:
+            await run(self, task_status=task_status)
+
+    monkeypatch.setattr(routing.VolumeDispatcher, "run", stoppable)
+    async with cluster() as c, trio.open_nursery() as nursery:
+        session = await opened(c)
+        (leader,) = [d for d in scopes if (r := d.find(VOLUME)) and r.is_leader()]
+        replica, callbacks = leader.find(VOLUME), []
+        monkeypatch.setattr(
+            type(replica.journal), "propose_with_callback", lambda *args: callbacks.append(args[-1])
+        )
+        nursery.start_soon(session.commit, txn([put(5)]))
+        await trio.sleep(0.1)
+        scopes[leader].cancel()
+        await trio.sleep(0.001)
+        callbacks[0](NoQuorum("the journals stop later"))
+        with pytest.raises(NotHome, match="is stopping"):
+            await replica.take_over()
+        nursery.cancel_scope.cancel()
