@@ -9,9 +9,11 @@ from collections.abc import Collection, Iterator
 
 from dfs.client.posix import attributes
 from dfs.client.posix.attributes import Attr
-from dfs.volume import items
+from dfs.volume import items, tree
 from dfs.volume.node import Missing
 from dfs.volume.view import Txn
+
+LARGE = 200_000  # entries; the inodes of a larger directory may not fit into the cache
 
 Name = tuple[bytes, int, int, int]  # (name, cookie, inode, kind)
 Entry = tuple[bytes, int, Attr]  # (name, cookie, attributes)
@@ -40,10 +42,15 @@ def entries(txn: Txn, ino: int, cookie: int, limit: int, taken: Collection[bytes
     found: list[Entry] = []
     absent: list[bytes] = []
     get_attr = attributes.get_attr
-    for name, at, child, _ in names(txn, ino, cookie, limit, taken):
+    page = [*names(txn, ino, cookie, limit, taken)]
+    for name, at, child, _ in page:
         try:
             found.append((name, at, get_attr(txn, child)))
         except Missing as e:
+            if not absent and get_attr(txn, ino).size > LARGE:  # Read-ahead would evict as much.
+                keys = sorted(items.inode_key(other) for _, _, other, _ in page)
+                absent = [e.hashes[0], *tree.missing(txn.view.nodes.get, txn.view.root, keys)]
+                break
             absent += e.hashes
     if absent:
         raise Missing(*dict.fromkeys(absent))
