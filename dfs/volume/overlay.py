@@ -25,7 +25,7 @@ class Overlay:
     sorted lazily. It omits keys without a suffix, which are alone in their group.
     """
 
-    __slots__ = ("_index", "_unsorted", "base", "items", "ranges", "seq")
+    __slots__ = ("_index", "_unsorted", "base", "items", "ranges", "seq", "shadowed")
 
     def __init__(self, base: Callable[[bytes], bytes | None], seq: int = 0) -> None:
         """An empty overlay over items that `base(key)` reads; it may raise `Missing`."""
@@ -33,6 +33,9 @@ class Overlay:
         self.seq = seq
         self.items: dict[bytes, tuple[int, bytes | None]] = {}
         self.ranges: dict[bytes, list[Range]] = {}
+        # What scans have learned: the overlay replaces or hides all items of the base that lie
+        # strictly between a key and its value. Further changes keep that true, until `drop`.
+        self.shadowed: dict[bytes, bytes] = {}
         self._index: dict[bytes, list[bytes]] = {}
         self._unsorted: dict[bytes, int] = {}  # group -> length of the sorted start of its index
 
@@ -123,6 +126,7 @@ class Overlay:
         """Forget everything."""
         self.items = {}
         self.ranges = {}
+        self.shadowed = {}
         self._index = {}
         self._unsorted = {}
 

@@ -229,12 +229,26 @@ class View:
         return self._overlay.merge(self._scan_tree(start, end, ahead), start, end)
 
     def _scan_tree(self, start: bytes, end: bytes | None, ahead: int) -> Iterator[Item]:
-        """Scan the tree, but jump over deleted ranges, which may hide millions of its items."""
+        """Scan the tree, but jump over deleted ranges, which may hide millions of its items.
+
+        Leaves that many separate changes have emptied are read only once. A scan that starts again
+        after `Missing` thus advances, even if those leaves do not fit into the cache.
+        """
         overlay, root = self._overlay, self.root
+        shadowed, since = overlay.shadowed, b""
         while end is None or start < end:
             for keys, values in tree.leaves(self.nodes.get, root, start, end, ahead):
                 yield from zip(keys, values, strict=True)
-                if overlay.ranges and keys and overlay.hides(keys[-1]):
+                if not keys:
+                    continue
+                if since and all(key in overlay.items or overlay.hides(key) for key in keys):
+                    shadowed[since] = keys[-1] + b"\0"
+                else:
+                    since = keys[-1]
+                if keys[-1] in shadowed:
+                    start = shadowed[keys[-1]]
+                    break
+                if overlay.ranges and overlay.hides(keys[-1]):
                     start = overlay.next_visible(keys[-1], end)
                     break
             else:

@@ -165,3 +165,41 @@ def test_a_lookup_that_is_repeated_sees_later_changes_and_trees(seed, monkeypatc
             root, nodes = tree.build(view.scan(), SALT, 256)
             view.nodes.add(nodes)
             view.rebase(root, seq)
+
+
+@pytest.mark.parametrize("how", ["seek", "punch"])
+async def test_many_separate_holes_need_no_room_for_their_old_extents(how):
+    def punch_separately(txn):
+        for at in range(0, SIZE - 20 * MAX_EXTENT, 20 * MAX_EXTENT):
+            txn.delete_range(items.extent_key(INO, at), items.extent_key(INO, at + 19 * MAX_EXTENT))
+            txn.delete(items.extent_key(INO, at + 19 * MAX_EXTENT))
+
+    async with large_file() as (leader, fs, handle):
+        await fs.session.transact(punch_separately)
+        leader.blobs.stored.left = 2 * len(planted()[1])
+        if how == "punch":
+            await fs.clear(handle, 0, SIZE - 20 * MAX_EXTENT)
+        assert await fs.find_data(handle, 0) == SIZE - 20 * MAX_EXTENT
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_scans_that_skip_replaced_leaves_miss_no_item(seed):
+    random, view = Random(seed), View(NodeCache(), b"", 0, SALT)
+    keys, model = [items.extent_key(INO, at) for at in range(100)], {}
+    for seq in range(1, 100):
+        txn, (low, high) = view.begin(), sorted(random.sample(range(100), 2))
+        if how := random.randrange(3):
+            for key in keys[low:high]:
+                txn.put(key, b"%d" % seq) if how == 1 else txn.delete(key)
+        else:
+            txn.delete_range(keys[low], keys[high])
+        model |= dict.fromkeys(keys[low:high], b"%d" % seq if how == 1 else None)
+        view.apply_effects(seq, txn.effects)
+        content = sorted(item for item in model.items() if item[1])
+        if not seq % 5:
+            root, nodes = tree.build(content, SALT, 100)
+            view.nodes.add(nodes)
+            view.rebase(root, seq)
+        for _ in range(5):
+            start, end = sorted(random.sample(keys, 2))
+            assert [*view.scan(start, end)] == [item for item in content if start <= item[0] < end]
