@@ -7,6 +7,8 @@ it first needs it. The newest segment is never closed, and only that one has uns
 
 import logging
 import threading
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Self
 
 from dfs.base.hashing import crc32
@@ -18,6 +20,8 @@ log = logging.getLogger(__name__)
 
 SEGMENTS = "segments"
 MAX_OPEN = 256  # segments, unless more are in use; one that was written has two descriptors
+
+FaultHandler = Callable[[str], None]  # runs in the event loop
 
 
 def segment_name(number: int) -> str:
@@ -33,6 +37,7 @@ class RecentSegments:
         self.segments: dict[int, OpenSegment] = {}  # most recently used last
         self.newest = 0
         self.faults: dict[int, str] = {}  # segment -> why its file could not be reopened
+        self.on_fault: FaultHandler = lambda _: None  # During recovery, the start fails.
 
     def add(self, number: int, file: DiskFile, nonce: bytes, size: int) -> "OpenSegment":
         """Own the file of the newest segment. The records of all others must be synced."""
@@ -53,7 +58,8 @@ class RecentSegments:
         """Open the file of a sealed segment; blocking.
 
         Raises `Busy`. A file that cannot be opened may be intact, so its chunks must not be
-        quarantined as those of a failed read are.
+        quarantined as those of a failed read are. They must not count as stored either, so
+        `on_fault` fails the store when the access ends.
         """
         try:
             try:
@@ -61,10 +67,15 @@ class RecentSegments:
             except StoreFailed:  # A file system that has turned read-only still serves reads.
                 file = self.disk.open(segment_name(number), read_only=True)
         except (NotFound, StoreFailed) as e:
-            self.faults[number] = text = f"{e}; check the disk, and restart this chunkserver"
+            self.faults[number] = text = f"{e}; check the disk"
             raise Busy(text) from e
-        self.faults.pop(number, None)
         return file
+
+    def check_faults(self) -> None:
+        """Raise `StoreFailed` if a start could not open one of the faulty segments; blocking."""
+        for number in self.faults.copy():
+            with suppress(NotFound):  # A start queues the chunks of a lost segment for repair.
+                self.disk.open(segment_name(number)).close()
 
 
 class OpenSegment:
@@ -100,8 +111,10 @@ class OpenSegment:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Close the files that are no longer wanted."""
+        """Report a failure to open the file, and close the files that are no longer wanted."""
         self.readers -= 1
+        if self.number in self._recent.faults:
+            self._recent.on_fault(self._recent.faults[self.number])
         if self.doomed and not self.readers:
             del self._recent.segments[self.number]
             self.close()

@@ -80,10 +80,10 @@ class SegmentFiles:
             return taken | await self._disk.run(lambda: {s.number: s.allocated() for s in segments})
 
     def vanished(self) -> str:
-        """Describe the loss of the newest segment's file, or a failure to open another; or ""."""
+        """Describe the loss of the newest segment's file, whose descriptor still works; or ""."""
         name = segment_name(self._recent.newest)
         if self._disk.exists(name):
-            return min(self._recent.faults.copy().values(), default="")
+            return ""
         return f"{self._disk.path(name)} was deleted or unmounted: restart this daemon"
 
     async def unlink(self, number: int) -> None:

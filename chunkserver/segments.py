@@ -106,6 +106,7 @@ class SegmentStore:
         self.recovery = found
         self.failed = ""  # why writes are refused
         self._broken = trio.Event()
+        found.recent.on_fault = self._fail
         self._on_put = on_put
         self._on_unlink = on_unlink
         self._puts = self._touches = self._bytes = self._moved = 0

@@ -300,6 +300,7 @@ class ChunkNode:
             await trio.sleep(pause)
             pause = min(2 * pause, MAX_TRIAL_PAUSE)
             try:
+                await disk.run(self.store.recovery.recent.check_faults)
                 await disk.run(disk.write_atomic, TRIAL, reason.encode())
             except DfsError as e:
                 log.warning("the disk does not accept writes yet: %s", e)

@@ -27,7 +27,7 @@ from dfs.chunkserver.index import SUMMARY, ChunkEntry, ChunkIndex, expand_summar
 from dfs.chunkserver.segments import SegmentStore
 from dfs.cluster.chunk_replicas import replicas_of
 from dfs.disk.real import RealDisk
-from dfs.errors import Busy, NotFound, RemoteProtocolError, StoreFailed, UnknownMethod
+from dfs.errors import Busy, DfsError, NotFound, RemoteProtocolError, StoreFailed, UnknownMethod
 from dfs.testing.chunks.stripe_cluster import stripe_cluster
 from dfs.testing.clusters.chunk_cluster import SALT
 from tests.bench.chunk_index import fill
@@ -128,7 +128,7 @@ async def test_files_are_not_closed_under_reads_syncs_and_deletions(seed):
             nursery.start_soon(read, chunk_id)
             nursery.start_soon(kit.put)
         await kit.store.delete(ids[:4], 99)
-    assert not kit.store.vanished()
+    assert not kit.store.failed
     assert len(kit.store.recovery.recent.segments) <= 2
 
 
@@ -144,10 +144,55 @@ async def test_a_segment_that_cannot_be_opened_is_reported_and_is_not_corrupt():
     kit.env.disk.rename(FIRST, "away")
     with pytest.raises(Busy):
         await kit.check(ids[0])
-    assert FIRST in kit.store.vanished()
+    assert FIRST in kit.store.failed
     kit.env.disk.rename("away", FIRST)
     await kit.check(ids[0])
-    assert not kit.store.vanished()
+
+
+async def sealed_chunks(cluster):
+    """Four chunks on all servers, each in a segment of its own."""
+    found = dict(chunks.encode(b"%d" % n, SALT) for n in range(4))
+    for number, node in cluster.nodes.items():
+        for segment, (chunk_id, encoded) in enumerate(found.items(), 1):
+            await cluster.call(number, "chunk.put", chunk_id, True, 0, data=encoded)
+            await node.store.seal(segment)
+    return found
+
+
+async def test_a_chunk_whose_segment_cannot_be_opened_is_never_acknowledged(monkeypatch):
+    async with stripe_cluster(SCHEME, 3) as cluster:
+        (first, encoded), (second, _), *_ = (await sealed_chunks(cluster)).items()
+        real = cluster.disks[1].open
+
+        def open_file(name, **options):
+            if name == FIRST:
+                raise StoreFailed("Input/output error")
+            return real(name, **options)
+
+        monkeypatch.setattr(cluster.disks[1], "open", open_file)
+        with pytest.raises(DfsError, match="Input/output error"):
+            await cluster.call(1, "chunk.get", first, 0, -1)
+        with pytest.raises(StoreFailed):
+            await cluster.call(1, "chunk.put", first, True, 0, data=encoded)
+        with pytest.raises(StoreFailed):  # A hand-over would drop its copy after this.
+            await cluster.call(1, "chunk.touch", (first,), 0, (1,))
+        await trio.sleep(10)  # A start would fail, so the process stays and serves reads.
+        await cluster.call(1, "chunk.get", second, 0, -1)
+        monkeypatch.setattr(cluster.disks[1], "open", real)
+        await trio.sleep(10)
+        assert 1 not in cluster.nodes
+        await (await cluster.start(1)).store.check(first)
+
+
+async def test_the_scrubber_gets_a_deleted_segment_repaired():
+    async with stripe_cluster(SCHEME, 3) as cluster:
+        first, *_ = await sealed_chunks(cluster)
+        cluster.disks[1].unlink(FIRST)
+        await trio.sleep(100)
+        assert 1 not in cluster.nodes
+        await cluster.start(1)  # as its supervisor does
+        await trio.sleep(5)
+        assert await cluster.holders(first) == [1, 2, 3]
 
 
 async def test_reads_continue_on_a_read_only_file_system(monkeypatch):
