@@ -8,7 +8,7 @@ from dfs.client.backup.format import TAIL, PartEnd, StreamReader
 from dfs.client.backup.parts import PART_SIZE, BufferedSink, StoredParts, part_name, read_parts
 from dfs.client.backup.s3 import BucketStore
 from dfs.client.backup.sending import StreamSink
-from dfs.errors import Corrupt, InvalidArgument, NotFound
+from dfs.errors import Corrupt, Forbidden, InvalidArgument, NotFound
 from dfs.system.scratch import Scratch, ScratchSorter
 
 
@@ -38,7 +38,8 @@ class BucketStream:
 
     async def _count_parts(self) -> int:
         try:  # A new stream needs no listing, however much else is under its prefix.
-            await self._store.get(part_name(1))
+            with contextlib.suppress(Forbidden):  # The sender may be allowed to list but not read.
+                await self._store.get(part_name(1))
         except NotFound:
             return 0
         numbers = ScratchSorter[int](Scratch())

@@ -7,10 +7,12 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from dfs.client.backup import s3
+from dfs.client.backup.bucket_streams import BucketStream
 from dfs.errors import AlreadyExists, StoreFailed
 
 pytestmark = pytest.mark.realtime
 CODES = {
+    403: "AccessDenied",
     404: "NoSuchKey",
     409: "ConditionalRequestConflict",
     412: "PreconditionFailed",
@@ -81,3 +83,11 @@ async def test_a_lasting_refusal_names_the_next_step(server, status, advice):
     server.faults = [(False, status)] * 20
     with pytest.raises(StoreFailed, match=advice):
         await s3.BucketStore("s3://bucket").put("part", b"ours", exclusive=True)
+
+
+async def test_a_new_stream_needs_no_permission_to_read_objects(server, monkeypatch):
+    def only_list(request):
+        request.reply(200 if "list-type" in request.path else 403, b"<ListBucketResult/>")
+
+    monkeypatch.setattr(OneObject, "do_GET", only_list)
+    assert await BucketStream("s3://bucket/stream").stored() == (0, None, None)
