@@ -256,6 +256,7 @@ class _FsckJob:
     may_pin: bool
     deadline: float
     progress: Progress | None
+    why_unpinned: str = "none is made during a repair, or of a forked journal"
 
     async def run(self) -> Report:
         """Check the volume, after a salvage if tree nodes are lost."""
@@ -344,8 +345,8 @@ class _FsckJob:
             else:
                 return state, planned
         raise Busy(
-            f"volume {self.info.name} changes faster than it can be checked without a snapshot: run"
-            " `dfs fsck` as a user who may create snapshots of it, or while nothing writes to it"
+            f"volume {self.info.name} changes faster than it can be checked without a snapshot"
+            f" ({self.why_unpinned}): run `dfs fsck` while nothing writes to it"
         )
 
     async def _pinned(self, stack: contextlib.AsyncExitStack) -> Session | None:
@@ -354,7 +355,8 @@ class _FsckJob:
         try:
             async with open_registry(cluster, deadline=self.deadline) as volumes:
                 state = (await pins.pin(volumes, info, None, by=by, use=READING)).state
-        except DfsError as e:  # The user may only read, or damage prevents a checkpoint.
+        except DfsError as e:  # For example, damage prevents a checkpoint.
+            self.why_unpinned = str(e)
             log.info("cannot pin the state of volume %s: %s", info.name, e)
             return None
         await stack.enter_async_context(pins.reading(cluster, info, state, by=by, pinned=True))

@@ -11,6 +11,7 @@ from dfs.cli.common.invocation import (
     json_option,
     run_async,
 )
+from dfs.cli.display.progress_line import ProgressLine
 from dfs.daemon.datadir import PROGRAMS
 
 
@@ -50,7 +51,8 @@ def ok_to_stop(
         async with reach(cluster_file(cluster_path)) as cluster:
             return await objections(cluster, names, role=only, erase=erase)
 
-    found = run_async(work)
+    with ProgressLine(f"checking what depends on {', '.join(names)}"):
+        found = run_async(work)
     if as_json:
         reasons = [objection._asdict() for objection in found]
         echo_json({"ok": not found, "nodes": names, "erase": erase, "objections": reasons})

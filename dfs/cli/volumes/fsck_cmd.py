@@ -47,7 +47,7 @@ def fsck(
     """Check the consistency of VOLUME, and optionally repair it.
 
     The command checks the metadata tree, link counts and usage, and that every chunk is present
-    and intact. Without --repair it only reads, and mounts may keep writing.
+    and intact. Without --repair it changes no file, and mounts may keep writing.
 
     Snapshots and the history are checked too, and their files are listed under /.snapshots. Damage
     to the history, or to the metadata of a snapshot, changes the exit status only

@@ -111,7 +111,7 @@ async def test_a_state_is_pinned_only_while_it_is_checked(monkeypatch, case):
         return await tree_scan.take_nodes(session, names)
 
     async def refuse(*_args, **_options):
-        raise Forbidden
+        raise Forbidden("the cause")
 
     monkeypatch.setattr(module, "take_nodes", take_unless_collected)
     monkeypatch.setattr(module, "PIN_LEVEL", 0 if case == "large" else 9)
@@ -120,7 +120,7 @@ async def test_a_state_is_pinned_only_while_it_is_checked(monkeypatch, case):
         await force_checkpoint(p.cluster, volume)
         if case == "forbidden":
             monkeypatch.setattr(module.pins, "pin", refuse)
-            with pytest.raises(Busy, match="may create snapshots"):
+            with pytest.raises(Busy, match="the cause"):
                 await fsck(p.cluster, "v")
             return
         with trio.CancelScope() as scope:
