@@ -452,6 +452,7 @@ class MetadataNode:
             "old_clients": rpc.older_clients() if isinstance(rpc, RpcEndpoint) else (),
             "gc_held_up": self.collector.held_up(),
             "checks_since": self._health_host.since,
+            "refilling": self.sync.is_refilling(),
             "has_audits": bool(self._health_host.audits),
             "workers": lines(self.workers),
             "metrics": self.metrics_address,

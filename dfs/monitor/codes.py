@@ -242,7 +242,8 @@ _TYPES = (
         "A daemon lacks replicas and is fetching them",
         "The audit has found that a running daemon lacks replicas or fragments, or a chunkserver"
         " has been catching up since its start or for over a minute. Up to 32 missing copies are"
-        " normal after recent writes, provided that the data can still lose another copy.",
+        " normal after recent writes, provided that the data can still lose another copy."
+        " A metadata node also counts while its peers supply 1,000 or more key-value entries.",
         "Stop no other node until this ends. `dfs node workers` shows errors.",
     ),
     CheckType(

@@ -86,6 +86,8 @@ def _refilling(seen: ClusterObservation) -> Iterator[Finding]:
     urgent = {key for audit in seen.audits.values() if audit.exposed for key, _ in audit.lacking}
     for daemon in seen.daemons():
         key = daemon.number, daemon.role
+        if daemon.status.get("refilling") and seen.map.transition is None:
+            yield "RECOVERING", daemon.node, f"{daemon.program}: is fetching key-value entries"
         if not lacking[key] or is_full(daemon.role, daemon.status):
             continue
         behind = daemon.status.get("catching_up") or daemon.status.get("incomplete")
