@@ -20,6 +20,7 @@ from dfs.client.posix.attributes import get_attr
 from dfs.client.session.session import Session
 from dfs.cluster.chunk_replicas import old_replicas_of, replicas_of
 from dfs.errors import DfsError, Forbidden, FsError
+from dfs.system.scratch import Scratch, ScratchSet
 from dfs.volume import extents
 from dfs.volume.items import MAX_OFFSET, extent_key
 from dfs.volume.view import Txn
@@ -92,15 +93,19 @@ async def locate_ranges(
     return FileLocation(attr.size, state, (), silent)
 
 
-async def first_chunks(session: Session, ino: int, count: int) -> list[bytes]:
-    """Return the IDs of up to `count` different chunks of a file, in the order of their use."""
-    found: dict[bytes, None] = {}
-    end = 0
-    while len(found) < count and (page := await session.read(partial(_page, ino, end, MAX_OFFSET))):
-        found.update((extent.chunk_id, None) for extent in page if extent.data is None)
-        end = page[-1].end
-        await trio.lowlevel.checkpoint()
-    return list(found)[:count]
+async def first_chunks(session: Session, ino: int, count: int) -> tuple[list[bytes], int]:
+    """Return the IDs of a file's first `count` different chunks, and the number of all of them."""
+    first: list[bytes] = []
+    end = total = 0
+    with Scratch() as scratch:
+        seen = ScratchSet[bytes](scratch)
+        while page := await session.read(partial(_page, ino, end, MAX_OFFSET)):
+            ids = dict.fromkeys(extent.chunk_id for extent in page if extent.data is None)
+            seen.update(new := [chunk_id for chunk_id in ids if chunk_id not in seen])
+            first += new[: count - len(first)]
+            end, total = page[-1].end, total + len(new)
+            await trio.lowlevel.checkpoint()
+    return first, total
 
 
 def _page(ino: int, start: int, end: int, txn: Txn) -> list[extents.Extent]:

@@ -271,11 +271,11 @@ async def _why_of(file: Path, place: VolumeLocation) -> list[dict[str, Any]]:
             attr = await stat_location(fs, place)
         if attr.is_dir:
             raise InvalidArgument(f"{place} is a directory: name a file in it")
-        chunks = await first_chunks(fs.session, attr.ino, MAX_EXPLAINED + 1)
+        chunks, total = await first_chunks(fs.session, attr.ino, MAX_EXPLAINED)
     if not chunks:
         raise NotFound(
             f"{place} has no chunks: it is empty, or so small that it is kept with the metadata"
         )
-    if len(chunks) > MAX_EXPLAINED:
-        warn(f"{place} has more chunks: these are the first {MAX_EXPLAINED}")
-    return await _why(file, chunks[:MAX_EXPLAINED])
+    if total > MAX_EXPLAINED:
+        warn(f"{place} has {total} chunks: these are the first {MAX_EXPLAINED}")
+    return await _why(file, chunks)

@@ -80,11 +80,11 @@ async def test_a_comparison_with_a_sparse_file_seeks_through_a_dense_one_once():
             assert await content.next_data(at) == (at, SIZE)
 
 
-async def test_the_search_for_a_few_chunks_stops_when_it_has_them():
-    async with large_file() as (leader, fs, _):
-        assert await first_chunks(fs.session, INO, 2) == [b"c" * 32]
-        leader.blobs.stored.left = 50
-        assert await first_chunks(fs.session, INO, 1) == [b"c" * 32]
+async def test_counting_the_chunks_needs_no_room_for_the_whole_file():
+    others = [extents.in_chunk(n * MAX_EXTENT, 1, b"%32d" % n, 0, 1) for n in (5, 9000, 19_000)]
+    async with large_file() as (_, fs, _):
+        await fs.session.transact(lambda txn: txn.extend([e.put(INO) for e in others]))
+        assert await first_chunks(fs.session, INO, 2) == ([b"c" * 32, others[0].chunk_id], 4)
 
 
 @pytest.mark.parametrize("size", [3, 9, SIZE // 20 + 1])
