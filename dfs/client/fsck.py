@@ -49,7 +49,7 @@ from dfs.client.history.damage import (
     snapshot_names,
     trace_chunks,
 )
-from dfs.client.history.salvage import SalvageResult, lost_nodes, salvage
+from dfs.client.history.salvage import SalvageResult, lost_nodes, salvage_and_check
 from dfs.client.history.tree_scan import FETCH as FETCH  # COMPAT(0.3)
 from dfs.client.history.tree_scan import TreeScan, run_steps, take_nodes
 from dfs.client.history.tree_walk import TreeWalk
@@ -265,16 +265,16 @@ class _FsckJob:
         except FsError as e:
             if not lost_nodes(e):
                 raise
-        saved = await salvage(
+        salvaged = await salvage_and_check(
             self.cluster,
             self.info,
             repair=self.repair,
             deadline=self.deadline,
             progress=self.progress,
         )
-        if saved is not None and not self.repair:
+        if salvaged is not None and not self.repair:
+            saved, checker = salvaged
             report = Report(self.info.name, saved.seq)
-            checker = saved.checker
             _add_findings(report, checker.found)
             report.planned = saved.outcome.done
             _add_salvage(report, saved, repair=False)
@@ -282,7 +282,8 @@ class _FsckJob:
             await _ChunkAudit(self, checker, report).run(self._reader(b"", 0), walk)
             return report
         report = await self._run_intact()
-        if saved is not None:
+        if salvaged is not None:
+            saved, _ = salvaged
             report.repaired = saved.outcome.done * (not saved.exact) + report.repaired
             _add_salvage(report, saved, repair=True)
         return report

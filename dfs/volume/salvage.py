@@ -1,7 +1,7 @@
 """Rebuilds a volume whose tree has lost nodes, from restore points and the journal.
 
-A lost node is an unreadable range of keys. `read_surviving` finds these ranges, and `Salvage` fills
-them in two steps:
+A lost node is an unreadable range of keys. `read_surviving` finds these ranges, and `GapSalvage`
+fills them in two steps:
 
 1. It reconstructs these ranges of the damaged checkpoint. Equal content has equal nodes, so a
    rebuilt node with a lost node's ID is proven correct (`prove`).
@@ -24,6 +24,7 @@ from dfs.volume import effects, items
 from dfs.volume.check import Findings
 from dfs.volume.effects import PATCH, PUT, Effect
 from dfs.volume.extents import Extent, decode, in_chunk
+from dfs.volume.file_splits import FileSplits
 from dfs.volume.inode_names import Link
 from dfs.volume.items import (
     DIR,
@@ -44,7 +45,7 @@ PASSES = 3  # of planning: what one finds may show more
 MAX_LEVELS = 32  # of a tree; each level is at least four times narrower than the one below
 # Lost bytes refer to a chunk that cannot exist, so that reading them fails.
 LOST_CHUNK = digest_parts(b"dfs lost bytes")
-MARKED = 1 << 38  # bytes of one file that are marked so, at most: 65,536 extents
+MARKED = 1 << 40  # bytes of a file in one gap (262,144 extents); a file that needs more is split
 
 PARTS = {
     items.INODE: "attributes",
@@ -164,6 +165,7 @@ class RevertedFile:
 class SalvagedVolume:
     """A consistent volume, and how it differs from the lost one."""
 
+    content: list[Item]  # COMPAT(0.3): empty unless a released function returned it
     findings: Findings
     done: list[tuple[str, str]]  # (invariant, text), as of `dfs.volume.repair`
     older: list[RevertedFile]
@@ -179,7 +181,7 @@ class JournalEffects(NamedTuple):
     sessions: Container[SessionId] = ()  # opened since: all that was done to their files is here
 
 
-class Salvage:
+class GapSalvage:
     """A volume during its reconstruction."""
 
     def __init__(
@@ -191,6 +193,8 @@ class Salvage:
     ) -> None:
         """`gaps` are those of the tree at entry `covered`, and `fills` cover all of them."""
         self.gaps = list(gaps)
+        self.splits = FileSplits()  # which `reconcile` plans, and the caller carries out
+        self._old_holes: set[tuple[int, int]] = set()  # (inode, time) of files that get them back
         self._content: dict[bytes, bytes] = {}  # of the gaps; after `catch_up`, the picked items
         self._near: list[Span] = []  # the unproven gaps, with the extents that may reach into them
         self._inodes: list[Span] = []  # all keys of the inodes in these gaps
@@ -273,22 +277,21 @@ class Salvage:
     def _in_gaps(self, ino: int) -> bool:
         return _holds(self._inodes, items.inode_key(ino))
 
-    def reconcile(self, state: Overlay) -> list[tuple[str, str]]:
-        """Make the older items of the state agree with the newer ones. Returns messages."""
+    def reconcile(self, state: Overlay) -> None:
+        """Make the older items of the state agree with the newer ones."""
         lost, picked = [gap.span for gap in self.gaps], dict(self._content)
         self._drop_deleted(lost)
         if self._has_all_names(lost):
             self._drop_unnamed()
-        done = self._reconcile_data(lost)
+        self._reconcile_data(lost)
         self._before = _links(self._content)
         for key in picked | self._content:
             if (value := self._content.get(key)) != picked.get(key):
                 state.put(key, value)
-        return done
 
     def reported_inodes(self) -> set[int]:
         """The inodes whose paths `report` may ask for."""
-        return {*map(_ino, self._origin), *(parent for parent, _, _ in self._before)}
+        return {*map(_ino, self._origin), *(row[0] for row in (*self._before, *self._old_holes))}
 
     def note_links(self, links: Iterable[tuple[int, list[Link]]]) -> Iterator[None]:
         """Learn, in small steps, the children of the older directories in the repaired state."""
@@ -320,7 +323,7 @@ class Salvage:
             for span in fill.spans
         )
         older = self._reverted_files(state, path)
-        return SalvagedVolume(findings, done, older, sorted(gone), unknown)
+        return SalvagedVolume([], findings, done, older, sorted(gone), unknown)
 
     def _drop_deleted(self, lost: Sequence[Span]) -> None:
         """Drop the leftover items of files that are known to have been deleted since."""
@@ -356,9 +359,8 @@ class Salvage:
         for key in [key for key in self._origin if key[:8] not in kept and key[:8] != _ADMIN]:
             del self._content[key], self._origin[key]
 
-    def _reconcile_data(self, lost: Sequence[Span]) -> list[tuple[str, str]]:
+    def _reconcile_data(self, lost: Sequence[Span]) -> None:
         """Let newer data override older data, and mark unknown bytes as lost."""
-        done: list[tuple[str, str]] = []
         data: dict[int, list[Item]] = {}
         for key, value in sorted(self._content.items()):
             if key[8] == EXTENT and key[:8] != _ADMIN:
@@ -376,8 +378,7 @@ class Salvage:
                 end = len(inos) if span.high is None else bisect_right(inos, _ino(span.high))
                 for ino in inos[bisect_left(inos, _ino(span.low)) : end]:
                     if prefix_of(ino) not in self._sessions:
-                        done += self._mark(ino, span, fill.size(ino), sizes[ino], data.get(ino, []))
-        return done
+                        self._mark(ino, span, fill, sizes[ino], data.setdefault(ino, []))
 
     def _sizes(self, data: Mapping[int, list[Item]]) -> dict[int, int]:
         """Return the sizes of all files. A file without an inode ends where its data ends."""
@@ -413,37 +414,33 @@ class Salvage:
                     self._origin[part] = fill
         return sorted(left.items())
 
-    def _mark(
-        self, ino: int, span: Span, known: int, size: int, pieces: list[Item]
-    ) -> list[tuple[str, str]]:
-        """Mark a file's bytes as lost if they were in a lost span and no restore point has them.
-
-        `known` is the file's size in the restore point that filled the span.
-        """
+    def _mark(self, ino: int, span: Span, fill: Fill, size: int, pieces: list[Item]) -> None:
+        """Mark a file's bytes as lost if they were in a lost span and `fill` does not have them."""
         first, last = items.extent_key(ino, 0), items.group_end(items.group(ino, EXTENT))
         if span.high is not None and span.high < first:
-            return []
+            return
         taken = [(extent.offset, extent.end) for extent in _decoded(pieces)]
         start = items.suffix_u64(span.low) if span.low >= first else 0
-        start, end = max(start, known), size
+        known, end = fill.size(ino), size
         if span.high is not None and span.high < last:  # there the last piece of data began
             begun = items.suffix_u64(span.high)
             end = min([size, begun + MAX_EXTENT, *(low for low, _ in taken if low > begun)])
-        budget = MARKED
-        for low, high in _uncovered(start, end, taken):
-            for at in range(low, min(high, low + budget), MAX_EXTENT):
-                length = min(high - at, MAX_EXTENT)
+            if any(_uncovered(begun, min(begun + 1, known, size), taken)):
+                known = 0  # That piece filled a hole, so the other holes may have had data too.
+        if any(_uncovered(start, min(known, end), taken)):
+            self._old_holes.add((ino, fill.time))
+        budget, unknown = MARKED, _uncovered(max(start, known), end, taken)
+        for low, high in sorted(unknown, key=lambda ends: ends[1] - ends[0]):
+            stop = high
+            if high - low > max(budget, MAX_EXTENT):
+                self.splits.add(ino, stop := low + MAX_EXTENT)
+            for at in range(low, stop, MAX_EXTENT):
+                length = min(stop - at, MAX_EXTENT)
                 _, key, value = in_chunk(at, length, LOST_CHUNK, 0, MAX_EXTENT).put(ino)
                 self._content[key] = value
                 pieces.append((key, value))
-            if high - low > budget:
-                text = (
-                    f"inode {ino}: bytes from {low + budget} to {high - 1} are lost, and read as 0"
-                )
-                return [("V3", text)]
-            budget -= high - low
+            budget -= stop - low
         pieces.sort()
-        return []
 
     def _reverted_files(self, state: Overlay, path: Callable[[int], str]) -> list[RevertedFile]:
         """List the reverted files by path; a wholly reverted directory stands for its subtree."""
@@ -454,6 +451,9 @@ class Salvage:
                 parts.setdefault((_ino(key), fill.time), {})[key[8]] = None
                 if key[8] == INODE:
                     times[_ino(key)] = fill.time
+        for ino, time in self._old_holes:
+            if state.get(items.inode_key(ino)) is not None:
+                parts.setdefault((ino, time), {})[EXTENT] = None
         for ino, time in parts:
             if times.get(ino) != time:
                 times.pop(ino, None)

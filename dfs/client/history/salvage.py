@@ -27,7 +27,7 @@ from dfs.client.states import State
 from dfs.errors import Corrupt, FsError, InUse, NotFound
 from dfs.system.scratch import Scratch, ScratchSet
 from dfs.volume import effects, entries, items, tree
-from dfs.volume.check import VolumeChecker
+from dfs.volume.check import VolumeChecker, check
 from dfs.volume.checkpoint import build_checkpoint
 from dfs.volume.effects import of_entry
 from dfs.volume.extents import decode
@@ -40,8 +40,8 @@ from dfs.volume.salvage import (
     PASSES,
     Fill,
     Gap,
+    GapSalvage,
     JournalEffects,
-    Salvage,
     SalvagedVolume,
     Span,
     read_surviving,
@@ -65,7 +65,6 @@ class SalvageResult(NamedTuple):
     outcome: SalvagedVolume
     damaged: list[State]  # restore points that lack the same nodes, oldest first
     seq: int  # of the last journal entry in it
-    checker: VolumeChecker  # which has checked the salvaged state
 
 
 def lost_nodes(error: FsError) -> tuple[bytes, ...]:
@@ -84,8 +83,25 @@ async def salvage(
     deadline: float = DEADLINE,
     progress: Progress | None = None,
 ) -> SalvageResult | None:
+    """Like `salvage_and_check`, but return all items and findings, which must fit into memory."""
+    found = await salvage_and_check(
+        cluster, info, repair=repair, deadline=deadline, progress=progress, load=True
+    )
+    return found[0] if found else None
+
+
+async def salvage_and_check(
+    cluster: Cluster,
+    info: VolumeInfo,
+    *,
+    repair: bool,
+    deadline: float = DEADLINE,
+    progress: Progress | None = None,
+    load: bool = False,
+) -> tuple[SalvageResult, VolumeChecker] | None:
     """Rebuild a volume whose current tree has lost nodes. Return None if it has lost none.
 
+    The checker has read the salvaged state. Only with `load` does the result contain its items.
     `repair` installs the result. Raises `InUse` if the volume is open elsewhere, `NoQuorum` if an
     unresponsive replica may have a lost node, and `Corrupt` if nothing is left.
     """
@@ -95,7 +111,8 @@ async def salvage(
         _opened(cluster, info.volume_id, nodes, "rwx" if repair else "ro", deadline) as session,
     ):
         with Scratch() as scratch:
-            return await _Job(volumes, info, session, nodes, scratch, progress).run(repair=repair)
+            job = _Job(volumes, info, session, nodes, scratch, progress)
+            return await job.run(repair=repair, load=load)
 
 
 class _Holes(NodeCache):
@@ -168,7 +185,7 @@ class _Job:
         self._blobs = volumes.cluster.blobs
         self._progress = progress
 
-    async def run(self, *, repair: bool) -> SalvageResult | None:
+    async def run(self, *, repair: bool, load: bool) -> tuple[SalvageResult, VolumeChecker] | None:
         session, salt = self._session, self._session.params["salt"]
         while True:
             root, covered = session.view.root, session.view.root_seq
@@ -188,7 +205,7 @@ class _Job:
         if self._nodes.recovered:
             gaps = await self._survey(root)
         fills, used = await self._fill(gaps, past, journal.floor)
-        job = Salvage(gaps, fills, journal, covered)
+        job = GapSalvage(gaps, fills, journal, covered)
         proven = job.prove(salt)
         await session.refresh()  # a heartbeat, because the computation takes a while
         now = self._volumes.cluster.clock.time_ns()
@@ -202,6 +219,9 @@ class _Job:
         state = Overlay(partial(tree.get, self._node_or_nothing, root))
         scan = TreeScan(self._nodes.load, root, state, self._progress)
         outcome, checker = await self._complete(job, scan, now)
+        if load:
+            await scan.read(outcome.content.extend)
+            outcome.findings = check(outcome.content, salt)
         if repair:
             await self._put(self._nodes.recovered | proven)
             if not exact:
@@ -209,17 +229,20 @@ class _Job:
                 await self._replace(scan, [s for s in used if s in listed], now)
         damaged = [] if exact else await self._damaged(job.gaps, listed)
         seq = journal.entries[-1][0] if journal.entries else covered
-        return SalvageResult(lost, exact, outcome, damaged, seq, checker)
+        return SalvageResult(lost, exact, outcome, damaged, seq), checker
 
     async def _complete(
-        self, job: Salvage, scan: TreeScan, now: int
+        self, job: GapSalvage, scan: TreeScan, now: int
     ) -> tuple[SalvagedVolume, VolumeChecker]:
         """Turn `scan` into the current state of the volume, and make that consistent."""
         session, state = self._session, scan.changes
         job.catch_up(state)
         if job.gaps:
             await scan.read(job.read)
-        done = job.reconcile(state)
+        job.reconcile(state)
+        if job.splits.cuts:
+            await scan.read(job.splits.read, inodes=job.splits.cuts)
+        done = job.splits.apply(state, session.mint_ino)
         for passes_left in range(PASSES, -1, -1):
             await scan.check(checker := VolumeChecker(session.params["salt"], Scratch(), LISTED))
             if not passes_left:

@@ -1,5 +1,6 @@
 """What can be read of a tree that lacks nodes; `tests/unit/client/history/test_salvage.py` has the rest."""
 
+import itertools
 from random import Random
 
 import pytest
@@ -11,6 +12,7 @@ from dfs.volume.salvage import (
     EVERYTHING,
     Fill,
     Gap,
+    GapSalvage,
     JournalEffects,
     Salvage,
     Span,
@@ -20,6 +22,7 @@ from dfs.volume.salvage import (
 from dfs.volume.treeedit import TreeWriter
 
 ITEMS = [(b"%05d" % number, b"x" * 20) for number in range(2000)]
+NO_ENTRIES = JournalEffects(5, [])
 
 
 @pytest.mark.full
@@ -93,7 +96,7 @@ def reconciled(seed, *, pick):
     inside = {key for key in older | newer if any(span.holds(key) for span in spans)}
     fill = Fill(1, 1, spans, {key: older[key] for key in older if key in inside})
     surviving = {key: newer[key] for key in newer if key not in inside}
-    job = Salvage([Gap(b"lost", span) for span in spans], [fill], JournalEffects(5, []), 5)
+    job = GapSalvage([Gap(b"lost", span) for span in spans], [fill], NO_ENTRIES, 5)
     job.catch_up(state := Overlay(surviving.get))
     if not pick:
         job._near = [EVERYTHING]
@@ -106,3 +109,24 @@ def test_the_picked_items_give_the_same_result_as_all_items(monkeypatch):
     assert all(reconciled(seed, pick=True) == reconciled(seed, pick=False) for seed in range(60))
     monkeypatch.setattr("dfs.volume.salvage._moved", lambda key, by: key)  # a mutant
     assert any(reconciled(seed, pick=True) != reconciled(seed, pick=False) for seed in range(60))
+
+
+def test_the_released_class_proves_and_completes_a_volume_in_memory():
+    content = files(Random(1))
+    root, nodes = tree.build(content.items(), b"salt", 200)
+    job = Salvage([], [Gap(root, EVERYTHING)], [Fill(5, 1, [EVERYTHING], content)], NO_ENTRIES, 5)
+    assert job.checkpoint() == [*content.items()]
+    assert (job.prove(nodes), job.gaps) == (nodes, [])
+    outcome = job.complete(bytes(32), 1, itertools.count(100).__next__)
+    assert content.keys() < dict(outcome.content).keys()
+    assert (outcome.findings.problems, outcome.findings.path(5)) == ([], "/lost+found/#5")
+
+
+@pytest.mark.parametrize("known", [0, 1 << 62])
+def test_the_lost_end_of_a_huge_file_is_cut_off_or_reported_as_older(known):
+    key, span = items.inode_key(5), Span(items.inode_key(5), items.inode_key(6))
+    found = [(key, items.Inode(items.REG, 0o644, size=1 << 62).encode())]
+    job = Salvage(found, [Gap(b"lost", span)], [Fill(1, 1, [span], {}, {5: known})], NO_ENTRIES, 5)
+    outcome = job.complete(bytes(32), 1, itertools.count(100).__next__)
+    assert items.Inode.decode(dict(outcome.content)[key]).size == (known or items.MAX_EXTENT)
+    assert [older.what for older in outcome.older] == ["data"] * bool(known)

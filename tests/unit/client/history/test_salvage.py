@@ -301,7 +301,7 @@ async def test_a_volume_of_which_nothing_is_left_is_not_replaced_by_an_empty_one
 async def test_a_salvage_holds_only_the_lost_part_of_a_large_file(lost, monkeypatch):
     step, count, held = items.MAX_EXTENT // 4, 3000, []
 
-    class Measured(salvage.Salvage):
+    class Measured(salvage.GapSalvage):
         def prove(self, salt):
             held.append(len(self._content))
             return super().prove(salt)
@@ -315,7 +315,7 @@ async def test_a_salvage_holds_only_the_lost_part_of_a_large_file(lost, monkeypa
         await v.fs.session.transact(lambda txn: txn.extend(wanted))
         await v.fs.session.commit_pending()
 
-    monkeypatch.setattr(salvage, "Salvage", Measured)
+    monkeypatch.setattr(salvage, "GapSalvage", Measured)
     if lost == "leaf and journal":
         monkeypatch.setattr(salvage, "read_backlog", short_backlog)
     elif lost == "leaf, not repeated":
@@ -465,3 +465,63 @@ async def test_every_difference_after_a_salvage_is_reported(seed, monkeypatch):
             ):
                 silent.add(path)
         assert silent - {"", "a", "a/b", "c", "lost+found"} == set()
+
+
+async def lose_the_middle_of_a_file(p, *, preallocated=False):
+    """Write numbers at the multiples of 8 MiB, and lose a leaf. Returns the lost numbers."""
+    async with p.open() as v:
+        await v.write_bytes("large", b"")
+        ino = (await v.stat("large")).ino
+        await v.fs.setattr(ino, size=600 << 23)
+        if preallocated:
+            await p.keep()
+        wanted = [extents.inline(n << 23, b"%100d" % n).put(ino) for n in range(600)]
+        await v.fs.session.transact(lambda txn: txn.extend(wanted))
+    _, nodes = await newest(p)
+    await lose(p, gone := leaf(nodes, items.extent_key(ino, 300 << 23)))
+    return [items.suffix_u64(key) >> 23 for key in nodes[gone].keys]
+
+
+async def number_at(v, path, place):
+    async with v.open(path, "rb") as file:
+        await file.seek(place << 23)
+        return await file.read(100)
+
+
+async def test_a_lost_range_that_is_too_long_to_mark_splits_the_file(monkeypatch):
+    monkeypatch.setattr(salvage, "read_backlog", short_backlog)
+    monkeypatch.setattr("dfs.volume.salvage.MARKED", 2 * items.MAX_EXTENT)
+    async with past() as p:
+        lost = await lose_the_middle_of_a_file(p)
+        planned = (await fsck(p.cluster, "v")).planned
+        done = await fsck(p.cluster, "v", repair=True)
+        async with p.open() as v:
+            assert await number_at(v, "large", lost[-1]) == b""
+            assert int(await number_at(v, "large", lost[0] - 2)) == lost[0] - 2
+            (rest,) = [path async for path, attr in v.walk("lost+found") if attr.is_file]
+            for place, number in enumerate(range(lost[-1] + 1, 600)):
+                assert int(await number_at(v, rest, place)) == number
+        assert all(f"from byte {lost[-1] + 1 << 23} " in str(x) for x in (planned, done.repaired))
+        again = await fsck(p.cluster, "v")
+        assert [loss.path for loss in again.lost] == ["/large"]
+
+
+async def test_lost_data_does_not_become_the_hole_that_a_restore_point_has_there(monkeypatch):
+    monkeypatch.setattr(salvage, "read_backlog", short_backlog)
+    async with past() as p:
+        lost = await lose_the_middle_of_a_file(p, preallocated=True)
+        done = await fsck(p.cluster, "v", repair=True)
+        assert "/large" in [loss.path for loss in done.lost], done.lines()
+        async with p.open() as v:
+            with pytest.raises(FsError):
+                await number_at(v, "large", lost[-1])
+
+
+async def test_the_released_function_returns_the_whole_volume():
+    async with past() as p:
+        await lose_the_middle_of_a_file(p)
+        info = await open_volume_by_name(p.cluster, "v")
+        _, exact, outcome, _, _ = await salvage.salvage(p.cluster, info, repair=False)
+        assert exact
+        assert sum(key[8] == items.EXTENT for key, _ in outcome.content) == 600
+        assert outcome.findings.path(items.split_key(outcome.content[-1][0])[0]) == "/large"
