@@ -291,7 +291,8 @@ class GapSalvage:
 
     def reported_inodes(self) -> set[int]:
         """The inodes whose paths `report` may ask for."""
-        return {*map(_ino, self._origin), *(row[0] for row in (*self._before, *self._old_holes))}
+        older = {*map(_ino, self._origin), *(ino for ino, _ in self._old_holes)}
+        return older | {parent for parent, _, _ in self._before}
 
     def note_links(self, links: Iterable[tuple[int, list[Link]]]) -> Iterator[None]:
         """Learn, in small steps, the children of the older directories in the repaired state."""
