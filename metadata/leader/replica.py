@@ -299,7 +299,7 @@ class VolumeReplica:
         """End the term and start no more tasks, because the nursery is about to close."""
         self._stopped = True
         if self.term is not None:
-            self.term.end(f"node {self.number} is stopping")
+            self.term.stop()
 
     def _on_term_ended(self) -> None:
         self.term = None
