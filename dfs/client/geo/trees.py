@@ -54,6 +54,15 @@ class PagedRows(Generic[Row]):
         return self._rows.pop()
 
 
+class _ReadingTxn(LocalTxn):
+    """Remembers no reads, because it may last for a pass over the whole volume."""
+
+    __slots__ = ()
+
+    def get(self, key: bytes) -> bytes | None:
+        return self.view.get(key)
+
+
 class TreeReader:
     """Reads the trees of one volume in one cluster. Readers may share a cache of nodes."""
 
@@ -77,7 +86,7 @@ class TreeReader:
 
     def transaction(self, root: bytes) -> Txn:
         """A transaction that reads the tree of a volume, for use within `run`."""
-        return LocalTxn(View(self.nodes, root, 0, self.salt))
+        return _ReadingTxn(View(self.nodes, root, 0, self.salt))
 
     def differences(
         self, old: bytes, new: bytes, after: bytes = b"", source: "TreeReader | None" = None

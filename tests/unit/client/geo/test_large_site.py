@@ -1,11 +1,13 @@
 """The steps of a site hold no object for each file or extent."""
 
+import gc
 import sys
 
 import pytest
 
 from dfs.client.geo import trees
 from dfs.client.geo.merge import applier, editor
+from dfs.client.posix import namespace
 from dfs.system import scratch
 from dfs.testing.geo.memory_site import finish
 from dfs.volume import items
@@ -17,11 +19,14 @@ def live_objects(files, extents):
     objects, most = DiskObjects(), 0
     a, b = (LargeSite(name, objects, 1 << 30) for name in "ab")
     finish(a.fill(files, extents))
+    a.store.nodes.clear()  # Anything that is freed later would hide the growth.
+    gc.collect()
     before = sys.getallocatedblocks()
     for work in (a.capture(), b.copy(a)):
         for _ in work.__await__():
             a.store.nodes.clear()
             b.store.nodes.clear()
+            gc.collect()  # also empties the interpreter's free lists
             most = max(most, sys.getallocatedblocks() - before)
     return most
 
@@ -34,10 +39,13 @@ def test_a_first_copy_needs_no_more_objects_for_a_larger_volume(monkeypatch, sma
     monkeypatch.setattr(scratch, "FAN_IN", 4)
     monkeypatch.setattr(trees, "SPILL_ITEMS", 100)
     monkeypatch.setattr(trees, "PAGE", 32)
+    monkeypatch.setattr(namespace, "COOKIES", 32)
     monkeypatch.setattr(applier, "BATCH", 32)
     monkeypatch.setattr(editor, "MAX_EXTENT_BYTES", 8000)
+    live_objects(40, 1)  # The first run loads modules.
+    gc.freeze()  # What earlier tests have left would slow down each collection.
     few = live_objects(*small)
-    assert live_objects(*large) < few + 800
+    assert 0 < live_objects(*large) < few + 800
 
 
 def test_scattered_edits_are_stored_in_parts(monkeypatch):
