@@ -123,6 +123,10 @@ class ChunkIndex:
         rows = self._parts[p].after(after) if p in self._parts else ()
         return [(row[:KEY_SIZE], _entry(row)) for row in islice(rows, limit)]
 
+    def partition(self, p: int, redundancy: Redundancy) -> list[tuple[bytes, ChunkEntry]]:
+        """COMPAT(0.3): all of a partition's entries of one redundancy class, in order."""
+        return [row for row in self.page(p, b"", len(self)) if redundancy_of(row[0]) == redundancy]
+
     def count(self, p: int, redundancy: Redundancy) -> int:
         """Count a partition's chunks of one redundancy class."""
         return self._sums.get(redundancy, {}).get(p, 0) // _ONE_CHUNK

@@ -169,6 +169,14 @@ class ChunkPeers:
         start = int.from_bytes(found[-1].chunk_id) + 1 if len(found) >= PAGE else ids.stop
         return found, range(start, ids.stop)
 
+    async def list_partition(self, number: int, partition: int) -> list[ListedChunk]:
+        """COMPAT(0.3): all chunks that a peer stores in a partition."""
+        found, (ids,) = [], id_ranges(partition)
+        while ids:
+            page, ids = await self.list_page(number, ids)
+            found += page
+        return found
+
     async def list_stripe(self, number: int, stripe_id: bytes, scheme: Scheme) -> list[ListedChunk]:
         """Return a server's fragments of a stripe. Their IDs differ only in the last byte."""
         with self.backoff(number):

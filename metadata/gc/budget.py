@@ -1,5 +1,6 @@
 """The time limit of one phase of a GC cycle."""
 
+import sys
 from collections.abc import Callable
 
 MILLISECONDS = 30_000
@@ -21,3 +22,8 @@ class PhaseBudget:
     def spent(self) -> bool:
         """Whether the remaining work must wait for the next cycle."""
         return self._owed <= 0 and self._now() >= self._until
+
+
+def unlimited() -> PhaseBudget:
+    """COMPAT(0.3): a budget that is never spent."""
+    return PhaseBudget(lambda: 0.0, sys.maxsize)

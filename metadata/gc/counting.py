@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
 
 from dfs.errors import Corrupt, DfsError, NoQuorum, NotFound
-from dfs.metadata.gc.budget import PhaseBudget
+from dfs.metadata.gc.budget import PhaseBudget, unlimited
 from dfs.metadata.gc.refcounts import (
     AT_REPLICAS,
     CHUNK,
@@ -51,12 +51,12 @@ class RootCounter:
         self.unreadable: dict[bytes, Unreadable] = {}  # by root
         self._timeout: NoQuorum | None = None  # of an obsolete root
 
-    def add_root(self, root: bytes, family: bytes) -> None:
+    def begin_count(self, root: bytes, family: bytes) -> None:
         """Add a root. `count` reads its tree."""
         self._counts.put_root(root, family)
         self._counts.enqueue(COUNT, root, family, self._counts.ref_nodes({root: 1}))
 
-    def remove_root(self, root: bytes, family: bytes) -> None:
+    def begin_release(self, root: bytes, family: bytes) -> None:
         """Remove a root. `release` reads its tree."""
         self._counts.drop_root(root)
         self._unref(root, family, {root: 1})
@@ -116,6 +116,20 @@ class RootCounter:
                 self._unref(root, family, children)
                 budget.step()
         return True
+
+    async def add_root(self, root: bytes, family: bytes) -> None:
+        """COMPAT(0.3): count a whole tree. An error leaves the counts unchanged."""
+        with self._counts.attempt():
+            self.begin_count(root, family)
+            await self.count(unlimited())
+            if root in self.unreadable:
+                raise self.unreadable.pop(root)
+
+    async def remove_root(self, root: bytes, family: bytes) -> None:
+        """COMPAT(0.3): release a whole tree. An error leaves the counts unchanged."""
+        with self._counts.attempt():
+            self.begin_release(root, family)
+            await self.release(unlimited())
 
     def _unref(self, root: bytes, family: bytes, times: Mapping[bytes, int]) -> None:
         """Remove references to nodes, but pass the last one of each to the queue."""

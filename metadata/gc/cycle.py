@@ -425,7 +425,7 @@ class GcCycle:
             if await self._add_roots(tally, roots):
                 for root, family in counts.roots().items():
                     if root not in roots.named and family not in self._blocked:
-                        tally.remove_root(root, family)
+                        tally.begin_release(root, family)
                 if not await tally.release(self._budget()):
                     report.unfinished.append(RELEASING)
             else:
@@ -450,7 +450,7 @@ class GcCycle:
         if not await tally.count(budget, obsolete):
             return False
         for root in sorted(roots.named.keys() - counts.roots().keys()):
-            tally.add_root(root, roots.named[root])
+            tally.begin_count(root, roots.named[root])
         if await tally.count(budget, obsolete):
             return True
         counts.put_note(SCALE, min(2 * counts.note(SCALE) or 1, MAX_SCALE))

@@ -20,7 +20,7 @@ from dfs.client.session.session import open_session
 from dfs.cluster.map import METADATA
 from dfs.env import Priority
 from dfs.errors import DfsError
-from dfs.metadata.gc.budget import PhaseBudget
+from dfs.metadata.gc.budget import PhaseBudget, unlimited
 from dfs.metadata.gc.refcounts import OVER, RELEASE, RefCounts
 from dfs.metadata.gc.sizes import Size, measure
 from dfs.volume import items, tree
@@ -74,13 +74,15 @@ class QuotaEnforcer:
         self.unfinished = False
         self.errors: list[str] = []
 
-    async def check(self, heads: Mapping[bytes, bytes], budget: PhaseBudget) -> dict[bytes, str]:
+    async def check(
+        self, heads: Mapping[bytes, bytes], budget: PhaseBudget | None = None
+    ) -> dict[bytes, str]:
         """Check the trees `heads`, notify all nodes, and return {closed volume: reason}."""
         closed = {info.volume_id: _why(info) for info in self._volumes if self._is_closed(info)}
         for info in self._volumes:
             if root := heads.get(info.volume_id, b""):
                 try:
-                    await self._check_volume(info, root, budget)
+                    await self._check_volume(info, root, budget or unlimited())
                 except _OutOfTime:
                     self.unfinished = True
                 except DfsError as e:

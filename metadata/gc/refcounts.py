@@ -118,6 +118,19 @@ class RefCounts:
             raise
         self._db.execute("COMMIT")
 
+    @contextlib.contextmanager
+    def attempt(self) -> Iterator[None]:
+        """COMPAT(0.3): a nested `transaction`, whose failure leaves the outer one open."""
+        self._db.execute("SAVEPOINT attempt")
+        try:
+            yield
+        except BaseException:
+            if self._db.in_transaction:
+                self._db.execute("ROLLBACK TO attempt")
+                self._db.execute("RELEASE attempt")
+            raise
+        self._db.execute("RELEASE attempt")
+
     # -- references
 
     def ref_nodes(self, times: Mapping[bytes, int]) -> list[bytes]:

@@ -28,9 +28,9 @@ class GcReport:
     rate: float = 0.0  # things deleted in a second at most; 0: no limit
     held_up: list[str] = field(default_factory=list)  # why something is not collected
     closed: list[str] = field(default_factory=list)  # which volumes users may not add to, and why
-    unfinished: list[str] = field(default_factory=list)  # work that the next cycle continues
     reclaimable: int = 0  # uncompressed bytes that only the history references
     totals: dict[str, int] = field(default_factory=dict)
+    unfinished: list[str] = field(default_factory=list)  # work that the next cycle continues
 
     def as_dict(self) -> dict[str, Any]:
         """As a codec value."""

@@ -49,8 +49,12 @@ class IndexBudget:
         self.bytes = 0
         self.evictions = 0
 
-    def loaded(self, table: SSTable, part: Part, size: int) -> None:
-        """Account for a part, and evict others if needed. It is the table's `on_load`."""
+    def watch(self, table: SSTable) -> None:
+        """Account for the parts that a table loads from now on."""
+        table.on_load, table.on_filter_load = self.loaded, partial(self.loaded, part="filter")
+
+    def loaded(self, table: SSTable, size: int, part: Part = "index") -> None:
+        """Account for a part, and evict others if needed."""
         self._loaded[part][ref(table, partial(self._drop, part))] = size
         self.bytes += size
         for kind, sizes in self._loaded.items():

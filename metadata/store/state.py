@@ -89,7 +89,7 @@ class StoreState:
             reads = self.reads.setdefault(run.level, FilterReads())
             for table in run.tables:
                 table.reads = reads
-                table.on_load = self.indexes.loaded
+                self.indexes.watch(table)
 
     def refresh(self) -> None:
         """Switch reads to the current memtables and runs, and wake the background tasks."""

@@ -94,7 +94,7 @@ class SSTable:
 
     __slots__ = (
         "__weakref__", "_file", "_first_keys", "_index_size", "base", "filter", "index", "last",
-        "meta", "on_load", "path", "reads",
+        "meta", "on_filter_load", "on_load", "path", "reads",
     )  # fmt: skip
 
     def __init__(self, disk: Disk, prefix: str, meta: TableMeta, number: int) -> None:
@@ -109,8 +109,9 @@ class SSTable:
         self._index_size = 0  # known from the first load on
         self._first_keys: tuple[bytes, ...] = ()
         self.reads = FilterReads()
-        # called with the size of a loaded part
-        self.on_load: Callable[[SSTable, Part, int], None] | None = None
+        # called with the size of a loaded index, and of a loaded filter
+        self.on_load: Callable[[SSTable, int], None] | None = None
+        self.on_filter_load: Callable[[SSTable, int], None] | None = None
 
     def cut(self, first: bytes) -> "SSTable":
         """The same file, without the keys below `first`."""
@@ -126,7 +127,7 @@ class SSTable:
             index = self.index = TableIndex(*self._read_index())
             self._index_size = index.size
             if self.on_load is not None:
-                self.on_load(self, "index", index.size)
+                self.on_load(self, index.size)
         return index
 
     def load_filter(self) -> list[int]:
@@ -138,8 +139,8 @@ class SSTable:
             if crc32(data) != crc:
                 raise Corrupt(f"{self.path}: damaged filter")
             blocks = self.filter = bloom.load(data)
-            if self.on_load is not None:
-                self.on_load(self, "filter", len(blocks) * FILTER_BLOCK)
+            if self.on_filter_load is not None:
+                self.on_filter_load(self, len(blocks) * FILTER_BLOCK)
         return blocks
 
     def memory_needed(self, block_bytes: int) -> int:
@@ -218,10 +219,13 @@ class SSTable:
             self._first_keys = self._read_index()[0]
         return self._first_keys
 
+    def first_block(self, key: bytes) -> int:
+        """Exactly the block that would hold a key; raises `Corrupt`."""
+        return max(0, bisect_right(self._exact_keys(), key) - 1)
+
     def used_blocks(self) -> range:
         """Exactly the blocks that may hold keys from `meta.first` on; raises `Corrupt`."""
-        first_keys = self._exact_keys()
-        return range(max(0, bisect_right(first_keys, self.meta.first) - 1), len(first_keys))
+        return range(self.first_block(self.meta.first), len(self._exact_keys()))
 
     def range_of(self, i: int) -> tuple[bytes, bytes]:
         """[start, end) of the keys that block `i` may hold; raises `Corrupt`."""

@@ -64,10 +64,10 @@ async def counted(counts, nodes, what, new, old=None):
     tally = RootCounter(counts, nodes.fetch)
     began, cpu = time.perf_counter(), time.process_time()
     with counts.transaction():
-        tally.add_root(new, FAMILY)
+        tally.begin_count(new, FAMILY)
         await tally.count(ENDLESS)
         if old is not None:
-            tally.remove_root(old, FAMILY)
+            tally.begin_release(old, FAMILY)
             await tally.release(ENDLESS)
     print(
         f"{what:34} {time.process_time() - cpu:7.2f} s CPU {time.perf_counter() - began:7.2f} s"

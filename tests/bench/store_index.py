@@ -34,7 +34,7 @@ def measure(disk, meta, keys, gib):
     budget, cache = IndexBudget(OPTIONS.index_bytes), BlockCache(OPTIONS.cache_bytes)
     tables = [SSTable(disk, "t", meta, n) for n in range((gib << 30) // meta.plain)]
     for table in tables:
-        table.on_load = budget.loaded
+        budget.watch(table)
         table.load()
         table.load_filter()
     grown, began = resident() - before, time.process_time()

@@ -10,7 +10,7 @@ from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
 from dfs.client import states
 from dfs.client.fsck import fsck
 from dfs.client.geo import control, fetch, linking, replicator, roles
-from dfs.client.geo.conflicts import FileConflict, list_conflicts, resolve_conflict
+from dfs.client.geo.conflicts import FileConflict, find_conflicts, list_conflicts, resolve_conflict
 from dfs.client.geo.site import LINGER
 from dfs.client.history.purge import purge
 from dfs.client.history.restore_points import read_restore_points
@@ -346,10 +346,11 @@ async def test_conflicts_are_listed_resolved_and_discarded(monkeypatch):
         await a.operate(control.synchronize, 30)
         info = await a.operate(Registry.find)
         in_memory = count_instances(FileConflict)
-        found = await list_conflicts(a.connect(), info.volume_id, 10)
+        found = await find_conflicts(a.connect(), info.volume_id, 10)
         assert in_memory() < len(found)
         f, g, x = found
-        assert [*await list_conflicts(a.connect(), info.volume_id, 10, "g")] == [g]
+        assert await list_conflicts(a.connect(), info.volume_id, 10) == [f, g, x]  # COMPAT(0.3)
+        assert [*await find_conflicts(a.connect(), info.volume_id, 10, "g")] == [g]
         assert [(v.site, v.size) for v in x.versions] == [("b", 1), ("a", 1)]
         async with a.mount() as volume:
             await volume.write_bytes("g", b"edited")
@@ -358,7 +359,7 @@ async def test_conflicts_are_listed_resolved_and_discarded(monkeypatch):
             await volume.remove(g.versions[1].name)
             await resolve_conflict(volume.fs.session, f, "both")
             await resolve_conflict(volume.fs.session, x, "a")
-        assert not await list_conflicts(a.connect(), info.volume_id, 10)
+        assert not await find_conflicts(a.connect(), info.volume_id, 10)
         assert await a.files() == {
             "cache": b"b",
             "f.txt": b"b",
@@ -398,7 +399,7 @@ async def test_both_versions_stay_if_each_site_keeps_its_own_and_collects_the_ot
         for site in versions:
             async with site.mount() as volume:
                 session = volume.fs.session
-                (conflict,) = await list_conflicts(session.cluster, session.volume, 10)
+                (conflict,) = await find_conflicts(session.cluster, session.volume, 10)
                 await resolve_conflict(session, conflict, site.name)
         await trio.sleep(3)
         for site in (a, b) * 5:

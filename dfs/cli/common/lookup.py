@@ -23,7 +23,7 @@ _REASON = re.compile(f": {re.escape(os.strerror(errno.ENOSPC))}$")
 _REPR = re.compile(r"""b(?P<q>['"]).*?(?P=q)(?:\.\.\.)?: (?=[^:]+$)""")
 
 
-async def expand_location(fs: FileSystem, *places: VolumeLocation) -> Sequence[VolumeLocation]:
+async def expand_locations(fs: FileSystem, *places: VolumeLocation) -> Sequence[VolumeLocation]:
     """Return the matches of patterns. A path that exists or matches nothing stands for itself."""
     found = ScratchList[VolumeLocation]()
     for place in places:

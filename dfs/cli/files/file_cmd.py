@@ -69,7 +69,7 @@ def on_each(
 ) -> "ErrorReporter":
     """Run `fn` on each location in turn.  An error is reported and does not stop the others."""
     from dfs.cli.common.client import volume
-    from dfs.cli.common.lookup import expand_location, prefix_errors
+    from dfs.cli.common.lookup import expand_locations, prefix_errors
     from dfs.cli.display.problems import ErrorReporter
 
     file = cluster_file(cluster_path)
@@ -79,7 +79,7 @@ def on_each(
         async with volume(file, name, mode=mode, adds=adds, at=at) as (fs, _):
             for operand in places:
                 with problems.reporting():
-                    for place in await expand_location(fs, operand) if globs else [operand]:
+                    for place in await expand_locations(fs, operand) if globs else [operand]:
                         with problems.reporting(), prefix_errors(place):
                             await fn(fs, place, problems)
 
@@ -128,7 +128,7 @@ def ls(
       dfs ls --at "2 hours ago" photos:/docs
     """
 
-    from dfs.cli.common.lookup import expand_location, lstat_location, prefix_errors, stat_location
+    from dfs.cli.common.lookup import expand_locations, lstat_location, prefix_errors, stat_location
     from dfs.client.paths import walk
     from dfs.system.scratch import Scratch, ScratchSet
     from dfs.system.scratch_list import ScratchList
@@ -138,7 +138,7 @@ def ls(
     async def work(fs: "FileSystem") -> None:
         line = ProgressLine(f"listing {place}", lambda: count(len(entries), "name"))
         with prefix_errors(place), line:
-            matches = await expand_location(fs, place)
+            matches = await expand_locations(fs, place)
             if len(matches) > 1 or matches[0] != place:
                 depth = None if recursive and not directory else 0
                 walked = ScratchSet[bytes](scratch := Scratch())

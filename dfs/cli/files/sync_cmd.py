@@ -177,7 +177,7 @@ def cp(
       dfs cp 'photos:/2026/*.jpg' archive:/
     """
     from dfs.base.clock import SystemClock
-    from dfs.cli.common.lookup import expand_location, prefix_errors, stat_location
+    from dfs.cli.common.lookup import expand_locations, prefix_errors, stat_location
     from dfs.cli.files.sync_report import SyncPrinter
     from dfs.client.transfer.job import SyncJob, SyncOptions
     from dfs.client.transfer.sync import TreeSync
@@ -191,7 +191,7 @@ def cp(
     async def work() -> None:
         async with _trees(cluster_path, sources[0], target, at, writes=True) as trees:
             origin, destination = (cast("VolumeTree", tree).fs for tree in trees)
-            places = await expand_location(origin, *sources)
+            places = await expand_locations(origin, *sources)
             if len(places) > 1:
                 with prefix_errors(target):
                     await stat_location(destination, target._replace(directory=True))

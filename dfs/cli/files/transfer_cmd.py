@@ -148,7 +148,7 @@ def get(
       dfs get -r --at yesterday photos:/Pictures /tmp/
     """
     from dfs.cli.common.client import volume
-    from dfs.cli.common.lookup import expand_location
+    from dfs.cli.common.lookup import expand_locations
     from dfs.cli.display.output import output_stream
     from dfs.cli.display.problems import ErrorReporter
     from dfs.cli.files.put_get import GetTransfer
@@ -170,7 +170,7 @@ def get(
             download = GetTransfer(
                 fs, problems, recursive=recursive, force=force, preserve=preserve
             )
-            places = await expand_location(fs, *sources)
+            places = await expand_locations(fs, *sources)
             if into is None:
                 await download.run(places, os.fsencode(target))
             elif len(places) > 1:

@@ -51,7 +51,7 @@ def conflicts(
     from dfs.cli.common.client import session_name
     from dfs.cli.display.problems import ErrorReporter
     from dfs.client.diagnosis import reached
-    from dfs.client.geo.conflicts import list_conflicts, resolve_conflict
+    from dfs.client.geo.conflicts import find_conflicts, resolve_conflict
     from dfs.client.geo.control import require_site
     from dfs.client.opening import find_volume
     from dfs.client.session.session import open_session
@@ -67,7 +67,7 @@ def conflicts(
             info, _ = await find_volume(cluster, volume, timeout=timeout)
             if info.params:  # A user cannot read the registry.
                 require_site(info)
-            found = await list_conflicts(cluster, info.volume_id, timeout, path, line.update)
+            found = await find_conflicts(cluster, info.volume_id, timeout, path, line.update)
             if keep is None or not found:
                 return found
             resolved: ScratchSorter[FileConflict] = ScratchSorter(Scratch())

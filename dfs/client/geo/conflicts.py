@@ -56,7 +56,7 @@ class FileConflict(NamedTuple):
         return any((self.path(name) + "/").startswith(prefix) for name in names)
 
 
-async def list_conflicts(
+async def find_conflicts(
     cluster: Cluster,
     volume_id: bytes,
     timeout: float,
@@ -80,7 +80,7 @@ async def list_conflicts(
     seen = await state.vector()
     scratch, done = Scratch(), 0
     found, listed = ScratchSorter[FileConflict](scratch), ScratchSet[bytes](scratch)
-    async for location, _ in state.conflicts():
+    async for location, _ in state.each_conflict():
         await trio.lowlevel.checkpoint()
         parent, stem = location[0], stem_of(location[1])
         if (tag := scratch.tag(parent + stem)) in listed:

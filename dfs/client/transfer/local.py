@@ -94,7 +94,10 @@ class LocalTree:
     async def refresh(self, entry: TreeEntry) -> TreeEntry:
         return _entry(entry.path, os.lstat(reachable(entry.path)))
 
-    async def list(self, directory: TreeEntry) -> TreeListing:
+    async def list(self, directory: TreeEntry) -> dict[bytes, TreeEntry]:
+        return dict(await self.listing(directory))  # COMPAT(0.3)
+
+    async def listing(self, directory: TreeEntry) -> TreeListing:
         return await trio.to_thread.run_sync(_list, directory.path)
 
     async def readlink(self, entry: TreeEntry) -> bytes:

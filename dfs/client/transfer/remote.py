@@ -67,7 +67,10 @@ class VolumeTree:
     async def refresh(self, entry: TreeEntry) -> TreeEntry:
         return _entry(entry.path, await self.fs.getattr(entry.ino))
 
-    async def list(self, directory: TreeEntry) -> TreeListing:
+    async def list(self, directory: TreeEntry) -> dict[bytes, TreeEntry]:
+        return dict(await self.listing(directory))  # COMPAT(0.3)
+
+    async def listing(self, directory: TreeEntry) -> TreeListing:
         prefix, entries = os.path.join(directory.path, b""), TreeListing(Scratch())
 
         def add(entry: tuple[bytes, Attr]) -> None:

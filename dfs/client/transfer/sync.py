@@ -18,7 +18,14 @@ from dfs.client.transfer.job import SyncJob
 from dfs.client.transfer.local import LocalTree
 from dfs.client.transfer.operands import resolve_operands, type_conflict
 from dfs.client.transfer.staging import CLEANUP_TIMEOUT
-from dfs.client.transfer.tree import TEMPORARY, FileTree, TreeEntry, TreeListing, TreeSlot
+from dfs.client.transfer.tree import (
+    TEMPORARY,
+    FileTree,
+    TreeEntry,
+    TreeListing,
+    TreeSlot,
+    listing_of,
+)
 from dfs.errors import FsError
 from dfs.system.pacing import Paced
 from dfs.system.scratch import Scratch, ScratchMap, ScratchSet
@@ -151,7 +158,7 @@ class TreeSync:
         """Find or create the copy of a directory, and match the entries of both."""
         job, (original, _, copy, _) = self._job, pair
         with job.reading(original.path):
-            originals = await job.source.list(original)
+            originals = await listing_of(job.source, original)
         if copy and not copy.is_dir and job.options.lenient and isinstance(job.target, LocalTree):
             copy = job.target.enter_link(copy) or copy
         if copy is None or not copy.is_dir:
@@ -164,7 +171,7 @@ class TreeSync:
                 return await self._enter(pair._replace(present=copy))
             self._directories.append((original, copy))
         else:
-            copies = await job.target.list(copy)
+            copies = await listing_of(job.target, copy)
             matches = await self._match_spellings(copy, pair.relative, originals, copies)
             if self._options.lenient and not self._options.preserve:
                 self._retimed.add(self._tag(original.path, copy.path))
@@ -285,7 +292,10 @@ class TreeSync:
         for _, directory, relative in directories:  # the list grows
             kept.add(tag(directory.path))
             with self._job.attempt(directory.path):
-                entries, extras = await self._job.target.list(directory), ScratchList[_Extra]()
+                entries, extras = (
+                    await listing_of(self._job.target, directory),
+                    ScratchList[_Extra](),
+                )
                 async for name, entry in Paced(entries):
                     if not self._excludes(below := relative + b"/" + name, entry):
                         extras.append(_Extra(TreeSlot(directory, name), entry, below))

@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol
 from dfs.base.codec import Buffer
 from dfs.client.posix.namespace import Caller
 from dfs.errors import AlreadyExists, FsError
-from dfs.system.scratch import ScratchSorter
+from dfs.system.scratch import Scratch, ScratchSorter
 
 TEMPORARY = b".dfs-sync-"  # the prefix of incomplete files
 MAY_BE_TORN = "changed while it was being copied, so the copy may mix two versions: copy it again"
@@ -143,8 +143,8 @@ class FileTree(Protocol):
     async def refresh(self, entry: TreeEntry) -> TreeEntry:
         """Read the attributes again."""
 
-    async def list(self, directory: TreeEntry) -> TreeListing:
-        """Return all entries by name, never only a part of them."""
+    async def list(self, directory: TreeEntry) -> dict[bytes, TreeEntry]:
+        """Return all entries by name, never only a part of them. Prefer `listing_of`."""
 
     async def readlink(self, entry: TreeEntry) -> bytes:
         """Return the target of a symbolic link."""
@@ -174,3 +174,14 @@ class FileTree(Protocol):
         atime: int | None = None,
     ) -> None:
         """Set the attributes and replace the extended attributes. None leaves a value as it is."""
+
+
+async def listing_of(tree: FileTree, directory: TreeEntry) -> TreeListing:
+    """Return all entries of a directory. A tree's `listing` method does so in bounded memory."""
+    if hasattr(tree, "listing"):
+        entries: TreeListing = await tree.listing(directory)
+    else:  # COMPAT(0.3): a program's own tree has only `list`.
+        entries = TreeListing(Scratch())
+        for entry in (await tree.list(directory)).items():
+            entries.add(entry)
+    return entries

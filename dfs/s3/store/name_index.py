@@ -52,14 +52,18 @@ class NameIndex:
         self._names = SortedNames()
         self._collected = ScratchSorter[bytes](Scratch())
         self._merged: Iterator[bytes] | None = None
-        self.add(*names)
+        self.update(names)
 
     def page(self, first: bytes, limit: int) -> list[bytes]:
         """Return up to `limit` names from `first` on."""
         with self._valid():
             return self._names.page(first, limit)
 
-    def add(self, *names: bytes) -> None:
+    def add(self, name: bytes) -> None:
+        """COMPAT(0.3): `update` with one name."""
+        self.update([name])
+
+    def update(self, names: Iterable[bytes]) -> None:
         """Insert the names that are not present."""
         with self._valid():
             self.size += _memory([name for name in names if self._names.add(name)])
@@ -72,7 +76,7 @@ class NameIndex:
         self.size -= _memory(missing)
 
     def collect(self, names: Sequence[bytes]) -> None:
-        """Keep names for `merge_some`. That is much cheaper than `add` in random order."""
+        """Keep names for `merge_some`. That is much cheaper than `update` in random order."""
         with self._valid():
             for name in names:
                 self._collected.add(name)
@@ -162,7 +166,7 @@ class NameIndexes:
         return self._naming(txn, [e for bucket in buckets for e in items.decode_entries(bucket)])
 
     def _update(self, index: NameIndex, keys: Sequence[bytes], txn: Txn) -> None:
-        index.add(*self._names(filter(None, map(txn.get, keys)), txn))
+        index.update(self._names(filter(None, map(txn.get, keys)), txn))
         for key in keys:
             index.changed.pop(key, None)
 

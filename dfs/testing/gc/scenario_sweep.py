@@ -377,7 +377,7 @@ def _broken(mutant: str | None) -> list[tuple[Any, str, Any]]:
         "no_node_recheck": [(ArrivalLog, "old", lambda *_: True)],
         "untouched": [(segments, "resolve_write", _untouched(writes.resolve_write))],
         "unjudged": [(GcCycle, "_check_new_objects", _doing_nothing)],
-        "for_ever": [(RootCounter, "remove_root", lambda *_: None)],
+        "for_ever": [(RootCounter, "begin_release", lambda *_: None)],
         "half_counted": [(GcCycle, "_await_count", lambda _: None)],
     }
     return changes[mutant] if mutant else []

@@ -197,6 +197,11 @@ class BindingTable:
         """COMPAT(0.3): all of `each_pending`."""
         return {family_id async for family_id in self.each_pending()}
 
+    async def put_pending(self, families: set[bytes]) -> None:
+        """COMPAT(0.3): replace `pending`."""
+        for family_id in sorted(families ^ await self.pending()):
+            await self.set_pending(family_id, family_id in families)
+
     async def each_pending(self) -> AsyncIterator[bytes]:
         """Yield the families that the volume may not show correctly, in order."""
         async for key, _ in self.tree.scan(_PENDING):

@@ -24,7 +24,7 @@ from dfs.client.geo.merge.bindings import (
 )
 from dfs.client.geo.merge.content import PlainChunks, StoredContent
 from dfs.client.geo.merge.merger import StateMerger
-from dfs.client.geo.merge.receipts import new_receipts, read_receipt
+from dfs.client.geo.merge.receipts import read_receipt, receipts_between
 from dfs.client.geo.merge.records import (
     CLOCK_SLACK,
     FAMILY_KEYS,
@@ -115,7 +115,7 @@ class LocalCapture:
     async def _update_bindings(self, merger: StateMerger) -> None:
         """Account for the differences that no local program has made."""
         if old := self._roots[0]:  # A clone or backup may begin with another volume's receipts.
-            for ino in await new_receipts(self._trees.open(old), self._volume):
+            for ino in await receipts_between(self._trees.open(old), self._volume):
                 await self._accept_receipt(ino, merger)
         else:  # Without bindings, the volume shows nothing of what the shared state may have.
             async for key, _ in merger.state.tree.scan(FAMILY_KEYS):

@@ -70,7 +70,7 @@ async def read_receipt(volume: TreeDraft, ino: int) -> InodeBinding | None:
     return InodeBinding.decode(ino, b"".join(parts)) if parts[0] else None
 
 
-async def new_receipts(old: TreeDraft, new: TreeDraft) -> Iterable[int]:
+async def receipts_between(old: TreeDraft, new: TreeDraft) -> Iterable[int]:
     """The inodes that got receipts between two states of the volume, in order."""
     before, now = [ApplyTurn.decode(await volume.get(TURN_KEY)) for volume in (old, new)]
     if now == before or not now.follows(before):

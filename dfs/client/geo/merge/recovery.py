@@ -12,7 +12,7 @@ from dfs.base.codec import pack
 from dfs.client.geo.merge.bindings import InodeBinding, fingerprint, local_names, read_attributes
 from dfs.client.geo.merge.capture import LocalCapture
 from dfs.client.geo.merge.merger import StateMerger
-from dfs.client.geo.merge.receipts import TURN_KEY, ApplyTurn, new_receipts, read_receipt
+from dfs.client.geo.merge.receipts import TURN_KEY, ApplyTurn, read_receipt, receipts_between
 from dfs.client.geo.merge.records import FAMILY_SIZE, MODE, MTIME, NAME, OWNER, XATTR, Fact
 from dfs.client.geo.merge.removals import RemovedInode, recorded_removals, state_hash
 from dfs.client.posix import acl
@@ -56,7 +56,7 @@ class RecoveryCapture(LocalCapture):
         valid = ScratchSet[int](self._scratch)
         if now.token == before.token and now.transactions < before.transactions:
             return valid
-        for ino in await new_receipts(*volumes):
+        for ino in await receipts_between(*volumes):
             if binding := await read_receipt(self._volume, ino):
                 dots = [dot for _, facts in binding.aspects.values() for _, dot in facts]
                 dots += [binding.version.dot] if binding.version else []

@@ -21,7 +21,7 @@ from dfs.client.geo.merge.records import (
     VersionVector,
 )
 from dfs.client.geo.merge.recovery import RecoveryCapture
-from dfs.client.geo.merge.settle import settle
+from dfs.client.geo.merge.settle import settle_families
 from dfs.client.geo.merge.state import SharedState, SiteActor
 from dfs.client.geo.policy import ConflictPolicy
 from dfs.client.geo.trees import DOUBTED, TreeDraft, TreeStore
@@ -145,7 +145,7 @@ class SiteReplica:
         await add(merger)
         await merger.repair()
         await state.put_vector(actor.seen)
-        await settle(state, bindings, merger.changed)
+        await settle_families(state, bindings, merger.changed)
         drafts = {SHARED: state.tree, BINDINGS: bindings.tree, discarded.name: discarded.tree}
         await store.commit(drafts, roots)
 

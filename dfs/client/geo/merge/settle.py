@@ -19,7 +19,9 @@ from dfs.system.scratch import Scratch, ScratchSet, ScratchSorter
 from dfs.volume.items import DIR
 
 
-async def settle(state: SharedState, bindings: BindingTable, changed: ScratchSet[bytes]) -> None:
+async def settle_families(
+    state: SharedState, bindings: BindingTable, changed: ScratchSet[bytes]
+) -> None:
     """Bring `BindingTable.pending` up to date after changes of these families.
 
     The families that were pending are added to `changed`.

@@ -140,7 +140,11 @@ class SharedState:
         """The files with this name. There are several only during a merge."""
         return [file_id for _, file_id in await self.entries(location[0], location[1] + b"\0")]
 
-    async def conflicts(self) -> AsyncIterator[NamedFile]:
+    async def conflicts(self) -> list[NamedFile]:
+        """COMPAT(0.3): all of `each_conflict`."""
+        return await self._named(CONFLICT_KEYS)
+
+    async def each_conflict(self) -> AsyncIterator[NamedFile]:
         """Yield all entries with conflict names."""
         async for key, _ in self.tree.scan(CONFLICT_KEYS):
             yield _named_file(key)

@@ -63,7 +63,7 @@ async def test_counts_are_exact_after_any_order_of_partial_counts_and_releases(s
     forest, ever = Forest(random), {NODE: set(), CHUNK: set()}
     for _ in range(60):
         tally, root = RootCounter(counts, forest.fetch), random.choice([*forest.reach])
-        change = tally.remove_root if root in counts.roots() else tally.add_root
+        change = tally.begin_release if root in counts.roots() else tally.begin_count
         change(root, SALT)
         forest.hidden = {random.choice([*forest.blobs])}
         complete = await tally.count(steps(2)) and not tally.unreadable
@@ -94,10 +94,10 @@ async def test_an_unreadable_tree_leaves_nothing_behind_once_it_is_removed(error
     tally, root = RootCounter(counts, forest.fetch), next(iter(forest.reach))
     forest.hidden = {decode(forest.blobs[root]).values[1]}
     forest.error = error
-    tally.add_root(root, SALT)
+    tally.begin_count(root, SALT)
     assert await tally.count(steps(999), obsolete={root})
     assert [*tally.unreadable] == [*counts.queued_roots(COUNT)] == [root]
-    tally.remove_root(root, SALT)
+    tally.begin_release(root, SALT)
     assert await tally.release(steps(999))
     assert (counts.queued_roots(COUNT), counts.families(), counts.totals()["nodes"]) == ({}, {}, 0)
 

@@ -1,0 +1,35 @@
+"""COMPAT(0.3): functions with lists and sets, whose successors use temporary files."""
+
+from dfs.cli.common.location import VolumeLocation
+from dfs.cli.common.lookup import expand_locations
+from dfs.client.connect import Cluster
+from dfs.client.filesystem import FileSystem
+from dfs.client.geo.conflicts import FileConflict, find_conflicts
+from dfs.client.geo.merge.bindings import BindingTable
+from dfs.client.geo.merge.receipts import receipts_between
+from dfs.client.geo.merge.settle import settle_families
+from dfs.client.geo.merge.state import SharedState
+from dfs.client.geo.trees import TreeDraft
+from dfs.system.scratch import Scratch, ScratchSet
+
+
+async def expand_location(fs: FileSystem, place: VolumeLocation) -> list[VolumeLocation]:
+    """See `expand_locations`."""
+    return list(await expand_locations(fs, place))
+
+
+async def list_conflicts(cluster: Cluster, volume_id: bytes, timeout: float) -> list[FileConflict]:
+    """See `find_conflicts`."""
+    return list(await find_conflicts(cluster, volume_id, timeout))
+
+
+async def new_receipts(old: TreeDraft, new: TreeDraft) -> list[int]:
+    """See `receipts_between`."""
+    return list(await receipts_between(old, new))
+
+
+async def settle(state: SharedState, bindings: BindingTable, changed: set[bytes]) -> None:
+    """Like `settle_families`, but `changed` stays as it is."""
+    families = ScratchSet[bytes](Scratch())
+    families.update(changed)
+    await settle_families(state, bindings, families)
