@@ -86,6 +86,15 @@ class SegmentFiles:
             return ""
         return f"{self._disk.path(name)} was deleted or unmounted: restart this daemon"
 
+    async def lost(self, numbers: set[int]) -> dict[int, str]:
+        """Describe those of the segments that have neither a descriptor nor a file."""
+        disk = self._disk
+        closed = {n: segment_name(n) for n in sorted(numbers) if n not in self._recent.segments}
+        if not closed:
+            return {}
+        gone = await disk.run(lambda: [n for n, name in closed.items() if not disk.exists(name)])
+        return {n: f"{disk.path(closed[n])} is gone; check the disk" for n in gone}
+
     async def unlink(self, number: int) -> None:
         """Remove the files of a segment. Reads in progress continue."""
         with self._segments[number] as segment:

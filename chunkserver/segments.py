@@ -12,6 +12,7 @@ concurrent unlink is harmless.
 """
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -36,7 +37,7 @@ from dfs.chunkserver.segmentfiles import SegmentFiles, create_segment
 from dfs.chunkserver.writes import PendingRecord, resolve_write
 from dfs.disk.groupsync import GroupSync
 from dfs.env import Buffer, DiskFile, Env
-from dfs.errors import Corrupt, DiskFull, NotFound, StoreFailed
+from dfs.errors import Busy, Corrupt, DiskFull, NotFound, StoreFailed
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,6 +202,7 @@ class SegmentStore:
         """Renew the stamp of a chunk without a sync. Return False if the chunk is absent."""
         if self.index.get(chunk_id) is None:
             return False
+        await self._check_files([chunk_id])
         await self._append([PendingRecord(TOUCH, chunk_id, 0, stamp)])
         return self.index.get(chunk_id) is not None
 
@@ -208,6 +210,7 @@ class SegmentStore:
         """Renew stamps durably, and return which chunks exist. Pass one stamp, or one per chunk."""
         ids = list(chunk_ids)
         each = [stamps] * len(ids) if isinstance(stamps, int) else stamps
+        await self._check_files(ids)
         await self._append([PendingRecord(TOUCH, i, 0, s) for i, s in zip(ids, each, strict=True)])
         copies = [self.index.get(i) for i in ids]
         await self.sync()
@@ -216,6 +219,16 @@ class SegmentStore:
             await self.sync()  # a chunk was moved meanwhile, so the first sync may have missed it
         self._touches += len(ids)
         return [e is not None and n is not None for e, n in zip(copies, now, strict=True)]
+
+    async def _check_files(self, chunk_ids: Sequence[bytes]) -> None:
+        """Fail the store if the file of one of these chunks is gone. A touch reads nothing."""
+
+        def segments() -> set[int]:
+            return {entry.segment for entry in map(self.index.get, chunk_ids) if entry}
+
+        for number, text in (await self._files.lost(segments())).items():
+            if number in segments():  # Otherwise compaction has removed it meanwhile.
+                self._fail(text)
 
     async def delete(
         self, chunk_ids: Iterable[bytes], stamp: int, *, unwanted: bool = False
@@ -435,7 +448,8 @@ class SegmentStore:
                 # relying on these chunks meanwhile. A crash now leaves chunks that fail
                 # verification, and the collector deletes them again on the other replicas.
                 with trio.CancelScope(shield=True):
-                    await self._files.free_pages(freed)
+                    with suppress(Busy):  # Punched chunks must go. The call below tries the rest.
+                        await self._files.free_pages(freed)
                     await self._write(writes)
         await self.sync()
         await self._files.free_pages(freed)

@@ -6,6 +6,7 @@ from collections import Counter
 from dataclasses import replace
 from itertools import count, islice
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -27,7 +28,15 @@ from dfs.chunkserver.index import SUMMARY, ChunkEntry, ChunkIndex, expand_summar
 from dfs.chunkserver.segments import SegmentStore
 from dfs.cluster.chunk_replicas import replicas_of
 from dfs.disk.real import RealDisk
-from dfs.errors import Busy, DfsError, NotFound, RemoteProtocolError, StoreFailed, UnknownMethod
+from dfs.errors import (
+    Busy,
+    DfsError,
+    DiskFull,
+    NotFound,
+    RemoteProtocolError,
+    StoreFailed,
+    UnknownMethod,
+)
 from dfs.testing.chunks.stripe_cluster import stripe_cluster
 from dfs.testing.clusters.chunk_cluster import SALT
 from tests.bench.chunk_index import fill
@@ -277,3 +286,30 @@ async def test_reports_of_absent_chunks_do_not_fill_the_memory(monkeypatch):
         for n in range(9):
             assert await worker.verify(bytes([n]) * 32) == "absent"
         assert len(worker.queue) == 3
+
+
+@pytest.mark.parametrize("method", ["chunk.put", "chunk.touch"])
+async def test_a_deleted_segment_is_noticed_before_its_chunk_is_acknowledged(method):
+    async with stripe_cluster(SCHEME, 3) as cluster:
+        (first, encoded), *_ = (await sealed_chunks(cluster)).items()
+        cluster.disks[1].unlink(FIRST)
+        args = (first, True, 0) if method == "chunk.put" else ((first,), 0, (1,))
+        with pytest.raises(StoreFailed, match=FIRST):
+            await cluster.call(1, method, *args, data=encoded)
+
+
+async def test_a_deletion_without_space_and_descriptors_leaves_no_punched_chunk(monkeypatch):
+    kit, ids = await many_segments()
+    await kit.put()
+    await kit.check(ids[0])
+    write = kit.store._write
+
+    async def full_once(_writes):
+        monkeypatch.setattr(kit.store, "_write", write)
+        raise DiskFull("No space left on device")
+
+    monkeypatch.setattr(kit.store, "_write", full_once)
+    monkeypatch.setattr(kit.store.recovery.recent, "reopen", Mock(side_effect=Busy("EMFILE")))
+    with pytest.raises(Busy):
+        await kit.store.delete(ids[:2], 99)
+    assert await kit.store.touch(ids[:1], 100) == [False]
