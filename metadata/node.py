@@ -148,6 +148,7 @@ class MetadataNode:
         self.sync = sync = Synchroniser(
             env, self._number, self._get_map, store, write=self._write_kv_rows, alive=self.is_up,
             admit_move=self._disk_watch.check_move, known_round=lambda: rounds.now,
+            is_clearing=lambda partition: self.kv.registers.is_clearing(partition),
         )  # fmt: skip
         sync.load()
         self.blobs = blobs = sync.blobs

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Env, Handler, Priority, Reply, RequestContext
-from dfs.errors import DeadlineExceeded, DfsError, DiskFull, InvalidArgument
+from dfs.errors import Busy, DeadlineExceeded, DfsError, DiskFull, InvalidArgument
 from dfs.metadata.blobs import BlobService
 from dfs.metadata.digests import BLOBS, REGISTERS, Op, PartitionDigests
 from dfs.metadata.kv import versions
@@ -94,10 +94,12 @@ class Synchroniser:
         alive: Callable[[int], bool],
         admit_move: Callable[[int], None],
         known_round: Callable[[], int] = lambda: 0,
+        is_clearing: Callable[[int], bool] = lambda _: False,
     ) -> None:
         """`alive` is gossip's view of a peer, and `known_round` returns the GC cycle.
 
         `admit_move(bytes)` raises `DiskFull` if that much data from peers cannot be accepted.
+        `is_clearing` is that of `KvReplica`.
         """
         self._env = env
         self.me = me
@@ -105,6 +107,7 @@ class Synchroniser:
         self.store = store
         self.alive = alive
         self._write = write
+        self._is_clearing = is_clearing
         self.admit_move = admit_move
         self._marked = False  # a new map made partitions wait, which is not durable yet
         self._refill = 0, 0.0  # KV entries from peers since the last gap, and the time of the last
@@ -179,6 +182,10 @@ class Synchroniser:
     def _refilled(self) -> int:
         rows, last = self._refill
         return rows if self._env.clock.monotonic() - last < REFILL_GAP else 0
+
+    def uncleared(self) -> set[int]:
+        """The regained partitions that still have old rows, which must not count as copies."""
+        return set(filter(self._is_clearing, self.pull_first.partitions()))
 
     def _holds(self, partition: int) -> bool:
         digests = self.digests
@@ -331,6 +338,11 @@ class Synchroniser:
     def _answer(self, method: str, epoch: int, sender: int, *args: Any) -> Steps[tuple[Any, ...]]:
         if method == "sync.push":
             return self._take_push(epoch, sender, *args)
+        if method == "sync.totals" and args[0] == REGISTERS and (old := self.uncleared()):
+            asked = args[2]
+            if asked is None or old.intersection(asked):
+                name = self.get_map().name_of(self.me)
+                raise Busy(f"{name} is still clearing {len(old)} partitions of their old rows")
         return self.antientropy.handle(method, sender, epoch, args, self.now())
 
     def _take_push(

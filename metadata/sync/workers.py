@@ -341,6 +341,8 @@ class StorageRepair(SyncWorker):
             await sync.settle_marks()
             await self._accept()
             rebuilt = await self._rebuild()
+            if sync.uncleared():  # After a failure, only another write resumes the clearing.
+                await sync.run(_write(()))
             done = await self._pull()
         finally:
             left = len(sync.pull_first.partitions())
@@ -406,10 +408,10 @@ class StorageRepair(SyncWorker):
         return True
 
     def _ready(self) -> list[int]:
-        """The waiting partitions with intact digests. Damaged digests could falsely match."""
+        """The waiting partitions without damaged digests or old rows, which may falsely match."""
         sync = self.sync
-        damaged = sync.digests.damaged
-        return [p for p in sync.pull_first.partitions() if (REGISTERS, p) not in damaged]
+        unfit = sync.uncleared() | {p for table, p in sync.digests.damaged if table == REGISTERS}
+        return [p for p in sync.pull_first.partitions() if p not in unfit]
 
     async def _pull(self) -> int:
         """Compare the waiting partitions with their peers, and release those that are complete."""

@@ -51,6 +51,7 @@ class Node:
             lambda: cluster.map,
             self.store,
             write=lambda requests: self.writer.write(requests),
+            is_clearing=lambda partition: self.registers.is_clearing(partition),
             alive=lambda n: n not in cluster.down,
             admit_move=lambda size: self.admit_move(size),
         )

@@ -1,6 +1,6 @@
 """Former replicas discard only data that the current replicas hold."""
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 import trio
@@ -9,7 +9,7 @@ from dfs.base.hashing import digest, partition_of
 from dfs.cluster.map import METADATA
 from dfs.errors import Busy, StaleEpoch
 from dfs.metadata.digests import BLOBS, REGISTERS, TABLES, partition_of_row
-from dfs.metadata.kv import versions
+from dfs.metadata.kv import replica, versions
 from dfs.metadata.kv.replica import DISCARD, GET, MERGE
 from dfs.metadata.sync.discard import Discard
 from dfs.testing.sync.discard_mutants import DuringTransitions, OneHomeLacksIt
@@ -248,3 +248,28 @@ async def test_discarding_waits_for_the_digests():
         assert not one.discard._woken.is_set()
         one.discard.map_changed(READING, AFTER)
         assert one.discard._woken.is_set()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("direction", ["push", "pull"])
+async def test_old_rows_that_are_yet_to_be_cleared_do_not_count_as_copies(direction, monkeypatch):
+    monkeypatch.setattr(replica, "CLEARED_AT_ONCE", 1)
+    async with moved(MOVING, READING, AFTER, keys=40, blobs=1) as (cluster, rows, _):
+        one, two, *_ = cluster.nodes.values()
+        row = max(rows)
+        partition = partition_of_row(REGISTERS, row)
+
+        async def complete():
+            if direction == "pull":
+                await one.repair.run_once()
+                return not one.sync.pull_first.waiting(partition)
+            with suppress(Busy):
+                return not (await two.sync.push([partition], 1, None)).failed
+
+        one.env.disk.sync_delay = 1.0
+        await cluster.move(AFTER.begin([member(i, float(i != 4)) for i in range(1, 5)]))
+        assert partition in one.registers.regained.pending
+        early = await complete()
+        await trio.sleep(100)
+        assert early or await complete()
+        assert one.store.get(row) == two.store.get(row)
