@@ -52,6 +52,7 @@ from dfs.metadata.sync.repair import OWN
 from dfs.metadata.sync.scrub import StoreScrub
 from dfs.metadata.sync.steps import Steps, WriteLocal
 from dfs.metadata.sync.synchronise import Synchroniser
+from dfs.metadata.sync.workers import AntiEntropyWorker
 from dfs.metadata.sync.workers import workers as sync_workers
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.budget import WriteBudget
@@ -123,6 +124,7 @@ class MetadataNode:
         self.workers: tuple[ListedWorker, ...] = ()
         self.metrics_address = ""
         self.rounds: GcCycleKeeper
+        self.entropy: AntiEntropyWorker | None = None
         self.boot: BootGuard | None = None
         self.life: NodeMembership | None = None
         self.presence: MetadataPresence | None = None
@@ -272,6 +274,8 @@ class MetadataNode:
         await nursery.start(self.kv.run)
         await nursery.start(life.run)
         await sync.start()
+        self.entropy = entropy
+        entropy.expect_exchanges(keeper())
         keeper.subscribe(entropy.map_changed)
         keeper.subscribe(repair.map_changed)
         keeper.subscribe(discard.map_changed)
@@ -453,7 +457,7 @@ class MetadataNode:
             "old_clients": rpc.older_clients() if isinstance(rpc, RpcEndpoint) else (),
             "gc_held_up": self.collector.held_up(),
             "checks_since": self._health_host.since,
-            "refilling": self.sync.is_refilling(),
+            "refilling": self.entropy is not None and self.entropy.is_behind(),
             "has_audits": bool(self._health_host.audits),
             "workers": lines(self.workers),
             "metrics": self.metrics_address,

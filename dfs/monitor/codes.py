@@ -243,7 +243,8 @@ _TYPES = (
         "The audit has found that a running daemon lacks replicas or fragments, or a chunkserver"
         " has been catching up since its start or for over a minute. Up to 32 missing copies are"
         " normal after recent writes, provided that the data can still lose another copy."
-        " A metadata node also counts while its peers supply 1,000 or more key-value entries.",
+        " A metadata node also counts from a minute after it starts or gains partitions, until"
+        " `anti-entropy` has compared its data with every running peer.",
         "Stop no other node until this ends. `dfs node workers` shows errors.",
     ),
     CheckType(

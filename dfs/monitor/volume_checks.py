@@ -87,7 +87,7 @@ def _refilling(seen: ClusterObservation) -> Iterator[Finding]:
     for daemon in seen.daemons():
         key = daemon.number, daemon.role
         if daemon.status.get("refilling") and seen.map.transition is None:
-            yield "RECOVERING", daemon.node, f"{daemon.program}: is fetching key-value entries"
+            yield "RECOVERING", daemon.node, f"{daemon.program}: may still lack key-value entries"
         if not lacking[key] or is_full(daemon.role, daemon.status):
             continue
         behind = daemon.status.get("catching_up") or daemon.status.get("incomplete")

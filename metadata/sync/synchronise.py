@@ -39,8 +39,6 @@ TIMEOUT = 60.0  # seconds for one call; what is late counts as never
 # Timeouts of the attempts of one push call, in seconds. A whole transition waits for it, so a lost
 # message must cost little, while a slow replica gets more time.
 ATTEMPTS = (2.0, 4.0, 8.0, 16.0, TIMEOUT)
-REFILL_ROWS = 1000  # KV entries from peers that are more than the repair of a few missed writes
-REFILL_GAP = 15.0  # seconds without such an entry that end a refill
 Resting = Callable[[int, int], Awaitable[None]]  # bytes moved, bytes to go
 RowWriter = Callable[[Sequence[Request]], Awaitable[list[Any]]]  # `KvWriter.write`
 
@@ -110,7 +108,6 @@ class Synchroniser:
         self._is_clearing = is_clearing
         self.admit_move = admit_move
         self._marked = False  # a new map made partitions wait, which is not durable yet
-        self._refill = 0, 0.0  # KV entries from peers since the last gap, and the time of the last
         self.digests = PartitionDigests(store)
         self.blobs = BlobService(
             store, self.digests, run=env.random.getrandbits(62), known_round=known_round
@@ -174,14 +171,6 @@ class Synchroniser:
             "merkle_cache_bytes": self.digests.statistics()["cache_bytes"],
             "waiting_partitions": len(self.pull_first.partitions()),
         }
-
-    def is_refilling(self) -> bool:
-        """Whether peers are supplying many KV entries. No audit notices that these are missing."""
-        return self._refilled() >= REFILL_ROWS
-
-    def _refilled(self) -> int:
-        rows, last = self._refill
-        return rows if self._env.clock.monotonic() - last < REFILL_GAP else 0
 
     def uncleared(self) -> set[int]:
         """The regained partitions that still have old rows, which must not count as copies."""
@@ -277,9 +266,6 @@ class Synchroniser:
         if effect.table == BLOBS:
             return await self.blobs.merge(effect.items)
         await self._submit([(MERGE, row, register) for row, register in effect.items])
-        # A purge sends tombstones also to the replicas that have them.
-        if not all(is_tombstone(register) for _, register in effect.items):
-            self._refill = self._refilled() + len(effect.items), self._env.clock.monotonic()
         return len(effect.items)
 
     async def _correct(self, effect: CorrectDigests) -> None:

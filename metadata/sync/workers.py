@@ -39,6 +39,7 @@ JITTER = 10.0  # seconds within which a node that came back gets its hints
 _FIRST_BYTE = {REGISTERS: b"r", BLOBS: b"b"}
 CHECK = b"ndigestcheck"  # row: (format, when the last check ended, table, partition to go on with)
 RECHECK_DELAY = 45.0  # seconds until rows that were too young to compare are compared
+COMPARE_GRACE = 60.0  # seconds for the first exchange with a peer, before health warns
 PULL_RETRY_DELAY = 3.0  # seconds until partitions that could not be compared yet are tried again
 AFTER_ERROR = 10.0  # seconds until a repair that failed is tried again
 SNAPSHOT_USES = 64  # partitions recomputed on one snapshot
@@ -87,14 +88,33 @@ class AntiEntropyWorker(SyncWorker):
         self._usual = interval
         self._urgent: dict[int, None] = {}
         self.total = ExchangeResult()
+        self._uncompared: dict[int, float] = {}  # peer -> since when a complete exchange is due
+
+    def expect_exchanges(self, cluster: ClusterMap) -> None:
+        """Note that any peer may have rows that this node lacks; see `is_behind`."""
+        for peer in self.sync.antientropy.peers(cluster):
+            self._uncompared.setdefault(peer, self._env.clock.monotonic())
+
+    def is_behind(self) -> bool:
+        """Whether the first exchange with a live peer is overdue, after a start or new partitions.
+
+        This node may then lack KV entries, which no audit notices.
+        """
+        due = self._env.clock.monotonic() - COMPARE_GRACE
+        return any(since < due and self.sync.alive(p) for p, since in self._uncompared.items())
 
     def returned(self, node: int) -> None:
         """Gossip says that a node is alive again: exchange with it at once."""
         self._urgent[node] = None
+        if node in self._uncompared:
+            self._uncompared[node] = self._env.clock.monotonic()
         self.wake()
 
-    def map_changed(self, _old: ClusterMap, _new: ClusterMap) -> None:
+    def map_changed(self, old: ClusterMap, new: ClusterMap) -> None:
         """Exchange with all peers at once, as replicas may have changed."""
+        me = self.sync.me
+        if set(new.written_to(METADATA, me)).difference(old.written_to(METADATA, me)):
+            self.expect_exchanges(new)
         self.wake()
 
     def record(self, outcome: ExchangeResult) -> None:
@@ -110,6 +130,7 @@ class AntiEntropyWorker(SyncWorker):
         peers = sync.antientropy.peers(cluster)
         first = [*sync.hints.dirty(), *self._urgent]
         self._urgent.clear()
+        self._uncompared = {p: since for p, since in self._uncompared.items() if p in peers}
         order = [p for p in dict.fromkeys((*first, *peers)) if p in peers and sync.alive(p)]
         problems: list[str] = []
         moved = 0
@@ -130,7 +151,8 @@ class AntiEntropyWorker(SyncWorker):
                 young = True
                 self._urgent[peer] = None
         # Rows that were too recent to compare are compared in a later run.
-        self._interval = min(RECHECK_DELAY, self._usual) if young else self._usual
+        again = young or (not cluster.phase(METADATA) and any(p in self._uncompared for p in order))
+        self._interval = min(RECHECK_DELAY, self._usual) if again else self._usual
         done = self.total
         self.progress = f"{done.pulled} pulled, {done.pushed} pushed in total"
         if problems:
@@ -140,7 +162,7 @@ class AntiEntropyWorker(SyncWorker):
     async def _exchange(self, peer: int) -> ExchangeResult:
         sync = self.sync
         node = sync.antientropy
-        since = sync.now()
+        since, cluster = sync.now(), sync.get_map()
         outcome = ExchangeResult()
         for table in TABLES:
             differing = await sync.run(node.differing(peer, table))
@@ -149,6 +171,9 @@ class AntiEntropyWorker(SyncWorker):
                 steps = node.exchange(peer, sync.now(), tables=(table,), partitions=part)
                 outcome.add(await sync.run(steps, self._rest))
         complete = all(sync.digests.built(table) for table in TABLES) and not outcome.errors
+        # A peer skips the partitions that have changed in a map which this node does not have yet.
+        if complete and not cluster.phase(METADATA) and sync.get_map().epoch == cluster.epoch:
+            self._uncompared.pop(peer, None)
         if complete and peer in sync.hints.dirty():
             await sync.run(_write(lambda: sync.hints.cleaned(peer, since)))
         return outcome

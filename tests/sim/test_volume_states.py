@@ -18,7 +18,6 @@ from dfs.client.snapshots import create_snapshot, delete_snapshot, find_snapshot
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import ConfigError, DfsError, StoreFailed
 from dfs.kubernetes.exposure import find_exposure
-from dfs.metadata.sync import synchronise
 from dfs.metadata.sync.workers import AntiEntropyWorker, DigestCheck, HintDelivery
 from dfs.monitor import census, loss_audit, lost_files
 from dfs.monitor.census import CensusTaker
@@ -480,21 +479,17 @@ async def test_a_node_with_undelivered_key_value_writes_must_not_be_erased(dropp
 
 
 @pytest.mark.full
-async def test_health_warns_while_a_node_receives_the_keys_that_it_lacks(monkeypatch):
-    monkeypatch.setattr(synchronise, "REFILL_ROWS", 5)
+async def test_health_warns_until_a_node_has_compared_its_keys_with_its_peers():
     async with staged() as stage:
-        for node in stage.world.nodes(METADATA):
-            await DigestCheck(node._env, node.sync).run_once()
-        late, kv = stage.world.machines[2], KV(stage.connect())
-        late.crash()
-        for number in range(5):
-            await kv.put(b"%d" % number, b"value")
-        await late.start()
-        await trio.sleep(3)
-        sync = late.services[METADATA].sync
-        await sync.run(sync.antientropy.exchange(1, sync.now(), forced=True))
-        assert (await stage.health())[0].get("RECOVERING") == ["n3"]
-        await trio.sleep(40)
+        *peers, node = stage.world.nodes(METADATA)
+        node.entropy = AntiEntropyWorker(node._env, node.sync)
+        node.entropy.expect_exchanges(stage.world.map)
+        assert "RECOVERING" not in (await stage.health())[0]
+        await trio.sleep(61)
+        for other in (node, *peers):  # An exchange fails until both sides have their digests.
+            assert (await stage.health())[0].get("RECOVERING") == ["n3"]
+            await DigestCheck(other._env, other.sync).run_once()
+            await node.entropy.run_once()
         assert "RECOVERING" not in (await stage.health())[0]
 
 

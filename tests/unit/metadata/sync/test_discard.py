@@ -273,3 +273,19 @@ async def test_old_rows_that_are_yet_to_be_cleared_do_not_count_as_copies(direct
         await trio.sleep(100)
         assert early or await complete()
         assert one.store.get(row) == two.store.get(row)
+
+
+@pytest.mark.full
+async def test_a_node_that_gains_partitions_is_behind_until_an_exchange_after_the_transition():
+    async with moved(MOVING, keys=1, blobs=1) as (cluster, _, _):
+        old, new = cluster.nodes[1].antientropy, cluster.nodes[4].antientropy
+        for worker in (old, new):
+            worker.map_changed(BEFORE, MOVING)
+        await new.run_once()
+        await trio.sleep(61)
+        assert (old.is_behind(), new.is_behind()) == (False, True)
+        await cluster.move(READING)
+        await cluster.move(AFTER)
+        cluster.down.add(2)
+        await new.run_once()
+        assert not new.is_behind()
