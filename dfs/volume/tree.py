@@ -236,17 +236,21 @@ def check(get_node: GetNode, root: bytes, salt: bytes, target: int = TARGET) -> 
 
     Raises `Corrupt` naming the first defect.
     """
+    row = [root] if root else []
+    absent: list[bytes] = []
+    while row:  # Each `Missing` names a whole level, so the caller needs few round trips.
+        row = [c for node in _load(get_node, row, absent) if node.level for c in node.values]
+        if absent:
+            raise Missing(*absent)
     shape, count = ShapeCheck(salt, target), 0
-    pending = [(root, get_node(root))] if root else []
+    pending = [root] if root else []
     while pending:
-        name, node = pending.pop()
+        node = get_node(name := pending.pop())
         shape.visit(name, node)
         if shape.defect:
             raise Corrupt(shape.defect)
-        if not node.level:
-            count += len(node.keys)
-        elif absent := [*_absent(get_node, node.values, len(node.values))]:
-            raise Missing(*absent)
+        if node.level:
+            pending += reversed(node.values)
         else:
-            pending += [(child, get_node(child)) for child in reversed(node.values)]
+            count += len(node.keys)
     return count
