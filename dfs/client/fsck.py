@@ -501,7 +501,7 @@ class _ChunkAudit:
         last, done = b"", 0
 
         def show(_what: str, checked: int, _total: int) -> None:
-            self._show("chunk references", done + checked, len(uses))
+            self._show("chunks", done + checked, len(uses))
 
         for batch in _batches(uses):
             current: dict[bytes, bool] = {}
@@ -520,7 +520,7 @@ class _ChunkAudit:
                     poor.add((chunk_id, current[chunk_id], copies.good))
                 else:
                     self._judge(chunk_id, copies, current=current[chunk_id])
-            self._show("chunk references", done := done + len(batch), len(uses))
+            self._show("chunks", done := done + len(batch), len(uses))
 
     async def _await_repairs(self, poor: ScratchSorter[tuple[bytes, bool, int]]) -> None:
         report = self._report
