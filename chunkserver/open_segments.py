@@ -32,7 +32,8 @@ def segment_name(number: int) -> str:
 class RecentSegments:
     """The segments of one store whose files may be open."""
 
-    def __init__(self, disk: Disk) -> None:
+    def __init__(self, disk: Disk | None = None) -> None:
+        """COMPAT(0.3): without a disk from which to reopen them, all files stay open."""
         self.disk = disk
         self.segments: dict[int, OpenSegment] = {}  # most recently used last
         self.newest = 0
@@ -42,12 +43,12 @@ class RecentSegments:
     def add(self, number: int, file: DiskFile, nonce: bytes, size: int) -> "OpenSegment":
         """Own the file of the newest segment. The records of all others must be synced."""
         self.newest = number
-        with OpenSegment(self, number, file, nonce, size) as segment:
+        with OpenSegment(number, file, nonce, size, self) as segment:
             return segment
 
     def trim(self) -> None:
         """Close the least recently used files that exceed the limit."""
-        while len(self.segments) > MAX_OPEN:
+        while len(self.segments) > MAX_OPEN and self.disk is not None:
             idle = (s for s in self.segments.values() if not s.readers and s.number != self.newest)
             if (oldest := next(idle, None)) is None:
                 return
@@ -63,9 +64,9 @@ class RecentSegments:
         """
         try:
             try:
-                file = self.disk.open(segment_name(number))
+                file = self._open(number)
             except StoreFailed:  # A file system that has turned read-only still serves reads.
-                file = self.disk.open(segment_name(number), read_only=True)
+                file = self._open(number, read_only=True)
         except (NotFound, StoreFailed) as e:
             self.faults[number] = text = f"{e}; check the disk"
             raise Busy(text) from e
@@ -75,7 +76,13 @@ class RecentSegments:
         """Raise `StoreFailed` if a start could not open one of the faulty segments; blocking."""
         for number in self.faults.copy():
             with suppress(NotFound):  # A start queues the chunks of a lost segment for repair.
-                self.disk.open(segment_name(number)).close()
+                self._open(number).close()
+
+    def _open(self, number: int, *, read_only: bool = False) -> DiskFile:
+        if self.disk is None:
+            raise NotFound(f"segment {number} is closed and belongs to no store")
+        name = segment_name(number)  # COMPAT(0.3): a program's own `Disk` has no `read_only`.
+        return self.disk.open(name, read_only=True) if read_only else self.disk.open(name)
 
 
 class OpenSegment:
@@ -87,10 +94,15 @@ class OpenSegment:
     )  # fmt: skip
 
     def __init__(
-        self, recent: RecentSegments, number: int, file: DiskFile, nonce: bytes, size: int
+        self,
+        number: int,
+        file: DiskFile,
+        nonce: bytes,
+        size: int,
+        recent: RecentSegments | None = None,
     ) -> None:
         """Use `RecentSegments.add`."""
-        self._recent = recent
+        self._recent = recent or RecentSegments()
         self._file: DiskFile | None = file
         self._opening = threading.Lock()
         self._allocated = 0  # bytes, when the file was last closed
@@ -120,12 +132,21 @@ class OpenSegment:
             self.close()
         self._recent.trim()
 
-    def file(self) -> DiskFile:
+    def open_file(self) -> DiskFile:
         """Return the open file. Except for the newest segment, this may block or raise `Busy`."""
         if self._file is None:
             with self._opening:
                 self._file = self._file or self._recent.reopen(self.number)
         return self._file
+
+    @property
+    def file(self) -> DiskFile:
+        """COMPAT(0.3): the result of `open_file`."""
+        return self.open_file()
+
+    @file.setter
+    def file(self, file: DiskFile) -> None:
+        self._file = file
 
     def allocated(self) -> int:
         """Bytes that the file takes on the disk. A closed file does not change."""

@@ -37,7 +37,6 @@ def hint_name(number: int) -> str:
 class StoreRecovery:
     """The result of recovery. The texts are messages for the operator."""
 
-    recent: RecentSegments
     segments: dict[int, OpenSegment] = field(default_factory=dict)
     suspects: list[tuple[bytes, str]] = field(default_factory=list)  # indexed, but corrupt
     missing: list[tuple[bytes, str]] = field(default_factory=list)  # lost with their segment
@@ -48,9 +47,10 @@ class StoreRecovery:
     notes: list[str] = field(default_factory=list)  # normal after a crash
     errors: list[str] = field(default_factory=list)  # damage
     hashed: int = 0  # bytes verified
+    recent: RecentSegments = field(default_factory=RecentSegments)
 
 
-def recover(disk: Disk, ledger: SegmentLedger, found: StoreRecovery) -> Iterator[str]:
+def recover_in_steps(disk: Disk, ledger: SegmentLedger, found: StoreRecovery) -> Iterator[str]:
     """Rebuild the ledger in blocking steps, and yield the progress between them.
 
     Raises `StoreFailed` when the disk fails.
@@ -177,7 +177,9 @@ def read_log(disk: Disk, segment: OpenSegment) -> bytes:
             file.close()
         if covered >= segment.size:
             return bytes(log)
-    scanned = records.scan(segment.file().pread, records.SEGMENT_HEADER, segment.size, segment.seed)
+    scanned = records.scan(
+        segment.open_file().pread, records.SEGMENT_HEADER, segment.size, segment.seed
+    )
     return b"".join(records.entry(*r) for r in scanned.records)
 
 
@@ -219,7 +221,7 @@ def _report_lost(
 
 def _truncate(segment: OpenSegment, end: int, found: StoreRecovery) -> None:
     found.notes.append(f"segment {segment.number}: cut {segment.size - end} torn bytes at {end}")
-    segment.file().truncate(end)
+    segment.open_file().truncate(end)
     segment.size = end
 
 
@@ -236,7 +238,7 @@ def _verify_unhinted(
     A torn copy of a chunk that has an older, good record is erased, and the older record is used.
     """
     segment = found.segments[number]
-    file = segment.file()
+    file = segment.open_file()
     bad: dict[int, str] = {}
     replaced: set[int] = set()
     for record in written:
@@ -282,7 +284,7 @@ def _newest_good_copy(chunk_id: bytes, found: StoreRecovery) -> ChunkEntry | Non
         segment = found.segments.get(entry.segment)
         if segment is not None:
             with segment:
-                file = segment.file()
+                file = segment.open_file()
                 with suppress(DfsError):  # try the next older record
                     _verify(file, chunk_id, entry, found)
                     return entry
@@ -295,9 +297,9 @@ def _erase(
     """Remove records from a segment and its log, as if they had never been written."""
     for record in written:
         if record.offset in offsets:
-            segment.file().pwrite(bytes(records.RECORD_HEADER), record.offset)
-            segment.file().punch(record.payload, record.size)
-    segment.file().fdatasync()
+            segment.open_file().pwrite(bytes(records.RECORD_HEADER), record.offset)
+            segment.open_file().punch(record.payload, record.size)
+    segment.open_file().fdatasync()
     del segment.log[len(segment.log) - len(written) * records.ENTRY_SIZE :]
     left = [r for r in written if r.offset not in offsets]
     segment.log += b"".join(records.entry(*r) for r in left)

@@ -10,8 +10,8 @@ import trio
 
 from dfs.chunkserver import records
 from dfs.chunkserver.index import ChunkEntry
-from dfs.chunkserver.open_segments import SEGMENTS, OpenSegment, segment_name
-from dfs.chunkserver.recovery import StoreRecovery, hint_name
+from dfs.chunkserver.open_segments import SEGMENTS, OpenSegment, RecentSegments, segment_name
+from dfs.chunkserver.recovery import hint_name
 from dfs.env import Disk, DiskFile
 from dfs.errors import DiskFull
 
@@ -21,12 +21,18 @@ MAX_NOTES = 1000
 class SegmentFiles:
     """The files of one store's segments. The store and this class share the segment table."""
 
-    def __init__(self, disk: Disk, found: StoreRecovery) -> None:
-        """Messages for the operator are appended to `found.notes`."""
+    def __init__(
+        self,
+        disk: Disk,
+        segments: dict[int, OpenSegment],
+        notes: list[str],
+        recent: RecentSegments | None = None,
+    ) -> None:
+        """Messages for the operator are appended to `notes`."""
         self._disk = disk
-        self._segments = found.segments
-        self._recent = found.recent
-        self._notes = found.notes
+        self._segments = segments
+        self._recent = recent or RecentSegments()  # COMPAT(0.3): it then has no `newest`
+        self._notes = notes
         self._hinting = trio.Lock()  # one hint write at a time
 
     async def write_hint(self, segment: OpenSegment, covered: int, entries: int) -> None:
@@ -64,7 +70,7 @@ class SegmentFiles:
 
         def punch() -> None:
             for start, end in holes:
-                segment.file().punch(start, end - start)
+                segment.open_file().punch(start, end - start)
 
         with segment:
             await self._disk.run(punch)
@@ -81,8 +87,8 @@ class SegmentFiles:
 
     def vanished(self) -> str:
         """Describe the loss of the newest segment's file, whose descriptor still works; or ""."""
-        name = segment_name(self._recent.newest)
-        if self._disk.exists(name):
+        name = segment_name(self._recent.newest or max(self._segments, default=0))
+        if not self._segments or self._disk.exists(name):
             return ""
         return f"{self._disk.path(name)} was deleted or unmounted: restart this daemon"
 
@@ -101,7 +107,7 @@ class SegmentFiles:
             await self._disk.run(self._unlink, segment)
 
     def _unlink(self, segment: OpenSegment) -> None:
-        segment.file()  # for the reads that have not reached a thread yet
+        segment.open_file()  # for the reads that have not reached a thread yet
         number = segment.number
         self._disk.unlink(hint_name(number))
         self._disk.sync_dir(SEGMENTS)  # a hint without its segment would mean loss
@@ -114,7 +120,7 @@ class SegmentFiles:
             segment.doomed = True
 
 
-def create_segment(disk: Disk, number: int, nonce: bytes) -> DiskFile:
+def create_segment_file(disk: Disk, number: int, nonce: bytes) -> DiskFile:
     """Make a durable, empty segment file; blocking."""
     file = disk.open(segment_name(number), create=True, truncate=True)
     file.append([records.segment_header(number, nonce)])

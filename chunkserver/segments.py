@@ -31,9 +31,9 @@ from dfs.chunkserver.records import DROP, PUT, TOMBSTONE, TOUCH, SegmentRecord
 from dfs.chunkserver.recovery import (
     StoreRecovery,
     read_log,
-    recover,
+    recover_in_steps,
 )
-from dfs.chunkserver.segmentfiles import SegmentFiles, create_segment
+from dfs.chunkserver.segmentfiles import SegmentFiles, create_segment_file
 from dfs.chunkserver.writes import PendingRecord, resolve_write
 from dfs.disk.groupsync import GroupSync
 from dfs.env import Buffer, DiskFile, Env
@@ -95,7 +95,7 @@ class SegmentStore:
         self.options = options
         self._ledger = ledger
         self._segments = found.segments
-        self._files = SegmentFiles(env.disk, found)
+        self._files = SegmentFiles(env.disk, found.segments, found.notes, found.recent)
         self._active: OpenSegment = max(found.segments.values(), key=lambda s: s.number)
         self._append_lock = trio.Lock()
         self._reaping = trio.Lock()  # one unlink at a time
@@ -129,14 +129,14 @@ class SegmentStore:
         """
         options = options or ChunkStoreOptions()
         ledger = SegmentLedger(options.remember)
-        found = StoreRecovery(RecentSegments(env.disk))
-        steps = recover(env.disk, ledger, found)
+        found = StoreRecovery(recent=RecentSegments(env.disk))
+        steps = recover_in_steps(env.disk, ledger, found)
         while progress := await env.disk.run(lambda: next(steps, "")):
             on_progress(progress)
             await trio.lowlevel.checkpoint()
         if not found.segments:
             nonce = env.random.randbytes(records.NONCE)
-            first = await env.disk.run(create_segment, env.disk, 1, nonce)
+            first = await env.disk.run(create_segment_file, env.disk, 1, nonce)
             found.segments[1] = found.recent.add(1, first, nonce, records.SEGMENT_HEADER)
             ledger.segments[1] = SegmentUsage()
         store = cls(env, options, ledger, found, on_put, on_unlink)
@@ -145,7 +145,7 @@ class SegmentStore:
                 continue
             if segment.covered < segment.size:
                 with segment:
-                    await env.disk.run(lambda s: s.file().fdatasync(), segment)
+                    await env.disk.run(lambda s: s.open_file().fdatasync(), segment)
                 await store._files.write_hint(segment, segment.size, len(segment.log))
             segment.log = bytearray()
         await store._files.free_pages(found.garbage)
@@ -275,7 +275,7 @@ class SegmentStore:
         self, segment: OpenSegment, chunk_id: bytes, entry: ChunkEntry, reason: str
     ) -> None:
         try:
-            data = segment.file().pread(entry.stored, entry.offset)
+            data = segment.open_file().pread(entry.stored, entry.offset)
         except StoreFailed:  # the reason says so already
             data = b""
         self.quarantine.add(chunk_id, entry.segment, entry.offset, reason, data)
@@ -313,7 +313,7 @@ class SegmentStore:
             segment.close()
 
     def _active_file(self) -> DiskFile:
-        return self._active.file()
+        return self._active.open_file()
 
     def _fail(self, reason: str) -> None:
         self.failed = self.failed or reason
@@ -367,12 +367,12 @@ class SegmentStore:
             if pages is not None:
                 expected = records.aligned(expected)
                 pages[: records.RECORD_HEADER] = buffers[0]
-                at = await self._disk.run(active.file().append_pages, pages)
+                at = await self._disk.run(active.open_file().append_pages, pages)
             elif inline:
-                at = active.file().append(buffers)
+                at = active.open_file().append(buffers)
             else:
                 # Bypass the page cache: a large chunk is rarely read from any one replica.
-                at = await self._disk.run(lambda: active.file().append(buffers, cached=False))
+                at = await self._disk.run(lambda: active.open_file().append(buffers, cached=False))
         except StoreFailed as e:
             self._fail(str(e))
             raise
@@ -410,7 +410,7 @@ class SegmentStore:
             await self._files.write_hint(old, old.size, len(old.log))
             nonce = self._random.randbytes(records.NONCE)
             number = old.number + 1
-            file = await self._disk.run(create_segment, self._disk, number, nonce)
+            file = await self._disk.run(create_segment_file, self._disk, number, nonce)
         except StoreFailed as e:
             self._fail(str(e))
             raise
@@ -516,7 +516,7 @@ class SegmentStore:
         if segment is None:
             return [], []
         with segment:
-            good, bad = await self._disk.run(lambda: read_verified(segment.file(), puts))
+            good, bad = await self._disk.run(lambda: read_verified(segment.open_file(), puts))
         held = {r.chunk_id for r in puts if self.needed(number, r)}  # the others were deleted
         return good, [(i, reason) for i, reason in bad if i in held]
 
@@ -596,7 +596,7 @@ class SegmentStore:
 
 
 def _read_from(segment: OpenSegment, entry: ChunkEntry, first: int, count: int) -> list[Buffer]:
-    return read_chunk(segment.file(), entry, first, count)
+    return read_chunk(segment.open_file(), entry, first, count)
 
 
 def allocate_record(size: int) -> tuple[memoryview, memoryview]:

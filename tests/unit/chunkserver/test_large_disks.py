@@ -145,7 +145,7 @@ async def test_a_read_that_waits_for_a_thread_survives_the_removal_of_its_segmen
     kit, _ = await many_segments()
     with kit.store._segments[1] as segment:
         await kit.store._files.unlink(1)
-        assert segment.file().pread(4, 0) == b"DFSG"
+        assert segment.open_file().pread(4, 0) == b"DFSG"
 
 
 async def test_a_segment_that_cannot_be_opened_is_reported_and_is_not_corrupt():
