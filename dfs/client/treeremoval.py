@@ -8,7 +8,7 @@ import trio
 from dfs.client.filesystem import FileSystem
 from dfs.client.paths import OnError, resolve_parent
 from dfs.client.posix.attributes import Attr
-from dfs.errors import FsError
+from dfs.errors import FsError, leaves
 from dfs.volume.items import DIR
 
 PARALLEL = 12  # files removed at once: their commits go out together
@@ -67,6 +67,8 @@ class _TreeRemoval:
                 self._above.append(name)
             if cookie is not None:
                 files, directories, cookie = await self._list(ino, cookie, BATCH - len(pending))
+                if (files or directories) and not await self._is_named(ino, parent, name):
+                    files, directories, cookie = [], [], None
                 pending.append((parent, name, ino, cookie))
                 pending += [(ino, child, below, 0) for below, child in reversed(directories)]
                 await self._unlink(ino, files)
@@ -77,6 +79,14 @@ class _TreeRemoval:
                 self._kept.add(parent)
             else:
                 await self._remove(self._fs.rmdir, parent, name)
+
+    async def _is_named(self, ino: int, parent: int, name: bytes) -> bool:
+        """Whether a directory still has the name under which it was listed, perhaps hours ago."""
+        try:
+            return (await self._fs.lookup(parent, name)).ino == ino
+        except FsError as e:
+            self._failed(ino, b"", e)
+            return False
 
     async def _list(self, ino: int, cookie: int, limit: int) -> tuple[_Names, _Names, int | None]:
         """List about `limit` names, and at least a page: (files, subdirectories, next cookie).
@@ -113,9 +123,13 @@ class _TreeRemoval:
                 await self._remove(self._fs.unlink, ino, files.pop()[1])
                 await trio.lowlevel.checkpoint_if_cancelled()  # under a lease, unlink never waits
 
-        async with trio.open_nursery() as nursery:
-            for _ in files[:PARALLEL]:
-                nursery.start_soon(work)
+        try:
+            async with trio.open_nursery() as nursery:
+                for _ in files[:PARALLEL]:
+                    nursery.start_soon(work)
+        except ExceptionGroup as group:
+            error = next(leaves(group))
+            raise error from error.__cause__
 
     async def _remove(
         self, how: Callable[[int, bytes], Awaitable[Attr]], parent: int, name: bytes

@@ -5,6 +5,7 @@ import errno
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client import paths, treeremoval
 from dfs.client.treeremoval import remove_tree
 from dfs.errors import FsError
@@ -65,3 +66,35 @@ async def test_a_cancelled_removal_has_taken_the_oldest_files_and_can_be_repeate
         left = await fs.list((await paths.resolve(fs, b"/t")).ino)
         assert {name for name, *_ in left} == {b"f%d" % n for n in range(10, 30)}
         assert await remove_tree(fs, b"/t") == 21
+
+
+def before_the_first_unlink(fs, monkeypatch, change):
+    async def unlink(parent, name):
+        monkeypatch.undo()
+        await change(parent, name)
+        return await fs.unlink(parent, name)
+
+    monkeypatch.setattr(fs, "unlink", unlink)
+
+
+async def test_a_directory_that_is_moved_out_before_its_turn_keeps_its_files(monkeypatch):
+    async with filesystem(leader := new_leader()) as fs, filesystem(leader, seed=1) as other:
+        await fill(fs, b"/t", 1, 2)
+        before_the_first_unlink(
+            fs, monkeypatch, lambda t, _: other.rename(t, b"d0", ROOT_INO, b"d")
+        )
+        assert await remove_tree(fs, b"/t") == 5
+        assert len(await other.list((await paths.resolve(other, b"/d")).ino)) == 2
+
+
+async def test_a_file_that_becomes_a_directory_raises_a_plain_error(monkeypatch):
+    async def replace(parent, name):
+        await fs.unlink(parent, name)
+        await fs.mkdir(parent, name, 0o755)
+
+    async with filesystem(new_leader()) as fs:
+        await fill(fs, b"/t", 1)
+        before_the_first_unlink(fs, monkeypatch, replace)
+        with pytest.raises(FsError) as raised:
+            await remove_tree(fs, b"/t")
+        assert raised.value.errno == errno.EISDIR
