@@ -186,7 +186,8 @@ class VolumeChecker:
         records = items.decode_entries(value)
         holder = self._inode[items.F_KIND] if self._inode else 0
         # A repair rewrites whole buckets, and recreates a directory only if it sees an entry.
-        suspect = len(records) != 1 or not (holder or self._entries)
+        # It drops the entries of an inode that is no directory.
+        suspect = len(records) != 1 or not (holder or self._entries) or holder not in (0, DIR)
         for name, ino, kind in records:
             if type(ino) is not int or type(kind) is not int or ino < 0:
                 raise Corrupt("a malformed directory entry")
@@ -305,8 +306,6 @@ class VolumeChecker:
             if holder != DIR:
                 text = f"name {name!r} is in inode {parent}, which is not a directory"
                 self._problem(parent, "V1", text)
-                if holder:  # The name will be dropped. A missing directory is recreated instead.
-                    self._suspects.add(ino)
         if kind == DIR:
             if len(links) != 1:
                 self._problem(ino, "V1", f"directory {ino} has {len(links)} names")

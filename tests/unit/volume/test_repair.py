@@ -375,3 +375,9 @@ def test_a_repair_that_leaves_a_step_out_is_found(monkeypatch, broken):
             continue
         found += bool(check(sorted(after.items()), SALT).problems)
     assert found > len(FOR_PEOPLE)
+
+
+def test_a_file_with_a_dangling_entry_below_it_keeps_its_name():
+    state = sound()
+    state[name_key(12, b"x")] = items.encode_entries(((b"x", 99, REG),))
+    assert repaired(state)[0] == without_orphan(sound())
