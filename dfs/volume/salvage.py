@@ -39,6 +39,7 @@ from dfs.volume.items import (
 from dfs.volume.node import GetNode, Missing, encode, node_id
 from dfs.volume.node import decode as decode_node
 from dfs.volume.overlay import Item, Overlay
+from dfs.volume.repair import XATTRS
 from dfs.volume.treeedit import Nodes, build
 
 PASSES = 3  # of planning: what one finds may show more
@@ -145,6 +146,8 @@ class Fill:
     spans: list[Span] = field(default_factory=list)
     content: dict[bytes, bytes] = field(default_factory=dict)
     sizes: dict[int, int] = field(default_factory=dict)  # of files of which only data is in a span
+    # A span's last key -> the nearby offset from which its file had data that `content` lacks.
+    next_data: dict[bytes, int] = field(default_factory=dict)
 
     def size(self, ino: int) -> int:
         """Return a file's size at this restore point, or 0 if it did not exist."""
@@ -284,6 +287,7 @@ class GapSalvage:
         if self._has_all_names(lost):
             self._drop_unnamed()
         self._reconcile_data(lost)
+        self._announce_items()
         self._before = _links(self._content)
         for key in picked | self._content:
             if (value := self._content.get(key)) != picked.get(key):
@@ -381,17 +385,23 @@ class GapSalvage:
                     if prefix_of(ino) not in self._sessions:
                         self._mark(ino, span, fill, sizes[ino], data.setdefault(ino, []))
 
+    def _announce_items(self) -> None:
+        """Make older inodes say that they have extents or attributes, or clients ignore those."""
+        for group in {key[:GROUP_SIZE] for key in self._content}:
+            key = group[:8] + _INODE
+            if key in self._origin and (inode := _inode(self._content[key])):
+                inode.dataver = inode.dataver or int(group[8] == EXTENT)
+                inode.flags |= XATTRS if group[8] == items.XATTR else 0
+                self._content[key] = inode.encode()
+
     def _sizes(self, data: Mapping[int, list[Item]]) -> dict[int, int]:
-        """Return the sizes of all files. A file without an inode ends where its data ends."""
-        sizes = {}
-        for ino, pieces in data.items():
-            if items.inode_key(ino) not in self._content:
-                sizes[ino] = max((extent.end for extent in _decoded(pieces)), default=0)
+        """Return the sizes of all files after the repair, which extends them over their data."""
+        sizes = {ino: max((e.end for e in _decoded(data[ino])), default=0) for ino in data}
         for key, value in self._content.items():
             if key[8:] == _INODE and key[:8] != _ADMIN:
                 inode = _inode(value)
                 if inode is not None and inode.kind == REG:
-                    sizes[_ino(key)] = inode.size
+                    sizes[_ino(key)] = max(inode.size, sizes.get(_ino(key), 0))
         return sizes
 
     def _cut_older(self, ino: int, pieces: list[Item]) -> list[Item]:
@@ -425,9 +435,11 @@ class GapSalvage:
         known, end = fill.size(ino), size
         if span.high is not None and span.high < last:  # there the last piece of data began
             begun = items.suffix_u64(span.high)
-            end = min([size, begun + MAX_EXTENT, *(low for low, _ in taken if low > begun)])
+            starts = (e.offset for e in _decoded(pieces) if e.chunk_id != LOST_CHUNK)
+            end = min([size, begun + MAX_EXTENT, *(low for low in starts if low > begun)])
             if any(_uncovered(begun, min(begun + 1, known, size), taken)):
                 known = 0  # That piece filled a hole, so the other holes may have had data too.
+            known = min(known, fill.next_data.get(span.high, known))
         if any(_uncovered(start, min(known, end), taken)):
             self._old_holes.add((ino, fill.time))
         budget, unknown = MARKED, _uncovered(max(start, known), end, taken)

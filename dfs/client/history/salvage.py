@@ -354,6 +354,7 @@ class _Job:
                 left += more
             for span in fill.spans if state.seq < floor else ():  # else the journal has the rest
                 await self._reach_in(state.root, fill, span)
+                await self._find_next_data(state.root, fill, span.high or b"")
             if fill.spans:
                 fills.append(fill)
                 used.append(state)
@@ -382,6 +383,16 @@ class _Job:
             if extent.end > start:
                 _, place, value = extent.part(start, extent.end).put(ino)
                 fill.content.setdefault(place, value)
+
+    async def _find_next_data(self, root: bytes, fill: Fill, last: bytes) -> None:
+        """Note where a file continued after a span. The last lost extent may have replaced that."""
+        if len(last) <= items.GROUP_SIZE or last[8] != items.EXTENT:
+            return
+        ino, begun = items.split_key(last)[0], items.suffix_u64(last)
+        reach = items.extent_key(ino, min(begun + items.MAX_EXTENT, items.MAX_OFFSET))
+        pieces, missing = await self._look(root, Span(last, reach))
+        if pieces or missing:
+            fill.next_data[last] = begun if missing else items.suffix_u64(pieces[0][0])
 
     async def _damaged(self, gaps: Sequence[Gap], listed: Sequence[State]) -> list[State]:
         """Return the restore points that have lost nodes in the same ranges."""

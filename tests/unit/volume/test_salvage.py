@@ -8,6 +8,7 @@ import pytest
 from dfs.volume import extents, items, tree
 from dfs.volume.node import Missing, decode
 from dfs.volume.overlay import Overlay
+from dfs.volume.repair import XATTRS
 from dfs.volume.salvage import (
     EVERYTHING,
     Fill,
@@ -130,3 +131,38 @@ def test_the_lost_end_of_a_huge_file_is_cut_off_or_reported_as_older(known):
     outcome = job.complete(bytes(32), 1, itertools.count(100).__next__)
     assert items.Inode.decode(dict(outcome.content)[key]).size == (known or items.MAX_EXTENT)
     assert [older.what for older in outcome.older] == ["data"] * bool(known)
+
+
+def dense_file(random):
+    """The items of a file without holes, whose extents have any length."""
+    content, at = {}, 0
+    for _ in range(random.randrange(3, 12)):
+        length = random.randint(1, 4) << 20
+        _, key, value = extents.in_chunk(at, length, random.randbytes(32), 0, length).put(5)
+        content[key], at = value, at + length
+    return {items.inode_key(5): items.Inode(items.REG, 0o644, size=at).encode()} | content
+
+
+def test_a_file_that_never_had_holes_gets_none():
+    for seed in range(100):
+        random = Random(seed)
+        older, newer = dense_file(random) if seed % 2 else {}, dense_file(random)
+        middle, high = sorted(random.sample([*newer][:-1], 2))
+        spans = [Span(items.inode_key(4), middle), Span(middle, high)]
+        fill = Fill(1, 1, spans, {key: older[key] for key in older if key <= high})
+        if after := [key for key in older if key > high]:
+            fill.next_data[high] = items.suffix_u64(after[0])
+        found = [item for item in newer.items() if item[0] > high]
+        job = Salvage(found, [Gap(b"lost", span) for span in spans], [fill], NO_ENTRIES, 5)
+        content = job.complete(bytes(32), 1, itertools.count(100).__next__).content
+        data = extents.decode([item for item in content if item[0][8] == items.EXTENT])
+        assert [e.offset for e in data] == [0, *(e.end for e in data[:-1])], seed
+
+
+def test_an_older_inode_records_that_it_has_newer_extended_attributes():
+    key, span = items.inode_key(5), Span(items.inode_key(4), items.inode_key(5))
+    fill = Fill(1, 1, [span], {key: items.Inode(items.REG, 0o644).encode()})
+    found = [(items.xattr_key(5, b"user.a"), items.encode_xattr(b"b"))]
+    job = Salvage(found, [Gap(b"lost", span)], [fill], NO_ENTRIES, 5)
+    content = dict(job.complete(bytes(32), 1, itertools.count(100).__next__).content)
+    assert items.Inode.decode(content[key]).flags == XATTRS

@@ -22,6 +22,7 @@ from dfs.errors import Corrupt, DfsError, FsError, InUse
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.volume import extents, items, tree
+from dfs.volume.effects import DELETE_RANGE
 from dfs.volume.nodecache import NodeCache
 from tests.support.plugins.tiers import tiered
 from tests.unit.client.history.support import past
@@ -525,3 +526,44 @@ async def test_the_released_function_returns_the_whole_volume():
         assert exact
         assert sum(key[8] == items.EXTENT for key, _ in outcome.content) == 600
         assert outcome.findings.path(items.split_key(outcome.content[-1][0])[0]) == "/large"
+
+
+async def test_a_file_that_has_grown_since_its_recovered_inode_stays_usable(monkeypatch):
+    monkeypatch.setattr(salvage, "read_backlog", short_backlog)
+    async with past() as p:
+        async with p.open() as v:
+            attr, handle = await v.fs.create(1, b"log", 0o644)
+            await v.fs.release(handle)
+            await p.keep()
+            await v.fs.setattr(attr.ino, size=60_000)
+            wanted = [extents.inline(n * 100, b"%100d" % n).put(attr.ino) for n in range(600)]
+            await v.fs.session.transact(lambda txn: txn.extend(wanted))
+        _, nodes = await newest(p)
+        await lose(p, leaf(nodes, items.inode_key(attr.ino)))
+        done = await fsck(p.cluster, "v", repair=True)
+        async with p.open() as v, v.open("log", "r+b") as file:
+            await file.write(b"x" * 60_000)
+        assert (await fsck(p.cluster, "v")).problems == []
+        assert [(loss.path, loss.offset) for loss in done.lost] == [("/log", 0)]
+
+
+@pytest.mark.full
+async def test_the_end_of_the_last_lost_extent_does_not_become_a_hole(monkeypatch):
+    async def rewrite(length):
+        group = items.group(ino, items.EXTENT)
+        wanted = [(DELETE_RANGE, group, items.group_end(group))]
+        wanted += [extents.inline(at, b"x" * length).put(ino) for at in range(0, 60_000, length)]
+        await v.fs.session.transact(lambda txn: txn.extend(wanted))
+
+    monkeypatch.setattr(salvage, "read_backlog", short_backlog)
+    async with past() as p:
+        async with p.open() as v:
+            await v.write_bytes("table", bytes(60_000))
+            ino = (await v.stat("table")).ino
+            await rewrite(100)
+            await p.keep()
+            await rewrite(200)
+        _, nodes = await newest(p)
+        await lose(p, gone := leaf(nodes, items.extent_key(ino, 30_000)))
+        (loss,) = (await fsck(p.cluster, "v", repair=True)).lost
+        assert (loss.offset, loss.length) == (items.suffix_u64(nodes[gone].keys[-1]) + 100, 100)
