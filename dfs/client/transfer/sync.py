@@ -289,13 +289,12 @@ class TreeSync:
             await _for_each(files, remove)
 
         await empty(self._extras)
-        for _, directory, relative in directories:  # the list grows
+        for slot, directory, relative in directories:  # the list grows
             kept.add(tag(directory.path))
             with self._job.attempt(directory.path):
-                entries, extras = (
-                    await listing_of(self._job.target, directory),
-                    ScratchList[_Extra](),
-                )
+                entries = await listing_of(self._job.target, directory)
+                await self._require_in_place(slot, directory)
+                extras = ScratchList[_Extra]()
                 async for name, entry in Paced(entries):
                     if not self._excludes(below := relative + b"/" + name, entry):
                         extras.append(_Extra(TreeSlot(directory, name), entry, below))
@@ -313,6 +312,13 @@ class TreeSync:
                         errno.ENOTEMPTY,
                     )
                 await self._files.sync(original, slot, None)
+
+    async def _require_in_place(self, slot: TreeSlot, directory: TreeEntry) -> None:
+        """A volume lists by inode, also if the directory has left the target since the walk."""
+        found = await self._job.target.find(slot)
+        by_path = isinstance(self._job.target, LocalTree)  # whose inode numbers may be unstable
+        if found is None or not found.is_dir or not (by_path or found.ino == directory.ino):
+            raise FsError("not deleted: it was moved or replaced during the copy", errno.ENOENT)
 
     async def _remove(self, extra: _Extra) -> bool:
         """Remove one name, and return whether it is gone."""

@@ -384,3 +384,21 @@ def test_no_xattrs_neither_copies_nor_removes_attributes(tmp_path):
 def test_an_error_names_a_target_that_is_a_prefix_of_the_source(tmp_path, capsys):
     assert run(["sync", str(make(tmp_path / "d", "f")), str(tmp_path)]) == 1
     assert f"{tmp_path}: it overlaps" in capsys.readouterr().err
+
+
+async def test_an_extra_directory_that_is_moved_away_during_the_copy_keeps_its_files(monkeypatch):
+    delete_extras = TreeSync._delete_extras
+
+    async def move_and_delete(self):
+        await fs.rename((await resolve(fs, b"/target")).ino, b"old", ROOT_INO, b"saved")
+        await delete_extras(self)
+
+    monkeypatch.setattr(TreeSync, "_delete_extras", move_and_delete)
+    async with filesystem(new_leader()) as fs:
+        await make_directories(fs, b"/source")
+        await make_directories(fs, b"/target/old")
+        await write_path(fs, b"/target/old/file", b"kept")
+        await sync(
+            fs, b"/source", b"/target", delete=True, errors=[("v:/target/old", errno.ENOENT)]
+        )
+        assert await read_path(fs, b"/saved/file") == b"kept"
