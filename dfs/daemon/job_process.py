@@ -21,7 +21,7 @@ import trio
 from dfs.base.codec import pack, unpack
 from dfs.errors import DfsError, leaves, to_wire
 from dfs.system import timeslice
-from dfs.system.allocator import trim_heap
+from dfs.system.allocator import trim_heap, trim_heap_periodically
 
 LENGTH = struct.Struct("<I")
 PR_SET_PDEATHSIG = 1
@@ -64,7 +64,12 @@ def _call(function: str, args: tuple[Any, ...]) -> Any:
     module, _, name = function.partition(":")
     target = getattr(importlib.import_module(module), name)
     if inspect.iscoroutinefunction(target):
-        return trio.run(target, *args)
+
+        async def run() -> Any:
+            trio.lowlevel.spawn_system_task(trim_heap_periodically)  # Some jobs run for months.
+            return await target(*args)
+
+        return trio.run(run)
     return target(*args)
 
 
