@@ -7,13 +7,13 @@ WINDOWS = 3
 MIB = 1 << 20
 # The growth from one window to the next that is too small to tell from noise.
 TOLERANCES = {
-    "memory": 3 * MIB,
-    "descriptors": 3,
-    "threads": 3,
+    "memory": MIB,
+    "descriptors": 0,
+    "threads": 0,
     "children": 0,
-    "disk": 4 * MIB,
-    "files": 3,
-    "metric series": 12,
+    "disk": MIB,
+    "files": 1,
+    "metric series": 0,
 }
 
 

@@ -52,6 +52,7 @@ class SoakRun:
         self.pids |= {
             "mount": serving(plain)[0],
             "supervisor": serving(surviving)[0],
+            "surviving mount": servers_of(serving(surviving)[0])[0],  # A restart would hide leaks.
             "gateway": gateway.process.pid,
             "dashboard": dashboard.process.pid,
             "csi": driver.process.pid,
@@ -74,8 +75,7 @@ class SoakRun:
         print(f"cycle {self.work.cycles}: {self.elapsed():.0f} s, {cpu:.0f} s of CPU", flush=True)
 
     def census(self):
-        pids = dict(self.pids)
-        (pids["surviving mount"],) = servers_of(pids.pop("supervisor"))
+        pids = {name: pid for name, pid in self.pids.items() if name != "supervisor"}
         found = {name: readings.request_census(pid, self.base) for name, pid in pids.items()}
         return self._record("censuses", found)
 
@@ -116,7 +116,7 @@ def test_every_process_levels_off(tmp_path, request):
         for _ in range(CENSUSES):
             for _ in range(STRIDE):
                 run.paced_cycle()
-                run.sample()
+                run.sample()  # The warm-up is recorded, but not judged.
             censuses.append(run.census())
         objects = {
             (name, what): counts
@@ -129,8 +129,9 @@ def test_every_process_levels_off(tmp_path, request):
             samples.append(run.sample())
         print_levels(samples)
         run.work.verify()
-        logs = [log.name for log in tmp_path.glob("*/log/*") if b"Traceback" in log.read_bytes()]
-        assert (objects, leaks(samples), logs) == ({}, {}, [])
+        logs = [*tmp_path.glob("*.log"), *tmp_path.glob("*/log/*")]
+        tracebacks = [log.name for log in logs if b"Traceback" in log.read_bytes()]
+        assert (objects, leaks(samples), tracebacks) == ({}, {}, [])
 
 
 def print_levels(samples):

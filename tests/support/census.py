@@ -17,7 +17,7 @@ BOUNDED = {
     "ChunkIndex._*": "the number of partitions",
     "SortedRows*": "the number of partitions, and the stored chunks",
     "ClusterMap._preferences": "the number of partitions",
-    "ConflictWindow._*": "its limit, and checkpoints",
+    "ConflictWindow._*": "WINDOW in a client, and checkpoints in a leader",
     "JournalLog.deleted": "MAX_DELETED",
     "JournalTail._entries": "TAIL_BYTES",
     "KvCoordinator._memory*": "MEMORY_AGE",

@@ -1,8 +1,34 @@
-"""Makes a process of the soak test write its census to `$DFS_CENSUS/PID` on SIGURG."""
+"""Prepares a process of the soak test.
+
+It lowers the limits that the workload would take hours to reach, so that any later growth is a
+leak. On SIGURG, the process writes its census to `$DFS_CENSUS/PID`.
+"""
 
 import gc
 import os
 import signal
+from functools import partialmethod
+from importlib.machinery import SourceFileLoader
+
+# The new value of a module's constant, or the new default arguments of its class.
+LIMITS = {
+    "dfs.volume.view": ("WINDOW", 5000),
+    "dfs.client.history.pool": ("NODES", 2 << 20),
+    "dfs.metadata.digests": ("PartitionDigests", {"cache_bytes": 256 << 10}),
+    "dfs.chunkserver.segments": ("ChunkStoreOptions", {"least_dead": 512 << 10}),
+}
+
+
+def _load(loader, module, execute=SourceFileLoader.exec_module):
+    """Apply `LIMITS` on import, so that no process loads a module that it does not need."""
+    execute(loader, module)
+    if module.__name__ in LIMITS:
+        name, limit = LIMITS[module.__name__]
+        old = getattr(module, name)
+        if isinstance(limit, dict):
+            old.__init__ = partialmethod(old.__init__, **limit)
+        else:
+            setattr(module, name, limit)
 
 
 def _write_census(*_):
@@ -17,4 +43,5 @@ def _write_census(*_):
     file.rename(file.with_suffix(""))
 
 
+SourceFileLoader.exec_module = _load
 signal.signal(signal.SIGURG, _write_census)
