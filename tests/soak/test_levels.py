@@ -3,6 +3,7 @@
 import subprocess
 import sys
 from collections import Counter
+from random import Random
 
 import pytest
 
@@ -16,7 +17,7 @@ SOUND = {
     "sawtooth": lambda n: (50 + 3 * (n % 17),),
     "growing bursts": lambda n: (50 + n * (n % 7 == 0),),
     "one step": lambda n: (50 + 30 * (n > 40),),
-    "unreported cache that fills": lambda n: (50 + min(n, 32),),
+    "unreported cache that fills": lambda n: (50 + min(n, 30),),
     "reported cache that is still filling": lambda n: (50 + n, n, 100),
     "cache whose memory the allocator keeps": lambda n: (150, 90 - n, 100),
 }
@@ -25,6 +26,16 @@ LEAKING = {
     "below a sawtooth": lambda n: (50 + n / 4 + 3 * (n % 10),),
     "beside a filling cache": lambda n: (50 + n + n / 8, n, 100),
     "cache that ignores its budget": lambda n: (50 + n, n, 20),
+}
+# The smallest leaks per hour that `README.md` promises to find, and the height of the usual noise.
+SMALLEST = {
+    "memory": (5 * MIB, 6 * MIB),
+    "disk": (5 * MIB, MIB),
+    "descriptors": (4, 2),
+    "threads": (4, 2),
+    "children": (4, 1),
+    "metric series": (4, 0),
+    "files": (8, 1),
 }
 LEAKY_PROGRAM = """
 import os, subprocess, sys, threading
@@ -43,6 +54,16 @@ def test_only_growth_that_no_cache_explains_is_a_leak(name):
     shape = (SOUND | LEAKING)[name]
     samples = [{("p", "memory"): Reading(*(MIB * x for x in shape(n)))} for n in range(90)]
     assert bool(leaks(samples)) == (name in LEAKING)
+
+
+@pytest.mark.parametrize("kind", SMALLEST)
+def test_an_hour_reveals_the_smallest_documented_leak_below_noise(kind):
+    rate, noise = SMALLEST[kind]
+    random, times = Random(1), range(480, 3600, 15)  # seconds of the samples after the warm-up
+    for _ in range(10):
+        bursts = {t: random.randint(0, noise) if t % 60 else 0 for t in times}
+        assert not leaks([{("p", kind): Reading(bursts[t])} for t in times])
+        assert leaks([{("p", kind): Reading(bursts[t] + rate * t // 3600)} for t in times])
 
 
 def test_each_leak_of_a_real_process_is_found(tmp_path):

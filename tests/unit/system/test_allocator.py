@@ -9,6 +9,7 @@ from itertools import count
 import pytest
 import trio
 
+from dfs.daemon import job_process
 from dfs.system import allocator
 from dfs.system.allocator import TRIM_INTERVAL, trim_heap_periodically
 
@@ -96,3 +97,16 @@ async def test_old_cycles_are_freed_as_often_as_the_cost_allows(monkeypatch, cos
         await trio.sleep(TRIM_INTERVAL)
         assert ended() is None
         nursery.cancel_scope.cancel()
+
+
+def test_a_job_that_keeps_running_trims_its_heap(monkeypatch):
+    trimmed = trio.Event()
+
+    async def job():
+        with trio.fail_after(30):
+            await trimmed.wait()
+
+    monkeypatch.setattr(allocator, "TRIM_INTERVAL", 0)
+    monkeypatch.setattr(allocator, "trim_heap", trimmed.set)
+    monkeypatch.setattr(job_process, "job", job, raising=False)
+    job_process._call("dfs.daemon.job_process:job", ())
