@@ -136,7 +136,7 @@ PINS = {
         "lone": (1, "I3:"),
         "few": (2, "I3:"),
         "unsealed": (0, "I3:"),
-        "unsynced": (5, "I3:"),
+        "unsynced": (0, "I1:"),
         "closing": (0, "I3:"),
         "succeeding": (0, "I3:"),
         "marking": (0, "I3:"),

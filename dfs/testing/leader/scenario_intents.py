@@ -4,7 +4,8 @@ Each of two volumes has a series of writers.  A writer acquires the lease, chang
 and syncs.  Then it dies, is partitioned, or is replaced or closed while it still runs.  An operator
 creates restore points and changes the members.  Nodes lose power, singly or all at once, links fail
 and messages are lost.  The intent rings are small, so they wrap often.  Each operation writes its
-name into the volume, so the journal shows whose state it holds.
+name into the volume, so the journal shows whose state it holds.  At the end, the writer of a third
+volume loses power together with all nodes.
 
     I1  In the end the volume has all that each session synced, even if no client opens it.
     I2  After each entry, the volume equals a writer's state after one of its operations.
@@ -53,6 +54,7 @@ from dfs.volume.view import Txn
 NAME = "intents"
 SECONDS = 12.0  # virtual, with faults, besides the change of members
 DISCARD_TIME = 20.0  # virtual seconds in which the witnesses discard their intents
+LAST_INTENTS = 10  # that the writer sends before the final power cut
 MUTANTS = {
     "lone": "one witness is enough for the holder",
     "few": "one witness is enough for a replay",
@@ -130,6 +132,17 @@ class VolumeWriters:
                     self._run.network.block(name, f"node{random.choice(self._run.members)}")
                 if how < 0.8:
                     await self._ask(cluster, "vol.close", session.sid)
+
+    async def write_until_witnessed(self) -> None:
+        """Run one writer, which dies right after a sync that only the witnesses have."""
+        session = Session(self._connect("last-writer"), self.volume, delegate=True)
+        life, synced = trio.CancelScope(), trio.lowlevel.ParkingLot()
+        with trio.move_on_after(SECONDS):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._live, session, "last-writer", life, synced)
+                while not session.generation or session.statistics()["intents"] < LAST_INTENTS:
+                    await synced.park()
+                life.cancel()
 
     async def _ask(self, cluster: Cluster, method: str, *args: Any) -> Any:
         """Make one attempt, and return None if it fails."""
@@ -253,6 +266,9 @@ class IntentsRun(scenario_maps.MapsRun):
             await self.heal()
             await trio.sleep(DISCARD_TIME)
             await self.check()
+            # A new volume needs all its replicas, and one may have missed the change of members.
+            if all(each.keeper and each.keeper() == cluster.newest for each in cluster.live()):
+                await self._check_power_cut()
             nursery.cancel_scope.cancel()
 
     @property
@@ -285,6 +301,15 @@ class IntentsRun(scenario_maps.MapsRun):
         for machine in list(self.cluster.machines.values()):
             if not machine.up:
                 await machine.start()
+
+    async def _check_power_cut(self) -> None:
+        """A writer and all nodes lose power together, which random faults rarely bring about."""
+        await self.cluster.create(VOLUMES[2], self.operator)
+        writers = VolumeWriters(self, VOLUMES[2])
+        await writers.write_until_witnessed()
+        await self._blackout()
+        await trio.sleep(DISCARD_TIME)
+        writers.judge(self.cluster.entries[writers.volume])
 
     async def check(self) -> None:
         for each in self.volumes:
