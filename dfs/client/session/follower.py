@@ -176,6 +176,8 @@ class JournalFollower:
                 flush(state.view.seq)
         state.open_sessions.note(entry)
         state.note_gc_cycle(entries.marked(entry))
+        if entry.kind == entries.CHECKPOINT:  # A jump to it may have skipped the last MARK.
+            state.note_gc_cycle(entry.body[2][1].get("round", 0))
         if ended := entries.closed(entry):
             if state.sid in ended:
                 state.lose("the volume's leader closed it")
