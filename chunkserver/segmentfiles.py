@@ -55,15 +55,13 @@ class SegmentFiles:
         """Punch out the whole pages of removed chunks. Compaction reclaims the rest."""
         places: dict[int, list[records.Hole]] = {}
         for e in dead:
-            first = records.aligned(e.offset)
-            last = (e.offset + e.stored) // records.ALIGN * records.ALIGN
-            if first < last:
-                places.setdefault(e.segment, []).append(records.Hole(first, last))
+            if hole := whole_pages(e):
+                places.setdefault(e.segment, []).append(hole)
         for number, holes in places.items():
             await self.punch(number, holes)
 
     async def punch(self, number: int, holes: Sequence[records.Hole]) -> None:
-        """Punch holes into a segment. Their contents must be durably superseded."""
+        """Punch holes into a segment. Their contents must be durably superseded or marked."""
         segment = self._segments.get(number)
         if segment is None or not holes:
             return
@@ -118,6 +116,13 @@ class SegmentFiles:
         """Remove an unlinked segment from the table. Its last reader closes the file."""
         with self._segments.pop(number) as segment:
             segment.doomed = True
+
+
+def whole_pages(entry: ChunkEntry) -> records.Hole | None:
+    """Return the pages that only this chunk occupies, if there are any."""
+    first = records.aligned(entry.offset)
+    last = (entry.offset + entry.stored) // records.ALIGN * records.ALIGN
+    return records.Hole(first, last) if first < last else None
 
 
 def create_segment_file(disk: Disk, number: int, nonce: bytes) -> DiskFile:

@@ -25,6 +25,7 @@ from dfs.chunkserver import records
 from dfs.chunkserver.index import ChunkEntry, ChunkIndex
 from dfs.chunkserver.ledger import SegmentLedger, SegmentUsage
 from dfs.chunkserver.open_segments import OpenSegment, RecentSegments
+from dfs.chunkserver.punch_marks import PunchMarks
 from dfs.chunkserver.quarantine import Quarantine
 from dfs.chunkserver.reading import read_chunk, read_verified
 from dfs.chunkserver.records import DROP, PUT, TOMBSTONE, TOUCH, SegmentRecord
@@ -33,7 +34,7 @@ from dfs.chunkserver.recovery import (
     read_log,
     recover_in_steps,
 )
-from dfs.chunkserver.segmentfiles import SegmentFiles, create_segment_file
+from dfs.chunkserver.segmentfiles import SegmentFiles, create_segment_file, whole_pages
 from dfs.chunkserver.writes import PendingRecord, resolve_write
 from dfs.disk.groupsync import GroupSync
 from dfs.env import Buffer, DiskFile, Env
@@ -104,6 +105,7 @@ class SegmentStore:
         self.index: ChunkIndex = ledger.index
         self.disk_watch = DiskWatch(options.limits, env.disk.usage, env.disk.path())
         self.quarantine = Quarantine(env.disk)
+        self._punched = PunchMarks(env.disk)  # guarded by the append lock
         self.recovery = found
         self.failed = ""  # why writes are refused
         self._broken = trio.Event()
@@ -149,8 +151,20 @@ class SegmentStore:
                 await store._files.write_hint(segment, segment.size, len(segment.log))
             segment.log = bytearray()
         await store._files.free_pages(found.garbage)
+        await store._recover_punched()
         await store.reap()
         return store
+
+    async def _recover_punched(self) -> None:
+        """Keep the marked chunks that are intact, and drop the others."""
+        marks, found = self._punched, self.recovery
+        for chunk_id in sorted(marks.ids):
+            with suppress(Corrupt, NotFound):
+                await self.check(chunk_id)
+                await self._disk.run(marks.remove, [chunk_id])
+        found.suspects = [(i, reason) for i, reason in found.suspects if i not in marks.ids]
+        with suppress(DiskFull):  # The next append tries again.
+            await self._drop_punched()
 
     # ------------------------------------------------------------------------------------ writing
 
@@ -336,6 +350,8 @@ class SegmentStore:
         except trio.WouldBlock:
             await self._append_lock.acquire()
         try:
+            if self._punched.ids:  # Otherwise a put or touch could rely on a destroyed copy.
+                await self._drop_punched()
             return await self._write(writes)
         finally:
             self._append_lock.release()
@@ -433,28 +449,53 @@ class SegmentStore:
             ids = [i for i in dict.fromkeys(chunk_ids) if goes(i, get(i))]
             if not ids:
                 return []
-            freed = [e for i in ids if (e := get(i)) is not None]
-            writes = []
-            for chunk_id in ids:
-                *older, last = self._ledger.segments_to_name(chunk_id)
-                writes += [PendingRecord(DROP, chunk_id, n, 0) for n in older]
-                entry = get(chunk_id)
-                own = entry.stamp if entry else 0
-                writes.append(PendingRecord(kind, chunk_id, last, own if stamp is None else stamp))
+            freed = {i: e for i in ids if (e := get(i)) is not None}
+            writes = [write for i in ids for write in self._removal(kind, i, stamp)]
             try:
                 await self._write(writes)
             except DiskFull:
-                # The disk is completely full, so free the pages first. The lock keeps writers from
-                # relying on these chunks meanwhile. A crash now leaves chunks that fail
-                # verification, and the collector deletes them again on the other replicas.
                 with trio.CancelScope(shield=True):
-                    with suppress(Busy):  # Punched chunks must go. The call below tries the rest.
-                        await self._files.free_pages(freed)
+                    await self._punch_early(freed)
                     await self._write(writes)
+            with suppress(DiskFull):  # The next append tries again.
+                await self._drop_punched(recorded=ids)
         await self.sync()
-        await self._files.free_pages(freed)
+        await self._files.free_pages(freed.values())
         await self.reap()
         return ids
+
+    def _removal(self, kind: int, chunk_id: bytes, stamp: int | None) -> list[PendingRecord]:
+        """Return the records that remove a chunk; see `_remove`."""
+        *older, last = self._ledger.segments_to_name(chunk_id)
+        if stamp is None:
+            entry = self.index.get(chunk_id)
+            stamp = entry.stamp if entry else 0
+        drops = [PendingRecord(DROP, chunk_id, n, 0) for n in older]
+        return [*drops, PendingRecord(kind, chunk_id, last, stamp)]
+
+    async def _punch_early(self, doomed: dict[bytes, ChunkEntry]) -> None:
+        """Mark and punch chunks, to make room for their tombstones. The caller holds the lock."""
+        left = [chunk_id for chunk_id, entry in doomed.items() if whole_pages(entry)]
+        try:
+            while left and (count := await self._disk.run(self._punched.add, left)):
+                with suppress(Busy):  # A segment that cannot be opened has failed the store.
+                    await self._files.free_pages(doomed[i] for i in left[:count])
+                del left[:count]
+        except StoreFailed as e:
+            self._fail(str(e))
+            raise
+
+    async def _drop_punched(self, recorded: Iterable[bytes] = ()) -> None:
+        """Replace all marks by durable records, or raise `DiskFull`. The caller holds the lock."""
+        marks = self._punched
+        if not marks.ids:
+            return
+        writes = []
+        for chunk_id in sorted(marks.ids.difference(recorded)):
+            writes += self._removal(DROP, chunk_id, None if chunk_id in self.quarantine.ids else 0)
+        await self._write(writes)
+        await self.sync()
+        await self._disk.run(marks.remove, sorted(marks.ids))
 
     async def punch(self, number: int, holes: Sequence[records.Hole]) -> None:
         """See `SegmentFiles.punch`."""

@@ -1,0 +1,44 @@
+"""Marks for chunks whose pages are freed before a record says that they are removed.
+
+A completely full disk forces that order. A mark is the empty file `segments/<chunk id>.punched`,
+which needs no data block. A start verifies the marked chunks, so a leftover mark is harmless.
+"""
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+
+from dfs.chunkserver.open_segments import SEGMENTS
+from dfs.env import Disk
+from dfs.errors import DiskFull
+
+SUFFIX = ".punched"
+
+
+class PunchMarks:
+    """The chunks that may be destroyed although the log still has them. All methods block."""
+
+    def __init__(self, disk: Disk) -> None:
+        self._disk = disk
+        names = (name for name in disk.listdir(SEGMENTS) if name[64:] == SUFFIX)
+        self.ids = {bytes.fromhex(name[:64]) for name in names}
+
+    def add(self, chunk_ids: Sequence[bytes]) -> int:
+        """Durably mark the first chunks, until the directory is full. Return their number."""
+        count = 0
+        with suppress(DiskFull):
+            for chunk_id in chunk_ids:
+                self._disk.open(_name(chunk_id), create=True).close()
+                self.ids.add(chunk_id)
+                count += 1
+        self._disk.sync_dir(SEGMENTS)
+        return count
+
+    def remove(self, chunk_ids: Iterable[bytes]) -> None:
+        """Remove the marks of chunks that are intact or durably removed."""
+        for chunk_id in chunk_ids:
+            self._disk.unlink(_name(chunk_id))
+            self.ids.discard(chunk_id)
+
+
+def _name(chunk_id: bytes) -> str:
+    return f"{SEGMENTS}/{chunk_id.hex()}{SUFFIX}"
