@@ -202,9 +202,10 @@ class ChunkNode:
             log.info("recovery: %s", text)
         for text in store.recovery.errors:
             log.error("recovery: %s", text)
+        if store.recovery.suspects:  # A hint between two drops would declare the rest intact.
+            await store.drop(chunk_id for chunk_id, _ in store.recovery.suspects)
         for chunk_id, reason in store.recovery.suspects:
             log.warning("recovery: chunk %s was written before a crash: %s", chunk_id.hex(), reason)
-            await store.drop([chunk_id])
             self.repair.add(chunk_id, reason, doubtful=True)
         for chunk_id, reason in store.recovery.missing:
             self.repair.add(chunk_id, reason)

@@ -2,6 +2,7 @@
 
 import random
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import pytest
 import trio
@@ -12,7 +13,7 @@ from dfs.base.hashing import partition_of
 from dfs.chunks import format as chunks
 from dfs.chunkserver import quarantine
 from dfs.chunkserver.handlers import ChunkHandlers
-from dfs.chunkserver.segments import ChunkStoreOptions
+from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore
 from dfs.client.chunks import client as chunkio
 from dfs.cluster.map import CHUNK
 from dfs.errors import (
@@ -564,8 +565,17 @@ async def test_the_local_host_is_read_first_and_a_slow_replica_last():
         assert order[3] not in replicas
 
 
-async def test_chunks_torn_by_a_crash_are_fetched_again_or_forgotten():
+async def test_chunks_torn_by_a_crash_are_fetched_again_or_forgotten(monkeypatch):
     """A record whose data is bad in front of good ones, newer than the last hint."""
+    drop, hidden = SegmentStore.drop, []
+
+    async def drop_with_hint(store, ids):
+        store.options = replace(store.options, hint_every=1)
+        await drop(store, ids)
+        assert store._active.covered == store._active.size
+        hidden.extend(i for i, _ in store.recovery.suspects if store.has(i))
+
+    monkeypatch.setattr(SegmentStore, "drop", drop_with_hint)
     async with chunk_cluster(3) as cluster:
         client = await connected(cluster)
         shared = await client.put(b"shared" * 1000, durable=True)
@@ -581,6 +591,7 @@ async def test_chunks_torn_by_a_crash_are_fetched_again_or_forgotten():
             cluster.disks[1].flip("segments/00000001.seg", offset + 70)
         node = await cluster.start(1)
         assert len(node.store.recovery.suspects) == 2
+        assert not hidden  # After another crash, these would count as intact.
         await trio.sleep(30)
         assert node.store.has(shared)
         assert not node.store.has(alone)
