@@ -20,7 +20,7 @@ from dfs.cluster.lost_nodes import LostNodes
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon.workers import Worker
 from dfs.env import Env
-from dfs.errors import Corrupt, DeadlineExceeded, DfsError, Unreachable
+from dfs.errors import Corrupt, DeadlineExceeded, DfsError, DiskFull, Unreachable
 from dfs.metadata.digests import BLOBS, REGISTERS, TABLES, OrderedRows
 from dfs.metadata.store.engine import Store
 from dfs.metadata.sync.antientropy import members
@@ -115,6 +115,8 @@ class AntiEntropyWorker(SyncWorker):
         me = self.sync.me
         if set(new.written_to(METADATA, me)).difference(old.written_to(METADATA, me)):
             self.expect_exchanges(new)
+        if old.phase(METADATA) and not new.phase(METADATA):  # Only now can an exchange count.
+            self._uncompared = dict.fromkeys(self._uncompared, self._env.clock.monotonic())
         self.wake()
 
     def record(self, outcome: ExchangeResult) -> None:
@@ -160,6 +162,16 @@ class AntiEntropyWorker(SyncWorker):
         return moved
 
     async def _exchange(self, peer: int) -> ExchangeResult:
+        try:
+            return await self._compare(peer, push=True)
+        except DiskFull as e:  # A full peer can still supply the rows that this node lacks.
+            if peer not in self._uncompared:
+                raise
+            outcome = await self._compare(peer, push=False)
+            outcome.errors.append(str(e))
+            return outcome
+
+    async def _compare(self, peer: int, *, push: bool) -> ExchangeResult:
         sync = self.sync
         node = sync.antientropy
         since, cluster = sync.now(), sync.get_map()
@@ -168,13 +180,13 @@ class AntiEntropyWorker(SyncWorker):
             differing = await sync.run(node.differing(peer, table))
             for i in range(0, len(differing), SLICE):
                 part = tuple(differing[i : i + SLICE])
-                steps = node.exchange(peer, sync.now(), tables=(table,), partitions=part)
+                steps = node.exchange(peer, sync.now(), tables=(table,), partitions=part, push=push)
                 outcome.add(await sync.run(steps, self._rest))
         complete = all(sync.digests.built(table) for table in TABLES) and not outcome.errors
         # A peer skips the partitions that have changed in a map which this node does not have yet.
         if complete and not cluster.phase(METADATA) and sync.get_map().epoch == cluster.epoch:
             self._uncompared.pop(peer, None)
-        if complete and peer in sync.hints.dirty():
+        if complete and push and peer in sync.hints.dirty():
             await sync.run(_write(lambda: sync.hints.cleaned(peer, since)))
         return outcome
 

@@ -286,6 +286,10 @@ async def test_a_node_that_gains_partitions_is_behind_until_an_exchange_after_th
         assert (old.is_behind(), new.is_behind()) == (False, True)
         await cluster.move(READING)
         await cluster.move(AFTER)
+        new.map_changed(READING, AFTER)
+        assert not new.is_behind()  # No earlier exchange could count.
+        await trio.sleep(61)
+        assert new.is_behind()
         cluster.down.add(2)
         await new.run_once()
         assert not new.is_behind()

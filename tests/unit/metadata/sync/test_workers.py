@@ -9,7 +9,7 @@ from dfs.base.hashing import digest
 from dfs.cluster.lost_nodes import LOST_AFTER
 from dfs.cluster.map import METADATA
 from dfs.env import Env
-from dfs.errors import Busy, Corrupt, InvalidArgument
+from dfs.errors import Busy, Corrupt, DiskFull, InvalidArgument
 from dfs.metadata.digests import BLOBS, REGISTERS, partition_of_row
 from dfs.metadata.kv.replica import HINT, MERGE, RAW
 from dfs.metadata.store.engine import Store
@@ -253,4 +253,25 @@ async def test_hints_for_a_removed_node_go_to_the_current_replicas():
         assert await one.hints.run_once() == 1
         assert one.sync.hints.waiting() == []
         assert two.store.get(row) == three.store.get(row) == register
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.full
+async def test_a_node_catches_up_with_a_peer_whose_disk_is_full():
+    def refuse(_size):
+        raise DiskFull("no space")
+
+    async with trio.open_nursery() as nursery:
+        cluster = Cluster(nursery)
+        one, two, _ = await cluster.start()
+        one.antientropy.expect_exchanges(cluster.map)
+        for i in range(25):
+            await one.put(b"a%d" % i)
+            await two.put(b"b%d" % i)
+        two.admit_move = refuse
+        await trio.sleep(61)
+        await one.antientropy.run_once()
+        assert not one.antientropy.is_behind()
+        assert (len(one.rows()), len(two.rows())) == (50, 25)
+        assert "no space" in one.antientropy.last_error
         nursery.cancel_scope.cancel()
