@@ -1,13 +1,15 @@
 """Marks for chunks whose pages are freed before a record says that they are removed.
 
-A completely full disk forces that order. A mark is the empty file `segments/<chunk id>.punched`,
+A completely full disk forces that order. A mark is the name `segments/<chunk id>.punched`,
 which needs no data block. A start verifies the marked chunks, so a leftover mark is harmless.
 """
 
+import os
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
-from dfs.chunkserver.open_segments import SEGMENTS
+from dfs.chunkserver.open_segments import SEGMENTS, segment_name
+from dfs.disk.real import RealDisk
 from dfs.env import Disk
 from dfs.errors import DiskFull
 
@@ -22,16 +24,29 @@ class PunchMarks:
         names = (name for name in disk.listdir(SEGMENTS) if name[64:] == SUFFIX)
         self.ids = {bytes.fromhex(name[:64]) for name in names}
 
-    def add(self, chunk_ids: Sequence[bytes]) -> int:
+    def add(self, chunk_ids: Sequence[bytes], active: int) -> int:
         """Durably mark the first chunks, until the directory is full. Return their number."""
         count = 0
         with suppress(DiskFull):
             for chunk_id in chunk_ids:
-                self._disk.open(_name(chunk_id), create=True).close()
+                self._create(_name(chunk_id), active)
                 self.ids.add(chunk_id)
                 count += 1
         self._disk.sync_dir(SEGMENTS)
         return count
+
+    def _create(self, name: str, active: int) -> None:
+        """Create an empty file, or else a link to the active segment, which a full XFS accepts."""
+        disk = self._disk
+        try:
+            disk.open(name, create=True).close()
+        except DiskFull as full:
+            if not isinstance(disk, RealDisk):
+                raise
+            try:
+                os.link(disk.path(segment_name(active)), disk.path(name))
+            except OSError as e:
+                raise full from e
 
     def remove(self, chunk_ids: Iterable[bytes]) -> None:
         """Remove the marks of chunks that are intact or durably removed."""

@@ -476,8 +476,10 @@ class SegmentStore:
     async def _punch_early(self, doomed: dict[bytes, ChunkEntry]) -> None:
         """Mark and punch chunks, to make room for their tombstones. The caller holds the lock."""
         left = [chunk_id for chunk_id, entry in doomed.items() if whole_pages(entry)]
+        left.sort(key=lambda i: -doomed[i].stored)  # The first must make room for more marks.
+        active = self._active.number
         try:
-            while left and (count := await self._disk.run(self._punched.add, left)):
+            while left and (count := await self._disk.run(self._punched.add, left, active)):
                 with suppress(Busy):  # A segment that cannot be opened has failed the store.
                     await self._files.free_pages(doomed[i] for i in left[:count])
                 del left[:count]

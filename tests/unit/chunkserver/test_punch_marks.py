@@ -7,10 +7,12 @@ import pytest
 import trio
 
 from dfs.chunks import format as chunks
+from dfs.chunkserver.punch_marks import PunchMarks
+from dfs.disk.real import RealDisk
 from dfs.errors import DiskFull, StoreFailed
 from dfs.testing.clusters.chunk_cluster import SALT
 from dfs.testing.simulator.disk import SimDisk
-from tests.unit.chunkserver.store_kit import Kit, environment
+from tests.unit.chunkserver.store_kit import FIRST, Kit, environment
 
 
 async def filled(disk=None, seed=1):
@@ -101,3 +103,19 @@ async def test_a_chunk_stays_whole_if_its_mark_is_not_durable():
     await kit.open()
     await kit.check(ids[0])
     assert not marks(kit)
+
+
+def test_a_file_system_that_refuses_new_files_gets_links_as_marks(tmp_path):
+    class FullXfs(RealDisk):
+        def open(self, name, **_):
+            raise DiskFull(name)
+
+    disk, ids = FullXfs(tmp_path), [bytes(32)]
+    disk.mkdir("segments")
+    assert PunchMarks(disk).add(ids, 1) == 0  # The link fails too.
+    (tmp_path / FIRST).write_bytes(b"records")
+    assert PunchMarks(disk).add(ids, 1) == 1
+    assert PunchMarks(disk).ids == set(ids)
+    PunchMarks(disk).remove(ids)
+    assert not PunchMarks(disk).ids
+    assert (tmp_path / FIRST).read_bytes() == b"records"
