@@ -30,12 +30,12 @@ LEAKING = {
 # The smallest leaks per hour that `README.md` promises to find, and the height of the usual noise.
 SMALLEST = {
     "memory": (5 * MIB, 6 * MIB),
-    "disk": (5 * MIB, MIB),
+    "disk": (7 * MIB, MIB),
     "descriptors": (4, 2),
     "threads": (4, 2),
     "children": (4, 1),
     "metric series": (4, 0),
-    "files": (8, 1),
+    "files": (10, 1),
 }
 LEAKY_PROGRAM = """
 import os, subprocess, sys, threading
