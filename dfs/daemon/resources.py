@@ -25,7 +25,7 @@ class ProcessResources:
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         found: list[ResourceUse] = []
         try:
-            found.append(("open files", len(os.listdir(self._proc / "fd")), files))  # noqa: PTH208
+            found.append(("open files", len(os.listdir(self._proc / "fd")), files))  # noqa: PTH208 - no Path for each of thousands
             own = int((self._proc / "statm").read_text().split()[1]) * resource.getpagesize()
             # Other programs share the machine, so the limit is what they leave.
             most = own + max(0, self._cgroup.spare())

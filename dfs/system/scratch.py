@@ -140,7 +140,7 @@ class Scratch:
 
 def _explained(code: int, error: str) -> Exception:
     variable = "SQLITE_TMPDIR" if os.getenv("SQLITE_TMPDIR") else "TMPDIR"
-    places = *map(os.getenv, ("SQLITE_TMPDIR", "TMPDIR")), "/var/tmp", "/usr/tmp", "/tmp", "."  # noqa: S108
+    places = *map(os.getenv, ("SQLITE_TMPDIR", "TMPDIR")), "/var/tmp", "/usr/tmp", "/tmp", "."  # noqa: S108 - SQLite's search order, only for the message
     place = next((p for p in places if p and os.access(p, os.W_OK | os.X_OK)), "any directory")
     return (DiskFull if code == sqlite3.SQLITE_FULL else StoreFailed)(
         f"cannot write temporary data in {place} on {os.uname().nodename}: {error};"
