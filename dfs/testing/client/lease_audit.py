@@ -6,13 +6,32 @@ L3  The state after each entry is a consistent file system, whose USAGE is exact
 """
 
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from unittest import mock
 
 from dfs.base.ids import ROOT_INO
+from dfs.metadata.leader.replica import VolumeReplica
 from dfs.volume import effects, entries, items
 from dfs.volume.check import check
 from dfs.volume.leases import LeaseTable
 
 CHECK_EVERY = 16  # entries; a broken state stays broken
+
+Journals = dict[bytes, dict[int, bytes]]  # volume -> sequence number -> entry
+
+
+@contextmanager
+def recorded_journals() -> Iterator[Journals]:
+    """Collect the entries that are chosen inside the block."""
+    journals: Journals = {}
+    on_chosen = VolumeReplica._on_chosen
+
+    def record(self: VolumeReplica, seq: int, entry: bytes) -> None:
+        journals.setdefault(self.volume, {})[seq] = entry
+        on_chosen(self, seq, entry)
+
+    with mock.patch.object(VolumeReplica, "_on_chosen", record):
+        yield journals
 
 
 class JournalAudit:

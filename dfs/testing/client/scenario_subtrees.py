@@ -24,7 +24,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 from typing import Any, NamedTuple
-from unittest import mock
 
 import trio
 
@@ -36,8 +35,7 @@ from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError
-from dfs.metadata.leader.replica import VolumeReplica
-from dfs.testing.client.lease_audit import JournalAudit
+from dfs.testing.client.lease_audit import JournalAudit, recorded_journals
 from dfs.testing.client.subtree_mutants import MUTANTS, broken
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
@@ -392,14 +390,7 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
 
 def trace(seed: int, *, mutant: str | None = None) -> SubtreesTrace:
     found = SubtreesTrace()
-    journals: dict[bytes, dict[int, bytes]] = {}
-    on_chosen = VolumeReplica._on_chosen
-
-    def record(self: VolumeReplica, seq: int, entry: bytes) -> None:
-        journals.setdefault(self.volume, {})[seq] = entry
-        on_chosen(self, seq, entry)
-
-    with broken(mutant), mock.patch.object(VolumeReplica, "_on_chosen", record):
+    with broken(mutant), recorded_journals() as journals:
         run_seeded(_main, seed, found, journals, seed=seed)
     return found
 

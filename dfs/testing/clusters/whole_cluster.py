@@ -192,11 +192,16 @@ class WholeCluster:
 
 @contextlib.asynccontextmanager
 async def make_whole_cluster(
-    random: Random, *, machines: int = 3, schemes: Sequence[Scheme] = (), **network_options: Any
+    random: Random,
+    *,
+    machines: int = 3,
+    schemes: Sequence[Scheme] = (),
+    network_class: type[SimNetwork] = SimNetwork,
+    **network_options: Any,
 ) -> AsyncIterator[WholeCluster]:
     """Start a cluster that runs until the block ends."""
     async with (
-        SimNetwork(random, SimClock(), **network_options) as network,
+        network_class(random, SimClock(), **network_options) as network,
         trio.open_nursery() as nursery,
     ):
         world = WholeCluster(random, network, nursery, machines)
