@@ -175,6 +175,8 @@ class JournalFollower:
             for flush in hooks.flush_requested:
                 flush(state.view.seq)
         state.open_sessions.note(entry)
+        if entry.kind == entries.SESSION and entry.body[0] == state.sid:
+            state.planner.forget_foreign()
         state.note_gc_cycle(entries.marked(entry))
         if entry.kind == entries.CHECKPOINT:  # A jump to it may have skipped the last MARK.
             state.note_gc_cycle(entry.body[2][1].get("round", 0))

@@ -85,6 +85,10 @@ class LeasePlanner:
         """Record a commit of another session that has no write lease."""
         self._foreign.append((now, effects[:SCANNED]))
 
+    def forget_foreign(self) -> None:
+        """Forget the commits so far, because they were replayed and may be of any age."""
+        self._foreign.clear()
+
     def note_contended(self, inos: Iterable[Ino], now: float, *modes: bool) -> None:
         """Request no lease on these inodes for a while; a mode is True for write leases.
 
@@ -133,6 +137,10 @@ class LeasePlanner:
             if enough:
                 return Wish(root, write)
         return None
+
+    def is_volume_free(self, view: View, sid: SessionId, now: float) -> bool:
+        """Whether the write lease on `/` would disturb no other session. Raises `Missing`."""
+        return self._highest_free(view, sid, (ROOT_INO,), now, write=True) == ROOT_INO
 
     def forget_demands(self) -> None:
         """Start counting anew, after a request."""

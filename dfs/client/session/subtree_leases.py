@@ -238,9 +238,21 @@ class SubtreeLeases:
             return
         self._unplanned = 0
         with suppress(Missing):  # The planner runs again soon.
-            self.wish = state.planner.choose(state.view, state.sid, now, self.busy_window)
+            self.wish = self._choose(now)
         if self.wish is not None:
             self._wake()
+
+    def _choose(self, now: float) -> Wish | None:
+        """The planner's wish, except that the only writer beside idle readers acts as if alone.
+
+        Its first change would otherwise end the read lease, and with it the kernel's caches.
+        """
+        state, planner = self._state, self._state.planner
+        wish = planner.choose(state.view, state.sid, now, self.busy_window)
+        alone = wish == Wish(ROOT_INO, False) and state.open_sessions.is_only_writer(state.sid)
+        if alone and planner.is_volume_free(state.view, state.sid, now):
+            return WHOLE_VOLUME
+        return wish
 
     @property
     def busy_window(self) -> float:

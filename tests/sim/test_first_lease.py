@@ -1,0 +1,36 @@
+"""The round trips of a new mount until it has its first lease."""
+
+import pytest
+import trio
+
+from dfs.base.ids import ROOT_INO
+from tests.sim.shared_mounts import mounts, round_trips
+
+pytestmark = pytest.mark.full
+
+
+async def look_up(fs, count=50):
+    for _ in range(count):
+        await fs.lookup(ROOT_INO, b"file")
+
+
+async def test_old_commits_in_the_journal_do_not_delay_the_lease_of_a_new_mount():
+    async with mounts("rw", "ro") as (world, writer, _idle):
+        await writer.mknod(ROOT_INO, b"file", 0o644)
+        await trio.sleep(2)
+        async with world.filesystem(world.connect("new"), "v", mode="ro") as new:
+            assert await round_trips(look_up(new)) < 20
+
+
+@pytest.mark.parametrize("reader_is_busy", [False, True])
+async def test_the_only_writer_reads_under_a_write_lease_unless_a_reader_is_busy(reader_is_busy):
+    async with mounts("rw", "ro") as (_, writer, reader):
+        await writer.mknod(ROOT_INO, b"file", 0o644)
+        await trio.sleep(15)  # The change no longer counts towards a lease.
+        if reader_is_busy:
+            await look_up(reader)
+        assert await round_trips(look_up(writer)) < 20
+        assert writer.session.commits_locally != reader_is_busy
+        await look_up(reader, 200)
+        await look_up(writer, 200)
+        assert await round_trips(look_up(reader)) == await round_trips(look_up(writer)) == 0
