@@ -22,6 +22,7 @@ machine), "steal_s" (time the host took from this VM) and "rss_mib" (peak sum of
 """
 
 import argparse
+import contextlib
 import json
 import os
 import random
@@ -608,11 +609,11 @@ def sqlite_wal():
     return _sqlite("WAL")
 
 
-def pgbench():
-    """PostgreSQL 15, default settings, data directory on the mount: scale 10,
-    pgbench -c 4 -j 2 -T 20 (TPC-B-like): tps.  Needs root and user postgres."""
+@contextlib.contextmanager
+def postgres(d, scale):
+    """Run PostgreSQL in the new directory `d`, with pgbench's tables at `scale`.
+    Yields the pgbench command, the server's pid and the durations of the set-up."""
     b = os.environ.get("PG_BIN", "/usr/lib/postgresql/15/bin")
-    d = p("pg")
     os.mkdir(d)
     shutil.chown(d, "postgres", "postgres")
     sock = tempfile.mkdtemp(prefix="pgs")
@@ -631,21 +632,9 @@ def pgbench():
             if subprocess.run([f"{b}/pg_isready", *c], stdout=subprocess.DEVNULL).returncode == 0:
                 break
             time.sleep(0.5)
-        load = run([f"{b}/pgbench", *c, "-i", "-q", "-s", str(scaled(10)), "postgres"], timeout=170)
-        o = subprocess.run(
-            [f"{b}/pgbench", *c, "-c", "4", "-j", "2", "-T", str(scaled(20)), "postgres"],
-            capture_output=True,
-            text=True,
-            timeout=120,
-        ).stdout
-        get = lambda k: float(o.split(k)[1].split()[0])
-        return {
-            "rate": round(get("tps = "), 1),
-            "unit": "tps",
-            "latency_avg_ms": get("latency average = "),
-            "initdb_s": round(init, 2),
-            "load_s": round(load, 2),
-        }
+        load = run([f"{b}/pgbench", *c, "-i", "-q", "-s", str(scale), "postgres"], timeout=170)
+        command = [f"{b}/pgbench", *c, "-c", "4", "-j", "2", "postgres"]
+        yield command, srv.pid, {"initdb_s": round(init, 2), "load_s": round(load, 2)}
     finally:
         srv.send_signal(signal.SIGINT)
         try:
@@ -653,6 +642,22 @@ def pgbench():
         except subprocess.TimeoutExpired:
             srv.kill()
         shutil.rmtree(sock, ignore_errors=True)
+
+
+def pgbench():
+    """PostgreSQL 15, default settings, data directory on the mount: scale 10,
+    pgbench -c 4 -j 2 -T 20 (TPC-B-like): tps.  Needs root and user postgres."""
+    with postgres(p("pg"), scaled(10)) as (command, _, setup):
+        o = subprocess.run(
+            [*command, "-T", str(scaled(20))], capture_output=True, text=True, timeout=120
+        ).stdout
+    get = lambda k: float(o.split(k)[1].split()[0])
+    return {
+        "rate": round(get("tps = "), 1),
+        "unit": "tps",
+        "latency_avg_ms": get("latency average = "),
+        **setup,
+    }
 
 
 ORDER = [
