@@ -43,6 +43,8 @@ _READS = _OPENS | {
     "vol.follow",
     "vol.tail",
     "vol.look",
+    "vol.omit",
+    "vol.parts",
     "vol.promised",
     "vol.lease",
     "vol.held",

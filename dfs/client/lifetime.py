@@ -69,6 +69,8 @@ async def filesystem_of(
                 client = WaitingChunkStore(client, session.retrier)
             await nursery.start(client.run)
             fs = make(session, client, **options)
+            table = fs.files.table
+            session.follow_on_demand(lambda: bool(table.files))
             await nursery.start(fs.run)
             try:
                 with _watching_outages(fs, nursery) if session.hard else contextlib.nullcontext():

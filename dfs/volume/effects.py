@@ -26,6 +26,7 @@ from dfs.volume import entries
 from dfs.volume.items import F_USAGE_BYTES, F_USAGE_INODES, GROUP_SIZE, USAGE_KEY
 
 PUT, PATCH, DELETE, DELETE_RANGE, CHARGE = range(5)
+OMITTED = 15  # only in the thin entries of `dfs.volume.thin`
 SET, ADD, LAST = range(3)
 INT_MIN, INT_MAX = -(1 << 63), (1 << 64) - 1
 _NO_CHANGE = ((F_USAGE_BYTES, ADD, 0),)

@@ -8,8 +8,13 @@ dropped all older items.
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
 
+from dfs.volume import effects
 from dfs.volume.items import GROUP_SIZE, group_end
+
+if TYPE_CHECKING:
+    from dfs.volume.gaps import Gaps
 
 Item = tuple[bytes, bytes]
 Range = tuple[bytes, bytes, int]  # start, end, seq
@@ -25,12 +30,13 @@ class Overlay:
     sorted lazily. It omits keys without a suffix, which are alone in their group.
     """
 
-    __slots__ = ("_index", "_unsorted", "base", "items", "ranges", "seq", "shadowed")
+    __slots__ = ("_index", "_unsorted", "base", "gaps", "items", "ranges", "seq", "shadowed")
 
     def __init__(self, base: Callable[[bytes], bytes | None], seq: int = 0) -> None:
         """An empty overlay over items that `base(key)` reads; it may raise `Missing`."""
         self.base = base
         self.seq = seq
+        self.gaps: Gaps | None = None  # of a view that has got thin entries
         self.items: dict[bytes, tuple[int, bytes | None]] = {}
         self.ranges: dict[bytes, list[Range]] = {}
         # What scans have learned: the overlay replaces or hides all items of the base that lie
@@ -107,6 +113,27 @@ class Overlay:
         for key, item in kept.items():
             self.put(key, item[1])
         self.items = kept  # with the sequence numbers they had
+        if self.gaps is not None:
+            self.gaps = self.gaps.after(covered)
+
+    def close_gaps(self, groups: Iterable[bytes]) -> None:
+        """Apply the effects that are queued for these groups. Raises `Missing`."""
+        if not (gaps := self.gaps) or not (found := [g for g in groups if g in gaps]):
+            return
+        gaps.require(found)
+        current = self.seq
+        for group in dict.fromkeys(found):
+            queued = [*gaps.effects_on(group)]
+            del gaps[group]
+            for done, (seq, effect) in enumerate(queued):
+                self.seq = seq
+                try:
+                    effects.apply(self, (effect,))
+                except Exception:  # A PATCH could not read its item from the tree.
+                    gaps[group] = [*queued[done:]]
+                    raise
+                finally:
+                    self.seq = current
 
     def renumber(
         self, keys: Iterable[bytes], ranges: Sequence[tuple[bytes, bytes]], old: int, new: int
@@ -134,6 +161,8 @@ class Overlay:
 
     def get(self, key: bytes) -> bytes | None:
         """Value of an item, or None; may raise `Missing`."""
+        if self.gaps and key[:GROUP_SIZE] in self.gaps:
+            self.close_gaps((key[:GROUP_SIZE],))
         item = self.items.get(key)
         if item is not None:
             return item[1]
@@ -160,6 +189,8 @@ class Overlay:
 
     def indexed(self, group: bytes) -> list[bytes]:
         """Changed keys of a group that have a suffix, in order; the list is not to be changed."""
+        if self.gaps and group in self.gaps:
+            self.close_gaps((group,))
         if group in self._unsorted:
             keys, in_order = self._index[group], self._unsorted.pop(group)
             if len(keys) - in_order > FEW_UNSORTED:
@@ -181,13 +212,16 @@ class Overlay:
                 if len(start) == GROUP_SIZE and start < end and start in self.items:
                     found.insert(0, start)  # keys without a suffix are not in the index
                 return found
+        if self.gaps:
+            first = start[:GROUP_SIZE]
+            self.close_gaps(g for g in self.gaps if g >= first and (end is None or g < end))
         return sorted(key for key in self.items if key >= start and (end is None or key < end))
 
     def merge(self, base: Iterable[Item], start: bytes, end: bytes | None) -> Iterator[Item]:
         """Merge the base's items in [start, end), given as `base`, with the changes, in order."""
+        keys = self.keys(start, end)  # It may close gaps, which can add ranges.
         if self.ranges:
             base = (item for item in base if not self.hides(item[0]))
-        keys = self.keys(start, end)
         if not keys:
             yield from base
             return

@@ -1,7 +1,8 @@
 """A client's view of a volume, and transactions on that view.
 
 A view is a tree, whose nodes are fetched on demand, plus an overlay of the later journal entries.
-No method waits. One that needs an uncached node raises `Missing` and changes nothing.
+No method waits. One that needs an uncached node raises `Missing` and changes nothing. So does
+one that needs effects which the leader has omitted (`dfs.volume.gaps`).
 
 The holder of a write lease commits to its own view first (`commit_local`), in batches that it sends
 later. `confirm_local` records which entry a batch became. Entries that are applied in between must
@@ -16,11 +17,13 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
+from operator import itemgetter
 
 from dfs.base.codec import Buffer
-from dfs.volume import effects, entries, tree
+from dfs.volume import effects, entries, items, tree
 from dfs.volume.conflict_window import ConflictWindow
-from dfs.volume.effects import DELETE, DELETE_RANGE, PATCH, PUT, Change, Effect
+from dfs.volume.effects import DELETE, DELETE_RANGE, OMITTED, PATCH, PUT, Change, Effect
+from dfs.volume.gaps import Gaps
 from dfs.volume.items import GROUP_SIZE, group_end
 from dfs.volume.node import Missing
 from dfs.volume.nodecache import NodeCache
@@ -32,6 +35,10 @@ __all__ = ["Missing", "NodeCache", "Txn", "View"]
 WINDOW = 100_000  # writers that `changed_since` remembers
 FORMER = 8  # old trees that `evict_old_trees` tracks; nodes of older ones age out
 LOCAL = 1 << 62  # sequence numbers from here on stand for batches that are in no entry yet
+_operation = itemgetter(0)
+_TYPES = [
+    bytes((kind,)) for kind in range(items.EXTENT + 1)
+]  # of the groups of a file or directory
 
 
 class View:
@@ -40,7 +47,10 @@ class View:
     `salt` belongs to the volume's family. Views of many volumes can share `nodes`.
     """
 
-    __slots__ = ("_old_roots", "_overlay", "_window", "nodes", "root", "root_seq", "salt", "seq")
+    __slots__ = (
+        "_complete", "_old_roots", "_overlay", "_window", "nodes", "root", "root_seq", "salt",
+        "seq",
+    )  # fmt: skip
 
     def __init__(self, nodes: NodeCache, root: bytes, seq: int, salt: bytes) -> None:
         """Start at the checkpoint `root` of entry `seq`. `b""` is the empty tree."""
@@ -59,14 +69,23 @@ class View:
         self._overlay = Overlay(self._tree_get, seq)
         self._window = ConflictWindow(seq, WINDOW)
 
+    @property
+    def gaps(self) -> Gaps:
+        """The groups that cannot be read without omitted effects."""
+        if self._overlay.gaps is None:
+            self._overlay.gaps = Gaps()
+        return self._overlay.gaps
+
     def copy(self) -> "View":
         """Return a view of the current state, with its local changes, for reading only."""
         other = View(self.nodes, self.root, self.seq, self.salt)
         other._overlay.absorb(self._overlay)
+        other._overlay.gaps = self.gaps.after(0)
         return other
 
     def copy_changes(self) -> Overlay:
-        """Return a copy of the changes since the tree."""
+        """Return a copy of the changes since the tree. Raises `Missing` if some are omitted."""
+        self._overlay.close_gaps(self.gaps)
         return self.copy()._overlay
 
     # ----------------------------------------------------------------------- following
@@ -94,14 +113,19 @@ class View:
         """Apply the effects of entry `seq`; as `apply_entry`."""
         overlay = self._overlay
         staged = Overlay(overlay.get)
+        has_gaps = overlay.gaps or OMITTED in map(_operation, wanted)
+        now, later = self.gaps.split(wanted) if has_gaps else (wanted, ())
         try:
-            effects.apply(staged, wanted)
+            effects.apply(staged, now)
         except Missing as e:
-            raise Missing(*dict.fromkeys((*e.hashes, *self.missing_for(wanted)))) from None
+            raise Missing(*dict.fromkeys((*e.hashes, *self.missing_for(now)))) from None
         overlay.seq = self.seq = seq
         overlay.absorb(staged)
-        self._window.record(seq, wanted)
-        return [*staged.items, *staged.ranges]
+        if not later:
+            self._window.record(seq, wanted)
+            return [*staged.items, *staged.ranges]
+        self._window.record(seq, [effect for effect in wanted if effect[0] != OMITTED])
+        return [*staged.items, *staged.ranges, *self.gaps.defer(seq, later)]
 
     def mark(self, seq: int) -> None:
         """Record that entry `seq`, which was just applied, is a MARK."""
@@ -136,6 +160,7 @@ class View:
             self._old_roots.append(self.root)
         self.root = root
         self.root_seq = seq
+        self._complete: set[bytes] = set()  # INODE keys that `prepare_local` has dealt with
 
     def evict_old_trees(self) -> None:
         """Evict the nodes that only earlier trees use; raises `Missing` for nodes of this tree.
@@ -153,9 +178,35 @@ class View:
 
     def changed_since(self, base: int, keys: Collection[bytes], groups: Collection[bytes]) -> bool:
         """Whether an entry after `base` wrote one of the keys or groups; True when unknown."""
-        return self._window.changed_since(base, keys, groups)
+        return self._window.changed_since(base, keys, groups) or self.gaps.changed_since(
+            base, keys, groups
+        )
 
     # ----------------------------------------------------------------------- ahead of the journal
+
+    def prepare_local(self, written: Iterable[bytes], seen: Mapping[bytes, bytes | None]) -> None:
+        """Close the gaps that a `commit_local` of these keys depends on. Raises `Missing`.
+
+        Older effects must not be applied after the local ones. If the lease is lost, reintegration
+        also reads all items of the inodes that the operation has `seen`, and of their ancestors.
+        The journal may no longer have the omitted effects by then.
+        """
+        overlay = self._overlay
+        overlay.close_gaps([key[:GROUP_SIZE] for key in written])
+        found: set[bytes] = set()
+        todo = [key for key in seen if key[8] == items.INODE]
+        while todo:
+            if (key := todo.pop()) not in self._complete and key not in found:
+                found.add(key)
+                overlay.close_gaps([key[:8] + kind for kind in _TYPES])
+                if (value := overlay.get(key)) is not None:
+                    parent = items.decode(value, items.INODE_FIELDS)[items.F_PARENT]
+                    todo.append(items.inode_key(parent))
+        self._complete |= found
+
+    def note_leases_changed(self) -> None:
+        """Record that other sessions may now change what `prepare_local` has dealt with."""
+        self._complete.clear()
 
     def commit_local(
         self,

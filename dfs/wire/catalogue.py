@@ -528,6 +528,23 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "whose `vol.promised` is no higher are a majority. Older nodes reply with UnknownMethod.",
             needed=4,
         ),
+        "vol.omit": RpcMethod(
+            PROGRAM,
+            (_VOLUME, _SID, _HOPS),
+            "(owner,)",
+            "Allows this leader to send the session thin entries (`dfs.volume.thin`) in later replies. They name "
+            "the changed groups of items, and omit most effects. Older nodes reply with UnknownMethod.",
+            needed=2,
+        ),
+        "vol.parts": RpcMethod(
+            PROGRAM,
+            (_VOLUME, _SID, ("parts", many("parts", counts(2))), _HOPS),
+            "(((seq, author, effects), ...), owner)",
+            "Returns the full effects of parts of DATA entries. Each of `parts` is (seq, the author's session). The "
+            "reply ends after about 8 MiB, or before the first entry that the journal no longer has. The session gets "
+            "later parts of these authors in full, until its next `vol.omit`. Older nodes reply with UnknownMethod.",
+            needed=3,
+        ),
         "vol.promised": RpcMethod(
             PROGRAM,
             (_VOLUME, ("leader", COUNT)),

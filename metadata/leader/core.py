@@ -47,10 +47,12 @@ from dfs.metadata.leader.control import confirmed_answer, plan
 from dfs.metadata.leader.deletion import client_sessions, session_ended
 from dfs.metadata.leader.exclusion import conflicting
 from dfs.metadata.leader.generations import IntentGenerations
+from dfs.metadata.leader.grant_paths import GrantPaths
 from dfs.metadata.leader.requests import (
     Close,
     Commit,
     GrantLease,
+    GrantSubtree,
     Mark,
     Open,
     Request,
@@ -104,6 +106,7 @@ class LeaderCore:
         self.on_succeeded: list[Callable[[SessionId, SessionId], None]] = []
         self.intents = IntentGenerations()
         self._window = ConflictWindow(seq, UNBOUNDED)
+        self.grants = GrantPaths(self._window.changed_since)
         self._data: deque[Commit] = deque()
         self._control: deque[Request] = deque()
         self._flight: InFlightBatch | None = None
@@ -125,6 +128,8 @@ class LeaderCore:
                 self.seq = seq
                 self._apply_data(flight.parts)
                 return self._answers_of(flight)
+            if isinstance(flight.control, GrantSubtree):
+                self.grants.record(seq, flight.control, self.leases.granted_at)
             self._decode_and_apply(seq, entry)
             return self._answers_of(flight)
         self._decode_and_apply(seq, entry)

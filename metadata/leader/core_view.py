@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from typing import Any, Protocol
 
 from dfs.base.ids import SessionId
+from dfs.metadata.leader.grant_paths import GrantPaths
 from dfs.metadata.leader.requests import Mark, Open
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.volume.leases import LeaseTable
@@ -17,6 +18,7 @@ class CoreView(Protocol):
     tree_bytes: int
     gc_cycle: int
     leases: LeaseTable
+    grants: GrantPaths
     params: dict[str, Any]
     sessions: dict[SessionId, SessionRecord]
     nonces: dict[bytes, SessionId]

@@ -24,6 +24,8 @@ _OF_SESSIONS = frozenset(
         "vol.follow",
         "vol.tail",
         "vol.look",
+        "vol.omit",
+        "vol.parts",
         "vol.held",
         "vol.delegate",
         "vol.return",

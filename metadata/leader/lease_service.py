@@ -74,7 +74,9 @@ class LeaseService:
                 term, GrantSubtree(sid, roots[0], step == LeaseStep.WRITE, have, proof)
             )
         seq = term.core.seq
-        return wait, seq, replica.entries_after(have, seq) or (), replica.number
+        # COMPAT(0.3): a return of no leases replaces a `vol.parts` that a node cannot forward.
+        found = replica.entries_for(sid, have, seq) if roots else replica.entries_after(have, seq)
+        return wait, seq, found or (), replica.number
 
     async def _grant(self, term: LeaderTerm, request: GrantSubtree) -> float:
         """Try to grant the lease; returns the seconds for which the client should not ask again."""

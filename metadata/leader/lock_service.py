@@ -75,7 +75,7 @@ class LockService:
         await self._confirm_decision(term, sid, mark)  # or a new leader could miss an unlock
         if not granting:
             return outcomes, 0, core.seq, (), replica.number
-        missed = replica.entries_after(have, core.seq) or ()
+        missed = replica.entries_for(sid, have, core.seq) or ()
         return outcomes, _lend(term, sid), core.seq, missed, replica.number
 
     async def granted(
@@ -106,7 +106,7 @@ class LockService:
             )
             await self._wait_for_change(left)
         await self._confirm_decision(term, sid, core.batches_proposed)
-        return found, core.seq, replica.entries_after(have, core.seq) or (), replica.number
+        return found, core.seq, replica.entries_for(sid, have, core.seq) or (), replica.number
 
     async def _wait_may_answer(self, term: LeaderTerm, sid: SessionId, deadline: float) -> None:
         """Wait until `sid` may see the current state, and drop the locks of closed sessions."""

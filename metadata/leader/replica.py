@@ -20,6 +20,7 @@ from dfs.metadata.leader.requests import Configure
 from dfs.metadata.leader.support import ReplicaSupport
 from dfs.metadata.leader.tail import ANSWER_BYTES, JournalTail, Numbered, kind_of
 from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
+from dfs.metadata.leader.thin_feed import ThinFeed
 from dfs.rpc.latency import Latency
 from dfs.system.future import ResultWaiter
 from dfs.volume import entries
@@ -71,6 +72,7 @@ class VolumeReplica:
         self.tail = JournalTail()  # of this term
         self.checkpoint_at = 0.0  # when the newest checkpoint was chosen, or the term began
         self.control_entry_at = 0.0  # when the last control entry was chosen, or the term began
+        self._feed: ThinFeed | None = None  # of this term, once a session has needed it
         self._clock = clock
         self._nursery = nursery
         self._seal = seal
@@ -135,6 +137,8 @@ class VolumeReplica:
             return
         before, self._covered = self._covered, covered
         self.tail.cover(covered)
+        if self._feed is not None:
+            self._feed.trim(covered)
         self.checkpoint_at = self._clock.monotonic()
         if before and not self._stopped:
             self._nursery.start_soon(self._trim, before + 1)
@@ -155,6 +159,25 @@ class VolumeReplica:
         except Trimmed:
             return None
         return tuple(item for item in held if item[0] <= upto)
+
+    def entries_for(
+        self, sid: SessionId, after: int, upto: int, *, cached: bool = False
+    ) -> tuple[Numbered, ...] | None:
+        """`entries_after`, thin if the session has asked for that. `cached` reads no disk."""
+        read, feed = self.tail.between if cached else self.entries_after, self._feed
+        return read(after, upto) if feed is None else feed.entries_for(sid, after, upto, read)
+
+    def current_feed(self) -> ThinFeed:
+        """Return the thin entries of this term; raises `OwnershipLost` like `current_term`."""
+        if self._feed is None:
+            self._feed = ThinFeed(self.current_term().core, self._entry)
+        return self._feed
+
+    def _entry(self, seq: int) -> bytes:
+        try:
+            return (self.tail.between(seq - 1, seq) or self.journal.entries(seq - 1, 1))[0][1]
+        except Trimmed:
+            return b""
 
     # -------------------------------------------------------------------------------- watching
 
@@ -302,7 +325,7 @@ class VolumeReplica:
             self.term.stop()
 
     def _on_term_ended(self) -> None:
-        self.term = None
+        self.term = self._feed = None
         self.tail = JournalTail()
         self._wake_watchers()
 

@@ -202,6 +202,8 @@ class VolumeDispatcher:
             "vol.follow": self._follow,
             "vol.tail": self._tail,
             "vol.look": self._look,
+            "vol.omit": self._omit,
+            "vol.parts": self._parts,
             "vol.promised": lambda _ctx, args, _data: ((self._journals.promised(*args),), b""),
             "vol.held": self._held,
             "vol.sync": self._sync,
@@ -359,6 +361,16 @@ class VolumeDispatcher:
     async def _look(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 3)
         return await self._serve(ctx, "vol.look", volume, own, hops, lambda s: s.watches.look(*own))
+
+    async def _omit(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 1)
+        return await self._serve(ctx, "vol.omit", volume, own, hops, lambda s: s.watches.omit(*own))
+
+    async def _parts(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 2)
+        return await self._serve(
+            ctx, "vol.parts", volume, own, hops, lambda s: s.watches.parts(*own)
+        )
 
     def _watch_time(self, ctx: RequestContext, wait: float) -> float:
         """Seconds to hold a watch. Older releases forward long watches with a short deadline."""

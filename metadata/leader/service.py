@@ -249,7 +249,7 @@ class VolumeService:
             deadline = self._clock.monotonic() + RECALL_WAIT
             await term.wait_may_answer(sid, deadline, _reply_access(request))
         term.recall.touch(sid)
-        missed = replica.entries_after(have, seq)
+        missed = replica.entries_for(sid, have, seq)
         # If the entries are trimmed, the caller sees the gap from `seq` and catches up with a
         # watch. Its commit results are final anyway.
         missed = () if missed is None else missed
@@ -276,8 +276,7 @@ class VolumeService:
             return False
         sid, size, mark = request.sid, request.size, core.batches_proposed
         recall.touch(sid)
-        if request.epoch:
-            self.watches.note_holder_has(sid, have, core)
+        self.watches.note_holder_has(sid, have, core)
         self._backlog += size
 
         def decided(outcome: Answer) -> None:
@@ -290,7 +289,7 @@ class VolumeService:
                 seq, results = outcome
                 # The holder of `/` does not need its own entry back.
                 own = request.epoch and have == seq - 1 and core.holder == sid
-                missed = () if own else replica.tail.between(have, seq)
+                missed = () if own else replica.entries_for(sid, have, seq, cached=True)
                 proven = not term.ended and _proven(core, mark, sid, results)
                 if proven and missed is not None and recall.may_answer(sid, _reply_access(request)):
                     recall.touch(sid)

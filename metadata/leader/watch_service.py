@@ -10,11 +10,12 @@ from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.recall import RECALL_WAIT, Access, Need
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.term import LeaderTerm
+from dfs.volume.gaps import PartId
 from dfs.volume.leases import LeaseNeed
 
 MAX_WATCH = 0.5  # seconds that a long poll waits
-PACE = 0.25  # seconds for which entries accumulate for a passive watch while write leases exist
-MAX_PACED_LAG = 8  # entries that a session may lack and still be paced
+PACE = 0.25  # seconds for which entries accumulate between two replies to a passive watch
+MAX_PACED_LAG = 8  # COMPAT(0.3): only the name remains; a session is paced however much it lacks
 LONG_WATCH = 3.0  # seconds that a watch may wait; sessions request it from a slow leader
 
 
@@ -24,14 +25,27 @@ class WatchService:
     def __init__(self, replica: VolumeReplica, clock: Clock) -> None:
         self._replica = replica
         self._clock = clock
-        self._holder_has: dict[SessionId, int] = {}  # the last entry that a lease holder has
+        self._has: dict[SessionId, int] = {}  # the last entry that a session is known to have
+        self._paced_until: dict[SessionId, float] = {}
 
     def note_holder_has(self, sid: SessionId, have: int, core: LeaderCore) -> None:
-        """Record from a commit that its lease holder has the entries up to `have`."""
-        known = self._holder_has
-        if sid not in known:
-            known = self._holder_has = {s: known[s] for s in known if s in core.leases.writers}
-        known[sid] = have
+        """Record from a commit that its session has the entries up to `have`."""
+        if sid not in self._has:
+            self._has = {s: seq for s, seq in self._has.items() if s in core.sessions}
+        self._has[sid] = have
+
+    async def omit(self, sid: SessionId) -> tuple[Any, ...]:
+        """Serve `vol.omit`: send the session thin entries."""
+        replica = self._replica
+        # COMPAT(0.2): if such a replica took over, the session could not fetch what it lacks.
+        known = replica.current_term().core.leases.supported
+        if known or await replica.support.know_subtree_leases(replica.journal.members):
+            replica.current_feed().start_omitting(sid)
+        return (replica.number,)
+
+    async def parts(self, sid: SessionId, wanted: Sequence[PartId]) -> tuple[Any, ...]:
+        """Serve `vol.parts`. Chosen entries never change, so the reply needs no confirmation."""
+        return self._replica.current_feed().parts(sid, wanted), self._replica.number
 
     async def watch(
         self, sid: SessionId, have: int, wait: float, held: tuple[int, ...] | None = None
@@ -68,15 +82,33 @@ class WatchService:
                 recall.acknowledge(sid, *echo)
             if needs:
                 await recall.satisfy(sid, needs, self._clock.monotonic() + RECALL_WAIT)
-            # Holders commit in a steady stream, and a reply for each entry would cost every mount
-            # more CPU time than its own work.
-            paced = wait > PACE and core.leases.writers and core.seq - have < MAX_PACED_LAG
-            if paced and not recall.has_notice(sid):
-                await self._replica.wait_for_notice(sid, PACE)
-                have, wait = max(have, self._holder_has.get(sid, 0)), wait - PACE
-        await self._await_entries(term, sid, have, wait, mark, Access.JOURNAL)
+            if wait > PACE:
+                wait -= await self._pace(term, sid)
+        await self._await_entries(term, sid, self._known(sid, have), wait, mark, Access.JOURNAL)
         recall.heartbeat(sid)
-        return *self._watch_reply(term, sid, have), recall.notice(sid)
+        reply = self._watch_reply(term, sid, have)
+        cut_short = reply[1] and reply[1][-1][0] < core.seq
+        if wait and have < core.seq and not cut_short:
+            self._start_pause(sid, core)
+        return *reply, recall.notice(sid)
+
+    def _start_pause(self, sid: SessionId, core: LeaderCore) -> None:
+        """Pace the next watch. A reply for each entry would cost a mount more than its own work."""
+        if sid not in self._paced_until:
+            self._paced_until = {s: at for s, at in self._paced_until.items() if s in core.sessions}
+        self._paced_until[sid] = self._clock.monotonic() + PACE
+
+    async def _pace(self, term: LeaderTerm, sid: SessionId) -> float:
+        """Wait for the end of the session's pause or for a notice; returns the pause in seconds."""
+        now = self._clock.monotonic()
+        pause = max(0.0, self._paced_until.get(sid, now) - now)
+        if pause and not term.recall.has_notice(sid):
+            await self._replica.wait_for_notice(sid, pause)
+        return pause
+
+    def _known(self, sid: SessionId, have: int) -> int:
+        """`have`, or a later entry that the session has got with its commits since the request."""
+        return max(have, self._has.get(sid, 0))
 
     async def look(self, sid: SessionId, have: int, held: tuple[int, ...]) -> tuple[Any, ...]:
         """Serve `vol.look`: an immediate `tail` whose caller confirms the ballot itself."""
@@ -107,9 +139,8 @@ class WatchService:
 
     def _watch_reply(self, term: LeaderTerm, sid: SessionId, have: int) -> tuple[Any, ...]:
         replica, core, state = self._replica, term.core, term.recall.lease_state(sid)
-        have = max(have, self._holder_has.get(sid, 0))  # It has its own commits since the request.
-        found = replica.entries_after(have, core.seq)
+        found = replica.entries_for(sid, self._known(sid, have), core.seq)
         if found is not None:
             return core.seq, found, None, replica.number, state
-        found = replica.entries_after(core.covered, core.seq) or ()
+        found = replica.entries_for(sid, core.covered, core.seq) or ()
         return core.seq, found, (core.covered, core.root), replica.number, state

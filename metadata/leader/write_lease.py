@@ -77,12 +77,13 @@ def is_still_free(request: GrantSubtree, core: CoreView) -> bool:
     """
     table, sid = core.leases, request.sid
     rivals = table.by_root.get(request.root, {})
+    knew_all = request.base >= (table.granted_at if request.write else table.write_granted_at)
     return (
         sid in core.sessions
         and not table.holder
         and len(table.of(sid)) < MAX_LEASES
         and not (rivals if request.write else sid in rivals or table.writer_at(request.root))
-        and request.base >= (table.granted_at if request.write else table.write_granted_at)
+        and (knew_all or core.grants.allow(request, table.granted_at))
         and not core.changed_since(request.base, request.keys, ())
     )
 

@@ -410,7 +410,8 @@ async def two_holders_that_sync_and_die():
             await mark(reader)
             await reader.session._holder.refresh()
             find = reader.namespace.find
-            assert all(find(reader.session.view.begin(), d, b"synced") for d in (a, b)), "lost"
+            found = await reader.session.peek(lambda txn: [find(txn, d, b"synced") for d in (a, b)])
+            assert all(found), "lost"
 
 
 async def replay_within_a_batch():

@@ -8,6 +8,7 @@ from dfs.client.session.session import DEADLINE, Session
 from dfs.client.session.stranded import StrandedChanges
 from dfs.errors import NoQuorum, NotFound
 from dfs.rpc.blobs import BELOW_QUORUM
+from dfs.volume.gaps import is_gap
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.tree import Missing
 from dfs.volume.view import Txn, View
@@ -21,6 +22,8 @@ async def read_view(session: Session, view: View, op: Callable[[Txn], T]) -> T:
         try:
             return op(LocalTxn(view))
         except Missing as e:
+            if any(map(is_gap, e.hashes)):  # never for what it changed; see `View.prepare_local`
+                raise NotFound("the lost session had not read another session's changes") from e
             view.nodes.add(await session.retrier.call(partial(_fetch, session, view, e.hashes)))
 
 

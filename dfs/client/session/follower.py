@@ -1,18 +1,26 @@
 """Following the journal: what each entry means for the session, and skipping to newer trees."""
 
+import logging
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+import trio
+
 from dfs.client.outages import DEADLINE
 from dfs.client.session.feed import Entries, Gone, JournalFeed
+from dfs.client.session.omissions import Omissions
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
 from dfs.errors import DfsError, NoQuorum, UnknownMethod
 from dfs.volume import effects as fx
 from dfs.volume import entries
+from dfs.volume.gaps import is_gap
 from dfs.volume.items import USAGE_KEY
+from dfs.volume.thin import changed_keys
 from dfs.volume.view import NodeCache
+
+log = logging.getLogger(__name__)
 
 
 class JournalFollower:
@@ -34,6 +42,9 @@ class JournalFollower:
             self._effects_of,
             state.retrier,
         )
+        self.omissions = Omissions(state, self.feed.warmup.switch_now)
+        self._wanted: Sequence[bytes] = ()
+        self._prefetch_wanted = trio.lowlevel.ParkingLot()
         if state.hard:
             self.feed.leave_tree = self._leave_unreachable_tree
 
@@ -58,11 +69,30 @@ class JournalFollower:
 
     async def fetch(self, hashes: Sequence[bytes]) -> None:
         """See `Session.fetch`."""
+        if groups := [name for name in hashes if is_gap(name)]:
+            await self.omissions.fetch(groups)
+            return  # The view may have moved to another tree. The caller runs its operation again.
         root = self._state.view.root
         try:
             await self.feed.fetch(hashes)
         except Gone as e:
             await self._leave_deleted_tree(root, e)
+
+    def prefetch(self, hashes: Sequence[bytes]) -> None:
+        """`fetch` in the background, for a caller that cannot wait and will try again."""
+        self._wanted = hashes
+        self._prefetch_wanted.unpark_all()
+
+    async def serve_prefetches(self) -> None:
+        """Serve the latest call of `prefetch`, until cancelled."""
+        while True:
+            while not self._wanted:
+                await self._prefetch_wanted.park()
+            wanted, self._wanted = self._wanted, ()
+            try:
+                await self.fetch(wanted)
+            except DfsError as e:
+                log.debug("prefetch for volume %s: %s", self._state.volume.hex(), e)
 
     async def _leave_deleted_tree(self, root: bytes, error: Gone) -> None:
         """Move the view to the newest tree; raises `error` if none is newer than `root`."""
@@ -130,7 +160,10 @@ class JournalFollower:
             if sid == state.sid and state.lease.is_pending(number):
                 found += [effect for effect in effects[-1:] if effect[1] == USAGE_KEY]
                 continue
-            if not all(state.view.journaled(effect[1]) for effect in effects):
+            keys = [effect[1] for effect in effects]
+            if effects and effects[0][0] == fx.OMITTED:
+                keys += changed_keys(effects[0])
+            if not all(map(state.view.journaled, keys)):
                 state.lose("another client changed a file that this session had a write lease on")
             found += effects
         return found
@@ -141,6 +174,9 @@ class JournalFollower:
         for sid, number, _, effects in parts:
             if sid != state.sid:
                 foreign = True
+                self.feed.warmup.note_foreign(effects)
+                if effects and effects[0][0] != fx.OMITTED:
+                    self.omissions.note_full_part()
                 if sid not in state.leases.writers:
                     state.planner.note_foreign(effects, state.clock.monotonic())
             elif lease.partial and lease.is_pending(number):
@@ -161,6 +197,7 @@ class JournalFollower:
             table.restore(seq, params, epoch, holder)
         state.leases_known |= entry.kind in (entries.GENESIS, entries.CHECKPOINT)
         if table.version != version:
+            state.view.note_leases_changed()
             for fn in state.hooks.leases_changed:
                 fn()
 

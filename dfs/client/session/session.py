@@ -122,6 +122,7 @@ class Session(OldSessionNames):
             nursery.start_soon(self._committer.run)
             nursery.start_soon(self._committer.stall.run)
             nursery.start_soon(self._watcher.serve_refreshes)
+            nursery.start_soon(self._follower.serve_prefetches)
             nursery.start_soon(self._flush_responder.run)
             nursery.start_soon(self.locks.send_requests)
             nursery.start_soon(self.locks.poll_grants)
@@ -269,12 +270,20 @@ class Session(OldSessionNames):
         """Send long watches, which save CPU time. Operations then refresh the view on demand."""
         self._watcher.resting = resting
 
+    def follow_on_demand(self, has_open_files: Callable[[], bool]) -> None:
+        """Receive other sessions' changes only when a read needs them, and rest while idle.
+
+        All readers of `view` must then pass what is `Missing` to `fetch`.
+        """
+        self._follower.omissions.accepted = True
+        self._watcher.rest.has_open_files = has_open_files
+
     def shrink_nodes(self, size: int) -> None:
         """Evict tree nodes down to about `size` bytes, unless an operation is fetching some."""
         self._feed.shrink_nodes(size)
 
     async def fetch(self, hashes: Sequence[bytes]) -> None:
-        """Cache tree nodes, or move to a newer tree if they were deleted; raises `FsError` EIO."""
+        """Get what is `Missing`, or move to a tree that still exists; raises `FsError` EIO."""
         await self._follower.fetch(hashes)
 
     def unreadable(self, what: str, error: DfsError) -> FsError:
@@ -294,6 +303,7 @@ class Session(OldSessionNames):
 
         With `inos`, only the changes of these inodes count, which needs no request under a lease.
         """
+        self._feed.warmup.note_used(inos)
         if not (self.is_current(*inos) if inos and self._table.partitioned else self._holds_volume):
             if inos:
                 self.note_unleased_read(*inos)
@@ -304,6 +314,7 @@ class Session(OldSessionNames):
 
         `confirmed` collects the inodes of the call's requests. Returns whether one was needed.
         """
+        self._feed.warmup.note_used(inos)
         return await self._guard.confirm(inos, confirmed, self._holder.refresh)
 
     def note_unleased_read(self, *inos: int, passing: bool = False) -> None:

@@ -237,8 +237,11 @@ class SubtreeLeases:
         if self._unplanned < WRITE_AFTER or now < self._request_at or self.wish is not None:
             return
         self._unplanned = 0
-        with suppress(Missing):  # The planner runs again soon.
+        try:
             self.wish = self._choose(now)
+        except Missing as e:  # No operation may ever read the inodes that other sessions work in.
+            self._follower.prefetch(sorted({e.hashes[0], *self._unread_roots()}))
+            self._unplanned = WRITE_AFTER
         if self.wish is not None:
             self._wake()
 
@@ -253,6 +256,16 @@ class SubtreeLeases:
         if alone and planner.is_volume_free(state.view, state.sid, now):
             return WHOLE_VOLUME
         return wish
+
+    def _unread_roots(self) -> set[bytes]:
+        """What the view lacks to find the paths of all leases, as far as one fetch can tell."""
+        lacking: set[bytes] = set()
+        for root in self._state.leases.by_root:
+            try:
+                ancestry(self._state.view, root)
+            except Missing as e:
+                lacking.add(e.hashes[0])
+        return lacking
 
     @property
     def busy_window(self) -> float:

@@ -3,7 +3,7 @@
 A new view has an empty cache, so its tree is fetched from the root down, newest leaves first.
 A checkpoint moves items from the view's memory into a new tree. The view keeps its old tree until
 the volume is briefly idle and those items' nodes are cached, or until a timeout. Only speed
-depends on either.
+depends on either. Inodes that other sessions have changed count only if this one has used them.
 
 A volume with mirrors or sites has a checkpoint every few seconds. A busy client would never find a
 pause between them, so it fetches the few new nodes of such checkpoints at once.
@@ -11,12 +11,14 @@ pause between them, so it fetches the few new nodes of such checkpoints at once.
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 import trio
 
 from dfs.errors import DfsError
 from dfs.volume import tree
+from dfs.volume.effects import Effect
+from dfs.volume.items import ADMIN_INO
 from dfs.volume.node import Missing, TreeNode
 from dfs.volume.view import View
 
@@ -43,6 +45,7 @@ class Warmup:
         self._next: tuple[bytes, int] | None = None  # the root and `seq` of the tree to switch to
         self._moved_at = -math.inf
         self._frequent = False
+        self._foreign: dict[int, bool] = {}  # inodes that others changed -> whether it is used here
         self._running = False
         self._nursery: trio.Nursery | None = None
         self._budget = 0  # bytes that may still be fetched
@@ -57,13 +60,34 @@ class Warmup:
     def move(self, view: View, root: bytes, seq: int) -> None:
         """Switch the view soon to the checkpoint `root`, which covers entry `seq`."""
         if self._running:
-            if self._next is not None:  # The view may lag by at most one checkpoint.
-                view.rebase(*self._next)
+            self.switch_now()  # The view may lag by at most one checkpoint.
             self._next, now = (root, seq), trio.current_time()
             self._frequent, self._moved_at = now < self._moved_at + FREQUENT, now
             self._wakeup.unpark_all()
         else:
             view.rebase(root, seq)
+
+    def switch_now(self) -> None:
+        """Switch the view to the checkpoint of the last `move`, without a prefetch."""
+        if self._view is not None and self._next is not None:
+            view, target, self._next = self._view, self._next, None
+            view.rebase(*target)
+            if self._foreign:
+                left = {int.from_bytes(key[:8]) for key in view.changed_until(view.seq)}
+                self._foreign = {ino: self._foreign[ino] for ino in left & self._foreign.keys()}
+
+    def note_foreign(self, effects: Iterable[Effect]) -> None:
+        """Record the changes of another session."""
+        if self._running:
+            for effect in effects:
+                ino = int.from_bytes(effect[1][:8])
+                self._foreign.setdefault(ino, ino == ADMIN_INO)
+
+    def note_used(self, inos: Iterable[int]) -> None:
+        """Record that a program has looked up or opened these inodes."""
+        for ino in inos:
+            if ino in self._foreign:
+                self._foreign[ino] = True
 
     def follow(self, names: Sequence[bytes]) -> bool:
         """Fetch nodes in the background; returns False if `run` is not running."""
@@ -87,9 +111,7 @@ class Warmup:
                 await self._loop()
         finally:
             self._running, self._nursery = False, None
-            if self._view is not None and self._next is not None:
-                self._view.rebase(*self._next)
-                self._next = None
+            self.switch_now()
 
     async def _loop(self) -> None:
         prefetched = False
@@ -112,17 +134,17 @@ class Warmup:
 
     async def _switch_tree(self, view: View, target: tuple[bytes, int]) -> None:
         with trio.move_on_after(WARMUP_TIMEOUT):
-            if self._frequent and view.statistics()["overlay"] <= FEW_ITEMS:
+            hurried = self._frequent and view.statistics()["overlay"] <= FEW_ITEMS
+            if hurried and not view.gaps and all(self._foreign.values()):
                 await self._ignoring_errors(self._fetch_new_nodes(view, target[0]))
             else:
                 seq = -1
-                while seq != view.seq and self._next is target:
+                while not hurried and seq != view.seq and self._next is target:
                     seq = view.seq
                     await trio.sleep(IDLE_SECONDS)
                 await self._ignoring_errors(self._fetch_changed(view, target))
         if self._next is target:  # No later checkpoint or new session has replaced it.
-            self._next = None
-            view.rebase(*target)
+            self.switch_now()
         with trio.move_on_after(WARMUP_TIMEOUT):
             await self._ignoring_errors(self._evict_old_trees(view))
 
@@ -154,10 +176,12 @@ class Warmup:
                 names[1:] = names[:0:-1]
 
     async def _fetch_changed(self, view: View, target: tuple[bytes, int]) -> None:
-        """Fetch the nodes of the new tree that hold the items the view has in memory."""
+        """Fetch the nodes of the new tree that hold the used items in the view's memory."""
         root, covered = target
         self._budget = view.nodes.budget // CACHE_DIVISOR
         keys = view.changed_until(covered)
+        if self._foreign:
+            keys = [key for key in keys if self._foreign.get(int.from_bytes(key[:8]), True)]
         for start in range(0, len(keys), SLICE):
             part = keys[start : start + SLICE]
             while absent := tree.missing(view.nodes.get, root, part):

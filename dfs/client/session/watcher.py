@@ -25,6 +25,7 @@ from dfs.client.session.feed import Entries
 from dfs.client.session.follower import JournalFollower
 from dfs.client.session.lease_holder import NO_LEASE, LeaseHolder
 from dfs.client.session.quick_look import QuickLook
+from dfs.client.session.resting import RestTimer
 from dfs.client.session.router import ATTEMPT_TIMEOUT, blocker_is_alive
 from dfs.client.session.stall import wait_until_disks_full
 from dfs.client.session.state import SessionPhase, SessionState
@@ -76,6 +77,8 @@ class Watcher:
         """`name` identifies the client to other users of the volume; see `Session` for `force`."""
         self.sparse = False  # whether the watches are too far apart to keep the view fresh
         self.resting = False  # see `Session.set_resting`
+        self.rest = RestTimer(state)
+        self._rested = False  # during the last watch
         self._force = force
         self._state = state
         self.follower = follower
@@ -230,11 +233,14 @@ class Watcher:
         """Send one watch and pause; `long` forces a long watch even if the leader seems fast."""
         state = self._state
         latency = state.router.latency
-        self.sparse = self.resting or latency > SLOW / 2  # Staying fresh takes two short watches.
-        if long or self.resting or latency > SLOW:
+        resting = self.rest.is_due() or self.resting
+        # Staying fresh takes two short watches.
+        self.sparse, self._rested = resting or self._rested or latency > SLOW / 2, resting
+        if long or latency > SLOW:
             reply = await self._poll(LONG_WAIT, timeout=LONG_WAIT + ATTEMPT_TIMEOUT)
         else:
-            reply = await self._poll(WATCH_WAIT, timeout=WATCH_WAIT + 1.0)
+            wait = LONG_WAIT if resting else WATCH_WAIT
+            reply = await self._poll(wait, timeout=wait + 1.0)
         if reply is None:
             return
         # A lease holder keeps watching, because it must renew the lease and hear recalls.
@@ -323,6 +329,7 @@ class Watcher:
     async def _refresh(self, give_up: float, needs: Sequence[Need] = ()) -> FsError | None:
         """Bring the view up to date; returns the error if that fails."""
         state = self._state
+        self.rest.note_use()
         attempt = 0
         while True:
             try:

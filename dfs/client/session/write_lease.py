@@ -227,9 +227,11 @@ class WriteLease:
     ) -> None:
         """Apply a transaction to the view and the open batch; `TooLarge` is raised first.
 
-        `usage` is the result of `TrackedTxn.detach`.
+        `usage` is the result of `TrackedTxn.detach`. `Missing` is also raised before any change.
         """
         changes, ranges = txn.changes, txn.ranges
+        if view.gaps:
+            view.prepare_local([*changes, *(start for start, _ in ranges)], txn.seen)
         size = PER_ITEM * (len(changes) + len(ranges)) + txn.size
         if size >= MEASURED and commitsize.check(txn.final_effects()) >= LARGE:
             self._close(view)

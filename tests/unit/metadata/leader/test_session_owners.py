@@ -35,6 +35,8 @@ def requests_for(sid, seq):
         "vol.follow": (sid, seq, 0.0, ()),
         "vol.tail": (sid, seq, 0.0, (), (), ()),
         "vol.look": (sid, seq, ()),
+        "vol.omit": (sid,),
+        "vol.parts": (sid, ((seq, sid),)),
         "vol.held": (sid, seq),
         "vol.delegate": (sid,),
         "vol.return": (sid, 1),
