@@ -198,7 +198,9 @@ class InodeTable:
 
     def find(self, key: bytes, name: bytes) -> int:
         """The inode that the kernel knows by a name, 0 if none."""
-        place = key + name
+        place, first = key + name, self._by_key.get(key, 0)
+        if not first or self._places[first] == place:
+            return first
         return next((ino for ino in self._with_key(key) if self._places[ino] == place), 0)
 
     def name_of(self, ino: int) -> Name | None:

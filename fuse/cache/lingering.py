@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 import trio
 
+from dfs.base.clock import current_clock
 from dfs.client.data.openfile import OpenFile
 from dfs.client.filesystem import FileSystem
 from dfs.errors import DfsError
@@ -60,6 +61,7 @@ class LingeringFiles:
         self._closed = 0
         self._wake = trio.Event()
         self._on_pin = on_pin
+        self._now = current_clock()
 
     def __contains__(self, ino: object) -> bool:
         return ino in self._pins
@@ -82,7 +84,7 @@ class LingeringFiles:
             self._invalidator.prune([ino])
 
     def _add(self, file: OpenFile, *, ours: bool) -> None:
-        self._pins[file.ino] = _Pin(file, trio.current_time(), ours)
+        self._pins[file.ino] = _Pin(file, self._now(), ours)
         if self._on_pin:
             self._on_pin(file.ino, file)
         self._wake.set()
@@ -99,21 +101,19 @@ class LingeringFiles:
         if pin is not None:
             if self._on_pin:
                 self._on_pin(ino, None)
-            self._due.append(
-                (pin.file, pin.ours or trio.current_time() > pin.since + SHORT_PIN_TIME)
-            )
+            self._due.append((pin.file, pin.ours or self._now() > pin.since + SHORT_PIN_TIME))
             self._wake.set()
 
     async def run(self) -> None:
         """Purge the files that are released; until cancelled."""
-        ask_at = trio.current_time() + PRUNE_INTERVAL
+        ask_at = self._now() + PRUNE_INTERVAL
         while True:
             with trio.move_on_after(PRUNE_INTERVAL if self._pins else float("inf")):
                 await self._wake.wait()
             await trio.sleep(PURGE_INTERVAL)
             self._wake = trio.Event()
-            if trio.current_time() >= ask_at:
-                ask_at = trio.current_time() + PRUNE_INTERVAL
+            if self._now() >= ask_at:
+                ask_at = self._now() + PRUNE_INTERVAL
                 self._prune_unused()
             await self._close()
 
@@ -141,7 +141,7 @@ class LingeringFiles:
 
         A request that a program makes after unlink(2) can overtake the FORGET.
         """
-        recent = trio.current_time() - PROMPT
+        recent = self._now() - PROMPT
         for ino, pin in list(self._pins.items()):
             if pin.ours and pin.since > recent and pin.file.handles == 1:
                 with trio.move_on_at(pin.since + PROMPT):

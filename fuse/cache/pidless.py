@@ -21,27 +21,27 @@ TRUSTED = 2.0  # seconds in which a retry is expected whose lookup another proce
 class PidlessCallers:
     """The files that such callers may open without ESTALE; use it only from the event loop."""
 
-    __slots__ = ("_admitted", "_trusted_until", "_until")
+    __slots__ = ("_admitted", "_trusted_until", "_until", "expected")
 
     def __init__(self) -> None:
+        self.expected = False  # whether a retry may come, as of the last `expire`
         self._until = self._trusted_until = -inf
         self._admitted: dict[int, int] = {}  # inode -> the last change that its lookup knew of
 
     def __bool__(self) -> bool:
-        """Whether a retry may come, as of the last `expire`."""
-        return self._until > -inf
+        return self.expected
 
     def expire(self) -> bool:
         """Stop expecting retries if their time is over; returns whether it ended just now."""
-        if not self or trio.current_time() < self._until:
+        if not self.expected or trio.current_time() < self._until:
             return False
-        self._until = -inf
+        self.expected = False
         self._admitted.clear()
         return True
 
     def expect_retry(self) -> None:
         """Note that a caller gets ESTALE."""
-        self._until = trio.current_time() + CAREFUL
+        self.expected, self._until = True, trio.current_time() + CAREFUL
 
     def trust(self) -> None:
         """Accept all opens for a moment, because a previous process answered their lookups."""

@@ -84,14 +84,16 @@ class StaleSizes:
 
     def __bool__(self) -> bool:
         """Return whether any retry is expected."""
-        return bool(self._reopens or self._retries) or self.names_uncached
+        return bool(
+            self._reopens or self._retries or (self._pidless.expected and self.names_uncached)
+        )
 
     @property
     def names_uncached(self) -> bool:
         """Whether the kernel must not cache names of files now; see `dfs.fuse.cache.pidless`."""
-        if self._pidless.expire() and self._on_retry:
+        if self._pidless.expected and self._pidless.expire() and self._on_retry:
             self._on_retry(0, False)
-        return bool(self._pidless)
+        return self._pidless.expected
 
     @property
     def last_change(self) -> int:

@@ -16,6 +16,7 @@ from math import inf
 
 import trio
 
+from dfs.base.clock import current_clock
 from dfs.base.ids import HISTORY_INO
 from dfs.client.filesystem import Attr
 from dfs.client.session.session import Session
@@ -99,7 +100,7 @@ class CacheValidity:
         self._idle = trio.Event()
         self._recalls: list[Callable[[], None]] = []  # each lets a lease be returned
         self._recalled = trio.Event()
-        self._now = trio.current_time
+        self._now = current_clock()
         session.on_fenced(lambda _held, _inos: self._recalled.set())
         session.on_change(self._changed_elsewhere)
 

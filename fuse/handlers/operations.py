@@ -337,7 +337,7 @@ class Operations(binding.Operations):
             with suppress(FsError):  # it is gone already
                 replaced = await fs.getattr(other)
         is_retry = bool(self._sizes) and self._sizes.take_retry(ctx.pid, 0)
-        leased = fs.session.has_write_lease(parent) and fs.session.has_write_lease(new_parent)
+        leased = all(map(fs.session.has_write_lease, {parent, new_parent}))
         known = (0, 0) if is_retry or leased else (moved, other)
         victim = 0 if flags else other or await self.cache.find_inherited(new_parent, new_name)
         self.cache.lingering.pin(victim)

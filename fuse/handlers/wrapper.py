@@ -57,6 +57,12 @@ def first_wait(
     except StopIteration as e:
         return e.value
     before_wait()
+    return (yield from _resume(coroutine, message))
+
+
+@types.coroutine
+def _resume(coroutine: Coroutine[Any, Any, Any], message: Any) -> Generator[Any, Any, Any]:
+    """Await a coroutine that has already yielded `message` for the event loop."""
     while True:
         try:
             answer = yield message
@@ -79,7 +85,14 @@ def fuse_handler(handler: H) -> H:
     @functools.wraps(handler)
     async def answer(self: Any, *args: Any) -> Any:
         try:
-            return await first_wait(handler(self, *args), self.before_wait)
+            # This repeats `first_wait`, which would cost each request a generator.
+            coroutine = handler(self, *args)
+            try:
+                message = coroutine.send(None)
+            except StopIteration as done:
+                return done.value
+            self.before_wait()
+            return await _resume(coroutine, message)
         except FUSEError:
             raise
         except DfsError as e:

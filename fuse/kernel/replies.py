@@ -1,6 +1,7 @@
 """Encoding of the handlers' results as the kernel's reply structures."""
 
 import os
+from functools import lru_cache
 from typing import Any
 
 from dfs.fuse import protocol as wire
@@ -55,6 +56,7 @@ class DirectoryPage:
         self.room = room
 
 
+@lru_cache(maxsize=64)  # Validities are nearly always a few whole seconds.
 def _valid(seconds: float) -> tuple[int, int]:
     whole = int(seconds)
     return whole, int((seconds - whole) * NS) if seconds != whole else 0

@@ -9,6 +9,7 @@ import fcntl
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext
+from functools import lru_cache
 from typing import Any, TypeVar
 
 from dfs.base.codec import Buffer
@@ -58,8 +59,13 @@ class _Fields:
         self.kill_privileges = bool(valid & wire.SET_KILL_PRIVILEGES)
 
 
+# Programs repeat these values, and finding an object costs much less than building it.
+_fields = lru_cache(maxsize=64)(_Fields)
+_requester = lru_cache(maxsize=256)(Requester)
+
+
 def _caller(head: Head, umask: int = 0) -> Requester:
-    return Requester(head[4], head[5], head[6], umask)
+    return _requester(head[4], head[5], head[6], umask)
 
 
 def _name(body: memoryview, start: int = 0) -> bytes:
@@ -225,7 +231,7 @@ class RequestDecoder:
         through = handle if valid & wire.SET_HANDLE else None
         with nullcontext() if through is None else through_handle():
             changed = await self._operations.setattr(
-                head[3], new, _Fields(valid), through, _caller(head)
+                head[3], new, _fields(valid), through, _caller(head)
             )
         return replies.attributes(changed)
 
