@@ -27,10 +27,13 @@ class BusyPoller:
 
     def look(self) -> bool:
         """Return whether a request is queued or arrives within `SPIN_SECONDS`."""
+        ready = self._ready
+        if ready(0):  # A request that is already queued does not show that spinning pays off.
+            return True
         if self._skip:
             self._skip -= 1
-            return bool(self._ready(0))
-        ready, until = self._ready, perf_counter() + SPIN_SECONDS
+            return False
+        until = perf_counter() + SPIN_SECONDS
         while not ready(0):
             if perf_counter() > until:
                 self._skip, self._pause = self._pause, min(2 * self._pause + 1, MAX_SKIPS)

@@ -35,3 +35,12 @@ def test_with_one_cpu_polling_never_waits_but_finds_queued_requests(monkeypatch)
     assert not any(device.request_after(50e-6) for _ in range(100))
     assert device.polls == 100
     assert device.request_after(0)
+
+
+def test_queued_requests_do_not_end_the_backoff(monkeypatch):
+    """On a busy machine, a program either runs before the mount polls, or much later."""
+    device = Device(monkeypatch, 2)
+    for _ in range(1000):
+        assert device.request_after(0)
+        assert not device.request_after(1.0)
+    assert device.polls < 2300
