@@ -1,14 +1,21 @@
 """Leases on parts of a tree move among mounted clients under faults, and every guarantee holds."""
 
+from unittest import mock
+
 import pytest
 
 from dfs.testing.client import scenario_subtrees
+from dfs.volume.gaps import OmittedPart
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", [0, 1, 3])
 def test_clients_that_share_a_tree_keep_the_invariants(seed):
-    found = scenario_subtrees.trace(seed)
+    with mock.patch.object(
+        OmittedPart, "supply", autospec=True, side_effect=OmittedPart.supply
+    ) as fetched:
+        found = scenario_subtrees.trace(seed)
+    assert fetched.called
     assert found.violations == []
     assert found.local
     assert found.audit.most_writers > 1

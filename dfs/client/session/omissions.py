@@ -30,7 +30,6 @@ class Omissions:
     def __init__(self, state: SessionState, switch_tree: Callable[[], None]) -> None:
         """`switch_tree` moves the view at once to the newest checkpoint that it knows."""
         self.accepted = False  # see `Session.follow_on_demand`
-        self.fetches = 0
         self._state = state
         self._switch_tree = switch_tree
         self._now = state.clock.monotonic
@@ -90,7 +89,6 @@ class Omissions:
         absent = self._state.view.gaps.absent(groups)
         if not absent:
             return True
-        self.fetches += 1
         self._ask_at = self._now() + FOLLOW_SECONDS
         found = await self._request(tuple(sorted(absent)[:MAX_PARTS]))
         for seq, author, effects in found:

@@ -7,7 +7,7 @@ from dfs.client.session.state import SessionState
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-REST_AFTER = 5.0  # seconds without a change or a refresh
+REST_AFTER = 5.0  # seconds without a change or repeated refreshes
 
 
 class RestTimer:
@@ -17,18 +17,22 @@ class RestTimer:
         self.has_open_files: Callable[[], bool] | None = None  # Without it, no session rests.
         self._state = state
         self._used_at = state.clock.monotonic()
+        self._refreshed_at = float("-inf")
         self._last_op = 0
 
     def note_use(self) -> None:
-        """Record that an operation needs the leader."""
-        self._used_at = self._state.clock.monotonic()
+        """Record a refresh. A single one, such as the scan for orphans, does not end the rest."""
+        now = self._state.clock.monotonic()
+        if now < self._refreshed_at + REST_AFTER:
+            self._used_at = now
+        self._refreshed_at = now
 
     def is_due(self) -> bool:
         """Whether the next watch may be a long one."""
         last_op = self._state.lease.last_op
         if last_op != self._last_op or self._holds_something():
             self._last_op = last_op
-            self.note_use()
+            self._used_at = self._state.clock.monotonic()
         return self._state.clock.monotonic() >= self._used_at + REST_AFTER
 
     def _holds_something(self) -> bool:
