@@ -1,0 +1,67 @@
+"""Simulated `--survive` mounts, whose processes a test kills and replaces."""
+
+import contextlib
+import os
+import socket
+
+import trio
+
+from dfs.client.filesystem import FileSystem
+from dfs.client.session.recovery import SessionRecovery
+from dfs.fuse.survive.recovery import MountRecovery
+from dfs.fuse.survive.spares import SupervisorHandoff
+from tests.sim.lease_stories import subtrees
+from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
+
+
+class SimulatedMount:
+    """The processes of one mount, without a kernel. `fs` belongs to the newest one."""
+
+    def __init__(self, world, nursery, stack, name):
+        self._world, self._nursery, self._stack, self._name = world, nursery, stack, name
+        self._log = os.memfd_create("handoff")
+        stack.callback(os.close, self._log)
+
+    async def start(self):
+        """Start a process, up to the point at which its session is open."""
+        self._name += "+"
+        handoff = SupervisorHandoff(self._log, socket.socket(socket.AF_UNIX).detach(), -1, -1, 0)
+        self._recovery = MountRecovery(handoff)
+        self._stack.enter_context(self._recovery._socket)
+        self.fs = await self._nursery.start(self._run)
+        subtrees(self.fs)._ask = False
+
+    async def _run(self, task_status):
+        with trio.CancelScope() as self._process:
+            async with self._world.filesystem(
+                self._world.connect(self._name),
+                "v",
+                delegate=False,
+                succession=self._recovery.succession(SessionRecovery()),
+                make=self._recovery.wrap_factory(FileSystem),
+            ) as fs:
+                task_status.started(fs)
+                await trio.sleep_forever()
+
+    async def restore(self):
+        await self._recovery.restore(self.fs, handlers(self.fs, RecordingInvalidator()))
+
+    async def open(self, ino):
+        handle = await self.fs.open(ino, writable=True)
+        return self._recovery.handles.opened(handle, ino, os.O_RDWR)
+
+    def kill(self):
+        self._world.network.isolate(self._name)
+        self._process.cancel()
+
+
+@contextlib.asynccontextmanager
+async def surviving(world, *names):
+    with contextlib.ExitStack() as stack:
+        async with trio.open_nursery() as nursery:
+            found = [SimulatedMount(world, nursery, stack, name) for name in names]
+            for mount in found:
+                await mount.start()
+                await mount.restore()
+            yield found
+            nursery.cancel_scope.cancel()
