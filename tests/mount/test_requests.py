@@ -114,6 +114,30 @@ def test_a_sole_mount_caches_lookups_until_another_mount_makes_a_change(sides):
         assert os.path.ismount(below)
 
 
+@pytest.mark.full
+def test_a_new_writer_beside_an_idle_reader_keeps_its_cached_names_when_it_renames(sides):
+    port = free_ports(1)
+    first = sides.mount("renamed")
+    sides.mount("renamed", "--read-only")
+    for n in range(100):
+        (first / f"f{n}").touch()
+    sides.umount("renamed")
+    options = f"--metrics={port}", "--transport=kernel"
+    mnt = sides.mount("renamed", *options)
+    names = [mnt / f"f{n}" for n in range(100)]
+    assert all(map(look, names))
+    delegated(port)
+    with caches_kept():
+        assert all(map(look, names))
+        before = requests(port)
+        for name in names:
+            name.rename(f"{name}.new")
+        lookups = requests(port)["lookup"] - before["lookup"]
+    assert lookups < 120  # The kernel always looks up the new name.
+    sides.umount("renamed", *options)
+    sides.umount("renamed", "--read-only")
+
+
 def test_a_nested_mount_survives_the_loss_of_the_session(mount):
     """All of the kernel's cache must then be revalidated, although most of it is still correct."""
     m = mount()

@@ -34,3 +34,12 @@ async def test_the_only_writer_reads_under_a_write_lease_unless_a_reader_is_busy
         await look_up(reader, 200)
         await look_up(writer, 200)
         assert await round_trips(look_up(reader)) == await round_trips(look_up(writer)) == 0
+
+
+async def test_a_reader_that_was_alone_does_not_delay_the_lease_of_a_new_writer():
+    async with mounts("ro") as (world, _idle):
+        await trio.sleep(3)
+        async with world.filesystem(world.connect("new"), "v") as new:
+            for n in range(8):
+                await new.mknod(ROOT_INO, b"%d" % n, 0o644)
+            assert new.session.commits_locally

@@ -383,7 +383,9 @@ class Watcher:
         state, router = self._state, self._state.router
         ask = router.ask if wait else router.ask_any  # A caller waits for a refresh: hedge it.
         shared = state.open_sessions.has_peers(state.sid)
-        if (shared or state.leases.partitioned) and self._is_known("vol.tail"):
+        # A lone reader waits passively too, or it would keep the lease on `/` from a new writer.
+        passive = shared or state.leases.partitioned or (wait and state.mode == "ro")
+        if passive and self._is_known("vol.tail"):
             if not (wait or needs) and (reply := await self._quick_look.send(self._open_orphans())):
                 return reply
             if flush and all(root != ROOT_INO for root, _, _ in needs):
