@@ -238,9 +238,10 @@ class Watcher:
         self.sparse, self._rested = resting or self._rested or latency > SLOW / 2, resting
         if long or latency > SLOW:
             reply = await self._poll(LONG_WAIT, timeout=LONG_WAIT + ATTEMPT_TIMEOUT)
+        elif resting:  # With a shorter timeout, the leader would shorten the wait.
+            reply = await self._poll(LONG_WAIT, timeout=LONG_WAIT + 1.5)
         else:
-            wait = LONG_WAIT if resting else WATCH_WAIT
-            reply = await self._poll(wait, timeout=wait + 1.0)
+            reply = await self._poll(WATCH_WAIT, timeout=WATCH_WAIT + 1.0)
         if reply is None:
             return
         # A lease holder keeps watching, because it must renew the lease and hear recalls.
