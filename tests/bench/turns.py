@@ -1,8 +1,12 @@
 """Workloads of `workload.py` on two mounts in turns, and a table of how they compare.
 
 Turns are taken after each workload, or after several with a comma between them, which may need each other's files.
+
+The speed of a shared machine changes severalfold within seconds.  The medians of two sides can therefore come from a
+fast and a slow moment, and their ratio says little.  Only samples that were taken one after the other are divided.
 """
 
+import math
 import statistics
 
 from compare import SLOW_IS_BIG, run_workload
@@ -13,19 +17,47 @@ WORKLOADS = (
 )
 
 
-def take_turns(mounts, workloads, runs, found=None):
+def in_turn(names, run, step=0):
+    """The order of `names` in round `run`, for the workload with the number `step`.
+
+    In as many rounds as there are names, each name has each position once.  Every other workload
+    reverses the order, so that no system always inherits the background work of the same one.
+    """
+    names = list(names)[:: -1 if step % 2 else 1]
+    first = (run + step // 2) % len(names)
+    return names[first:] + names[:first]
+
+
+def advantage(workload, ours, theirs):
+    """The ratio of two results of a workload, which is above 1 if ours is better."""
+    return theirs / ours if workload in SLOW_IS_BIG else ours / theirs
+
+
+def mean_ratio(ratios):
+    """The geometric mean as text, with its 95 % confidence interval if there are five ratios."""
+    logs = [math.log(ratio) for ratio in ratios]
+    mean, freedom = statistics.fmean(logs), len(logs) - 1
+    if freedom < 4:
+        return f"{math.exp(mean):.2f}"
+    student = 1.96 + 2.4 / freedom + 3.4 / freedom**2  # within 1 % of the quantile of Student's t
+    error = student * statistics.stdev(logs) / math.sqrt(len(logs))
+    return f"{math.exp(mean):.2f} ({math.exp(mean - error):.2f} to {math.exp(mean + error):.2f})"
+
+
+def take_turns(mounts, workloads, runs, found=None, options=()):
     """{(workload, unit): {name: [(rate, CPU seconds of an operation)]}}, added to what was `found`.
 
-    `mounts`: name -> (directory, the pids whose CPU time counts).
+    `mounts`: name -> (directory, the pids whose CPU time counts).  `options` are for `workload.py`.
     """
     found = {} if found is None else found
-    names = list(mounts)
     for run in range(runs):
-        for together in workloads.split():
-            for name in names if run % 2 == 0 else reversed(names):
+        for step, together in enumerate(workloads.split()):
+            for name in in_turn(mounts, run, step):
                 where, pids = mounts[name]
-                options = "--pids", f"echo {' '.join(map(str, pids))}"
-                for row in run_workload(where, name, run, ["--only", together], options):
+                hooks = "--pids", f"echo {' '.join(map(str, pids))}"
+                for row in run_workload(where, name, run, ["--only", together, *options], hooks):
+                    if "error" in row or "corrupt" in row:
+                        raise RuntimeError(f"a workload failed: {row}")
                     if row.get("rate"):
                         rates = found.setdefault((row["w"], row["unit"]), {})
                         done = row["rate"] * row["secs"] if "secs" in row else 1
@@ -34,16 +66,15 @@ def take_turns(mounts, workloads, runs, found=None):
 
 
 def show(found, first, second):
-    """Ratios are `first` to `second`, medians of the runs.
+    """Print the median rates, and the mean ratios of `first` to `second` within a round.
 
     Above 1 for the rate, and below 1 for the CPU time, is in favour of `first`.
     """
     print(f"| workload | unit | {first} | {second} | rate | CPU time |\n|---|---|---|---|---|---|")
     for (workload, unit), rates in found.items():
-        (ours, our_cpu), (theirs, their_cpu) = (
-            [statistics.median(column) for column in zip(*rates[name], strict=True)]
-            for name in (first, second)
-        )
-        ratio = theirs / ours if workload in SLOW_IS_BIG else ours / theirs
-        cpu = f"{our_cpu / their_cpu:.2f}" if their_cpu else ""
-        print(f"| {workload} | {unit} | {ours:,.0f} | {theirs:,.0f} | {ratio:.2f} | {cpu} |")
+        ours, theirs = (statistics.median(rate for rate, _ in rates[n]) for n in (first, second))
+        pairs = list(zip(rates[first], rates[second], strict=True))
+        ratio = mean_ratio(advantage(workload, a, b) for (a, _), (b, _) in pairs)
+        costs = [a / b for (_, a), (_, b) in pairs if a and b]
+        cpu = mean_ratio(costs) if len(costs) == len(pairs) else ""
+        print(f"| {workload} | {unit} | {ours:,.0f} | {theirs:,.0f} | {ratio} | {cpu} |")

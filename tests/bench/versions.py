@@ -1,9 +1,12 @@
 """This version and another one in turns: what each workload does and costs.
 
-    .venv/bin/python tests/bench/versions.py CHECKOUT [--only "a b,c"] [--runs N]    needs root: it mounts
+    .venv/bin/python tests/bench/versions.py CHECKOUT [--only "a b,c"] [--runs N] [--scale X]    needs root: it mounts
 
 Each has a cluster of three nodes on this machine and a default mount.  The CPU time is that of all their processes
 for each operation.  `turns.py` says what is compared.
+
+The turns are short and many, so that both versions meet the same moments of the machine.  A ratio whose confidence
+interval includes 1 shows no difference.  Use a larger scale for work that caches or write-back would otherwise hide.
 """
 
 import argparse
@@ -49,11 +52,16 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("other", type=Path, help="a checkout of another version")
     parser.add_argument("--only", default=SYNCED)
-    parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--runs", type=int, default=30, help="an even number balances the order")
+    parser.add_argument("--scale", type=float, default=0.06, help="factor for sizes and durations")
     args = parser.parse_args()
+    if not (args.other / "dfs/__init__.py").exists():  # Python would import the installed version
+        parser.error(f"{args.other} is not a checkout of dfs")
+    options = "--scale", args.scale, "--warm"
     with running(THIS) as (ours, here), running(args.other) as (theirs, there):
         mounts = {"this": (here, pids(ours)), "other": (there, pids(theirs))}
-        found = take_turns(mounts, args.only, args.runs)
+        take_turns(mounts, args.only, 1, options=options)  # the first use creates logs and leases
+        found = take_turns(mounts, args.only, args.runs, options=options)
     show(found, *mounts)
 
 

@@ -2,12 +2,14 @@
 """Fixed file-system workloads: one JSON line per workload on stdout.
 
     workload.py MOUNT_DIR [--only a,b] [--skip a,b] [--peer NAME] [--run N]
-                [--remount CMD] [--pids CMD] [--scratch DIR] [--scale X]
+                [--remount CMD] [--pids CMD] [--scratch DIR] [--scale X] [--cap S]
 
 Pure standard library (Python 3.11).  Names and definitions are STABLE: change
 a definition only together with its name, or old numbers stop comparing.
 --scale multiplies the sizes, file counts and durations in the definitions, except
 for those of readdir_1k and mdtest.  Compare only results of the same scale.
+--cap ends the random I/O, append, small-file and database workloads after that
+many seconds, so that a slow file system does fewer operations.
 
 One file of standard library only, long on purpose: it is copied beside any file system
 that one wants to compare.
@@ -95,6 +97,10 @@ def res(n, dt, unit, xs=None, **more):
 
 def scaled(n):
     return max(1, round(n * A.scale))
+
+
+def duration(seconds):
+    return min(seconds * A.scale, A.cap)
 
 
 def p(*a):
@@ -202,7 +208,7 @@ def rand_read_4k():
     fd = os.open(p("seq"), os.O_RDONLY)
     xs = []
     t0 = pc()
-    end = t0 + 5 * A.scale
+    end = t0 + duration(5)
     while True:
         off = rnd.randrange(nblk) * 4096
         t = pc()
@@ -223,7 +229,7 @@ def rand_write_4k():
     fd = os.open(p("seq"), os.O_WRONLY)
     xs = []
     t0 = pc()
-    end = t0 + 5 * A.scale
+    end = t0 + duration(5)
     while True:
         off = rnd.randrange(nblk) * 4096
         t = pc()
@@ -250,7 +256,7 @@ def fsync_append():
         os.fdatasync(fd)
         e = pc()
         xs.append(e - t)
-        if e - t0 > 5 * A.scale:
+        if e - t0 > duration(5):
             break
     os.close(fd)
     return res(len(xs), e - t0, "ops/s", xs)
@@ -259,10 +265,9 @@ def fsync_append():
 # ------------------------------------------------------------------ small files
 
 NSMALL = 2000
-CAP = 20
 
 
-def _create(d, n, sync, cap=CAP):
+def _create(d, n, sync):
     os.makedirs(d, exist_ok=True)
     data = os.urandom(4096)
     xs = []
@@ -272,7 +277,7 @@ def _create(d, n, sync, cap=CAP):
         put(f"{d}/f{i:05d}", data, sync)
         e = pc()
         xs.append(e - t)
-        if e - t0 > cap:
+        if e - t0 > A.cap:
             break
     return xs, pc() - t0
 
@@ -299,7 +304,7 @@ def small_create_4p():
                 for i in range(scaled(NSMALL // 4)):
                     put(f"{d}/p{k}f{i:05d}", data)
                     n += 1
-                    if pc() - t0 > CAP:
+                    if pc() - t0 > A.cap:
                         break
             finally:
                 os.write(w, b"%d" % n)
@@ -334,7 +339,7 @@ def _small_read(names):
         os.close(fd)
         xs.append(pc() - t)
         assert k == 4096, (f, k)
-        if pc() - t0 > CAP:
+        if pc() - t0 > A.cap:
             break
     return res(len(xs), pc() - t0, "files/s", xs)
 
@@ -360,7 +365,7 @@ def _stat(names):
         t = pc()
         os.stat(f)
         xs.append(pc() - t)
-        if pc() - t0 > CAP:
+        if pc() - t0 > A.cap:
             break
     return res(len(xs), pc() - t0, "ops/s", xs)
 
@@ -418,7 +423,7 @@ def rename():
         t = pc()
         os.rename(f, f + ".r")
         xs.append(pc() - t)
-        if pc() - t0 > CAP:
+        if pc() - t0 > A.cap:
             break
     return res(len(xs), pc() - t0, "ops/s", xs)
 
@@ -433,7 +438,7 @@ def unlink():
         t = pc()
         os.unlink(f)
         xs.append(pc() - t)
-        if pc() - t0 > CAP:
+        if pc() - t0 > A.cap:
             break
     return res(len(xs), pc() - t0, "ops/s", xs)
 
@@ -585,7 +590,7 @@ def _sqlite(mode):
         c.execute("INSERT INTO t(v) VALUES(?)", (v,))
         e = pc()
         xs.append(e - t)
-        if e - t0 > CAP / 2 * A.scale:
+        if e - t0 > duration(10):
             break
     dt = pc() - t0
     n = c.execute("SELECT count(*) FROM t").fetchone()[0]
@@ -609,17 +614,30 @@ def sqlite_wal():
     return _sqlite("WAL")
 
 
-@contextlib.contextmanager
-def postgres(d, scale):
-    """Run PostgreSQL in the new directory `d`, with pgbench's tables at `scale`.
-    Yields the pgbench command, the server's pid and the durations of the set-up."""
-    b = os.environ.get("PG_BIN", "/usr/lib/postgresql/15/bin")
+def _initdb(b, as_pg, d, reuse):
+    """Create the data directory d/data. With `reuse`, keep an existing one, or copy a local one."""
+    if reuse and os.path.exists(d):
+        return 0
     os.mkdir(d)
     shutil.chown(d, "postgres", "postgres")
+    initdb = as_pg + [f"{b}/initdb", "-A", "trust", "-D"]
+    if not reuse:
+        return run(initdb + [d + "/data"], timeout=170, cwd="/")
+    with tempfile.TemporaryDirectory(dir=A.scratch) as local:
+        shutil.chown(local, "postgres", "postgres")
+        dt = run(initdb + [local + "/data"], timeout=170, cwd="/")
+        return dt + run(as_pg + ["cp", "-r", local + "/data", d], timeout=170, cwd="/")
+
+
+@contextlib.contextmanager
+def postgres(d, scale, reuse=False):
+    """Run PostgreSQL in the directory `d`, with pgbench's tables at `scale`.
+    Yields the pgbench command, the server's pid and the durations of the set-up."""
+    b = os.environ.get("PG_BIN", "/usr/lib/postgresql/15/bin")
     sock = tempfile.mkdtemp(prefix="pgs")
     shutil.chown(sock, "postgres", "postgres")
     as_pg = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
-    init = run(as_pg + [f"{b}/initdb", "-D", d + "/data", "-A", "trust"], timeout=170, cwd="/")
+    init = _initdb(b, as_pg, d, reuse)
     srv = subprocess.Popen(
         as_pg + [f"{b}/postgres", "-D", d + "/data", "-k", sock, "-c", "listen_addresses="],
         stdout=subprocess.DEVNULL,
@@ -628,10 +646,10 @@ def postgres(d, scale):
     )
     try:
         c = ["-h", sock, "-U", "postgres"]
-        for _ in range(60):
+        for _ in range(300):
             if subprocess.run([f"{b}/pg_isready", *c], stdout=subprocess.DEVNULL).returncode == 0:
                 break
-            time.sleep(0.5)
+            time.sleep(0.1)
         load = run([f"{b}/pgbench", *c, "-i", "-q", "-s", str(scale), "postgres"], timeout=170)
         command = [f"{b}/pgbench", *c, "-c", "4", "-j", "2", "postgres"]
         yield command, srv.pid, {"initdb_s": round(init, 2), "load_s": round(load, 2)}
@@ -647,9 +665,11 @@ def postgres(d, scale):
 def pgbench():
     """PostgreSQL 15, default settings, data directory on the mount: scale 10,
     pgbench -c 4 -j 2 -T 20 (TPC-B-like): tps.  Needs root and user postgres."""
-    with postgres(p("pg"), scaled(10)) as (command, _, setup):
+    d = os.path.join(os.path.abspath(A.mount), "wl-pg") if A.reuse_initdb else p("pg")
+    seconds = max(1, round(duration(20)))
+    with postgres(d, scaled(10), A.reuse_initdb) as (command, _, setup):
         o = subprocess.run(
-            [*command, "-T", str(scaled(20))], capture_output=True, text=True, timeout=120
+            [*command, "-T", str(seconds)], capture_output=True, text=True, timeout=120
         ).stdout
     get = lambda k: float(o.split(k)[1].split()[0])
     return {
@@ -838,6 +858,14 @@ def main():
         "--scratch", default="/dev/shm" if os.path.isdir("/dev/shm") else tempfile.gettempdir()
     )
     ap.add_argument("--scale", type=float, default=1.0, help="factor for sizes and durations")
+    ap.add_argument("--cap", type=float, default=20, help="seconds after which a timed loop ends")
+    ap.add_argument("--suffix", default="", help="appended to the name of MOUNT_DIR/wl")
+    ap.add_argument("--warm", action="store_true", help="do not drop the caches at the start")
+    ap.add_argument(
+        "--reuse-initdb",
+        action="store_true",
+        help="copy a local initdb to MOUNT_DIR/wl-pg, and leave it there for later runs",
+    )
     ap.add_argument("--keep", action="store_true", help="leave the files there at the end")
     ap.add_argument("--list", action="store_true")
     A = ap.parse_args()
@@ -849,11 +877,12 @@ def main():
         ap.error("MOUNT_DIR is missing")
     only = set(filter(None, A.only.split(",")))
     skip = set(filter(None, A.skip.split(",")))
-    A.dir = os.path.join(os.path.abspath(A.mount), "wl")
+    A.dir = os.path.join(os.path.abspath(A.mount), "wl" + A.suffix)
     shutil.rmtree(A.dir, ignore_errors=True)
     os.makedirs(A.dir)
     _tar()
-    drop_caches()
+    if not A.warm:
+        drop_caches()
     cost = Cost()
     t, c = pc(), cost.total()
     peak = 0
