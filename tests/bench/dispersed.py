@@ -25,8 +25,9 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE.parent), str(HERE)]
 
-from rivals import figure, in_turn
+from results import figure
 from systems import Dfs, GlusterFs, isolate, shell
+from turns import in_turn
 
 from tests.support.clusters.localcluster import end_in_order, wait_gone
 

@@ -5,7 +5,7 @@ the last one has finished.  Writers sync their directory before they finish, so 
 has only buffered do not count.  Afterwards another mount must see everything that a writer made.
 """
 
-import io
+import math
 import multiprocessing
 import os
 import subprocess
@@ -23,26 +23,35 @@ from workload import TICK, drop_caches, put
 from tests.support.waiting import wait_until
 
 SECONDS = 8  # for which a workload runs, at scale 1
+MANY = 16  # mounts; they run twice as long, because each gets only a small share of the time
 BLOCK = 4096
 ARCHIVE_FILES = 200
 
 
 @cache
 def archive():
-    """A tar archive of 200 files in 10 directories, with the sizes that `untar` uses."""
-    random, packed = Random(4), io.BytesIO()
-    with tarfile.open(fileobj=packed, mode="w") as tar:
-        for i in range(ARCHIVE_FILES):
-            data = random.randbytes(512 << random.randrange(6))
-            member = tarfile.TarInfo(f"d{i // 20}/f{i}")
-            member.size, member.mode, member.mtime = len(data), 0o644, 1_700_000_000
-            tar.addfile(member, io.BytesIO(data))
-    return packed.getvalue()
+    """The members of a tar archive of 200 files in 10 directories, with the sizes of `untar`."""
+    random, members = Random(4), []
+    for i in range(ARCHIVE_FILES):
+        data = random.randbytes(tarfile.BLOCKSIZE << random.randrange(6))
+        member = tarfile.TarInfo(f"d{i // 20}/f{i}")
+        member.size, member.mode, member.mtime = len(data), 0o644, 1_700_000_000
+        members.append(member.tobuf() + data)
+    return members
 
 
-def extract(where):
+def extract(where, end=math.inf):
+    """Extract the archive, which ends early at the time `end`. Return the number of files."""
     where.mkdir()
-    subprocess.run(["tar", "-x", "-C", where], input=archive(), check=True)
+    done = 0
+    with subprocess.Popen(["tar", "-x", "-C", where], stdin=subprocess.PIPE) as tar:
+        while done < ARCHIVE_FILES and time.monotonic() < end:
+            tar.stdin.write(archive()[done])
+            done += 1
+        tar.stdin.write(bytes(2 * tarfile.BLOCKSIZE))
+    if tar.returncode:
+        raise subprocess.CalledProcessError(tar.returncode, tar.args)
+    return done
 
 
 def sync_directory(where):
@@ -76,8 +85,7 @@ def untar_own(root, number, end):
     where, done = root / str(number), 0
     where.mkdir()
     while time.monotonic() < end:
-        extract(where / str(done))
-        done += ARCHIVE_FILES
+        done += extract(where / str(done), end)
     sync_directory(where)
     return done
 
@@ -103,14 +111,46 @@ def fsync_shared(root, number, end):
     return append_to(root / f"log{number}", end)
 
 
-def plant_tree(root):
-    for copy in range(5):
+def make_maildir(root, _scale):
+    for name in ("tmp", "new"):
+        (root / name).mkdir()
+    sync_directory(root)
+
+
+def mail(name):
+    """The incompressible content of the message with this name."""
+    return Random(name).randbytes(BLOCK)
+
+
+def maildir(root, number, end):
+    """All mounts deliver to one maildir: create in tmp, write 4 KiB, fsync, close, rename into new."""
+    done = 0
+    while time.monotonic() < end:
+        name = f"{number}-{done}"
+        descriptor = os.open(f"{root}/tmp/{name}", os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
+        os.write(descriptor, mail(name))
+        os.fsync(descriptor)
+        os.close(descriptor)
+        os.rename(f"{root}/tmp/{name}", f"{root}/new/{name}")
+        done += 1
+    sync_directory(root / "new")
+    return done
+
+
+def count_delivered(root):
+    """The messages in new that have the right content and are no longer in tmp."""
+    names = set(os.listdir(root / "new")) - set(os.listdir(root / "tmp"))
+    return sum((root / "new" / name).read_bytes() == mail(name) for name in names)
+
+
+def plant_tree(root, scale):
+    for copy in range(math.ceil(5 * scale)):
         extract(root / str(copy))
     sync_directory(root)
 
 
-def read_once(root, *_):
-    """Each mount reads a tree of 1,000 files once. The kernel's caches start empty.
+def read_once(root, _, end):
+    """Each mount reads a tree of 1,000 files (at scale 1) once. The kernel's caches start empty.
 
     Like an interpreter that imports a module, it looks for an absent name before each file.
     """
@@ -121,15 +161,17 @@ def read_once(root, *_):
             with open(f"{directory}/{name}", "rb", buffering=0) as file:
                 assert len(file.read(1 << 16)) >= 512
             done += 1
-    assert done == 5 * ARCHIVE_FILES, done
+            if time.monotonic() >= end:
+                return done
+    assert done == len(os.listdir(root)) * ARCHIVE_FILES > 0, done
     return done
 
 
-def read_again(root, _, end):
+def read_again(root, number, end):
     """Each mount reads the tree of `read_once` again and again."""
     done = 0
     while time.monotonic() < end:
-        done += read_once(root)
+        done += read_once(root, number, end)
     return done
 
 
@@ -148,7 +190,7 @@ class SharedWorkload(NamedTuple):
     mounts: int
     unit: str
     count: Callable[[Path], int] | None = None
-    prepare: Callable[[Path], None] | None = None
+    prepare: Callable[[Path, float], None] | None = None
 
     @property
     def name(self):
@@ -167,8 +209,11 @@ WORKLOADS = [
         )
         for mounts in (2, 4)
     ),
+    SharedWorkload(maildir, 4, "files/s", count_delivered, make_maildir),
     SharedWorkload(read_once, 4, "files/s", prepare=plant_tree),
     SharedWorkload(read_again, 4, "files/s", prepare=plant_tree),
+    SharedWorkload(create_own, MANY, "files/s", count_files),
+    SharedWorkload(create_shared, MANY, "files/s", count_files),
 ]
 
 
@@ -196,16 +241,18 @@ def measure(workload, system, mounts, run, scale):
     roots = [mount / f"{workload.name}-{run}" for mount in mounts[: workload.mounts]]
     roots[0].mkdir()
     if workload.prepare:
-        workload.prepare(roots[0])
+        workload.prepare(roots[0], scale)
     for root in roots:
         wait_until(root.exists, what=f"{root} appears")
     archive()  # built once, before the processes fork
     drop_caches()
     pids, requests = system.pids(), system.requests()
     with ProcessPoolExecutor(len(roots), multiprocessing.get_context("fork")) as pool:
-        cpu, start = cpu_seconds(pids), time.monotonic() + 0.5
+        pool.submit(int).result()  # the first job forks all processes
+        cpu, start = cpu_seconds(pids), time.monotonic() + 0.02 * len(roots)
+        end = start + SECONDS * scale * (2 if workload.mounts == MANY else 1)
         jobs = [
-            pool.submit(work_from, start, workload.work, root, number, start + SECONDS * scale)
+            pool.submit(work_from, start, workload.work, root, number, end)
             for number, root in enumerate(roots)
         ]
         counts, ends = zip(*(job.result() for job in jobs), strict=True)

@@ -7,12 +7,14 @@ run on 127.0.0.0/8, so `isolate` gives the loopback device of a private network 
 import contextlib
 import ctypes
 import os
+import re
 import shlex
 import shutil
 import signal
 import subprocess
 import sys
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 
 from overload import counters
 
@@ -88,11 +90,16 @@ class ComparedSystem:
         return Counter()
 
     def mount(self, *, read_only=False):
-        where = self.base / f"mount{len(self.mounts)}"
-        where.mkdir()
-        self.mounts.append(where)
-        shell(self.mount_command(where, read_only=read_only))
-        return where
+        return self.mount_many(1, read_only=read_only)[0]
+
+    def mount_many(self, count, *, read_only=False):
+        new = [self.base / f"mount{len(self.mounts) + i}" for i in range(count)]
+        for where in new:
+            where.mkdir()
+        self.mounts += new
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(shell, (self.mount_command(where, read_only=read_only) for where in new)))
+        return new
 
     def umount(self, where):
         shell(self.umount_command(where))
@@ -149,6 +156,14 @@ class Dfs(ComparedSystem):
 
     def requests(self):
         return counters(self.cluster)
+
+    def unix_connections(self):
+        """The pairs of daemons and mounts that a Unix socket connects, as process IDs."""
+        ends = re.findall(r"(\d+) +\S+ +(\d+) +users:.*?pid=(\d+)", shell("ss -Hxpn"))
+        pids = self.pids()
+        owner = {inode: int(pid) for inode, _, pid in ends if int(pid) in pids}
+        pairs = {(owner[a], owner[b]) for a, b, _ in ends if a in owner and b in owner}
+        return {(a, b) for a, b in pairs if a < b}
 
 
 class MooseFs(ComparedSystem):

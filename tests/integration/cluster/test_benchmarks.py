@@ -23,8 +23,12 @@ RESULT = r"\| readdir_1k \|.*\d"
     [
         ("kv.py --seconds 0.5 --depths 1 --no-kill", r"\| get \|.*\d"),
         (
-            "rivals.py --systems dfs --scale 0.1 --only readdir_1k,create_own_2m,read_once_4m",
-            rf"(?s){RESULT}.*\| create_own_2m \|.*\| read_once_4m \|.*\d",
+            "rivals.py --systems dfs --scale 0.1 --only readdir_1k,maildir_4m,read_once_4m",
+            r"(?s)`readdir_1k` \|.*`maildir_4m` \|.*`read_once_4m` \| files/s \| \d",
+        ),
+        (
+            "rivals.py --systems dfs --scale 0.02 --round-trip 1 --only seq_read_remount",
+            r"(?s)Round trip of 1 ms.*`seq_read_remount` \| MiB/s \| \d",
         ),
         ("dispersed.py --systems dfs --scale 0.02 --runs 1", r"per byte \| 1\.5"),
         ("volumes.py 3 --seconds 1", r"synced write.*\d"),

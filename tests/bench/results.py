@@ -1,0 +1,142 @@
+"""The saved samples of `rivals.py`, and the Markdown tables that summarize them.
+
+A file has one JSON object per line: a row of `workload.py` or `sharing.py`, with these further keys:
+
+    series         the time at which the command began; `--resume` continues a series
+    conditions     the machine and the sizes, as text
+    systems        the names of all systems that take part in this workload
+    round_trip     the requested round trip in milliseconds, or 0
+    measured_ms    the round trip that was measured just after the turn
+    elapsed_s      the seconds from the start of the command to the end of the turn
+"""
+
+import json
+from collections import defaultdict
+from statistics import median
+
+from compare import SLOW_IS_BIG
+from turns import advantage
+
+RIVALS = ("GlusterFS", "MooseFS")
+
+
+def load(path):
+    with open(path) as file:
+        return [json.loads(line) for line in file]
+
+
+def failed(row):
+    return not row.get("rate") or "corrupt" in row
+
+
+def latest_rounds(rows):
+    """{workload: [{system: row} for each round]}, from the last series that completed a round of it.
+
+    Samples that were not taken in turns cannot be compared.  The result therefore has no round that
+    lacks a system, and never combines two series for one workload.
+    """
+    begun, complete = defaultdict(dict), defaultdict(dict)
+    for row in rows:
+        key = row["series"], row["w"], row["run"]
+        if row["peer"] in begun[key]:  # `--resume` has begun this round again
+            del begun[key]
+        begun[key][row["peer"]] = row
+        if begun[key].keys() == set(row["systems"]):
+            complete[row["series"], row["w"]][row["run"]] = begun.pop(key)
+    return {name: list(complete[series, name].values()) for series, name in sorted(complete)}
+
+
+def figure(value):
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+
+
+def with_range(values, text=figure):
+    """The median of the values, and their range if there are several."""
+    spread = f" ({text(min(values))} to {text(max(values))})" if len(values) > 1 else ""
+    return text(median(values)) + spread
+
+
+def ratios(workload, rounds):
+    """The ratio of each round between dfs and the rival against which its median ratio is lowest."""
+    rivals = [name for name in RIVALS if {name, "dfs"} <= rounds[0].keys()]
+    if not rivals or any(failed(each[name]) for each in rounds for name in (*rivals, "dfs")):
+        return []
+    against = [
+        [advantage(workload, each["dfs"]["rate"], each[name]["rate"]) for each in rounds]
+        for name in rivals
+    ]
+    return min(against, key=median)
+
+
+def cpu_ms(row):
+    """Milliseconds for one operation; for the whole workload if it does not count operations."""
+    return 1000 * row["daemon_cpu_s"] / (row["rate"] * row["secs"] if "secs" in row else 1)
+
+
+def cell(rounds, name, value):
+    if name not in rounds[0]:
+        return ""
+    rows = [each[name] for each in rounds]
+    return "failed" if any(map(failed, rows)) else with_range([value(row) for row in rows])
+
+
+def samples(rounds):
+    return [row for each in rounds for row in each.values()]
+
+
+def markdown(head, lines):
+    head, *lines = (f"| {' | '.join(line)} |" for line in (head, *lines))
+    return "\n".join([head, "|---" * (head.count("|") - 1) + "|", *lines])
+
+
+def systems_of(found):
+    return list(
+        dict.fromkeys(n for rounds in found.values() for n in samples(rounds)[0]["systems"])
+    )
+
+
+def rate_table(found):
+    names, lines = systems_of(found), []
+    for workload, rounds in found.items():
+        unit = next((row["unit"] for row in samples(rounds) if "unit" in row), "")
+        unit += " (lower is better)" * (workload in SLOW_IS_BIG)
+        rates = [cell(rounds, name, lambda row: row["rate"]) for name in names]
+        ratio = with_range(each, "{:.2f}".format) if (each := ratios(workload, rounds)) else ""
+        lines.append([f"`{workload}`", unit, *rates, ratio])
+    return markdown(["Workload", "Unit", *names, "Ratio"], lines)
+
+
+def cpu_table(found):
+    names = [name for name in systems_of(found) if name != "local"]
+    lines = [[f"`{w}`", *(cell(found[w], name, cpu_ms) for name in names)] for w in found]
+    return markdown(["CPU ms per operation", *names], lines)
+
+
+def captions(found):
+    """Say how the workloads were measured, and name those that differ from the majority."""
+    kinds = defaultdict(list)
+    for workload, rounds in found.items():
+        kinds[f"{samples(rounds)[0]['conditions']}; {len(rounds)} round(s)."].append(workload)
+    usual, *others = sorted(kinds, key=lambda kind: -len(kinds[kind]))
+    return [usual, *(f"For {', '.join(kinds[kind])}: {kind}" for kind in others)]
+
+
+def report(rows, tables):
+    """The text for all rows, with a section for each round trip.  `tables` are lists of workloads."""
+    parts = []
+    for round_trip in sorted({row["round_trip"] for row in rows}):
+        latest = latest_rounds(row for row in rows if row["round_trip"] == round_trip)
+        selected = [{name: latest[name] for name in table if name in latest} for table in tables]
+        found = {name: rounds for table in selected for name, rounds in table.items()}
+        if not found:
+            continue
+        used = [row for rounds in found.values() for row in samples(rounds)]
+        parts += [
+            f"## Round trip of {round_trip:g} ms" if round_trip else "## No network delay",
+            *captions(found),
+            f"Measured round trip: {with_range([row['measured_ms'] for row in used])} ms.",
+            *(rate_table(table) for table in selected if table),
+            cpu_table(found),
+            *(f"Failed: {row}" for row in used if failed(row)),
+        ]
+    return "\n\n".join(parts)

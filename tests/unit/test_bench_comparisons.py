@@ -1,0 +1,111 @@
+"""The order of turns, the statistics and the checks of the benchmarks that compare systems."""
+
+import importlib
+import itertools
+import os
+import types
+from pathlib import Path
+
+import pytest
+
+NAMES = ["GlusterFS", "MooseFS", "dfs"]
+
+
+@pytest.fixture
+def bench(monkeypatch):
+    monkeypatch.syspath_prepend(Path(__file__).parents[1] / "bench")
+    names = "results", "rivals", "sharing", "turns"
+    return types.SimpleNamespace(**{name: importlib.import_module(name) for name in names})
+
+
+def saved(workload, *rounds, series=1, round_trip=0):
+    """The rows of a workload. Each round has the rates of the first systems of `NAMES`."""
+    common = {"w": workload, "unit": "u", "daemon_cpu_s": 1, "systems": NAMES, "conditions": "c"}
+    common |= {"series": series, "round_trip": round_trip, "measured_ms": round_trip}
+    return [
+        common | {"run": run, "peer": name, "rate": rate}
+        for run, rates in enumerate(rounds)
+        for name, rate in zip(NAMES, rates, strict=False)
+    ]
+
+
+def test_three_rounds_give_each_system_each_position_after_the_local_disk(bench):
+    turns = list(bench.rivals.schedule({"a": ["a"], "b": ["b"]}, ["local", *NAMES], 3, set()))
+    orders = [tuple(name for _, _, name in turns[i : i + 4]) for i in range(0, len(turns), 4)]
+    assert sorted(orders) == [("local", *order) for order in itertools.permutations(NAMES)]
+    for of_one_step in orders[::2], orders[1::2]:
+        for position in 1, 2, 3:
+            assert sorted(order[position] for order in of_one_step) == NAMES
+
+
+def test_resuming_repeats_only_the_rounds_that_lack_a_workload(bench):
+    done = {("a", 0), ("b", 0), ("a", 1)}
+    steps = {"a,b": ["a", "b"], "unwanted": []}
+    assert list(bench.rivals.schedule(steps, ["dfs"], 2, done)) == [(1, "a,b", "dfs")]
+
+
+def test_the_groups_have_every_workload_once_in_the_order_of_execution(bench):
+    groups, order = [group.split(",") for group in bench.rivals.GROUPS], bench.rivals.SINGLE
+    assert sorted(itertools.chain(*groups)) == sorted(order)
+    assert groups == [sorted(group, key=order.index) for group in groups]
+    assert bench.rivals.needed("untar,cp_r,rm_rf", {"cp_r"}) == ["untar", "cp_r"]
+
+
+def test_a_machine_that_slows_down_between_two_turns_favours_no_version(bench, capsys):
+    this, other = ([(140, 1)] * fast + [(100, 1)] * (21 - fast) for fast in (11, 10))
+    bench.turns.show({("w", "u"): {"this": this, "other": other}}, "this", "other")
+    assert "| 140 | 100 | 1.02 (0.98 to 1.05) |" in capsys.readouterr().out
+
+
+def test_a_real_difference_lies_outside_the_confidence_interval(bench):
+    assert bench.turns.mean_ratio([1, 2, 2, 2, 4]) == "2.00 (1.09 to 3.67)"
+    assert bench.turns.mean_ratio([1, 4]) == "2.00"
+
+
+def test_a_table_has_medians_with_ranges_and_divides_within_each_round(bench):
+    rows = saved("w", (5, 14, 14), (6, 10, 14), (1, 10, 10))
+    line = "| `w` | u | 5 (1 to 6) | 10 (10 to 14) | 14 (10 to 14) | 1.00 (1.00 to 1.40) |"
+    assert line in bench.results.report(rows, [["w"]])
+
+
+def test_the_better_rival_at_a_duration_is_the_one_with_the_lower_figure(bench):
+    assert "| 6 | 9 | 3 | 2.00 |" in bench.results.report(saved("git", (6, 9, 3)), [["git"]])
+
+
+def test_a_failed_sample_is_shown_and_gives_no_ratio(bench):
+    rows = saved("w", (1, 2, 3), (1, None, 3))
+    assert "| failed | 3 (3 to 3) |  |" in bench.results.report(rows, [["w"]])
+
+
+def test_a_later_series_replaces_only_the_rows_of_which_it_completed_a_round(bench):
+    rows = saved("a", (1, 1, 1), (1, 1, 1)) + saved("b", (1, 2, 3))
+    rows += saved("a", (4, 5, 10), (9, 9), series=2) + saved("b", (9,), series=2)
+    rows += saved("b", (7, 7, 7), series=3, round_trip=1)
+    near, far = bench.results.report(rows, [["a", "b"]]).split("## Round trip of 1 ms")
+    assert "| `a` | u | 4 | 5 | 10 | 2.00 |\n| `b` | u | 1 | 2 | 3 | 1.50 |" in near
+    assert "| `b` | u | 7 | 7 | 7 | 1.00 |" in far
+
+
+def test_a_resumed_round_uses_no_sample_from_before_the_interruption(bench):
+    rows = saved("w", (9, 9)) + saved("w", (1, 2, 3))
+    assert "| 1 | 2 | 3 | 1.50 |" in bench.results.report(rows, [["w"]])
+
+
+@pytest.fixture
+def sharing(bench, monkeypatch):
+    """The module `sharing` with a clock that advances by one second whenever it is read."""
+    clock = types.SimpleNamespace(monotonic=itertools.count().__next__)
+    monkeypatch.setattr(bench.sharing, "time", clock)
+    return bench.sharing
+
+
+def test_damaged_and_half_renamed_messages_do_not_count_as_delivered(sharing, tmp_path):
+    sharing.make_maildir(tmp_path, 1)
+    assert sharing.maildir(tmp_path, 0, 3) == sharing.count_delivered(tmp_path) == 3
+    (tmp_path / "new/0-0").write_bytes(sharing.mail("0-1"))
+    os.link(tmp_path / "new/0-1", tmp_path / "tmp/0-1")
+    assert sharing.count_delivered(tmp_path) == 1
+
+
+def test_an_extraction_ends_at_its_deadline_and_counts_its_files(sharing, tmp_path):
+    assert sharing.extract(tmp_path / "tree", 25) == sharing.count_files(tmp_path) == 25
