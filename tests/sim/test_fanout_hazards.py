@@ -221,6 +221,9 @@ async def conflict_copy_in_a_directory_that_was_never_listed():
     async with two_directories() as (world, a, _b, first, second):
         await lease(first, a)
         ino = await write_file(first, a, b"file", b"old")
+        await first.session.commit_pending()
+        await first.mknod(a, b"unrelated", 0o644)
+        await first.session.commit_pending()
         await rewrite(first, ino, second)
         await give_back(first, a)
         await lease(second, a)
