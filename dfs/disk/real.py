@@ -428,7 +428,7 @@ class RealDisk:
                 await trio.lowlevel.cancel_shielded_checkpoint()
             self._timed(fdatasync)
         else:
-            await self._pool.run(self._timed, fdatasync)
+            await self._pool.run(self._timed, fdatasync, lead=True)
 
     def sync_nowait(self, fdatasync: Callable[[], None]) -> bool:
         """See `Disk.sync_nowait`."""

@@ -6,7 +6,6 @@ have to wait for the GIL after each.
 
 import socket
 import ssl
-import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
@@ -21,8 +20,6 @@ INLINE = 1 << 20  # a shorter queue is sent by the event loop, because a thread 
 # Bytes that a thread encrypts at a time. Each piece takes the GIL twice, but OpenSSL keeps a buffer
 # of this size for each connection.
 _PIECE = 512 << 10
-_OVERDUE = 0.02  # seconds of a job after which, each time, the event loop offers it the GIL
-_OFFER = 0.0002  # seconds for the thread to wake up and take it
 
 
 # An OpenSSL connection must not be used by two threads at once, even in opposite directions. The
@@ -89,12 +86,10 @@ class BulkTlsChannel(TlsChannel):
             await trio.lowlevel.wait_writable(self.sock)
         async with self._turn:
             self._lent = True
-            trio.lowlevel.spawn_system_task(_offer_gil, offers := trio.CancelScope())
             try:
                 queue.sent(await self._threads.run(self._send_until_full, queue.batch()))
             finally:
                 self._lent = False
-                offers.cancel()
 
     def _send_until_full(self, batch: list[Buffer]) -> int:
         """A thread's job. Return how many bytes of `batch` have been sent or are in `_rest`."""
@@ -112,18 +107,6 @@ class BulkTlsChannel(TlsChannel):
                 # An empty view would keep the ciphertext in memory.
                 self._rest = memoryview(self._rest)[self.sock.send(self._rest) :] or b""
         return not self._rest
-
-
-async def _offer_gil(scope: trio.CancelScope) -> None:
-    """Keep a saturated event loop from starving a thread, until `scope` is cancelled.
-
-    CPython forces a switch only after 5 ms without a release. A busy loop releases the GIL at each
-    poll, and may always have it back before a thread on another core has woken up.
-    """
-    with scope:
-        while True:
-            await trio.sleep(_OVERDUE)
-            time.sleep(_OFFER)  # noqa: ASYNC251 - the loop itself must pause
 
 
 def _pieces(buffers: list[Buffer]) -> Iterator[list[memoryview]]:

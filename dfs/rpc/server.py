@@ -469,7 +469,7 @@ class _ServerConnection:
         if isinstance(answer, Exception):
             self._refuse(wants_reply, stream, priority, method, answer)
         elif wants_reply:
-            self._reply(stream, priority, method, answer)
+            self._reply(stream, priority, method, answer, at_once=self._tasks == 1)
         self._tasks -= 1
         self._uncharge(charge)
         if (latency := self._server.latencies.get(method)) is not None:

@@ -321,7 +321,7 @@ class Channel:
             raise EOFError
         # After a few small messages the socket is nearly always empty: trying again right away
         # would cost a system call and an exception.  Bulk keeps coming.
-        self._drained = n < SMALL_RECEIVE
+        self._drained = n < _LARGE
         return n
 
     async def _wait(self, wanted: int) -> None:

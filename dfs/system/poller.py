@@ -10,8 +10,10 @@ The leader falls back to waiting in trio when:
 
 - a task can run, a deadline is reached, or the leader is cancelled;
 - only trio's descriptor is ready, because of another socket, a finished thread or a signal;
-- trio's descriptor was ready `STREAK` times in a row together with others. It may only signal the
-  followers, which also wait in trio, but busy connections must not starve the rest.
+- trio's descriptor was ready `STREAK` times in a row together with others, and still is. It may
+  only signal the followers, which also wait in trio, but busy connections must not starve the rest.
+
+A task that waits for a callback or a thread, and has no descriptor, leads with `lead_until`.
 
 This is only an optimisation, which daemons and mounts turn on with `Poller.enable`. It needs the
 real clock, a thread that runs only trio, and three private attributes of trio. If those attributes
@@ -19,7 +21,9 @@ are missing, the poller logs a warning and stays off.
 """
 
 import logging
+import os
 import select
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -28,7 +32,7 @@ from trio.lowlevel import RunVar, Task, current_task, enable_ki_protection, wait
 
 log = logging.getLogger(__name__)
 
-WATCHED = 4  # descriptors that a leader waits for: poll(2) pays for each, every time
+WATCHED = 16  # descriptors that a leader waits for: poll(2) pays for each, every time
 STREAK = 4
 _MAX_TIMEOUT = 3600.0  # seconds of one poll
 
@@ -73,6 +77,8 @@ class Poller:
         self._watched: dict[int, _Reader | None] = {}  # oldest first; None: only its task reads it
         self._runnable: set[Task] = set()
         self._epoll = -1  # trio's, once enabled
+        self._trio = select.poll()  # for `_epoll` alone
+        self._interrupts = -1  # an eventfd, once enabled
         self._next_deadline: Callable[[], float]
         self._now = trio.lowlevel.current_clock().current_time
         self._streak = 0
@@ -92,7 +98,27 @@ class Poller:
         for _ in range(2):  # tasks scheduled before the instrument run in this pass or the next
             await trio.lowlevel.checkpoint()
         self._poll.register(epoll, select.POLLIN)
+        self._trio.register(epoll, select.POLLIN)
+        self._interrupts = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        weakref.finalize(self, os.close, self._interrupts).atexit = False
+        self._poll.register(self._interrupts, select.POLLIN)
         self._epoll = epoll
+
+    @property
+    def can_lead(self) -> bool:
+        """Whether the poller is enabled and no other task can run."""
+        return self._epoll >= 0 and not self._runnable
+
+    def lead_until(self, done: Callable[[], bool]) -> bool:
+        """Serve the readers until `done()`; return False if the caller must wait in trio instead.
+
+        Callbacks run meanwhile, so the caller must treat this like an await.
+        """
+        return self._epoll >= 0 and self._serve_followers(-1, done)
+
+    def interrupt(self) -> None:
+        """Make `lead_until` check its condition. Any thread may call this, once enabled."""
+        os.eventfd_write(self._interrupts, 1)
 
     async def wait_readable(self, fd: int) -> None:
         """Like trio's `wait_readable`, but yield only if another task can run."""
@@ -116,22 +142,32 @@ class Poller:
         if reader.error is not None:
             raise reader.error
 
-    @enable_ki_protection
     def _lead(self, fd: int, mine: _Reader | None) -> bool:
         """Serve other readers until `fd` is readable; return False if trio must run first."""
-        epoll, watched, runnable = self._epoll, self._watched, self._runnable
-        if epoll < 0:
+        watched = self._watched
+        if self._epoll < 0:
             return False
         if fd not in watched:
             if len(watched) == WATCHED:
                 self._forget(next(iter(watched)))
             self._poll.register(fd, select.POLLIN)
         watched[fd] = mine
+        return self._serve_followers(fd, None)
+
+    @enable_ki_protection
+    def _serve_followers(self, fd: int, done: Callable[[], bool] | None) -> bool:
+        epoll, watched, runnable = self._epoll, self._watched, self._runnable
         status = current_task()._cancel_status
-        while not (runnable or status.effectively_cancelled) and self._streak < STREAK:
+        while not (runnable or status.effectively_cancelled):
+            if self._streak >= STREAK:
+                if self._trio.poll(0):
+                    break
+                self._streak = 0
             left = self._next_deadline() - self._now()
             if left <= 0:
                 break
+            if done is not None and done():
+                left = 0  # It still polls, so that a busy caller cannot starve the others.
             readable = served = False
             streak = 0
             for ready, _ in self._poll.poll(1000 * min(left, _MAX_TIMEOUT)):
@@ -139,12 +175,17 @@ class Poller:
                     readable = True
                 elif ready == epoll:
                     streak = self._streak + 1
+                elif ready == self._interrupts:
+                    os.eventfd_read(ready)
+                    served = True
                 elif (reader := watched[ready]) is None:
                     self._forget(ready)  # it may be closed, or its task busy
                 elif not runnable:  # else this one may have been cancelled just now
                     reader.step()
                     served = True
             self._streak = streak
+            if done is not None and (served or not streak):
+                readable = done()
             if readable and not status.effectively_cancelled:
                 return True
             if not served:

@@ -13,9 +13,42 @@ from typing import Any, TypeVar
 
 import outcome
 import trio
+from trio.lowlevel import Task, TrioToken
+
+from dfs.system.gil import offering_gil
+from dfs.system.poller import Poller, current_poller
 
 T = TypeVar("T")
-_Job = tuple[trio.lowlevel.TrioToken, trio.lowlevel.Task, Callable[..., Any], tuple[Any, ...]]
+
+
+class _Handover:
+    """The direct way from a thread to a caller that leads the poller.
+
+    The first side to acquire `decided` wins: either the thread has left its `result`, or the caller
+    has stopped leading and needs to be rescheduled.
+    """
+
+    __slots__ = ("decided", "poller", "result")
+
+    def __init__(self, poller: Poller) -> None:
+        self.poller = poller
+        self.decided = threading.Lock()
+        self.result: outcome.Outcome[Any]
+
+    def offer(self, result: outcome.Outcome[Any]) -> bool:
+        """Pass the result from the thread; return False if the caller no longer leads."""
+        self.result = result
+        if taken := self.decided.acquire(blocking=False):
+            self.poller.interrupt()
+        return taken
+
+    def wait(self) -> bool:
+        """Lead for as long as possible; return whether the result has arrived."""
+        self.poller.lead_until(self.decided.locked)
+        return not self.decided.acquire(blocking=False)
+
+
+_Job = tuple[TrioToken, Task, Callable[..., Any], tuple[Any, ...], _Handover | None]
 
 
 class ThreadPool:
@@ -30,18 +63,19 @@ class ThreadPool:
         self._size = size
         self._name = name
         self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
-        self._done: deque[tuple[trio.lowlevel.Task, outcome.Outcome[Any]]] = deque()
+        self._done: deque[tuple[Task, outcome.Outcome[Any]]] = deque()
         self._woken = False
         self._threads: list[threading.Thread] = []
         self._busy = 0  # jobs queued or running
         self._runs = 0
         self._wakeups = 0
 
-    async def run(self, fn: Callable[..., T], *args: Any) -> T:
+    async def run(self, fn: Callable[..., T], *args: Any, lead: bool = False) -> T:
         """Run `fn(*args)` on a thread; raises what it raises.
 
         Cancellation waits until the function has ended and then does not hide its result, so a
-        caller always knows whether it happened.
+        caller always knows whether it happened. With `lead`, the caller waits as the leader of
+        `dfs.system.poller`. That saves two scheduler passes, but the call may then never yield.
         """
         if self._size == 0:
             return fn(*args)
@@ -54,20 +88,28 @@ class ThreadPool:
         self._busy += 1
         self._runs += 1
         token = trio.lowlevel.current_trio_token()
-        self._jobs.put((token, trio.lowlevel.current_task(), fn, args))
-        result: T = await trio.lowlevel.wait_task_rescheduled(_never_abort)
+        handover = _Handover(poller) if lead and (poller := current_poller()).can_lead else None
+        self._jobs.put((token, trio.lowlevel.current_task(), fn, args, handover))
+        result: T
+        if handover is not None and handover.wait():
+            self._busy -= 1
+            result = handover.result.unwrap()
+        else:
+            with offering_gil():
+                result = await trio.lowlevel.wait_task_rescheduled(_never_abort)
         return result
 
     def _work(self) -> None:
         get = self._jobs.get
         while (job := get()) is not None:
-            token, task, fn, args = job
+            token, task, fn, args, handover = job
             result = outcome.capture(fn, *args)
-            self._done.append((task, result))
-            del job, fn, args, result, task
+            if parked := handover is None or not handover.offer(result):
+                self._done.append((task, result))
+            del job, fn, args, result, task, handover
             # Append first, look second: `_collect` clears the flag before it takes results, so
             # either it still sees ours or we see the flag clear and wake the loop again.
-            if not self._woken:
+            if parked and not self._woken:
                 self._woken = True
                 token.run_sync_soon(self._collect)
 

@@ -1,7 +1,9 @@
 """The intents that a node stores, in memory and in one circular file.
 
-One frame is written at a time. On a fast disk, `append` writes it inline and replies in the same
-step. Otherwise the ring's task writes it, with all intents that have arrived meanwhile.
+One frame is written at a time. For a lone holder on a fast disk, `append` writes it inline and
+replies in the same step. Otherwise the ring's task writes it, with all intents that have arrived
+meanwhile, so that several holders share a sync. That task waits as the leader of
+`dfs.system.poller`, and thus needs no scheduler pass either.
 
 The ring cannot overflow. The live intents, and any one frame, take at most a quarter of it, and an
 intent is rewritten when it falls a quarter behind. The last frame, the frames that it needs, the
@@ -19,6 +21,7 @@ from dfs.env import Deferred, Disk, DiskFile, Reply
 from dfs.errors import Busy, Corrupt, DiskFull, NotFound, StoreFailed
 from dfs.metadata.intents import format as frames
 from dfs.metadata.leader.replay import Intent
+from dfs.system.poller import current_poller
 
 log = logging.getLogger(__name__)
 
@@ -62,6 +65,7 @@ class IntentRing:
         self._frame = self._pages[:0]  # under way
         self._fresh: list[StoredIntent] = []
         self._waiting: list[Deferred] = []
+        self._holder = b"", 0  # the volume and epoch of the newest intent
         self._idle = False  # the task waits for work
         self._work = trio.Event()
         self._failure: StoreFailed | None = None
@@ -136,7 +140,10 @@ class IntentRing:
         kept = StoredIntent(volume, intent, _NOWHERE)
         self._keep(kept)
         self._fresh.append(kept)
-        if self._idle:
+        previous, self._holder = self._holder, (volume, intent.epoch)
+        if self._idle and previous != self._holder and len(self.intents[self._holder]) > 1:
+            self._wake()  # Holders take turns, so more intents may have arrived.
+        elif self._idle:
             self._form()
             try:
                 if self._disk.sync_nowait(self._write):
@@ -224,10 +231,12 @@ class IntentRing:
 
     async def run(self) -> None:
         """Write what has gathered, until cancelled; raises `StoreFailed` when the disk failed."""
+        poller = current_poller()
         while True:
             if not self._waiting:
                 self._idle = not self._work.is_set()
-                await self._work.wait()
+                if not poller.lead_until(self._work.is_set):
+                    await self._work.wait()
             if self._failure is not None:
                 raise self._failure
             self._work = trio.Event()
@@ -242,7 +251,7 @@ class IntentRing:
     async def _write_until_done(self) -> None:
         while True:
             try:
-                return await self._disk.sync(self._write)
+                return await self._disk.sync(self._write, turn=False)
             except DiskFull as e:
                 log.warning("the intent log is waiting for free space: %s", e)
             await trio.sleep(RETRY_FULL)

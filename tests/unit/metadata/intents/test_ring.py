@@ -140,6 +140,19 @@ async def test_intents_that_arrive_during_a_slow_sync_share_a_frame():
         assert ring.frames == before + 2
 
 
+async def test_several_holders_share_a_frame_on_a_fast_disk_and_get_no_reply_before_it():
+    disk, replies = new_disk(), []
+    async with running(IntentRing.make(disk, SIZE, SALT)) as ring:
+        await await_reply(ring.append(A, intent(1)))
+        await await_reply(ring.append(B, intent(1)))
+        before = ring.frames
+        for volume in (A, B, b"c" * 16):
+            ring.append(volume, intent(2)).bind(lambda _: replies.append(ring.frames))
+        await trio.sleep(1)
+        assert replies == [before + 1] * 3
+    assert len(held(IntentRing.open(disk))) == 3
+
+
 async def test_damage_matters_only_in_frames_that_are_needed():
     disk = new_disk()
     await three_frames(disk)
