@@ -25,6 +25,7 @@ from dfs.base.buffers import PAGE, allocate_aligned
 from dfs.base.histogram import LatencyHistogram
 from dfs.env import Buffer, Disk
 from dfs.errors import Busy, ConfigError, DfsError, DiskFull, NotFound, StoreFailed
+from dfs.system.run_delay import RunDelay
 from dfs.system.threads import ThreadPool
 
 _FS_IOC_GETVERSION = 0x80087601  # linux/fs.h
@@ -274,6 +275,7 @@ class RealDisk:
         self._unproven = SYNCS  # syncs to measure before they may run inline
         self._syncs = LatencyHistogram()
         self._quick = False
+        self._run_delay = RunDelay()
         self._syncing: list[float] = []  # the start times of the syncs in progress
         weakref.finalize(self, self._pool.close)
         if not os.path.isdir(self._root):
@@ -304,6 +306,7 @@ class RealDisk:
     def close(self) -> None:
         """Stop the threads after the work they have, release the lock; fine to call twice."""
         self._pool.close()
+        self._run_delay = RunDelay()  # This closes the descriptors of the old one.
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1
@@ -421,7 +424,8 @@ class RealDisk:
         The round trip to a thread costs about 150 us of CPU time and two wake-ups, as much as a
         sync on a fast device. The sync therefore runs inline while most recent syncs were fast.
         Other tasks run first, so that their messages are sent and other nodes work in parallel. One
-        stalled sync moves syncs back to a thread until most are fast again.
+        stalled sync moves syncs back to a thread until most are fast again. Waits for a CPU do
+        not count, or a busy machine would choose the way that needs more CPU time.
         """
         if self._quick:
             if turn:
@@ -438,7 +442,7 @@ class RealDisk:
         return False
 
     def _timed(self, fdatasync: Callable[[], None]) -> None:
-        start = perf_counter()
+        start, delayed = perf_counter(), self._run_delay.seconds()
         self._syncing.append(start)
         try:
             fdatasync()
@@ -446,6 +450,8 @@ class RealDisk:
             self._syncing.remove(start)
         took = perf_counter() - start
         self._syncs.observe(took)
+        if took >= QUICK_SYNC:
+            took -= self._run_delay.seconds() - delayed
         self._slow = (self._slow << 1 | (took >= QUICK_SYNC)) & _ALL_SLOW
         self._unproven = SYNCS - 1 if took > STALL else max(self._unproven - 1, 0)
         self._quick = not self._unproven and self._slow.bit_count() < SYNCS // 2

@@ -5,6 +5,7 @@ import threading
 import pytest
 
 from dfs.disk.real import STALL, RealDisk
+from dfs.system.run_delay import RunDelay
 
 pytestmark = pytest.mark.realtime
 
@@ -16,6 +17,7 @@ _now = [0.0]
 def medium_time(monkeypatch):
     """A sync takes as long as the test says, however busy the machine is."""
     monkeypatch.setattr("dfs.disk.real.perf_counter", lambda: _now[0])
+    monkeypatch.setattr(RunDelay, "seconds", lambda _: 0.0)
 
 
 async def places(disk, seconds, count):
@@ -45,6 +47,14 @@ async def test_one_slow_sync_moves_the_next_to_a_thread(tmp_path):
     assert (await places(disk, 0, 50))[-1]
     await places(disk, 1.5 * STALL, 1)
     assert await places(disk, 1.5 * STALL, 5) == [False] * 5
+    disk.close()
+
+
+@pytest.mark.parametrize(("waiting", "inline"), [(0.99, True), (0.5, False)])
+async def test_waits_for_a_cpu_do_not_make_a_medium_slow(tmp_path, monkeypatch, waiting, inline):
+    monkeypatch.setattr(RunDelay, "seconds", lambda _: waiting * _now[0])
+    disk = RealDisk(tmp_path)
+    assert (await places(disk, 1.5 * STALL, 20))[-1] == inline
     disk.close()
 
 
