@@ -30,6 +30,7 @@ from dfs.client.data.contents import (
     ScatteredLookup,
     extents_of,
     shift_extents,
+    split_inline,
 )
 from dfs.client.data.dirty import DirtyFiles
 from dfs.client.data.file_table import FileTable
@@ -53,6 +54,10 @@ from dfs.volume.view import Txn
 log = logging.getLogger(__name__)
 
 INLINE_LEASED = 16 << 10  # inline limit under the write lease, where commits share journal entries
+# The same for a file that is synced again and again. It stays below `write_lease.LARGE`, from which
+# an operation closes its batch before a spill.
+INLINE_SYNCED = 96 << 10
+LOG_SYNCS = 2  # fsyncs after which a file counts as such
 SCAN_EVERY = 32  # under the write lease, one commit in so many checks for fragmentation
 APPEND_REST_TIMEOUT = 0.25  # seconds that a commit waits for the rest of a split append
 APPEND_LOCK_TIMEOUT = 2.0  # seconds
@@ -116,7 +121,8 @@ class FileCommitter:
             or file.orphan
             or file.lock.locked()
             or file.append_rest is not None
-            or buffer.size > (INLINE_LEASED if self._inline else 0)
+            or not self._inline
+            or (buffer.size > INLINE_LEASED and not self._is_log_write(file))
             or buffer.has_uploads
         ):
             return False
@@ -133,6 +139,18 @@ class FileCommitter:
         self._finish(file, segments, 0.0, *done[0])
         self._dirty.recorder.data_committed(file.ino, position)
         return True
+
+    def _is_log_write(self, file: OpenFile) -> bool:
+        """Whether a larger write should go into an intent, and later share a chunk with others.
+
+        That saves an upload and its syncs. A writer that outruns `dfs.client.data.spill`, or has no
+        witnesses, uploads its own chunks, because its data would otherwise reach the journal.
+        """
+        return (
+            file.sync_count >= LOG_SYNCS
+            and file.buffer.size <= INLINE_SYNCED
+            and self._session.intent_log_has_room
+        )
 
     async def commit_inode(self, ino: int) -> None:
         """Commit the inode's writes, if any, so that they cannot undo the change that follows."""
@@ -286,6 +304,8 @@ class FileCommitter:
         """
         ino, mtime, start = file.ino, file.mtime, file.append_start if last else -1
         new = extents_of(segments)
+        if leased and buffer.size > INLINE_LEASED:
+            new = split_inline(new, INLINE_LEASED)
         before = [s for s in segments if s.start < start][-1:] if segments[0].start < start else []
         file.commit_count += 1
         scan = not leased or file.commit_count % SCAN_EVERY == 0

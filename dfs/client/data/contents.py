@@ -138,6 +138,8 @@ class FileContents:
                 fragmented = fragmented or crowded
             elif start >= inode.size and (not all_inline or end - start >= INLINE):
                 old = []  # an append that will not be merged needs no lookup
+            elif _replace_pages(txn, ino, run):
+                continue
             else:
                 old = find_extents(txn, ino, start, end + 1)
             if gaps:
@@ -262,6 +264,16 @@ class FileContents:
             drop_capabilities(txn, ino, inode)
         patch_inode(txn, ino, *changes)
         self._namespace.charge(txn, size - inode.size, 0, admitted=admitted)
+
+
+def _replace_pages(txn: Txn, ino: int, run: Sequence[extents.Extent]) -> bool:
+    """Write the extents if each has the exact range of an old one, as a database's pages do."""
+    for extent in run:
+        old = txn.view.get(items.extent_key(ino, extent.offset))
+        if old is None or items.decode_extent(old)[0] != extent.length:
+            return False
+    txn.extend([extent.put(ino) for extent in run])
+    return True
 
 
 def _punch(txn: Txn, ino: int, old: Sequence[extents.Extent], start: int, end: int) -> None:
@@ -421,6 +433,11 @@ def extent_of(s: DirtySegment) -> extents.Extent:
     if isinstance(s.source, ChunkUpload):
         return extents.in_chunk(s.start, s.length, s.source.chunk_id, s.at, s.source.length)
     return extents.Extent(s.start, s.length, bytes(s.source[s.at : s.at + s.length]))
+
+
+def split_inline(new: Sequence[extents.Extent], limit: int) -> list[extents.Extent]:
+    """Split inline extents into parts of at most `limit` bytes."""
+    return [e.part(at, min(at + limit, e.end)) for e in new for at in range(e.offset, e.end, limit)]
 
 
 def shift_extents(new: Sequence[extents.Extent], start: int, by: int) -> list[extents.Extent]:

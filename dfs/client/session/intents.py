@@ -15,7 +15,7 @@ from dfs.base.gc_epochs import CYCLE_BASE
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
-from dfs.client.session.write_lease import WriteLease
+from dfs.client.session.write_lease import READY_BYTES, WriteLease
 from dfs.cluster.map import METADATA
 from dfs.errors import DeadlineExceeded, DfsError, InvalidArgument
 from dfs.volume.effects import Effect
@@ -28,6 +28,7 @@ MIN_TIMEOUT, MAX_TIMEOUT = 0.02, 1.0  # seconds for a witness to reply
 TIMEOUT_FACTOR = 4  # the timeout as a multiple of the recent latency
 MIN_PAUSE, MAX_PAUSE = 0.05, 5.0  # seconds between attempts to recruit witnesses
 MAX_CHUNK_AGE = 3600 * 10**9  # ns; applies before the volume's first GC cycle
+RECOVERY = 5.0  # seconds after a rejected intent in which large writes stay out of intents
 PROBES = 4  # intents that go to all witnesses, to find the fastest
 
 
@@ -76,6 +77,7 @@ class IntentSender:
         self._now = state.clock.monotonic
         self._fall_back = fall_back
         self._timeout = MIN_TIMEOUT
+        self._failed_at = float("-inf")
         self._reset(0)
 
     def _reset(self, epoch: int) -> None:
@@ -86,6 +88,16 @@ class IntentSender:
         self._recruiting: set[int] = set()
         self._recruit_at = float("-inf")
         self._pause = MIN_PAUSE
+
+    @property
+    def has_room(self) -> bool:
+        """Whether witnesses will probably take a large intent, and its batch can still wait."""
+        return (
+            self._lease.epoch == self._epoch
+            and len(self._group.witnesses) >= self._group.needed
+            and self._lease.pending_bytes < READY_BYTES
+            and self._now() >= self._failed_at + RECOVERY
+        )
 
     def send(self, now: float) -> bool:
         """Start making all volatile operations durable; returns False if witnesses cannot."""
@@ -178,6 +190,8 @@ class IntentSender:
         elif intent.candidates < group.needed:
             if timed_out:  # Most witnesses timed out: they may be slow or far away.
                 self._timeout = min(2 * self._timeout, MAX_TIMEOUT)
+            else:
+                self._failed_at = self._now()
             self._in_flight = None
             self._fall_back()
 

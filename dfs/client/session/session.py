@@ -595,6 +595,11 @@ class Session(OldSessionNames):
         self._state.check()
         return self._committer.sync_with_callback(then)
 
+    @property
+    def intent_log_has_room(self) -> bool:
+        """Whether a `sync` of much inline data can be expected to bypass the journal."""
+        return self._committer.intents.has_room
+
     def start_sync(self) -> None:
         """Fast path: start making local changes durable, because a `sync` is expected."""
         self._committer.start_sync()

@@ -8,9 +8,10 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.data import spill
+from dfs.client.data import commits, spill
 from dfs.client.data.contents import chunks_of, scan_extents
 from dfs.client.fsck import fsck
+from dfs.client.session import intents
 from dfs.cluster.map import METADATA
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.unit.client.support import read_file
@@ -92,6 +93,55 @@ async def test_scattered_pages_go_into_small_chunks_and_survive_a_power_loss(mon
             machine.crash()
         for machine in world.machines:
             await machine.start()
+
+
+async def test_large_writes_to_a_log_need_no_upload_of_their_own_and_survive_a_power_loss():
+    size = commits.INLINE_SYNCED
+    async with writing() as (world, _, (new, *_, log)):
+        await new.sync(Random(0).randbytes(size))
+        await log.sync(Random(1).randbytes(size + 1), 0)
+        assert (await new.inline(), await log.inline()) == (0, 0)
+        await trio.sleep(1)
+        before = journal_bytes(world)
+        await log.sync(Random(2).randbytes(size))
+        assert await log.inline() == size
+        await trio.sleep(1)
+        assert await log.inline() == 0
+        assert journal_bytes(world) - before < 2000
+        await log.sync(Random(4).randbytes(size), 1000)
+        for machine in world.machines:
+            machine.crash()
+        for machine in world.machines:
+            await machine.start()
+
+
+async def test_a_log_that_outruns_its_spills_uploads_its_own_chunks(monkeypatch):
+    monkeypatch.setattr(intents, "READY_BYTES", 50_000)
+    async with writing() as (_, _, (*_, log)):
+        await trio.sleep(1)
+        for n in range(4):
+            await log.sync(Random(n).randbytes(30_000), n * 30_000)
+        assert await log.inline() == 60_000
+
+
+async def test_a_log_that_has_filled_the_intent_log_uploads_its_own_chunks():
+    size = commits.INLINE_SYNCED  # A simulated node has room for one such intent.
+    async with writing() as (_, _, (*_, log)):
+        await trio.sleep(1)
+        for n in range(8):
+            await log.sync(Random(n).randbytes(size), n * size)
+            await trio.sleep(0.05)
+        assert await log.inline() == 2 * size
+
+
+async def test_pages_that_are_rewritten_whole_or_in_part_keep_the_newest_bytes():
+    random = Random(1)
+    async with writing() as (_, fs, (table, *_)):
+        await table.sync(bytes(8 * 4096))
+        for _ in range(60):
+            size = random.choice((100, 4096, 4096, 8192))
+            await table.sync(random.randbytes(size), random.randrange(6) * 4096)
+            assert await read_file(fs, table.ino) == table.data
 
 
 async def test_files_that_are_written_together_share_no_chunk():
