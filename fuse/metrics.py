@@ -21,6 +21,18 @@ SESSION = (
         "Read and write leases that this mount holds on subtrees",
     ),
     MetricSpec(
+        "shared_leases",
+        GAUGE,
+        "mount_shared_leases",
+        "Directories that this mount shares with others under a lease",
+    ),
+    MetricSpec(
+        "claims",
+        COUNTER,
+        "mount_claims",
+        "Granted requests for names and files in shared directories",
+    ),
+    MetricSpec(
         "conflicts",
         COUNTER,
         "mount_conflicts",

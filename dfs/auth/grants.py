@@ -43,6 +43,7 @@ _READS = _OPENS | {
     "vol.follow",
     "vol.tail",
     "vol.look",
+    "vol.claim",
     "vol.omit",
     "vol.parts",
     "vol.promised",
@@ -60,7 +61,7 @@ _READS = _OPENS | {
 _CHANGES = frozenset(
     ("vol.commit", "vol.delegate", "vol.return", "vol.lead", "intent.open", "intent.log")
 )
-_WRITE_LEASE = 2  # `LeaseStep.WRITE`
+_WRITE_LEASES = (2, 4)  # `LeaseStep.WRITE` and `LeaseStep.SHARED`
 _KEYS = frozenset(("kv.get", "kv.put", "kv.scan"))
 _USER_STATUS_FIELDS = frozenset(
     [
@@ -133,7 +134,7 @@ class Grants:
             if not name:
                 return "the user has no grant for this volume"
             changes = method in _CHANGES or (method in _OPENS and args[1] != "ro")
-            changes = changes or (method == "vol.lease" and args[3] == _WRITE_LEASE)
+            changes = changes or (method == "vol.lease" and args[3] in _WRITE_LEASES)
             if changes and not writes:
                 return (
                     f"the user has a read-only grant for volume {name}: ask an operator for write"

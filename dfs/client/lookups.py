@@ -2,7 +2,8 @@
 
 Without a lease, such a read needs a request to the leader. One request serves all reads of the
 same call, such as the components of a path or the pages of a listing. The call collects the inodes
-that it has *confirmed*, and needs a further request only to enter another session's write lease.
+that it has *confirmed*, and needs a further request only to enter another session's write lease,
+or for a name in a shared directory.
 """
 
 import errno
@@ -18,26 +19,32 @@ from dfs.client.posix.namespace import Namespace
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.volume.coverage import inodes_in
+from dfs.volume.items import entry_key
 from dfs.volume.localtxn import TrackedTxn
 from dfs.volume.view import Txn
 
 T = TypeVar("T")
+UPCOMING = 2  # inode numbers that are claimed together with an absent name
 
 
 class PathWalk:
     """A block whose lookups in one volume belong to one call, and so share their requests."""
 
-    __slots__ = ("_token", "confirmed", "defers_directories")
+    __slots__ = ("_token", "confirmed", "defers_directories", "passed")
     _token: Token["PathWalk | None"]
 
-    def __init__(self, *confirmed: int, defers_directories: bool = False) -> None:
+    def __init__(
+        self, *confirmed: int, defers_directories: bool = False, passing: bool = False
+    ) -> None:
         """`confirmed` are inodes that a request has already refreshed since the call began.
 
         With `defers_directories`, the caller refreshes each directory that it finds before it uses
         the attributes. A lookup then does not wait for a session that has a lease on it.
+        `passing` is the same for shared directories only, which `passed` then collects.
         """
         self.confirmed = set(confirmed)
         self.defers_directories = defers_directories
+        self.passed: set[int] | None = set() if passing or defers_directories else None
 
     def __enter__(self) -> None:
         self._token = _walk.set(self)
@@ -76,7 +83,7 @@ class CurrentNames:
         if session.view_is_current:
             return await session.read(lambda txn: lookup(txn, parent, name))
         walk = _walk.get() or PathWalk()
-        counted = False
+        counted, looks = False, 0
         while True:
             attr, removed = None, None
             try:
@@ -90,14 +97,29 @@ class CurrentNames:
             directory = attr is not None and attr.is_dir
             if session.is_current(decisive):
                 break
-            if directory and session.fresh and session.keeps_place(decisive):
+            claims = attr is not None  # whether those on `decisive` matter
+            if directory and walk.passed is not None:
+                claims = False
+                if session.claims.is_shared(decisive):
+                    walk.passed.add(decisive)
+            elif not directory and session.claims.is_shared(parent):
+                key, ino = entry_key(parent, self._namespace.cookie(name)), attr.ino if attr else 0
+                if session.claims.holds_name(parent, key, ino):
+                    break
+                if (looks := looks + 1) == 1:
+                    upcoming = session.upcoming_inos(UPCOMING)
+                    await session.claims.look_up(parent, key, ino, upcoming, walk.confirmed)
+                    continue
+                claims &= looks == 2  # A later file was given this name after the call began.
+            above = directory and not (claims and session.claims.is_shared(decisive))
+            if above and session.fresh and session.keeps_place(decisive):
                 break  # Only its times, size and link count may be as old as a fresh view.
             if not counted:
                 session.note_unleased_read(decisive, passing=directory)
                 counted = True
             if directory and walk.defers_directories:
                 decisive = parent
-            if not await session.confirm((decisive,), walk.confirmed):
+            if not await session.confirm((decisive,), walk.confirmed, claims=claims):
                 break
         if removed is not None:
             raise removed
@@ -109,7 +131,8 @@ class CurrentNames:
         confirmed = set() if walk is None else set(walk.confirmed)
         if not session.is_current(ino):
             session.note_unleased_read(ino)
-            await session.confirm((ino,), confirmed)
+            # A mount refreshes again when the listing is read. It may only want to sync.
+            await session.confirm((ino,), confirmed, claims=not (walk and walk.defers_directories))
         await session.read(lambda txn: self._namespace.directory(txn, ino))
         return confirmed
 

@@ -58,14 +58,15 @@ async def resolve(
 
     `follow=False` does not follow a symbolic link at the end of the path.
     """
-    with PathWalk():
+    with (walk := PathWalk(passing=True)):
         attr, names = await _resolve(fs, path, follow=follow, start=start)
-        return attr if names or not attr.is_dir else await fs.lookup(attr.ino, b".")
+        current, walk.passed = names and attr.ino not in (walk.passed or ()), None
+        return attr if current or not attr.is_dir else await fs.lookup(attr.ino, b".")
 
 
 async def real_path(fs: Tree, path: bytes) -> bytes:
     """Return the path without symbolic links and `..`. Raises as `resolve` does."""
-    with PathWalk():
+    with PathWalk(passing=True):
         _, names = await _resolve(fs, path, follow=True, start=ROOT_INO)
     return b"/" + b"/".join(names)
 
@@ -105,7 +106,7 @@ async def resolve_parent(fs: FileSystem, path: bytes) -> tuple[int, bytes]:
     names = split(path)
     if not names or names[-1] in (b".", b".."):
         raise FsError(f"{path!r}: the path does not name a directory entry", errno.EINVAL)
-    with PathWalk():
+    with PathWalk(passing=True):
         above, _ = await _resolve(fs, b"/".join(names[:-1]), follow=True, start=ROOT_INO)
     if not above.is_dir:
         raise fs_error(errno.ENOTDIR, repr(path))

@@ -13,7 +13,8 @@ the same state, so no effect can fail. A PATCH does nothing if the item is absen
 not fit, and sums saturate at 64 bits.
 
 A request under a subtree lease may also contain (CHARGE, USAGE key, ((operation, bytes, inodes),
-...)). The leader turns it into a PATCH (`settle`), so it never enters the journal.
+...)). The leader turns it into a PATCH (`settle`), so it never enters the journal. The same holds
+for (CHARGE, INODE key of a shared directory, ((operation, entries, time), ...)).
 
 `apply` is the only interpreter; transactions, views and checkpoints all use it.
 """

@@ -2,7 +2,8 @@
 
 A lease covers its *root* inode and everything below it, by `Inode.parent`. A write lease overlaps
 no other lease. Read leases may overlap each other. The write lease on `/` also covers inode 0, and
-is the only kind that releases before 0.3 know. All other leases are *subtree leases*.
+is the only kind that releases before 0.3 know. All other leases are *subtree leases*. Among
+them, a *shared* lease covers only one directory and its files (`dfs.volume.sharing`).
 
 Leases change with DELEGATION and CLOSE entries (`dfs.volume.entries`), and each change increments
 the table's epoch. Older releases read the entry of a subtree lease as one that names no holder.
@@ -17,6 +18,7 @@ from dfs.volume import entries
 
 MAX_LEASES = 16  # of one session
 PARAMETER = "leases"  # holds the subtree leases in the control state of a checkpoint
+_SHARED = 2  # marks a shared lease there, in the place of `Lease.write`
 
 
 class LeaseStep(IntEnum):
@@ -26,6 +28,7 @@ class LeaseStep(IntEnum):
     READ = 1  # grants a read lease
     WRITE = 2  # grants a write lease
     INHERIT = 3  # the session gets the write leases of the predecessor that the entry closes
+    SHARED = 4  # grants a shared lease
 
 
 class LeaseNeed(IntEnum):
@@ -37,12 +40,13 @@ class LeaseNeed(IntEnum):
 
 
 class Lease(NamedTuple):
-    """One row of the table; `epoch` is that of its grant."""
+    """One row of the table; `epoch` is that of its grant. A `shared` one also has `write`."""
 
     sid: SessionId
     root: Ino
     write: bool
     epoch: int
+    shared: bool = False
 
 
 class LeaseTable:
@@ -54,15 +58,17 @@ class LeaseTable:
     """
 
     __slots__ = (
-        "by_root", "by_session", "epoch", "granted_at", "holder", "partitioned", "supported",
-        "version", "write_granted_at", "writers",
+        "by_root", "by_session", "epoch", "granted_at", "holder", "partitioned", "shared",
+        "sharers", "supported", "version", "write_granted_at", "writers",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.epoch = 0
         self.holder: SessionId = 0  # of the write lease on `/`
         self.partitioned = False  # whether subtree leases exist; never together with `holder`
-        self.by_root: dict[Ino, dict[SessionId, Lease]] = {}
+        self.by_root: dict[Ino, dict[SessionId, Lease]] = {}  # without the shared leases
+        self.shared: dict[Ino, dict[SessionId, Lease]] = {}
+        self.sharers: set[SessionId] = set()  # the holders of those
         self.by_session: dict[SessionId, dict[Ino, Lease]] = {}
         self.writers: dict[SessionId, int] = {}  # holders of write leases -> commit epoch
         self.granted_at = self.write_granted_at = 0  # no such lease was granted after these entries
@@ -97,13 +103,15 @@ class LeaseTable:
         if step == LeaseStep.RETURN:
             self._remove([row for row in self.of(sid) if row.root in roots])
             return
+        inherited = {row.root for row in self.of(closed) if row.shared}
         self._remove(self.of(closed))
         self.supported |= step != LeaseStep.INHERIT
         for root in roots:
-            self._add(seq, Lease(sid, root, step != LeaseStep.READ, self.epoch), self.epoch)
+            shared = step == LeaseStep.SHARED or root in inherited
+            self._add(seq, Lease(sid, root, step != LeaseStep.READ, self.epoch, shared), self.epoch)
 
     def _add(self, seq: int, row: Lease, commit_epoch: int) -> None:
-        self.by_root.setdefault(row.root, {})[row.sid] = row
+        (self.shared if row.shared else self.by_root).setdefault(row.root, {})[row.sid] = row
         self.by_session.setdefault(row.sid, {})[row.root] = row
         self.granted_at = seq
         if row.write:
@@ -112,10 +120,11 @@ class LeaseTable:
         self._changed()
 
     def _remove(self, rows: Iterable[Lease]) -> None:
-        for sid, root, _, _ in rows:
-            del self.by_root[root][sid], self.by_session[sid][root]
-            if not self.by_root[root]:
-                del self.by_root[root]
+        for sid, root, _, _, shared in rows:
+            index = self.shared if shared else self.by_root
+            del index[root][sid], self.by_session[sid][root]
+            if not index[root]:
+                del index[root]
             if not any(row.write for row in self.by_session[sid].values()):
                 self.writers.pop(sid, None)
             if not self.by_session[sid]:
@@ -124,12 +133,17 @@ class LeaseTable:
 
     def _changed(self) -> None:
         self.holder = self.writer_at(ROOT_INO)
-        self.partitioned = bool(self.by_root) and not self.holder
+        self.partitioned = bool(self.by_session) and not self.holder
+        self.sharers = {sid for rows in self.shared.values() for sid in rows}
         self.version += 1
 
     def of(self, sid: SessionId) -> list[Lease]:
         """The leases of a session."""
         return [*self.by_session.get(sid, {}).values()]
+
+    def at(self, root: Ino) -> dict[SessionId, Lease]:
+        """The leases of any kind with this root, by holder."""
+        return self.by_root.get(root) or self.shared.get(root, {})
 
     def writer_at(self, root: Ino) -> SessionId:
         """The session that holds a write lease with this root, or 0."""
@@ -148,7 +162,10 @@ class LeaseTable:
         if not (self.partitioned or self.supported):
             return params
         rows = [row for sid in self.by_session for row in self.of(sid)] if self.partitioned else []
-        saved = tuple((*row, self.writers.get(row.sid, 0)) for row in rows)
+        saved = tuple(
+            (sid, root, _SHARED if shared else write, epoch, self.writers.get(sid, 0))
+            for sid, root, write, epoch, shared in rows
+        )
         return {**params, PARAMETER: (seq, self.supported, saved)}
 
     def restore(self, seq: int, params: dict[str, Any], epoch: int, holder: SessionId) -> None:
@@ -158,8 +175,8 @@ class LeaseTable:
         self.granted_at = self.write_granted_at = seq
         saved_at, supported, rows = params.get(PARAMETER, (0, False, ()))
         self.supported = saved_at == seq and supported
-        for *row, commit_epoch in rows if saved_at == seq else ():
-            self._add(seq, Lease(*row), commit_epoch)
+        for sid, root, mode, granted, commit_epoch in rows if saved_at == seq else ():
+            self._add(seq, Lease(sid, root, bool(mode), granted, mode == _SHARED), commit_epoch)
 
 
 def grants_subtree(kind: int, body: tuple[Any, ...]) -> bool:

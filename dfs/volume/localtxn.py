@@ -141,6 +141,11 @@ class TrackedTxn(LocalTxn):
             k for k, value in changes.items() if k[8] == items.ORPHAN and value is not None
         ]:
             self.patch(items.inode_key(items.suffix_u64(key)), ((items.F_PARENT, SET, root),))
+        return self.detach_usage()
+
+    def detach_usage(self) -> tuple[int, int]:
+        """`detach` for a shared lease, whose orphans keep their directory."""
+        changes = self.changes
         if (after := changes.get(items.USAGE_KEY)) is None:
             return 0, 0
         before = self.view.get(items.USAGE_KEY)

@@ -27,8 +27,10 @@ MIN_DATA = 512  # bytes of extents in a shared file or directory that are worth 
 
 def is_private(sid: SessionId, effects: Sequence[Effect], table: LeaseTable) -> bool:
     """Whether a part looks like a batch under a write lease, which has only final values."""
-    return sid in table.writers and not any(
-        effect[0] == PATCH and effect[1] != items.USAGE_KEY for effect in effects
+    return (
+        sid in table.writers
+        and sid not in table.sharers
+        and not any(effect[0] == PATCH and effect[1] != items.USAGE_KEY for effect in effects)
     )
 
 

@@ -87,7 +87,9 @@ def _check(effect: Effect, system: bool, leased: bool) -> None:
                 raise InvalidArgument(f"items of this type are not deleted by range: {start!r}")
             if not start <= end <= items.group_end(prefix):
                 raise InvalidArgument(f"range leaves its group: {start!r} to {end!r}")
-        case (op, items.USAGE_KEY, tuple(charges)) if op == CHARGE and leased and charges:
+        case (op, bytes(key), tuple(charges)) if op == CHARGE and leased and charges:
+            if check_key(key) not in (items.USAGE, items.INODE):
+                raise InvalidArgument(f"items of this type are not charged: {key!r}")
             if any(type(c) is not tuple or [*map(type, c)] != [int] * 3 for c in charges):
                 raise InvalidArgument(f"a charge is three integers: {repr(charges)[:80]}")
         case _:

@@ -54,6 +54,10 @@ NONCES = ArgumentType(
 _VOLUME = ("volume", ID)
 _VOLUMES = ("volumes", many("volume ids", ID))
 _SID = ("sid", COUNT)
+_ECHO = ArgumentType(
+    "a tuple of 0, 2 or at least 4 integers",
+    lambda v: v.__class__ is tuple and len(v) not in (1, 3) and all(map(COUNT.test, v)),
+)
 _HOPS = ("hops", COUNT)  # replicas that forwarded the request
 _FROM = ("from_node", COUNT)
 _TABLE = ("table", COUNT)  # 0 KV entries, 1 blobs
@@ -506,7 +510,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
         "vol.tail": RpcMethod(
             PROGRAM,
             (_VOLUME, _SID, ("have", COUNT), ("wait", SECONDS), ("held", many("inodes", COUNT)),
-             ("echo", counts(0, 2)), ("needs", many("needs", counts(3))), _HOPS),
+             ("echo", _ECHO), ("needs", many("needs", counts(3))), _HOPS),
             "as `vol.watch`, followed by (ticket, ((root, wanted inode, need), ...))",
             "Like `vol.follow`, but it recalls no lease by itself, so the reply lacks what the holders of write leases "
             "have not committed yet. The reply waits for the `needs`, each of which is (root, wanted inode or 0, "
@@ -514,7 +518,9 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "commits what it has acknowledged. With need 1, it also returns the lease if a smaller one would do. With "
             "need 2, all holders return their leases.\n"
             "The last field of the reply lists the needs 1 and 2 of other sessions. A holder answers a new ticket with "
-            "`echo`, which is (ticket, number of its last acknowledged operation that the journal may lack, or 0). A "
+            "`echo`, which is (ticket, number of its last acknowledged operation that the journal may lack, or 0). The "
+            "holder of a shared lease appends the serial number of its last `vol.claim`, the number up to which it "
+            "releases its claims, and the numbers that it excepts. Only need 2 concerns shared leases. A "
             "reply without need 2 renews the caller's subtree leases for 12 s from the sending of the request. Errors: "
             "Busy (a holder has not answered within a second). Older nodes reply with UnknownMethod.",
             needed=7,
@@ -544,6 +550,18 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "reply ends after about 8 MiB, or before the first entry that the journal no longer has. The session gets "
             "later parts of these authors in full, until its next `vol.omit`. Older nodes reply with UnknownMethod.",
             needed=3,
+        ),
+        "vol.claim": RpcMethod(
+            PROGRAM,
+            (_VOLUME, _SID, ("have", COUNT), ("held", many("inodes", COUNT)), ("serial", COUNT),
+             ("keys", many("keys", BYTES)), ("confirm", FLAG), _HOPS),
+            "as `vol.tail`, followed by granted, and by (ballot, (member, ...)) or None",
+            "Like `vol.look`, after the sessions that have claimed one of the ENTRY or INODE `keys` have committed "
+            "what they had acknowledged. The INODE key of a shared directory stands for all claims of its holders, and "
+            "an empty key for all claims. With a `serial` above 0, the holder of a shared lease also claims the keys, "
+            "after their owners have released them. With `confirm`, the leader confirms its ballot itself. Errors: "
+            "Busy (after a second), InvalidArgument (over 1,024 keys). Older nodes reply with UnknownMethod.",
+            needed=7,
         ),
         "vol.promised": RpcMethod(
             PROGRAM,
@@ -587,7 +605,8 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (_VOLUME, _SID, ("have", COUNT), ("step", COUNT), ("roots", many("inodes", number(1))),
              ("proof", many("keys or epochs")), _HOPS),
             "(wait, seq, ((seq, entry), ...), owner)",
-            "Changes the session's subtree leases. Step 1 requests a read lease on one root, and step 2 a write lease. "
+            "Changes the session's subtree leases. Step 1 requests a read lease on one root, step 2 a write lease, "
+            "and step 4 a shared lease. "
             "`proof` then lists the INODE keys from which the client has concluded, as of entry `have`, that the lease "
             "conflicts with no other. Step 0 returns leases, and `proof` lists the epochs of their grants.\n"
             "The outcome is in the entries, which are those after `have`. `wait` is the seconds for which the session "
@@ -599,7 +618,8 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (),
             "((name, ...),)",
             "Names what this node could continue as a volume's leader. A leader grants subtree leases only if all "
-            "replicas name `subtree-leases`. Older nodes reply with UnknownMethod.",
+            "replicas name `subtree-leases`, and shared leases only if they name `shared-leases`. "
+            "Older nodes reply with UnknownMethod.",
         ),
         "vol.relay": RpcMethod(
             NODE,

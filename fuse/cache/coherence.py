@@ -158,6 +158,8 @@ class KernelCache:
         would then check the permissions against the old mode.
         """
         session = self._fs.session
+        if session.claims.is_shared(ino):
+            return True
         try:
             return is_directory(session.view, ino) and not session.keeps_place(ino)
         except Missing:

@@ -6,14 +6,19 @@ request. The LOOKUP or OPENDIR that follows belongs to the same call, and needs 
 
 The kernel holds no lock during that GETATTR. A program that waits there for a hung lease holder
 therefore delays no other.
+
+The size and times of a shared directory need a flush by its holders. A permission check uses
+neither, so the mount skips that flush when it can tell that a GETATTR serves one.
 """
 
 from dfs.base.ids import HISTORY_INO
 from dfs.client.lookups import PathWalk
 from dfs.client.session.session import Session
+from dfs.fuse.cache.permission_checks import is_permission_check
 from dfs.fuse.cache.validity import CacheValidity
 from dfs.volume.coverage import is_directory
 
+UNSHARED = 600.0  # seconds without shared leases after a caller could not be inspected
 MAX_CHECKED = 4096  # directories that are remembered; forgetting one costs a round trip
 
 
@@ -27,8 +32,11 @@ class KernelWalks:
         # protects the directory, so every reply about it is uncached and every GETATTR refreshes.
         self._checked: dict[int, int | None] = {}
 
-    async def before_attributes(self, ino: int) -> None:
-        """Prepare the answer to a GETATTR. The LOOKUP of a file has already refreshed the file."""
+    async def before_attributes(self, ino: int, thread: int | None = None) -> None:
+        """Prepare the answer to a GETATTR. The LOOKUP of a file has already refreshed the file.
+
+        `thread` is the caller, if the request may serve a permission check.
+        """
         session, validity = self._session, self._validity
         if ino >= HISTORY_INO:
             return
@@ -37,12 +45,20 @@ class KernelWalks:
             validity.expiring or await session.peek(lambda txn: is_directory(txn.view, ino))
         ):
             session.note_unleased_read(ino, passing=True)
-            await session.confirm((ino,), set())
+            await session.confirm((ino,), set(), claims=False)
             if len(self._checked) >= MAX_CHECKED:
                 self._checked.clear()
             self._checked[ino] = period
         elif validity.has_unprotected_names(ino):  # A lease below protects only its own path.
-            await session.confirm((ino,), set())
+            await session.confirm((ino,), set(), claims=False)
+        if session.claims.is_shared(ino):
+            checks = thread is not None and is_permission_check(thread)
+            if checks is None:  # A flush for each check would be slower than validated commits.
+                session.claims.stop_sharing(UNSHARED)
+            if not checks:
+                await session.confirm((ino,), set())
+        elif validity.expiring:
+            await session.claims.flush((ino,), set())
         await validity.expire_outdated(ino)
 
     def through(self, directory: int) -> PathWalk:

@@ -138,6 +138,8 @@ class Operations(binding.Operations):
         entry.entry_timeout = entry.attr_timeout = valid
         if not (valid or attr.is_dir):
             entry.attr_timeout = self.cache.validity.for_open_file(attr.ino)
+        elif attr.is_dir and self._fs.session.claims.is_shared(attr.ino):
+            entry.attr_timeout = 0.0  # The lease protects its name, but not its size and times.
         return self._fill(entry, attr)
 
     def _fill(self, entry: EntryAttributes, attr: Attr) -> EntryAttributes:
@@ -368,7 +370,7 @@ class Operations(binding.Operations):
         """GETATTR; `opened` means that it came through a handle, so the kernel will not retry."""
         try:
             if not opened:
-                await self.cache.walks.before_attributes(ino)
+                await self.cache.walks.before_attributes(ino, ctx.pid)
                 await self.cache.outdated.correct(ino, ctx)
             attr = await self.cache.replaced.attributes(ino)
         except FsError as e:

@@ -100,6 +100,8 @@ def plan(core: CoreView, request: Request) -> ControlPlan | None:
     if isinstance(request, Configure):
         if core.leases.partitioned and not request.keeps_leases:  # COMPAT(0.2)
             return ControlPlan(lease_busy(next(iter(core.leases.by_session))))
+        if core.leases.shared and not request.keeps_shared:  # COMPAT(0.3)
+            return ControlPlan(lease_busy(min(core.leases.sharers)))
         return ControlPlan((), entries.CONFIG, (request.version, request.members))
     raise TypeError(f"unknown request {type(request).__name__}")
 
@@ -114,6 +116,8 @@ def _plan_open(core: CoreView, request: Open) -> ControlPlan | None:
         return ControlPlan(lease_busy(core.leases.holder))
     if sid is not None:
         return None
+    if core.leases.shared and not entries.knows_claims(request.nonce):
+        return ControlPlan(lease_busy(min(core.leases.sharers)))
     if len(core.sessions) >= MAX_SESSIONS:
         return ControlPlan(Busy(_TOO_MANY_SESSIONS))
     body = (request.sid, request.mode, request.nonce, request.name)

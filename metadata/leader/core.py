@@ -65,6 +65,7 @@ from dfs.volume import entries, leases
 from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.effects import settle
 from dfs.volume.leases import LeaseTable
+from dfs.volume.sharing import DirectorySums
 from dfs.volume.validation import sets_limits
 
 BATCH_BYTES = 1 << 20  # of effects in one entry; a larger request has an entry to itself
@@ -97,6 +98,7 @@ class LeaderCore:
         self.tree_bytes = 0
         self.sessions: dict[SessionId, SessionRecord] = {}
         self.leases = LeaseTable()
+        self.sums = DirectorySums(self.leases)
         self.deletion: SessionRecord | None = None  # the marker session of a deleted volume
         self.batches_proposed = 0
         self.batches_chosen = 0  # number of the last proposed batch that was chosen
@@ -426,6 +428,8 @@ class LeaderCore:
                 continue
             effects = accepted_effects(request, results)
             if effects:
+                if request.sid in self.leases.sharers:
+                    effects = self.sums.settle(effects, session.no)
                 if request.epoch:
                     effects = settle(effects, session.no)
                 batch.record(1, effects)

@@ -24,6 +24,7 @@ _OF_SESSIONS = frozenset(
         "vol.follow",
         "vol.tail",
         "vol.look",
+        "vol.claim",
         "vol.omit",
         "vol.parts",
         "vol.held",

@@ -24,6 +24,7 @@ class _Grant(NamedTuple):
     previous: int  # `LeaseTable.granted_at` before this grant
     write: bool
     path: tuple[bytes, ...]
+    shared: bool
 
 
 class GrantPaths:
@@ -36,7 +37,7 @@ class GrantPaths:
 
     def record(self, seq: int, request: GrantSubtree, previous: int) -> None:
         """Record that the chosen entry `seq` grants the request."""
-        self._grants.append(_Grant(seq, previous, request.write, _path_of(request)))
+        self._grants.append(_Grant(seq, previous, request.write, _path_of(request), request.shared))
 
     def allow(self, request: GrantSubtree, granted_at: int) -> bool:
         """Whether no grant after the request's base can conflict with it.
@@ -46,6 +47,7 @@ class GrantPaths:
         newer = [*takewhile(lambda grant: grant.seq > request.base, reversed(self._grants))]
         path = _path_of(request)
         rivals = [grant for grant in newer if grant.write or request.write]
+        rivals = [grant for grant in rivals if not (grant.shared and request.shared)]
         return _are_all(newer, request.base, granted_at) and not any(
             _nested(path, grant.path) or self._has_moved(grant) for grant in rivals
         )

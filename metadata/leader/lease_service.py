@@ -9,8 +9,9 @@ from dfs.metadata.leader.deletion import session_ended
 from dfs.metadata.leader.recall import RECALL_WAIT, Access
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.requests import GrantLease, GrantSubtree, ReturnLease, ReturnSubtrees
+from dfs.metadata.leader.support import SHARED_LEASES
 from dfs.metadata.leader.term import LeaderTerm
-from dfs.metadata.leader.write_lease import BACKOFF_MIN
+from dfs.metadata.leader.write_lease import BACKOFF_MIN, all_know_claims
 from dfs.volume.leases import LeaseStep
 
 UNSUPPORTED = 10.0  # seconds until a client asks again, if a replica runs an older release
@@ -70,9 +71,8 @@ class LeaseService:
             await term.execute(ReturnSubtrees(sid, dict(zip(roots, proof, strict=True))), sid)
             _require_open(term, sid)
         else:
-            wait = await self._grant(
-                term, GrantSubtree(sid, roots[0], step == LeaseStep.WRITE, have, proof)
-            )
+            write, shared = step != LeaseStep.READ, step == LeaseStep.SHARED
+            wait = await self._grant(term, GrantSubtree(sid, roots[0], write, have, proof, shared))
         seq = term.core.seq
         # COMPAT(0.3): a return of no leases replaces a `vol.parts` that a node cannot forward.
         found = replica.entries_for(sid, have, seq) if roots else replica.entries_after(have, seq)
@@ -85,6 +85,8 @@ class LeaseService:
         members, support = self._replica.journal.members, self._replica.support
         if not (term.core.leases.supported or await support.know_subtree_leases(members)):
             return UNSUPPORTED
+        if request.shared and not await self._may_share(term):
+            return UNSUPPORTED
         if term.ended or not term.recall.may_grant_subtree(
             request.sid, request.root, write=request.write
         ):
@@ -92,13 +94,21 @@ class LeaseService:
         await term.execute(request, request.sid)
         return 0.0
 
+    async def _may_share(self, term: LeaderTerm) -> bool:
+        """COMPAT(0.3): whether all sessions and replicas know shared leases."""
+        replica = self._replica
+        return bool(term.core.leases.shared) or (
+            all_know_claims(term.core)
+            and await replica.support.know(SHARED_LEASES, replica.journal.members)
+        )
+
 
 def _check(step: int, roots: tuple[Ino, ...], proof: tuple[Any, ...]) -> None:
     if step == LeaseStep.RETURN:
         if len(proof) != len(roots) or any(type(epoch) is not int for epoch in proof):
             raise InvalidArgument("a return names the epoch of each lease")
-    elif step not in (LeaseStep.READ, LeaseStep.WRITE) or len(roots) != 1:
-        raise InvalidArgument("a request for a lease names one root, and mode 1 or 2")
+    elif step not in (LeaseStep.READ, LeaseStep.WRITE, LeaseStep.SHARED) or len(roots) != 1:
+        raise InvalidArgument("a request for a lease names one root, and mode 1, 2 or 4")
     elif any(type(key) is not bytes for key in proof):
         raise InvalidArgument("a request for a lease names the keys that it depends on as bytes")
     elif (step, roots[0]) == (LeaseStep.WRITE, ROOT_INO):

@@ -15,7 +15,7 @@ import trio
 
 from dfs.base.clock import Clock
 from dfs.base.ids import ROOT_INO, Ino, SessionId
-from dfs.errors import DfsError
+from dfs.errors import Busy, DfsError
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.notices import HolderNotices, Notice
 from dfs.metadata.leader.open_orphans import REPORT_TIMEOUT
@@ -41,6 +41,7 @@ class Access(Enum):
 
     JOURNAL = auto()  # None, because the request needs only the journal.
     CHECKED = auto()  # The write lease on `/`. The client itself respects subtree leases.
+    UNSHARED = auto()  # COMPAT(0.3): that lease, and the shared ones.
     READ = auto()  # All write leases.
     WRITE = auto()  # All leases.
 
@@ -187,6 +188,8 @@ class LeaseRecall:
         table = self._table
         if access is Access.CHECKED and not table.holder:
             return []
+        if access is Access.UNSHARED and not table.holder:
+            return [row for rows in table.shared.values() for row in rows.values()]
         holders = table.by_session if access is Access.WRITE else table.writers
         rows = (row for other in holders if other != sid for row in table.of(other))
         return [row for row in rows if row.write or access is Access.WRITE]
@@ -204,12 +207,15 @@ class LeaseRecall:
                     self.timers.pause_subtree_grants(self._clock.monotonic())
             await self._wait(deadline, blocker)
 
-    async def satisfy(self, sid: SessionId, needs: Sequence[Need], deadline: float) -> None:
+    async def satisfy(
+        self, sid: SessionId, needs: Sequence[Need], deadline: float, *, shared: bool = False
+    ) -> None:
         """Wait until the other holders of these roots have flushed or returned their leases.
 
         A flush puts everything into the journal that was acknowledged before this call. A holder
         that does not flush in time is recalled, which ends in a revocation if it is dead. Returns
-        when the term ends, and raises `Busy` at the monotonic time `deadline`.
+        when the term ends, and raises `Busy` at the monotonic time `deadline`. The holders of
+        shared leases flush only with `shared`, because readers name their claims instead.
         """
         table, notices, core = self._table, self.notices, self._core
         tickets: dict[SessionId, int] = {}  # A successor inherits its predecessor's roots.
@@ -217,10 +223,10 @@ class LeaseRecall:
         while not self._ended:
             late, blocker = self._clock.monotonic() >= deadline, 0
             for root, want, need in needs:
-                for row in [r for r in table.by_root.get(root, {}).values() if r.sid != sid]:
+                for row in [r for r in table.at(root).values() if r.sid != sid]:
                     holder = row.sid
                     if need != LeaseNeed.RECALL:
-                        if not row.write:
+                        if not row.write or (row.shared and not shared):
                             break
                         if holder in tickets and holder not in due:
                             due |= notices.answer(holder, tickets[holder])
@@ -232,8 +238,7 @@ class LeaseRecall:
                             self._recall([row], sid, want)
                     elif holder not in tickets:
                         share = (root, want) if need == LeaseNeed.SHARE else None
-                        tickets[holder] = notices.post(holder, share)
-                        self._alert(holder)
+                        tickets[holder] = self.post_ticket(holder, share)
             if not blocker:
                 return
             if late:
@@ -244,7 +249,25 @@ class LeaseRecall:
         """`satisfy`, for a flush of all subtree write leases."""
         if self._table.partitioned:
             rows = self._blocking_rows(sid, Access.READ)
-            await self.satisfy(sid, [(row.root, 0, LeaseNeed.FLUSH) for row in rows], deadline)
+            needs = [(root, 0, LeaseNeed.FLUSH) for root in dict.fromkeys(row.root for row in rows)]
+            await self.satisfy(sid, needs, deadline, shared=True)
+
+    def post_ticket(self, holder: SessionId, share: tuple[Ino, Ino] | None = None) -> int:
+        """Ask a holder to flush; see `HolderNotices.post`."""
+        ticket = self.notices.post(holder, share)
+        self._alert(holder)
+        return ticket
+
+    def recall_shared(self, holders: Iterable[SessionId], by: SessionId) -> None:
+        """Recall the shared leases of these sessions."""
+        if by not in self._succeeded:
+            self._recall([row for sid in holders for row in self._table.of(sid) if row.shared], by)
+
+    async def wait_for_change(self, deadline: float) -> None:
+        """Wait for `wake` or the monotonic time `deadline`. Raises `Busy` if the term has ended."""
+        await self._wait_until(deadline)
+        if self._ended:
+            raise Busy("the volume has another leader: try again")
 
     def _flushes(self, holder: SessionId) -> bool:
         """Whether the holder understands notices. COMPAT(0.2): older ones only know recalls."""

@@ -17,7 +17,7 @@ from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.deletion import client_sessions
 from dfs.metadata.leader.replay import Seal
 from dfs.metadata.leader.requests import Configure
-from dfs.metadata.leader.support import ReplicaSupport
+from dfs.metadata.leader.support import SHARED_LEASES, ReplicaSupport
 from dfs.metadata.leader.tail import ANSWER_BYTES, JournalTail, Numbered, kind_of
 from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
 from dfs.metadata.leader.thin_feed import ThinFeed
@@ -342,9 +342,10 @@ class VolumeReplica:
         try:
             added = tuple(member for member in members if member not in journal.members)
             keeps = term.core.leases.partitioned and await self.support.know_subtree_leases(added)
+            shares = keeps and await self.support.know(SHARED_LEASES, added)
             if term.ended:
                 raise OwnershipLost(f"volume {self.volume.hex()} has another leader")
-            await term.execute(Configure(journal.config_version + 1, members, keeps))
+            await term.execute(Configure(journal.config_version + 1, members, keeps, shares))
         finally:
             self._configuring = False
         return True

@@ -132,6 +132,7 @@ class GrantSubtree(LeaseChange):
     write: bool
     base: int
     keys: tuple[bytes, ...]  # the INODE items from which the client concluded that
+    shared: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -149,6 +150,7 @@ class Configure(Request):
     version: int  # must follow the current one
     members: tuple[int, ...]
     keeps_leases: bool = False  # all new members know subtree leases; otherwise those must end
+    keeps_shared: bool = False  # the same for shared leases
 
 
 @dataclass(slots=True, eq=False)

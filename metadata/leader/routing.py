@@ -202,6 +202,7 @@ class VolumeDispatcher:
             "vol.follow": self._follow,
             "vol.tail": self._tail,
             "vol.look": self._look,
+            "vol.claim": self._claim,
             "vol.omit": self._omit,
             "vol.parts": self._parts,
             "vol.promised": lambda _ctx, args, _data: ((self._journals.promised(*args),), b""),
@@ -362,6 +363,12 @@ class VolumeDispatcher:
         volume, own, hops = _parse(args, 3)
         return await self._serve(ctx, "vol.look", volume, own, hops, lambda s: s.watches.look(*own))
 
+    async def _claim(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 6)
+        return await self._serve(
+            ctx, "vol.claim", volume, own, hops, lambda s: s.watches.claim(*own)
+        )
+
     async def _omit(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 1)
         return await self._serve(ctx, "vol.omit", volume, own, hops, lambda s: s.watches.omit(*own))
@@ -405,7 +412,7 @@ class VolumeDispatcher:
 
     async def _lease(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 5)
-        if ctx.grants is not None and volume in self._closed and own[2] == LeaseStep.WRITE:
+        if ctx.grants is not None and volume in self._closed and own[2] >= LeaseStep.WRITE:
             return (CLOSED, 0, (), -1), b""  # as in `_delegate`
         return await self._serve(
             ctx, "vol.lease", volume, own, hops, lambda s: s.leases.change_subtrees(*own)

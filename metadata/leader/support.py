@@ -1,4 +1,4 @@
-"""Finds out whether other metadata nodes run a release that knows subtree leases."""
+"""Finds out whether other metadata nodes run a release that knows subtree and shared leases."""
 
 import logging
 from collections.abc import Callable
@@ -10,7 +10,8 @@ from dfs.errors import DfsError
 log = logging.getLogger(__name__)
 
 SUBTREE_LEASES = "subtree-leases"
-FEATURES = (SUBTREE_LEASES,)  # the reply to `vol.features`
+SHARED_LEASES = "shared-leases"  # COMPAT(0.3)
+FEATURES = (SUBTREE_LEASES, SHARED_LEASES)  # the reply to `vol.features`
 TIMEOUT = 0.5  # seconds for one node to reply
 
 
@@ -20,20 +21,24 @@ class ReplicaSupport:
     def __init__(self, rpc: Rpc, number: int, get_map: Callable[[], ClusterMap]) -> None:
         self._rpc = rpc
         self._get_map = get_map
-        self._known = {number}
+        self._known: dict[int, tuple[str, ...]] = {number: FEATURES}
 
     async def know_subtree_leases(self, members: tuple[int, ...]) -> bool:
-        """Whether each of the nodes has said so since this node started."""
+        """`know`, for subtree leases."""
+        return await self.know(SUBTREE_LEASES, members)
+
+    async def know(self, feature: str, members: tuple[int, ...]) -> bool:
+        """Whether each of the nodes has named the feature since this node started."""
         for member in members:
-            if member in self._known:
+            if feature in self._known.get(member, ()):
                 continue
             try:
                 address = self._get_map().address(METADATA, member)
                 (features,), _ = await self._rpc.call(address, "vol.features", timeout=TIMEOUT)
             except DfsError as e:
-                log.debug("node %d may not know subtree leases: %s", member, e)
+                log.debug("node %d may not know %s: %s", member, feature, e)
                 return False
-            if SUBTREE_LEASES not in features:
+            if feature not in features:
                 return False
-            self._known.add(member)
+            self._known[member] = features
         return True

@@ -79,7 +79,9 @@ class WatchService:
         if sid in core.sessions:
             term.open_orphans.report(sid, have, held, core.sessions)
             if echo:
-                recall.acknowledge(sid, *echo)
+                recall.acknowledge(sid, *echo[:2])
+            if echo[2:]:
+                term.claims.note_release(sid, have, *echo[2:])
             if needs:
                 await recall.satisfy(sid, needs, self._clock.monotonic() + RECALL_WAIT)
             if wait > PACE:
@@ -115,11 +117,30 @@ class WatchService:
         term, journal = self._replica.current_term(), self._replica.journal
         core, recall, ballot = term.core, term.recall, journal.leading_ballot
         if ballot is None or sid not in core.sessions or core.holder or core.control_pending:
-            flush = (ROOT_INO, 0, LeaseNeed.FLUSH)
-            return *await self.tail(sid, have, 0.0, held, (), (flush,)), None
+            return await self._confirmed_look(sid, have, held)
         recall.heartbeat(sid)
         term.open_orphans.report(sid, have, held, core.sessions)
         return *self._watch_reply(term, sid, have), recall.notice(sid), (ballot, journal.members)
+
+    async def _confirmed_look(
+        self, sid: SessionId, have: int, held: tuple[int, ...]
+    ) -> tuple[Any, ...]:
+        return *await self.tail(sid, have, 0.0, held, (), ((ROOT_INO, 0, LeaseNeed.FLUSH),)), None
+
+    async def claim(
+        self,
+        sid: SessionId,
+        have: int,
+        held: tuple[int, ...],
+        serial: int,
+        keys: tuple[bytes, ...],
+        confirm: bool,
+    ) -> tuple[Any, ...]:
+        """Serve `vol.claim`: a `look` that first claims keys, or has their owners flush."""
+        term = self._replica.current_term()
+        granted = sid in term.core.sessions and await term.claims.serve(sid, serial, keys)
+        *reply, leadership = await (self._confirmed_look if confirm else self.look)(sid, have, held)
+        return *reply, granted, leadership
 
     async def _await_entries(
         self, term: LeaderTerm, sid: SessionId, have: int, wait: float, mark: int, access: Access

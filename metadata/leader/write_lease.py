@@ -31,6 +31,7 @@ from dfs.metadata.leader.requests import (
     ReturnSubtrees,
     RevokeLease,
 )
+from dfs.volume.entries import knows_claims
 from dfs.volume.leases import MAX_LEASES, Lease, LeaseStep, LeaseTable
 
 SESSION_TIMEOUT = 15.0  # seconds without a request after which a session's view has expired
@@ -52,7 +53,7 @@ def lease_entry(request: LeaseChange, core: CoreView) -> tuple[object, ...] | No
     table = core.leases
     epoch, holder = table.epoch, table.holder
     if isinstance(request, GrantLease):
-        free = not table.by_root and request.sid in core.sessions
+        free = not table.by_session and request.sid in core.sessions
         return (epoch + 1, request.sid) if free else None
     if isinstance(request, ReturnLease):
         return (epoch + 1, 0) if (holder, epoch) == (request.sid, request.epoch) else None
@@ -60,6 +61,7 @@ def lease_entry(request: LeaseChange, core: CoreView) -> tuple[object, ...] | No
         return (epoch + 1, 0, holder) if holder and epoch == request.epoch else None
     if isinstance(request, GrantSubtree):
         step = int(LeaseStep.WRITE if request.write else LeaseStep.READ)
+        step = int(LeaseStep.SHARED) if request.shared else step
         grant = epoch + 1, 0, 0, (request.sid, step, (request.root,))
         return grant if is_still_free(request, core) else None
     if isinstance(request, ReturnSubtrees):
@@ -77,6 +79,9 @@ def is_still_free(request: GrantSubtree, core: CoreView) -> bool:
     """
     table, sid = core.leases, request.sid
     rivals = table.by_root.get(request.root, {})
+    sharers = table.shared.get(request.root, {})
+    if (sid in sharers or not all_know_claims(core)) if request.shared else sharers:
+        return False
     knew_all = request.base >= (table.granted_at if request.write else table.write_granted_at)
     return (
         sid in core.sessions
@@ -86,6 +91,11 @@ def is_still_free(request: GrantSubtree, core: CoreView) -> bool:
         and (knew_all or core.grants.allow(request, table.granted_at))
         and not core.changed_since(request.base, request.keys, ())
     )
+
+
+def all_know_claims(core: CoreView) -> bool:
+    """COMPAT(0.3): whether every open session would respect a shared lease."""
+    return all(map(knows_claims, core.nonces))
 
 
 def lease_rejection(request: Commit, table: LeaseTable) -> DfsError | None:
@@ -236,7 +246,7 @@ class LeaseTimers:
 
         `progress` is the number of the holder's last request in the journal.
         """
-        whole = lease.write and lease.root == ROOT_INO
+        whole = lease.write and lease.root == ROOT_INO and not lease.shared
         recall = self.recalls.setdefault(lease.sid, Recall(now, now, progress, whole))
         if lease.root in recall.roots:
             return False

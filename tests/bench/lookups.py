@@ -19,7 +19,7 @@ from sharing import cpu_seconds
 
 from tests.support.clusters.localcluster import LocalCluster, end_in_order
 
-WAITED_FOR = ("vol.look", "vol.tail", "vol.watch", "vol.lease", "vol.delegate")
+WAITED_FOR = ("vol.look", "vol.claim", "vol.tail", "vol.watch", "vol.lease", "vol.delegate")
 
 
 def create(directory, n):

@@ -37,6 +37,8 @@ from dfs.client.session.change_recorder import ChangeRecorder
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.volume import items
+from dfs.volume.items import DIR
+from dfs.volume.sharing import time_after
 
 log = logging.getLogger(__name__)
 
@@ -187,6 +189,9 @@ class Files:
         """Apply uncommitted writes and a running truncation to committed attributes, in place."""
         if (sizes := self.truncator.sizes) and (size := sizes.get(attr.ino)) is not None:
             attr.size = size
+        if attr.kind == DIR and (sums := self._session.claims.pending_sums(attr.ino)):
+            attr.size += sums[0]
+            attr.mtime = attr.ctime = time_after(attr.ctime, sums[1])
         file = self.dirty.files.get(attr.ino)
         if file is not None:
             data = attr.size - attr.holes + file.buffer.size

@@ -61,6 +61,7 @@ class Committer:
         self._direct_request: object | None = None  # the request of `_send_nowait` in flight
         self._sending = False  # the task has a batch in flight
         self._lingering = False  # the task sleeps in `_linger`
+        state.claims.committing = lambda: [s.claimed for s in (*self._queue, *self._submitted)]
         state.hooks.opened.append(self._on_opened)
         state.hooks.fenced.append(self._on_fenced)
 
@@ -342,7 +343,9 @@ class Committer:
     async def _send_transactions(self) -> None:
         state, number = self._state, self._lease.gate
         group, self._queue, conflicting = select_for_request(self._queue, state.view, number)
-        for submission in conflicting:
+        if unclaimed := [s for s in group if not state.claims.are_granted(s.claimed)]:
+            group = [s for s in group if s not in unclaimed]
+        for submission in (*conflicting, *unclaimed):
             self.counts["local_conflicts"] += 1
             submission.resolve(False)
         if not group:

@@ -16,7 +16,6 @@ from dfs.errors import DfsError, NoQuorum, UnknownMethod
 from dfs.volume import effects as fx
 from dfs.volume import entries
 from dfs.volume.gaps import is_gap
-from dfs.volume.items import USAGE_KEY
 from dfs.volume.thin import changed_keys
 from dfs.volume.view import NodeCache
 
@@ -158,7 +157,7 @@ class JournalFollower:
             return fx.of_entry(entry)
         for sid, number, _, effects in entry.body[0]:
             if sid == state.sid and state.lease.is_pending(number):
-                found += [effect for effect in effects[-1:] if effect[1] == USAGE_KEY]
+                found += [effect for effect in effects if effect[0] == fx.PATCH]  # the sums
                 continue
             keys = [effect[1] for effect in effects]
             if effects and effects[0][0] == fx.OMITTED:
@@ -177,7 +176,7 @@ class JournalFollower:
                 self.feed.warmup.note_foreign(effects)
                 if effects and effects[0][0] != fx.OMITTED:
                     self.omissions.note_full_part()
-                if sid not in state.leases.writers:
+                if sid not in state.leases.writers or sid in state.leases.sharers:
                     state.planner.note_foreign(effects, state.clock.monotonic())
             elif lease.partial and lease.is_pending(number):
                 lease.confirm(state.view, number, state.view.seq)

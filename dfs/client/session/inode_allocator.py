@@ -84,6 +84,11 @@ class InodeAllocator:
         state.inodes_allocated += 1
         return ids.first_ino(self._prefix) + state.inodes_allocated
 
+    def upcoming(self, count: int) -> range:
+        """The numbers that the next calls of `allocate` will probably return."""
+        first = ids.first_ino(self._prefix) + self._state.inodes_allocated + 1
+        return range(first, first + count)
+
     def _use_spare(self) -> None:
         self._prefix, self._spare = self._spare, 0
         self._state.inodes_allocated = 0

@@ -15,6 +15,8 @@ commit therefore writes anything that a lease covers.
 
 A lease also protects its *path*: a change of a directory's name or permissions first ends all
 leases below that directory. A holder can therefore resolve the path to its lease without a request.
+
+`ClaimClient` and `SharedChanges` apply the rules of shared leases.
 """
 
 import errno
@@ -24,7 +26,10 @@ from typing import TypeVar
 import trio
 
 from dfs.base.ids import ROOT_INO, Ino
+from dfs.client.session.claim_client import ClaimClient
 from dfs.client.session.freshness import FRESH_SECONDS
+from dfs.client.session.lease_planner import Wish
+from dfs.client.session.shared_changes import SharedChanges
 from dfs.client.session.state import SessionState
 from dfs.client.session.subtree_leases import LeasePhase, OwnLease, SubtreeLeases
 from dfs.client.session.watcher import Need, Watcher
@@ -34,6 +39,7 @@ from dfs.volume.coverage import LeaseCoverage, ancestry, displaced_directories, 
 from dfs.volume.effects import PATCH
 from dfs.volume.leases import LeaseNeed
 from dfs.volume.localtxn import LocalTxn, TrackedTxn
+from dfs.volume.sharing import entries_added
 from dfs.volume.tree import Missing
 from dfs.volume.view import Txn
 
@@ -53,6 +59,8 @@ class LeaseGuard:
         self._table = state.leases
         self._subtrees = subtrees
         self._watcher = watcher
+        self.claims = ClaimClient(state, subtrees, watcher)
+        self.shared = SharedChanges(state, subtrees, self.claims)
         self._coverage = LeaseCoverage(state.leases)
         self._now = state.clock.monotonic
         # Root -> a time before which the view has all that was acknowledged under leases on it.
@@ -117,6 +125,8 @@ class LeaseGuard:
         """Whether the view may answer a read of the inode without a request. Raises nothing."""
         try:
             fresh = self._state.freshness.is_fresh and not self._unflushed((ino,), self._now())
+            if self._table.shared and self.claims.unflushed((items.inode_key(ino),), self._now()):
+                return False
             return fresh or bool(self._protectors((ino,)))
         except Missing:
             return False
@@ -132,6 +142,9 @@ class LeaseGuard:
         if not (self._subtrees.own and self._protectors(inos)):
             if state.active and (stale := self._unflushed(inos, began)):
                 await self._flush(stale)
+                return None
+            if self._table.shared and (claimed := self.claims.unflushed(txn.read, began)):
+                await self.claims.flush(claimed, set())
                 return None
             if not state.freshness.covers(began):
                 await state.wait_fresh(began + state.deadline, began)
@@ -161,13 +174,28 @@ class LeaseGuard:
         if confirmed:
             # A lease on a confirmed inode was either flushed, or granted after the call began.
             needed = await self._find_writers(inos)
-            flushed = await self._find_writers(confirmed) if needed else {}
+            known = [ino for ino in confirmed if ino > 0] if needed else ()
+            flushed = await self._find_writers(known) if known else {}
             inos = [ino for root, ino in needed.items() if root not in flushed]
             if not inos:
                 return False
         await self.refresh(inos, refresh)
         confirmed.update(inos)
         return True
+
+    async def confirm_with_claims(
+        self, inos: Collection[Ino], confirmed: set[Ino], refresh: Callable[[], Awaitable[None]]
+    ) -> bool:
+        """`confirm`, and flush other sessions' claims on these files and in these directories."""
+        asked = False
+        if self._table.shared:
+            if not (inos := [ino for ino in inos if not self.claims.holds_file(ino)]):
+                return False
+            asked = await self.claims.flush(inos, confirmed)
+        asked |= await self.confirm(inos, confirmed, refresh)
+        if asked and self._table.shared:  # A reply may have revealed the leases, or moved a file.
+            await self.claims.flush(inos, confirmed)
+        return asked
 
     def _wanted_path(self) -> tuple[Ino, ...]:
         """Where this session reads so much that it asks the holder to share; () if nowhere."""
@@ -206,13 +234,14 @@ class LeaseGuard:
             txn.changes, txn.ranges = {}, []
         written = [*txn.changes, *(start for start, _ in txn.ranges)]
         found = self._protectors(inodes_in([*txn.read, *written]))
-        if not found:
+        if any(key[:8] == _ADMIN and key[8] not in _SHARED for key in written):
             return None
-        if written:
+        if not found:
+            if not (self._table.shared and self.shared.apply_locally(txn, written, oldest)):
+                return None
+        elif written:
             lease = found[0]
             if not lease.row.write or any(own is not lease for own in found):
-                return None
-            if any(key[:8] == _ADMIN and key[8] not in _SHARED for key in written):
                 return None
             charge = txn.detach(lease.row.root)
             state.lease.apply(state.view, txn, oldest, self._now(), charge)
@@ -230,11 +259,12 @@ class LeaseGuard:
             txn = LocalTxn(state.view)
             op(txn)
             try:
-                usage = txn.usage_of_inodes()
+                usage, time = txn.usage_of_inodes(), state.clock.time_ns()
+                sums = {key: (n, time) for key, n in entries_added(self._table, txn).items()}
+                state.lease.apply(state.view, txn, oldest, self._now(), usage, sums)
             except Missing as e:
                 await self._watcher.follower.fetch(e.hashes)
             else:
-                state.lease.apply(state.view, txn, oldest, self._now(), usage)
                 return
         raise FsError("the session was lost while it redid its predecessor's changes", errno.EIO)
 
@@ -255,19 +285,23 @@ class LeaseGuard:
                     if ino in written or table.writer_at(root):
                         found[root] = ino
             found |= self._below_displaced(txn)
+            if table.shared:
+                found |= dict.fromkeys(self.shared.obstacles(txn), 0)
             if keys and self._state.exclusive:  # It may replace any item, without reading.
-                found = dict.fromkeys(table.by_root, 0)
+                found = dict.fromkeys((*table.by_root, *table.shared), 0)
             elif any(_is_setting(effect[0], effect[1]) for effect in txn.effects):
                 found |= {root: 0 for root in table.by_root if table.writer_at(root)}
+                found |= dict.fromkeys(table.shared, 0)
         if not found:
             self._subtrees.note_demand(written or touched, wrote=bool(keys))
+            self.shared.plan(txn)
         return found
 
     def _below_displaced(self, txn: Txn) -> dict[Ino, Ino]:
         """The roots of the leases whose path the transaction changes."""
         view = self._state.view
         displaced = displaced_directories(view, txn.effects)
-        roots = self._table.by_root if displaced else ()
+        roots = (*self._table.by_root, *self._table.shared) if displaced else ()
         return {root: ino for root in roots for ino in ancestry(view, root) if ino in displaced}
 
     async def clear(
@@ -279,10 +313,15 @@ class LeaseGuard:
         needs: list[Need] = [
             (root, want, int(LeaseNeed.RECALL))
             for root, want in obstacles.items()
-            if len(self._table.by_root[root]) > (root in subtrees.own)
+            if len(self._table.at(root)) > (root in subtrees.own)
         ]
         leased = [root for root in obstacles if self._table.writer_at(root)]
         state.planner.note_contended(leased, now, True)
+        idle = [root for root in own if subtrees.own[root].phase is LeasePhase.STOPPED]
+        shared = [root for root in obstacles if root in self._table.shared]
+        # A shared lease that is being returned may be the only obstacle, so the others stay.
+        needs = [need for need in needs if not (need[0] in shared and need[0] in idle)]
+        state.planner.pause([Wish(r, True, shared=True) for r in shared if r not in idle], now)
         for want in obstacles.values():
             state.planner.note_contended(ancestry(state.view, want) if want else (), now, False)
         if not own:
@@ -304,6 +343,8 @@ class LeaseGuard:
         """Recall others' subtree write leases on these inodes; no await follows the last check."""
         if not self._state.leases_known:
             await self._watcher.look(())
+        if self._table.shared:  # The new owner of a lock must see what others have closed.
+            await self.claims.flush([i for i in inos if not self.claims.holds_file(i)], set())
         while self._table.partitioned and (found := await self._find_writers(inos)):
             self._state.planner.note_contended(found, self._now(), True)
             await self._watcher.look(

@@ -18,6 +18,7 @@ from dfs.volume import items
 from dfs.volume.coverage import ancestry, is_directory
 from dfs.volume.effects import Effect
 from dfs.volume.leases import MAX_LEASES, LeaseTable
+from dfs.volume.sharing import covering_directory
 from dfs.volume.tree import Missing
 from dfs.volume.view import View
 
@@ -40,6 +41,7 @@ class Wish(NamedTuple):
 
     root: Ino
     write: bool
+    shared: bool = False
 
 
 class _Demand(NamedTuple):
@@ -82,7 +84,7 @@ class LeasePlanner:
                 self._demands.append(_Demand(now, common, wrote))
 
     def note_foreign(self, effects: Sequence[Effect], now: float) -> None:
-        """Record a commit of another session that has no write lease."""
+        """Record a commit of another session that has no write lease, or a shared one."""
         self._foreign.append((now, effects[:SCANNED]))
 
     def forget_foreign(self) -> None:
@@ -94,8 +96,16 @@ class LeasePlanner:
 
         The pause doubles if it happens again, so that a lease does not pass back and forth.
         """
+        self.pause([Wish(ino, write) for ino in inos for write in modes], now)
+
+    def is_paused(self, wish: Wish, now: float) -> bool:
+        """Whether this lease was recalled or refused a short time ago."""
+        return self._contended.get(wish, (now, 0.0))[0] > now
+
+    def pause(self, wishes: Iterable[Wish], now: float) -> None:
+        """`note_contended`, for leases of any kind."""
         marks = {wish: mark for wish, mark in self._contended.items() if now < mark[0] + PAUSE_MAX}
-        for wish in [Wish(ino, write) for ino in inos for write in modes]:
+        for wish in wishes:
             until, pause = marks.get(wish, (now, PAUSE_MIN / 2))
             if until <= now:
                 pause = min(2 * pause, PAUSE_MAX)
@@ -155,16 +165,21 @@ class LeasePlanner:
             return 0
         if not write:  # Own write leases are worth more.
             rivals += [row.root for row in self._table.of(sid) if row.write]
-        used = {ino for root in (*rivals, *self._written(now)) for ino in ancestry(view, root)}
+        rivals += [root for root, rows in self._table.shared.items() if rows.keys() != {sid}]
+        used = {
+            ino for root in (*rivals, *self.written_by_others(now)) for ino in ancestry(view, root)
+        }
         best = 0
         for ino in path:
             if ino in used:
                 break
-            if self._contended.get(Wish(ino, write), (now, 0.0))[0] <= now:
+            if not (
+                self.is_paused(Wish(ino, write), now) or is_shared_file(self._table, view, ino)
+            ):
                 best = ino
         return best
 
-    def _written(self, now: float) -> set[Ino]:
+    def written_by_others(self, now: float) -> set[Ino]:
         """Some directories and files that other sessions have just changed."""
         found: set[Ino] = set()
         for at, effects in self._foreign:
@@ -173,6 +188,11 @@ class LeasePlanner:
                 found.update(int.from_bytes(key[:8]) for key in islice(changed, SAMPLE))
                 found.add(ROOT_INO)
         return found
+
+
+def is_shared_file(table: LeaseTable, view: View, ino: Ino) -> bool:
+    """Whether shared leases cover the inode, which then gets no lease. Raises `Missing`."""
+    return bool(table.shared and covering_directory(table, view, ino))
 
 
 def rival_roots(table: LeaseTable, sid: SessionId, *, write: bool) -> list[Ino]:

@@ -313,7 +313,11 @@ class LockClient:
                 if not state.is_current(generation):
                     return
                 args = (state.volume, state.sid, self._last_number, state.view.seq, table_id, items)
-                leases = [own for own in self._holder.subtrees.own.values() if own.row.write]
+                leases = [
+                    own
+                    for own in self._holder.subtrees.own.values()
+                    if own.row.write and not own.row.shared
+                ]
                 results, epoch, seq, received, leader = await state.router.ask(
                     "vol.lock", args, timeout=ATTEMPT_TIMEOUT
                 )

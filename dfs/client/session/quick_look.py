@@ -7,6 +7,7 @@ ballot after the read began, no other leader can have committed anything before 
 """
 
 import logging
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
@@ -39,6 +40,15 @@ class QuickLook:
 
         `held` are the open orphans. Raises the errors of the leader.
         """
+        state = self._state
+        args = (state.volume, state.sid, state.view.seq, held)
+        reply = await self.confirm(
+            partial(state.router.ask_any, "vol.look", args, timeout=ATTEMPT_TIMEOUT)
+        )
+        return reply and reply[:-1]
+
+    async def confirm(self, ask: Callable[[], Awaitable[Any]]) -> Any:
+        """The reply of `ask`, which ends like that of `vol.look`; None unless it is confirmed."""
         state, router, began = self._state, self._state.router, self._now()
         leader, replicas = router.leader, router.replicas()
         if began < self._not_before or leader not in replicas:
@@ -61,16 +71,17 @@ class QuickLook:
                     timeout=ATTEMPT_TIMEOUT,
                     on_reply=partial(on_reply, node),
                 )
-            args = (state.volume, state.sid, state.view.seq, held)
-            *reply, claim = await router.ask_any("vol.look", args, timeout=ATTEMPT_TIMEOUT)
+            reply = await ask()
         except UnknownMethod:  # COMPAT(0.2)
             self._failures = MAX_FAILURES
             return self._fail()
-        if claim is not None:
+        if (leadership := reply[-1]) is not None:
             with trio.move_on_after(max(GRACE, self._now() - began)):
                 while len(promises) < len(asked):
                     await arrived.park()
-            if reply[3] != leader or not is_confirmed(leader, claim[0], claim[1], promises):
+            if reply[3] != leader or not is_confirmed(
+                leader, leadership[0], leadership[1], promises
+            ):
                 return self._fail()
             self._failures = 0
         return reply

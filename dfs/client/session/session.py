@@ -85,6 +85,7 @@ class Session(OldSessionNames):
         self._holder = LeaseHolder(state, self._follower, delegate=delegate)
         self._watcher = Watcher(state, self._follower, self._holder, name, force=force)
         self._guard = LeaseGuard(state, self._holder.subtrees, self._watcher)
+        self.claims = self._guard.claims
         self._committer = Committer(state, self._follower, self._holder)
         self.locks = LockClient(state, self._follower, self._holder, self._guard, self._committer)
         self._transactions = TransactionRunner(
@@ -307,15 +308,24 @@ class Session(OldSessionNames):
         if not (self.is_current(*inos) if inos and self._table.partitioned else self._holds_volume):
             if inos:
                 self.note_unleased_read(*inos)
+            if inos and self._table.shared:
+                await self.confirm(inos, set())
+                return
             await self._guard.refresh(inos, self._holder.refresh)
+            if self._table.shared:
+                await (self.claims.flush(inos, set()) if inos else self.claims.flush_all())
 
-    async def confirm(self, inos: Collection[int], confirmed: set[int]) -> bool:
+    async def confirm(
+        self, inos: Collection[int], confirmed: set[int], *, claims: bool = True
+    ) -> bool:
         """`refresh` inodes outside the own leases, unless an earlier request of the call did so.
 
         `confirmed` collects the inodes of the call's requests. Returns whether one was needed.
+        Without `claims`, the view may lack others' changes within shared directories.
         """
         self._feed.warmup.note_used(inos)
-        return await self._guard.confirm(inos, confirmed, self._holder.refresh)
+        confirm = self._guard.confirm_with_claims if claims else self._guard.confirm
+        return await confirm(inos, confirmed, self._holder.refresh)
 
     def note_unleased_read(self, *inos: int, passing: bool = False) -> None:
         """Count a read that a lease would have served; see `LeasePlanner.is_demand`."""
@@ -356,6 +366,8 @@ class Session(OldSessionNames):
         """Whether a change of this inode alone needs no request."""
         if not self._lease.partial:
             return self.commits_locally
+        if self._table.shared and self.claims.holds_file(ino):
+            return True
         return any(own.row.write for own in self._guard.protectors((ino,)))
 
     @property
@@ -365,7 +377,7 @@ class Session(OldSessionNames):
         return bool(own) and not all(each.row.write for each in own.values())
 
     async def group_by_lease(self, inos: Iterable[int]) -> dict[int, list[int]]:
-        """The inodes by the root of the subtree write lease on them, of any session, or by 0.
+        """The inodes by the root of the write or shared lease on them, of any session, or by 0.
 
         A transaction on inodes of different groups ends those leases.
         """
@@ -374,10 +386,11 @@ class Session(OldSessionNames):
         while left:
             try:
                 roots = self._guard.roots(left[-1]) if self._table.partitioned else None
+                shared = self.claims.directory_of(left[-1])
             except Missing as e:
                 await self._follower.fetch(e.hashes)
             else:
-                groups[next(filter(self._table.writer_at, roots or ()), 0)].append(left.pop())
+                groups[next(filter(self._table.writer_at, roots or ()), shared)].append(left.pop())
         return groups
 
     def is_current(self, *inos: int) -> bool:
@@ -411,11 +424,13 @@ class Session(OldSessionNames):
     @property
     def awaits_holder(self) -> bool:
         """Whether an operation waits for another session that holds a lease."""
-        return self._watcher.awaits_holder
+        return self._watcher.awaits_holder or self.claims.waiting > 0
 
     def is_leased_elsewhere(self, ino: int) -> bool:
         """Whether another session may have changes of the inode that are not in the journal."""
         try:
+            if self._table.shared and self.claims.is_foreign(ino):
+                return True
             return self.leased_elsewhere or bool(self._guard.foreign_writers((ino,)))
         except Missing:
             return True
@@ -566,6 +581,10 @@ class Session(OldSessionNames):
             await self._inodes.wait()
         return self.mint_ino()
 
+    def upcoming_inos(self, count: int) -> range:
+        """See `InodeAllocator.upcoming`."""
+        return self._inodes.upcoming(count)
+
     def mint_ino(self) -> ids.Ino:
         """`allocate_ino` for the operations of `transact`, which runs them again if it must wait.
 
@@ -647,6 +666,8 @@ class Session(OldSessionNames):
             "opens": self.generation,
             "delegation": self._lease.epoch,
             "subtree_leases": len(self._holder.subtrees.own),
+            "shared_leases": sum(map(self.claims.is_holder, self._table.shared)),
+            "claims": self.claims.granted,
             "pending": self._lease.pending_bytes,
             "fetched": self._feed.fetched,
             "warmed": self._feed.warmup.fetched,

@@ -14,6 +14,7 @@ from dfs.client.session.freshness import FRESH_SECONDS, Freshness
 from dfs.client.session.hooks import SessionHooks
 from dfs.client.session.lease_planner import LeasePlanner
 from dfs.client.session.open_sessions import OpenSessions
+from dfs.client.session.own_claims import OwnClaims
 from dfs.client.session.recovery import LastCommit, SessionRecovery
 from dfs.client.session.router import VolumeRouter
 from dfs.client.session.write_lease import WriteLease
@@ -72,6 +73,7 @@ class SessionState:
         self.router = VolumeRouter(cluster, volume)
         self.freshness = Freshness(cluster.clock)
         self.lease = WriteLease()
+        self.claims = OwnClaims(self.lease)
         self.leases = LeaseTable()  # of all sessions, as of the view; `JournalFollower` writes it
         self.planner = LeasePlanner(self.leases)
         self.open_sessions = OpenSessions()

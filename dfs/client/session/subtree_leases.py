@@ -11,21 +11,31 @@ from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
 
+import trio
+
 from dfs.base.ids import ROOT_INO, Ino
 from dfs.client.session.follower import JournalFollower
-from dfs.client.session.lease_planner import BUSY, PAUSE_MIN, WRITE_AFTER, Wish, rival_roots
+from dfs.client.session.lease_planner import (
+    BUSY,
+    PAUSE_MIN,
+    WRITE_AFTER,
+    Wish,
+    is_shared_file,
+    rival_roots,
+)
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
 from dfs.client.session.write_lease import LEASE_SECONDS
-from dfs.errors import DfsError, Fenced, UnknownMethod
+from dfs.errors import DfsError, Fenced, InvalidArgument, UnknownMethod
 from dfs.volume.coverage import ancestry
 from dfs.volume.items import inode_key
-from dfs.volume.leases import Lease, LeaseNeed, LeaseStep
+from dfs.volume.leases import MAX_LEASES, Lease, LeaseNeed, LeaseStep
 from dfs.volume.tree import Missing
 
 log = logging.getLogger(__name__)
 
 IDLE_TIMEOUT = 12.0  # seconds without use after which a lease is returned
+SHARED_IDLE_TIMEOUT = 3.0  # the same for a shared lease, which keeps others from better ones
 UNSUPPORTED = 10.0  # seconds until a leader of an older release is asked again
 SLOW_READS = 40  # round trips in which a busy reader gets through `READ_AFTER` reads
 WHOLE_VOLUME = Wish(ROOT_INO, True)
@@ -75,6 +85,8 @@ class SubtreeLeases:
         self._ask = ask and not state.exclusive
         self._now = state.clock.monotonic
         self._request_at = self._unsupported_until = float("-inf")
+        self._share_at = float("-inf")  # no shared lease is requested before this time
+        self._requested: Wish | None = None  # while its request is in flight
         self._unplanned = 0  # round trips since the planner was last consulted
         state.hooks.leases_changed.append(self._on_table_changed)
         state.hooks.fenced.append(self._on_fenced)
@@ -88,6 +100,10 @@ class SubtreeLeases:
         rows = table.of(state.sid) if table.partitioned else []
         known = {each.row: each for each in self.own.values()}
         self.own = {row.root: known.get(row) or OwnLease(row, self._now()) for row in rows}
+        if any(row.shared and row not in rows for row in known):
+            state.claims.clear()
+        elif any(row.shared and row not in known for row in rows):
+            state.claims.distrust()
         epoch = table.writers.get(state.sid, 0) if table.partitioned else 0
         if lease.partial and epoch != lease.epoch:
             if lease.batches:
@@ -101,6 +117,7 @@ class SubtreeLeases:
     def _on_fenced(self, _discard: bool, _inos: set[int]) -> None:
         if not self._state.active:
             self.own, self.wish, self.echo, self.valid_until = {}, None, (), float("-inf")
+            self._state.claims.clear()
 
     def usable(self, root: Ino, now: float) -> OwnLease | None:
         """The lease on this root if it may serve an operation now, which counts as a use."""
@@ -109,6 +126,12 @@ class SubtreeLeases:
             return None
         own.used_at = now
         return own
+
+    def shares(self, directory: Ino) -> bool:
+        """Whether a shared lease on this directory may serve an operation now."""
+        own = self.own.get(directory)
+        usable = own is not None and own.row.shared and own.phase is not LeasePhase.STOPPED
+        return usable and self._now() <= self.valid_until
 
     def below(self, ino: Ino) -> list[OwnLease]:
         """The usable leases whose path leads through this directory."""
@@ -136,6 +159,7 @@ class SubtreeLeases:
         if not state.recovery.redone:
             return  # The predecessor's acknowledged changes are not in the view yet.
         if ticket and self.echo[:1] != (ticket,):
+            state.claims.note_ticket(now)
             self.echo = ticket, state.lease.hurry()
             self._wake()
         for root, want, need in needs:
@@ -146,6 +170,8 @@ class SubtreeLeases:
             path = (root, *self._ancestry(want))
             if need == LeaseNeed.RECALL:
                 state.planner.note_contended(path, now, True, False)
+                if root in state.leases.shared:
+                    state.planner.pause([Wish(root, True, shared=True)], now)
             elif state.lease.recently_changed(now).isdisjoint(path[1:] or path):
                 state.planner.note_contended(path, now, True)
             else:
@@ -155,8 +181,15 @@ class SubtreeLeases:
             elif need == LeaseNeed.SHARE:
                 give_up()
         for own in self.own.values():
-            if now - own.used_at > IDLE_TIMEOUT and not self._reads_alone:
+            timeout = SHARED_IDLE_TIMEOUT if own.row.shared else IDLE_TIMEOUT
+            if now - own.used_at > timeout and not self._reads_alone:
                 self.release(own)
+
+    def answer(self) -> tuple[int, ...]:
+        """The `echo` of the next `vol.tail`, with the release of claims."""
+        if self._state.sid not in self._state.leases.sharers:
+            return self.echo
+        return *(self.echo or (0, 0)), *self._state.claims.report(self._now())
 
     def _ancestry(self, ino: Ino) -> tuple[Ino, ...]:
         with suppress(Missing):  # The next recall then narrows the lease further.
@@ -274,6 +307,35 @@ class SubtreeLeases:
             return float("inf")
         return max(BUSY, SLOW_READS * self._state.router.latency)
 
+    def may_share(self, directory: Ino) -> bool:
+        """Whether the session may request a shared lease on this directory."""
+        state, now = self._state, self._now()
+        able = self.plans and state.mode == "rw" and len(self.own) < MAX_LEASES
+        paused = state.planner.is_paused(Wish(directory, True, shared=True), now)
+        return able and now >= self._share_at and not paused
+
+    def stop_sharing(self, seconds: float) -> None:
+        """Return the shared leases, and request none for this long."""
+        self._share_at = self._now() + seconds
+        for own in self.own.values():
+            if own.row.shared:
+                self.release(own)
+
+    def wish_for(self, wish: Wish) -> None:
+        """Let the commit task request a lease, unless it has another wish."""
+        if self.wish is None and self._requested != wish:
+            self.wish = wish
+            self._wake()
+
+    async def join(self, directory: Ino) -> None:
+        """Wait for one request of a shared lease that other sessions already hold."""
+        wish = Wish(directory, True, shared=True)
+        if self.wish is not None and not self.wish.shared:
+            self.wish = None
+        self.wish_for(wish)
+        with trio.move_on_after(ATTEMPT_TIMEOUT):
+            await self._state.lease.wait_change()
+
     def make_room(self, root: Ino) -> bool:
         """Start to return the own leases that overlap `root`; False if there are none.
 
@@ -282,7 +344,7 @@ class SubtreeLeases:
         if not self.own:
             return False
         view = self._state.view
-        above = ancestry(view, root)
+        above = [ino for ino in ancestry(view, root) if ino not in self._state.leases.shared]
         found = [own for at, own in self.own.items() if at in above or root in ancestry(view, at)]
         for own in found:
             self.release(own)
@@ -293,7 +355,7 @@ class SubtreeLeases:
         if self.wish is None or self.wish == WHOLE_VOLUME:
             return False
         try:
-            return not self.make_room(self.wish.root)
+            return self.wish.shared or not self.make_room(self.wish.root)
         except Missing:
             self.wish = None
             return False
@@ -302,6 +364,9 @@ class SubtreeLeases:
         """Request the lease that is wished for, once."""
         state, wish = self._state, self.wish
         self.wish = None
+        if wish and wish.shared:
+            await self._request_shared(wish)
+            return
         try:
             keys = wish and self._proof(wish)
             if wish and keys:
@@ -322,11 +387,40 @@ class SubtreeLeases:
             log.debug("lease on a part of volume %s: %s", state.volume.hex(), e)
             self._request_at = self._now() + ATTEMPT_TIMEOUT
 
+    async def _request_shared(self, wish: Wish) -> None:
+        """Unless another grant came first, a refusal pauses the wish, so that `join` ends."""
+        state, table, self._requested = self._state, self._state.leases, wish
+        wait, version = PAUSE_MIN, table.version
+        try:
+            path = await self._fetch_ancestry(wish.root)
+            free = path[:1] == (wish.root,) and table.by_root.keys().isdisjoint(path)
+            if free and state.leases_known and wish.root not in self.own:
+                wait = await self._send(LeaseStep.SHARED, path[:1], tuple(map(inode_key, path)))
+        except DfsError as e:  # COMPAT(0.3): this includes a leader that does not know the step.
+            log.debug("shared lease in volume %s: %s", state.volume.hex(), e)
+            wait = UNSUPPORTED if isinstance(e, InvalidArgument | UnknownMethod) else PAUSE_MIN
+        if wait > PAUSE_MIN:
+            self._share_at = max(self._share_at, self._now() + wait)
+        elif wish.root not in self.own and (wait or table.version == version):
+            state.planner.postpone(wish, self._now() + PAUSE_MIN)
+        self._requested = None
+        state.lease.notify_change()
+
+    async def _fetch_ancestry(self, ino: Ino) -> tuple[Ino, ...]:
+        while True:
+            try:
+                return ancestry(self._state.view, ino)
+            except Missing as e:
+                await self._follower.fetch(e.hashes)
+
     def _proof(self, wish: Wish) -> tuple[bytes, ...]:
         """The items that show that the lease overlaps no conflicting one; () if it does."""
         state = self._state
         path = ancestry(state.view, wish.root)
         if not state.leases_known or path[:1] != (wish.root,):
+            return ()
+        above_shared = any(wish.root in ancestry(state.view, ino) for ino in state.leases.shared)
+        if above_shared or is_shared_file(state.leases, state.view, wish.root):
             return ()
         read = dict.fromkeys(path)
         for rival in rival_roots(state.leases, state.sid, write=wish.write):

@@ -14,6 +14,7 @@ from dfs.client.session.follower import JournalFollower
 from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.lease_guard import LeaseGuard
 from dfs.client.session.lease_holder import LeaseHolder
+from dfs.client.session.own_claims import Claimed
 from dfs.client.session.state import SessionState
 from dfs.client.session.submission import Submission
 from dfs.errors import DfsError, FsError, Outdated
@@ -109,10 +110,10 @@ class TransactionRunner:
                 txn.effects.clear()
             if txn.effects and self._state.mode != "rw" and not sets_limits(txn.effects):
                 raise FsError("volume is mounted read-only", errno.EROFS)
-            if not await self._make_way(txn, give_up):
+            if (claimed := await self._make_way(txn, give_up)) is None:
                 continue
             trace = sent or (lease.recorder.trace_next_commit() if txn.effects else None)
-            submission = Submission(txn, oldest, kept=kept, trace=trace)
+            submission = Submission(txn, oldest, kept=kept, trace=trace, claimed=claimed)
             self._committer.submit(submission)
             if await submission.wait():
                 if error is not None:
@@ -154,24 +155,27 @@ class TransactionRunner:
             self._committer.wake()
         return done
 
-    async def _make_way(self, txn: Txn, give_up: float) -> bool:
-        """Whether `txn` may be submitted. If not, this has waited, and the operation runs again."""
+    async def _make_way(self, txn: Txn, give_up: float) -> Claimed | None:
+        """The claims with which `txn` may be submitted. None: this has waited, so it runs again."""
         state = self._state
         if not state.leases_known:
             if outdated := self._state.leases.partitioned:
                 await self._holder.refresh()
-            return not outdated
+            return None if outdated else {}
         try:
             if obstacles := self._guard.obstacles(txn):
                 if self._clock.monotonic() > give_up:
                     raise state.router.no_quorum(self._state.deadline)
                 await self._guard.clear(obstacles, give_up, self._committer.stall.check)
-                return False
+                return None
+            claimed = await self._guard.shared.claims_for(txn) if state.leases.shared else {}
         except Missing as e:
             await self._follower.fetch(e.hashes)
-            return False
+            return None
+        if claimed is None and self._clock.monotonic() > give_up:
+            raise state.router.no_quorum(state.deadline)
         txn.keys[items.LEASES_KEY] = None
-        return True
+        return claimed
 
     def run_nowait(self, op: Callable[[Txn], T], oldest: int, *, settling: bool) -> tuple[T] | None:
         """See `Session.transact_nowait`."""

@@ -13,7 +13,7 @@ its CPU time from busy ones. A session then sends fewer and longer watches and r
 
 import errno
 import logging
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
 import trio
@@ -84,7 +84,7 @@ class Watcher:
         self.follower = follower
         self._holder = holder
         self._subtrees = holder.subtrees
-        self._quick_look = QuickLook(state)
+        self.quick_look = QuickLook(state)
         self._looks: dict[frozenset[tuple[Ino, int]], _Look] = {}  # in flight, by roots and needs
         self._name = name
         self._mode = "rwx" if state.exclusive else state.mode
@@ -153,7 +153,7 @@ class Watcher:
         """Retry the open request; returns the send time of the answered attempt, and the reply."""
         state, router = self._state, self._state.router
         if not self._nonce:  # Otherwise reuse it, to find a session that the last request opened.
-            prefix = entries.REPORTS_LOCKS
+            prefix = entries.REPORTS_LOCKS + entries.KNOWS_CLAIMS
             self._nonce = prefix + state.cluster.random.randbytes(16 - len(prefix))
             state.recovery.before_open(self._nonce)
         nonce, mode = self._nonce, self._mode
@@ -329,6 +329,15 @@ class Watcher:
 
     async def _refresh(self, give_up: float, needs: Sequence[Need] = ()) -> FsError | None:
         """Bring the view up to date; returns the error if that fails."""
+
+        async def poll() -> bool:
+            reply = await self._poll(0.0, timeout=ATTEMPT_TIMEOUT, needs=needs)
+            return reply is not None and self._state.view.seq >= reply.seq
+
+        return await self.retry(poll, give_up)
+
+    async def retry(self, ask: Callable[[], Awaitable[bool]], give_up: float) -> FsError | None:
+        """Repeat a request until `ask` returns True; returns the error if that fails."""
         state = self._state
         self.rest.note_use()
         attempt = 0
@@ -337,8 +346,7 @@ class Watcher:
                 if not state.active or state.freshness.denied:
                     await state.wait_fresh(give_up)
                 generation = state.generation
-                reply = await self._poll(0.0, timeout=ATTEMPT_TIMEOUT, needs=needs)
-                if reply is not None and state.view.seq >= reply.seq:
+                if await ask():
                     return None
             except FsError as e:
                 return e
@@ -361,6 +369,18 @@ class Watcher:
         generation, asked_at = state.generation, self._clock.monotonic()
         flush = not wait or state.freshness.is_awaited
         reply = await self._send_watch(wait, timeout, needs, flush=flush)
+        return await self.apply_reply(reply, generation, asked_at, flushed=flush)
+
+    async def apply_reply(
+        self,
+        reply: Sequence[Any],
+        generation: int,
+        asked_at: float | None,
+        *,
+        flushed: bool = False,
+    ) -> "_WatchReply | None":
+        """The second half of `_poll`. An unconfirmed reply has no `asked_at` and renews nothing."""
+        state = self._state
         seq, received, reset, leader, lease_status, *notice = reply
         if not state.is_current(generation):
             return None
@@ -368,8 +388,8 @@ class Watcher:
         if reset is not None and reset[0] > known:
             self.follower.jump(reset[1], reset[0])
         await self.follower.absorb(received)
-        if state.view.seq >= seq and state.is_current(generation):
-            self._holder.note_reply(asked_at, leader, lease_status, flushed=flush)
+        if asked_at is not None and state.view.seq >= seq and state.is_current(generation):
+            self._holder.note_reply(asked_at, leader, lease_status, flushed=flushed)
             if notice and state.active:
                 self._subtrees.note_reply(asked_at, notice[0], self._holder.release)
         return _WatchReply(seq, known, received, bool(notice))
@@ -387,20 +407,29 @@ class Watcher:
         # A lone reader waits passively too, or it would keep the lease on `/` from a new writer.
         passive = shared or state.leases.partitioned or (wait and state.mode == "ro")
         if passive and self._is_known("vol.tail"):
-            if not (wait or needs) and (reply := await self._quick_look.send(self._open_orphans())):
+            if not (wait or needs) and (reply := await self.quick_look.send(self.open_orphans())):
                 return reply
             if flush and all(root != ROOT_INO for root, _, _ in needs):
                 needs = (*needs, _FLUSH_WHOLE)
             waits = wait or (HOLDER_WAIT if needs != (_FLUSH_WHOLE,) else 0.0)
-            args = (*self._watch_args(wait), self._open_orphans(), self._subtrees.echo, (*needs,))
+            args = (
+                *self._watch_args(wait),
+                self.open_orphans(),
+                self._subtrees.answer(),
+                (*needs,),
+            )
             try:
                 send = router.ask if waits else router.ask_any
                 return await send("vol.tail", args, timeout=timeout + waits - wait, waits=waits)
             except UnknownMethod:  # COMPAT(0.1), COMPAT(0.2)
                 self._note_unknown("vol.tail")
+            except InvalidArgument:  # COMPAT(0.3): the node does not accept a release of claims.
+                if state.sid in state.leases.sharers:
+                    state.lose("a replica was downgraded to a release without shared leases")
+                raise
         if shared and self._is_known("vol.follow"):
             try:
-                args = (*self._watch_args(wait), self._open_orphans())
+                args = (*self._watch_args(wait), self.open_orphans())
                 return await ask("vol.follow", args, timeout=timeout, waits=wait)
             except UnknownMethod:  # COMPAT(0.1)
                 self._note_unknown("vol.follow")
@@ -418,7 +447,8 @@ class Watcher:
         if self._subtrees.own:  # Such a leader lets other sessions write what they cover.
             self._state.lose("a replica was downgraded to a release without subtree leases")
 
-    def _open_orphans(self) -> tuple[int, ...]:
+    def open_orphans(self) -> tuple[int, ...]:
+        """The orphans of the view that are open here, for a request that names its `seq`."""
         if not self._state.recovery.recovered:
             return (0,)  # Any file may be open.
         source = self._state.hooks.open_orphans

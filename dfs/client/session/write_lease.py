@@ -27,9 +27,10 @@ from dfs.client.session.change_recorder import ChangeRecorder
 from dfs.client.session.stranded import StrandedChanges, StrandedOperation
 from dfs.errors import DfsError
 from dfs.volume import commitsize
-from dfs.volume.effects import CHARGE, DELETE, DELETE_RANGE, PUT, Charge, Effect
+from dfs.volume.effects import CHARGE, DELETE, DELETE_RANGE, PUT, Charge, Effect, patched
 from dfs.volume.items import EXTENT, USAGE_KEY, decode_extent
 from dfs.volume.localtxn import LocalTxn
+from dfs.volume.sharing import Sums, directory_changes
 from dfs.volume.validation import MAX_EFFECTS
 from dfs.volume.view import View
 
@@ -60,8 +61,8 @@ class LeaseBatch:
     """Consecutive operations that go into one journal entry, as the final values of their keys."""
 
     __slots__ = (
-        "charges", "effects", "keys", "last_op", "number", "oldest", "ranges", "ready", "request",
-        "seq", "since", "size", "waiters", "witnessed",
+        "charges", "effects", "keys", "last_op", "number", "oldest", "ranges", "ready",
+        "repeated_until", "request", "seq", "since", "size", "sums", "waiters", "witnessed",
     )  # fmt: skip
 
     def __init__(self, number: int, since: float, seq: int = 0) -> None:
@@ -73,6 +74,10 @@ class LeaseBatch:
         self.keys: dict[bytes, object] = {}
         self.ranges: list[tuple[bytes, bytes]] = []  # deleted key ranges
         self.charges: list[Charge] = []  # under subtree leases, instead of the item USAGE
+        self.sums: dict[
+            bytes, list[Charge]
+        ] = {}  # instead of the INODE items of shared directories
+        self.repeated_until = number  # the last batch that shares an intent with this one
         self.effects: tuple[Effect, ...] = ()  # set by `close`
         self.size = 0
         self.witnessed = False  # some of its operations were sent in an intent
@@ -88,6 +93,7 @@ class LeaseBatch:
         for key in self.keys:
             value = value_of(key)
             effects.append((DELETE, key) if value is None else (PUT, key, value))
+        effects += [(CHARGE, key, tuple(sums)) for key, sums in self.sums.items()]
         if self.charges:
             effects.append((CHARGE, USAGE_KEY, tuple(self.charges)))
         self.effects = tuple(effects)
@@ -186,8 +192,17 @@ class WriteLease:
     def strand(self, sid: int, view: View) -> StrandedChanges:
         """Return the volatile operations of a session that is about to `lose` them."""
         found = [StrandedOperation(n, txn, size, lock) for txn, size, _, n, lock in self.volatile]
+        txns = {op.number: op.txn for op in found}
+        for key, (number, *sums) in self.sums_after(self.last_durable):
+            if (before := txns[number].seen.get(key)) is not None:
+                txns[number].changes[key] = patched(before, directory_changes(*sums))
         since = self.batches[0].seq if self.batches else view.seq
         return StrandedChanges(sid, view.copy(), found, self.last_sent, since, self.holds_locks())
+
+    def sums_after(self, op: int) -> list[tuple[bytes, Charge]]:
+        """What the pending operations after number `op` add to shared directories, by INODE key."""
+        lists = (each for batch in self.batches for each in batch.sums.items())
+        return [(key, charge) for key, charges in lists for charge in charges if charge[0] > op]
 
     def lose(self, error: DfsError | None) -> set[int]:
         """Drop the lease and all batches; returns the inodes that had volatile changes.
@@ -223,11 +238,18 @@ class WriteLease:
     # ------------------------------------------------------------------ batches
 
     def apply(
-        self, view: View, txn: LocalTxn, oldest: int, now: float, usage: tuple[int, int] = (0, 0)
+        self,
+        view: View,
+        txn: LocalTxn,
+        oldest: int,
+        now: float,
+        usage: tuple[int, int] = (0, 0),
+        sums: Sums | None = None,
     ) -> None:
         """Apply a transaction to the view and the open batch; `TooLarge` is raised first.
 
-        `usage` is the result of `TrackedTxn.detach`. `Missing` is also raised before any change.
+        `usage` is the result of `TrackedTxn.detach`, and `sums` are the changes of shared
+        directories. `Missing` is also raised before any change.
         """
         changes, ranges = txn.changes, txn.ranges
         if view.gaps:
@@ -259,6 +281,8 @@ class WriteLease:
             self._charges.append(charge := (self.last_op, *usage))
             batch.charges.append(charge)
             self.added_usage = self.added_usage[0] + usage[0], self.added_usage[1] + usage[1]
+        for key, added in sums.items() if sums else ():
+            batch.sums.setdefault(key, []).append((self.last_op, *added))
         self.recorder.operation_applied(batch.number, changes, ranges, oldest)
         if not batch.witnessed:
             if batch.size >= BATCH_BYTES:
@@ -360,6 +384,11 @@ class WriteLease:
         effects: list[Effect] = []
         for txn, _, _, _, _ in self.volatile:
             effects += txn.final_effects()
+        if self.partial:
+            for batch in self.batches:
+                if batch.last_op > self.last_durable:
+                    batch.repeated_until = self._last_batch
+            effects += [(CHARGE, key, (sums,)) for key, sums in self.sums_after(self.last_durable)]
         if self._charges and self._charges[-1][0] > self.last_durable:
             due = takewhile(lambda charge: charge[0] > self.last_durable, reversed(self._charges))
             effects.append((CHARGE, USAGE_KEY, tuple(due)))

@@ -35,6 +35,7 @@ def requests_for(sid, seq):
         "vol.follow": (sid, seq, 0.0, ()),
         "vol.tail": (sid, seq, 0.0, (), (), ()),
         "vol.look": (sid, seq, ()),
+        "vol.claim": (sid, seq, (), 0, (), False),
         "vol.omit": (sid,),
         "vol.parts": (sid, ((seq, sid),)),
         "vol.held": (sid, seq),

@@ -1,0 +1,205 @@
+"""Requests for claims, and reads in shared directories; see `metadata/leader/CLAIMS.md`.
+
+A call collects the inodes that it has *confirmed* (`dfs.client.lookups`). This module adds the
+negated number of each file or shared directory whose claims it has had flushed.
+"""
+
+from collections.abc import Collection, Iterable, Sequence
+from math import inf
+from typing import Any
+
+from dfs.base.ids import Ino
+from dfs.client.session.freshness import FRESH_SECONDS
+from dfs.client.session.own_claims import ClaimGrant
+from dfs.client.session.router import ATTEMPT_TIMEOUT
+from dfs.client.session.state import SessionState
+from dfs.client.session.subtree_leases import UNSUPPORTED, SubtreeLeases
+from dfs.client.session.watcher import HOLDER_WAIT, Watcher
+from dfs.errors import UnknownMethod
+from dfs.volume.items import inode_key
+from dfs.volume.leases import LeaseNeed
+from dfs.volume.sharing import EVERYTHING, MAX_KEYS, covering_directory, footprint
+from dfs.volume.tree import Missing
+
+# An operation that collects claims keeps them for this many round trips, within these seconds.
+KEEP_TRIPS, KEEP_MIN, KEEP_MAX = 4, 0.05, 0.5
+MAX_FLUSHED = 4096  # inodes whose last flush is remembered
+
+
+class ClaimClient:
+    """Sends `vol.claim`. The methods without `async` raise `Missing`, unless they say otherwise."""
+
+    def __init__(self, state: SessionState, subtrees: SubtreeLeases, watcher: Watcher) -> None:
+        self.granted = 0  # requests so far
+        self.waiting = 0  # requests in flight
+        self._state = state
+        self._table = state.leases
+        self._own = state.claims
+        self._subtrees = subtrees
+        self._watcher = watcher
+        self._now = state.clock.monotonic
+        self._flushed: dict[Ino, float] = {}  # as in `LeaseGuard`, for files and directories
+
+    # ------------------------------------------------------------------ own claims
+
+    def directory_of(self, ino: Ino) -> Ino:
+        """The inode itself if it is shared, or else the shared directory that covers it, or 0."""
+        if ino in self._table.shared:
+            return ino
+        return (self._table.shared and covering_directory(self._table, self._state.view, ino)) or 0
+
+    def is_shared(self, directory: Ino) -> bool:
+        """Whether any session has a shared lease on the directory. Raises nothing."""
+        return directory in self._table.shared
+
+    def is_holder(self, directory: Ino) -> bool:
+        """Whether this session is one of them. Raises nothing."""
+        return self._state.sid in self._table.shared.get(directory, ())
+
+    def stop_sharing(self, seconds: float) -> None:
+        """See `SubtreeLeases.stop_sharing`."""
+        self._subtrees.stop_sharing(seconds)
+
+    def pending_sums(self, ino: Ino) -> tuple[int, int] | None:
+        """This session's (entries, time) for a directory, which the view lacks. Raises nothing."""
+        if ino not in self._table.shared:
+            return None
+        lease, key = self._state.lease, inode_key(ino)
+        sums = [charge for at, charge in lease.sums_after(lease.last_journaled) if at == key]
+        return (sum([charge[1] for charge in sums]), sums[-1][2]) if sums else None
+
+    def is_foreign(self, ino: Ino) -> bool:
+        """Whether a change of the inode would need a claim or a shared lease that is not held."""
+        if self.is_shared(ino):
+            return not self.is_holder(ino)
+        return bool(self.directory_of(ino)) and not self.holds_file(ino)
+
+    def holds_file(self, ino: Ino) -> bool:
+        """Whether a claim lets this session read and change a file locally. Raises nothing."""
+        if ino in self._table.by_root or not self._own.holds((inode_key(ino),), self._now()):
+            return False
+        try:
+            return self._subtrees.shares(
+                covering_directory(self._table, self._state.view, ino) or 0
+            )
+        except Missing:
+            return False
+
+    def holds_name(self, parent: Ino, key: bytes, ino: Ino) -> bool:
+        """Like `holds_file`, for an ENTRY key and its file, which is 0 for an absent name."""
+        held = self._own.holds((key,), self._now()) and self._subtrees.shares(parent)
+        return held and (not ino or self.holds_file(ino))
+
+    # ------------------------------------------------------------------ reads
+
+    def unflushed(self, read: Iterable[bytes], began: float) -> list[Ino]:
+        """The inodes that need a flush before a read that may be 1.5 s old uses these items."""
+        state = self._state
+        if not (state.active and state.recovery.redone):  # Two successors would block each other.
+            return []
+        found = footprint(self._table, state.view, read)
+        inos = found.scanned.union(int.from_bytes(key[:8]) for key in found.claims)
+        since, flushed = began - FRESH_SECONDS, self._flushed
+        stale = (i for i in inos if flushed.get(i, -inf) < since and not self.holds_file(i))
+        return [ino for ino in stale if flushed.get(self.directory_of(ino), -inf) < since]
+
+    async def flush(self, inos: Collection[Ino], confirmed: set[int]) -> bool:
+        """Flush the claims on these files and in these directories; False if none is shared."""
+        while True:
+            try:
+                places = {ino: self.directory_of(ino) for ino in inos if -ino not in confirmed}
+                break
+            except Missing as e:
+                await self._watcher.follower.fetch(e.hashes)
+        due = {ino: at for ino, at in places.items() if at and -at not in confirmed}
+        if due:
+            await self._read((), set(due if len(inos) == 1 else due.values()), confirmed)
+        return bool(due)
+
+    async def flush_all(self) -> None:
+        """Wait until the view has what any holder of a shared lease has acknowledged."""
+        await self.request((EVERYTHING,), claim=False)
+
+    async def look_up(
+        self, parent: Ino, key: bytes, ino: Ino, upcoming: Iterable[Ino], confirmed: set[int]
+    ) -> None:
+        """Make the view current for a name, and for its file `ino` unless that is 0.
+
+        A holder claims an absent name and the `upcoming` inode numbers, as a creation may follow.
+        """
+        if ino or not self._subtrees.shares(parent):
+            await self._read((key,), (ino,) if ino else (), confirmed)
+        else:
+            await self.request((key, *map(inode_key, upcoming)), claim=True)
+
+    async def _read(
+        self, keys: Sequence[bytes], inos: Collection[Ino], confirmed: set[int]
+    ) -> None:
+        asked_at, keys = self._now(), (*keys, *map(inode_key, inos))
+        await self.request(keys if len(keys) <= MAX_KEYS else (EVERYTHING,), claim=False)
+        confirmed.update([0], (-ino for ino in inos))  # Inode 0 stands for the journal alone.
+        if len(self._flushed) > MAX_FLUSHED:
+            self._flushed.clear()
+        self._flushed.update(dict.fromkeys(inos, asked_at))
+
+    # ------------------------------------------------------------------ requests
+
+    async def request(self, keys: tuple[bytes, ...], *, claim: bool, keep: bool = False) -> None:
+        """Make the view current for the keys, and try to `claim` them. Raises `FsError` EIO.
+
+        With `keep`, the claims withstand other sessions' requests for a few round trips.
+        """
+        give_up = self._now() + self._state.deadline
+        self.waiting += 1
+        try:
+            if error := await self._watcher.retry(
+                lambda: self._attempt(keys, claim, keep), give_up
+            ):
+                raise error
+        finally:
+            self.waiting -= 1
+
+    async def _attempt(self, keys: tuple[bytes, ...], claim: bool, keep: bool) -> bool:
+        state, own, watcher = self._state, self._own, self._watcher
+        generation, asked_at = state.generation, self._now()
+        serial, trusted = (own.begin_request(), own.trusted_ballot) if claim else (0, None)
+        try:
+            *reply, granted, leadership = await self._send(serial, keys, trusted is not None)
+            ballot = leadership and leadership[0]
+            if trusted is None or ballot is None:
+                await watcher.apply_reply(reply, generation, asked_at, flushed=True)
+            elif granted and ballot == trusted:
+                await watcher.apply_reply(reply, generation, None)
+            else:
+                own.distrust()
+                return False
+            if not state.is_current(generation) or state.view.seq < reply[0]:
+                return False
+            if granted:
+                self.granted += 1
+                now = self._now()
+                seconds = min(max(KEEP_TRIPS * state.router.latency, KEEP_MIN), KEEP_MAX)
+                own.note_grant(ClaimGrant(serial, keys, now, now + keep * seconds), ballot)
+        except UnknownMethod:  # COMPAT(0.3): that node takes shared leases for write leases.
+            self._subtrees.stop_sharing(UNSUPPORTED)
+            await watcher.look([(root, 0, int(LeaseNeed.RECALL)) for root in self._table.shared])
+        finally:
+            own.end_request(serial)
+        return True
+
+    async def _send(self, serial: int, keys: tuple[bytes, ...], trusting: bool) -> Any:
+        """Return a reply, which is confirmed unless the caller is `trusting`."""
+        state, watcher = self._state, self._watcher
+
+        async def ask(confirm: bool = False) -> Any:
+            args = (state.volume, state.sid, state.view.seq, watcher.open_orphans())
+            return await state.router.ask(
+                "vol.claim",
+                (*args, serial, keys, confirm),
+                timeout=ATTEMPT_TIMEOUT + HOLDER_WAIT,
+                waits=HOLDER_WAIT,
+            )
+
+        if trusting:
+            return await ask()
+        return await watcher.quick_look.confirm(ask) or await ask(confirm=True)

@@ -1,0 +1,164 @@
+"""Transactions in shared directories: rules 1 and 2 of `metadata/leader/CLAIMS.md`."""
+
+from collections.abc import Collection
+
+from dfs.base.ids import Ino
+from dfs.client.session.claim_client import ClaimClient
+from dfs.client.session.lease_planner import Wish
+from dfs.client.session.own_claims import Claimed
+from dfs.client.session.state import SessionState
+from dfs.client.session.subtree_leases import LeasePhase, SubtreeLeases
+from dfs.volume import effects as fx
+from dfs.volume import items
+from dfs.volume.coverage import inodes_in
+from dfs.volume.localtxn import TrackedTxn
+from dfs.volume.sharing import (
+    MAX_KEYS,
+    Footprint,
+    Sums,
+    directory_changes,
+    entries_added,
+    footprint,
+)
+from dfs.volume.view import Txn
+
+SHARE_AFTER = 4  # validated changes of names beside another session's, until the lease is requested
+SHARE_GAP = 3.0  # seconds without such a change after which they are counted anew
+MAX_DIRECTORIES = 256  # that are remembered
+
+
+class SharedChanges:
+    """Decides whether a transaction is local, needs claims, or must end the shared leases.
+
+    All methods raise `Missing`.
+    """
+
+    def __init__(self, state: SessionState, subtrees: SubtreeLeases, client: ClaimClient) -> None:
+        self._state = state
+        self._table = state.leases
+        self._subtrees = subtrees
+        self._client = client
+        self._now = state.clock.monotonic
+        self._contested: dict[Ino, tuple[int, float]] = {}  # (changes, the time of the last)
+        self._versions: dict[Ino, bytes | None] = {}  # a directory's INODE at its last use
+
+    # ------------------------------------------------------------------ local operations
+
+    def apply_locally(self, txn: TrackedTxn, written: list[bytes], oldest: int) -> bool:
+        """Apply an operation if it stays within this session's claims."""
+        state, now = self._state, self._now()
+        found = footprint(self._table, state.view, [*txn.read, *written])
+        if found.outside or found.scanned or not found.claims:
+            return False
+        keys = [*found.claims, *(key for key in found.absent if key in txn.changes)]
+        directories = found.directories | (inodes_in(txn.read) & self._table.shared.keys())
+        if not (state.claims.holds(keys, now) and all(map(self._subtrees.shares, directories))):
+            return False
+        if (sums := self._sums(txn, written)) is None:
+            return False
+        self._note_use(found.directories)
+        if written:
+            for key in sums:
+                del txn.changes[key]
+            state.lease.apply(state.view, txn, oldest, now, txn.detach_usage(), sums)
+        state.claims.note_done(keys)
+        if sums and all(len(self._table.shared[ino]) == 1 for ino in directories):
+            self._subtrees.note_demand(directories, wrote=True)  # A write lease would be better.
+        return True
+
+    def _sums(self, txn: TrackedTxn, written: list[bytes]) -> Sums | None:
+        """The operation's changes of directories; None if sums cannot express them."""
+        sums: Sums = {}
+        for key, added in entries_added(self._table, txn).items():
+            before, after = txn.seen.get(key), txn.changes.get(key)
+            if before is None or after is None:
+                return None
+            sums[key] = added, items.decode(after, items.INODE_FIELDS)[items.F_CTIME]
+            if fx.patched(before, directory_changes(*sums[key])) != after:
+                return None
+        for key in written:
+            if key[8] == items.ENTRY or key in sums:
+                continue
+            if int.from_bytes(key[:8]) in self._table.shared:
+                return None
+            if key[8] == items.INODE and (value := txn.changes[key]) is not None:
+                fields = items.decode(value, items.INODE_FIELDS)
+                stays = self._subtrees.shares(fields[items.F_PARENT])
+                if fields[items.F_KIND] == items.DIR or not stays:
+                    return None
+        return sums
+
+    def _note_use(self, directories: Collection[Ino]) -> None:
+        """Keep the leases while names change. Otherwise leases on single files serve better."""
+        for ino in directories:
+            version = self._state.view.get(items.inode_key(ino))
+            if version != self._versions.get(ino):
+                if len(self._versions) >= MAX_DIRECTORIES:
+                    self._versions.clear()
+                self._versions[ino] = version
+                self._subtrees.own[ino].used_at = self._now()
+
+    # ------------------------------------------------------------------ validated transactions
+
+    def _footprint(self, txn: Txn) -> Footprint:
+        keys = [*txn.keys, *txn.groups, *(effect[1] for effect in txn.effects)]
+        return footprint(self._table, self._state.view, keys)
+
+    def obstacles(self, txn: Txn) -> set[Ino]:
+        """The directories whose shared leases must end before the transaction."""
+        found = self._footprint(txn)
+        if len(found.claims) > MAX_KEYS:
+            return found.directories
+        altered = inodes_in(effect[1] for effect in txn.effects if not _is_access(effect))
+        altered = (altered & self._table.shared.keys()) - _with_changed_names(txn)
+        return found.scanned | altered | {i for i in found.directories if not self._may_use(i)}
+
+    def _may_use(self, directory: Ino) -> bool:
+        """Whether the session has the lease, or may request it."""
+        if (own := self._subtrees.own.get(directory)) is not None:
+            return own.phase is not LeasePhase.STOPPED
+        active = self._versions.get(directory) != self._state.view.get(items.inode_key(directory))
+        return active and self._subtrees.may_share(directory)
+
+    async def claims_for(self, txn: Txn) -> Claimed | None:
+        """The claims of a transaction without `obstacles`, at once; None after waiting for some."""
+        state, found = self._state, self._footprint(txn)
+        for directory in found.directories:
+            if directory not in self._subtrees.own:
+                await self._subtrees.join(directory)
+                return None
+        claimed = state.claims.find(found.claims, self._now())
+        if claimed is None:
+            keys = (*found.claims, *found.absent)[:MAX_KEYS]
+            await self._client.request(keys, claim=True, keep=True)
+            return None
+        self._note_use(found.directories)
+        state.claims.note_done(claimed)
+        # A file that moves into a shared directory meanwhile must cause a conflict.
+        txn.keys.update(dict.fromkeys(map(items.inode_key, inodes_in(e[1] for e in txn.effects))))
+        return claimed
+
+    def plan(self, txn: Txn) -> None:
+        """Request a shared lease where this session keeps changing names beside others."""
+        if not (self._subtrees.plans and (changed := _with_changed_names(txn))):
+            return
+        now, unshared = self._now(), changed - self._table.shared.keys()
+        if unshared == changed:  # Otherwise files move between these and a shared directory.
+            unshared &= self._state.planner.written_by_others(now)
+        for ino in unshared:
+            count, last = self._contested.pop(ino, (0, now))
+            count = count + 1 if now < last + SHARE_GAP else 1
+            if count >= SHARE_AFTER and self._subtrees.may_share(ino):
+                self._subtrees.wish_for(Wish(ino, True, shared=True))
+            if len(self._contested) >= MAX_DIRECTORIES:
+                self._contested.clear()
+            self._contested[ino] = count, now
+
+
+def _with_changed_names(txn: Txn) -> set[Ino]:
+    return inodes_in(effect[1] for effect in txn.effects if effect[1][8] == items.ENTRY)
+
+
+def _is_access(effect: fx.Effect) -> bool:
+    """Whether an effect only records an access time, which commutes with the holders' sums."""
+    return effect[0] == fx.PATCH and all(change[0] == items.F_ATIME for change in effect[2])
