@@ -306,8 +306,11 @@ class LeaderCore:
 
     @property
     def control_pending(self) -> bool:
-        """Whether a control request is queued or in flight."""
-        return bool(self._pending_control())
+        """Whether a control request is queued or in flight, apart from grants of subtree leases.
+
+        Those end no session, and many are pending when mounts start together.
+        """
+        return any(type(request) is not GrantSubtree for request in self._pending_control())
 
     def _pending_control(self) -> list[Request]:
         flight = self._flight

@@ -43,9 +43,8 @@ class IntentGenerations:
                 )
             self._logging = {epoch, *self._logging.intersection(current)}
             self._begun = {e: g for e, g in self._begun.items() if e in self._logging}
-            self._begun[epoch] = self._floor = (
-                core.seq
-            )  # Each holder's generation has its own name.
+            # Each holder needs its own number. The lowest one leaves the rest to other holders.
+            self._begun[epoch] = self._floor = self._floor + 1
         return self._begun[epoch]
 
     def needs_replay(self, core: CoreView, request: Request) -> bool:

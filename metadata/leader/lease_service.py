@@ -88,7 +88,7 @@ class LeaseService:
         if request.shared and not await self._may_share(term):
             return UNSUPPORTED
         if term.ended or not term.recall.may_grant_subtree(
-            request.sid, request.root, write=request.write
+            request.sid, request.root, write=request.write, shared=request.shared
         ):
             return BACKOFF_MIN
         await term.execute(request, request.sid)

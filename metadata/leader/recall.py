@@ -158,13 +158,15 @@ class LeaseRecall:
             if self.timers.idle_time(holder, now) > REPORT_TIMEOUT:
                 self._recall(table.of(holder))
 
-    def may_grant_subtree(self, sid: SessionId, root: Ino, *, write: bool) -> bool:
+    def may_grant_subtree(
+        self, sid: SessionId, root: Ino, *, write: bool, shared: bool = False
+    ) -> bool:
         """Whether a subtree lease would not be recalled at once."""
         sessions = self._core.sessions
         if any(session.mode == EXCLUSIVE for session in sessions.values()):
             return False
         others = [other for other in sessions if other != sid] if write else ()
-        return self.timers.may_grant_subtree(root, others, self._clock.monotonic())
+        return self.timers.may_grant_subtree(root, others, self._clock.monotonic(), shared=shared)
 
     # ------------------------------------------------------------------ waiting
 

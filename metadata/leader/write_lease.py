@@ -134,6 +134,7 @@ class Recall:
     whole: bool  # it is the write lease on `/`
     roots: dict[Ino, Ino] = field(default_factory=dict)  # root -> the inode that is wanted, or 0
     sent: bool = False  # whether a reply has notified the holder of `/`
+    shared: set[Ino] = field(default_factory=set)  # the roots whose leases are shared
 
 
 class LeaseTimers:
@@ -149,6 +150,7 @@ class LeaseTimers:
         "_reader",
         "_recalled_at",
         "_subtrees_from",
+        "_was_shared",
         "recalls",
         "since",
     )
@@ -163,6 +165,7 @@ class LeaseTimers:
         self._passive: dict[SessionId, float] = {}
         self._reader: SessionId = 0  # the passive session that began the last recall of `/`
         self._recalled_at: dict[Ino, float] = {}  # roots whose recall has just ended
+        self._was_shared: set[Ino] = set()  # those of them whose leases were shared
         self._not_before = self._subtrees_from = now
         self._backoff = BACKOFF_MIN
         self._calm_at = now
@@ -227,9 +230,14 @@ class LeaseTimers:
                 wait = max(wait, SESSION_TIMEOUT - self._silence(other, now))
         return max(0.0, wait)
 
-    def may_grant_subtree(self, root: Ino, others: Iterable[SessionId], now: float) -> bool:
+    def may_grant_subtree(
+        self, root: Ino, others: Iterable[SessionId], now: float, *, shared: bool = False
+    ) -> bool:
         """Whether no request waits for this root, and no watch of `others` would recall it."""
-        if now < max(self._subtrees_from, self._recalled_at.get(root, -BACKOFF_MIN) + BACKOFF_MIN):
+        recalled_at = self._recalled_at.get(root, -BACKOFF_MIN)
+        if shared and root not in self._was_shared:  # The session that recalled it can share too.
+            recalled_at = -BACKOFF_MIN
+        if now < max(self._subtrees_from, recalled_at + BACKOFF_MIN):
             return False
         if any(root in recall.roots for recall in self.recalls.values()):
             return False
@@ -251,6 +259,8 @@ class LeaseTimers:
         if lease.root in recall.roots:
             return False
         recall.roots[lease.root] = want
+        if lease.shared:
+            recall.shared.add(lease.root)
         if whole:
             self._reader = by if by in self._passive else 0
         return True
@@ -262,7 +272,9 @@ class LeaseTimers:
         the lease from a writer for good.
         """
         self._recalled_at = {r: at for r, at in self._recalled_at.items() if at + BACKOFF_MIN > now}
+        self._was_shared.intersection_update(self._recalled_at)
         for holder, recall in [*self.recalls.items()]:
+            self._was_shared |= recall.shared
             for root in [root for root in recall.roots if root not in held.get(holder, ())]:
                 del recall.roots[root]
                 self._recalled_at[root] = recall.began_at = recall.moved_at = now

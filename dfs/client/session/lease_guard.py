@@ -192,7 +192,7 @@ class LeaseGuard:
             if not (inos := [ino for ino in inos if not self.claims.holds_file(ino)]):
                 return False
             asked = await self.claims.flush(inos, confirmed)
-        asked |= await self.confirm(inos, confirmed, refresh)
+        asked = await self.confirm(inos, confirmed, refresh) or asked
         if asked and self._table.shared:  # A reply may have revealed the leases, or moved a file.
             await self.claims.flush(inos, confirmed)
         return asked

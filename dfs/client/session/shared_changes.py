@@ -145,10 +145,11 @@ class SharedChanges:
         now, unshared = self._now(), changed - self._table.shared.keys()
         if unshared == changed:  # Otherwise files move between these and a shared directory.
             unshared &= self._state.planner.written_by_others(now)
+        needed = SHARE_AFTER if changed.isdisjoint(self._table.shared) else SHARE_AFTER // 2
         for ino in unshared:
             count, last = self._contested.pop(ino, (0, now))
             count = count + 1 if now < last + SHARE_GAP else 1
-            if count >= SHARE_AFTER and self._subtrees.may_share(ino):
+            if count >= needed and self._subtrees.may_share(ino):
                 self._subtrees.wish_for(Wish(ino, True, shared=True))
             if len(self._contested) >= MAX_DIRECTORIES:
                 self._contested.clear()

@@ -258,7 +258,10 @@ class Watcher:
     async def _yield_to_others(self) -> None:
         """Pause for at most 5 s to relieve a slow leader, which expires a session after 15 s."""
         state = self._state
-        await trio.sleep(state.cluster.random.uniform(1, 2) * state.router.latency)
+        epoch = state.lease.epoch
+        with trio.move_on_after(state.cluster.random.uniform(1, 2) * state.router.latency):
+            while state.lease.epoch <= epoch:  # Other sessions may wait for a new holder.
+                await state.lease.wait_change()
 
     def _note_denial(self, error: DfsError) -> bool:
         """Return whether access to the volume is denied, and if so fail the waiting callers."""
