@@ -16,7 +16,7 @@ from dfs.client.session.state import SessionState
 from dfs.client.session.subtree_leases import UNSUPPORTED, SubtreeLeases
 from dfs.client.session.watcher import HOLDER_WAIT, Watcher
 from dfs.errors import UnknownMethod
-from dfs.volume.items import inode_key
+from dfs.volume.items import entry_key, inode_key, split_key, suffix_u64
 from dfs.volume.leases import LeaseNeed
 from dfs.volume.sharing import EVERYTHING, MAX_KEYS, covering_directory, footprint
 from dfs.volume.tree import Missing
@@ -39,6 +39,7 @@ class ClaimClient:
         self._watcher = watcher
         self._now = state.clock.monotonic
         self._flushed: dict[Ino, float] = {}  # as in `LeaseGuard`, for files and directories
+        self._next_stop: dict[Ino, Ino] = {}  # where a directory's files move under the same name
 
     # ------------------------------------------------------------------ own claims
 
@@ -129,8 +130,17 @@ class ClaimClient:
         """
         if ino or not self._subtrees.shares(parent):
             await self._read((key,), (ino,) if ino else (), confirmed)
-        else:
-            await self.request((key, *map(inode_key, upcoming)), claim=True)
+            return
+        keys = (key, *map(inode_key, upcoming))
+        if self._subtrees.shares(target := self._next_stop.get(parent, 0)):
+            keys += (entry_key(target, suffix_u64(key)),)
+        await self.request(keys, claim=True)
+
+    def note_move(self, old_key: bytes, new_key: bytes) -> None:
+        """Learn from a rename between directories. A spool moves each file in the same way."""
+        (source, _, old), (target, _, new) = split_key(old_key), split_key(new_key)
+        self._next_stop = {a: b for a, b in self._next_stop.items() if a in self._subtrees.own}
+        self._next_stop[source] = target if old == new else 0
 
     async def _read(
         self, keys: Sequence[bytes], inos: Collection[Ino], confirmed: set[int]

@@ -62,6 +62,9 @@ class SharedChanges:
                 del txn.changes[key]
             state.lease.apply(state.view, txn, oldest, now, txn.detach_usage(), sums)
         state.claims.note_done(keys)
+        if len(sums) == 2:
+            names = [key for key in written if key[8] == items.ENTRY]
+            self._client.note_move(*sorted(names, key=lambda key: bool(txn.changes[key]))[:2])
         if sums and all(len(self._table.shared[ino]) == 1 for ino in directories):
             self._subtrees.note_demand(directories, wrote=True)  # A write lease would be better.
         return True
