@@ -370,7 +370,7 @@ class Operations(binding.Operations):
         """GETATTR; `opened` means that it came through a handle, so the kernel will not retry."""
         try:
             if not opened:
-                await self.cache.walks.before_attributes(ino, ctx.pid)
+                await self.cache.walks.before_attributes(ino, ctx and ctx.pid)
                 await self.cache.outdated.correct(ino, ctx)
             attr = await self.cache.replaced.attributes(ino)
         except FsError as e:
