@@ -11,7 +11,7 @@ pytestmark = pytest.mark.full
 
 async def look_up(fs, count=50):
     for _ in range(count):
-        await fs.lookup(ROOT_INO, b"file")
+        assert await fs.find(ROOT_INO, b"absent") is None
 
 
 async def test_old_commits_in_the_journal_do_not_delay_the_lease_of_a_new_mount():
