@@ -52,6 +52,7 @@ class SimulatedMount:
 
     def kill(self):
         self._world.network.isolate(self._name)
+        self.fs.files.errors.listeners.clear()  # A killed process logs no losses while it ends.
         self._process.cancel()
 
 

@@ -172,6 +172,7 @@ class Scenario:
 
     async def look(self, bucket):
         await trio.sleep(self.random.uniform(0, 0.4))
+        await self.read_log(bucket)  # before the listing refreshes the view
         before = {key for key, _ in self.claims}
         missing = before.difference(await listed(bucket, b"claims/", limit=15))
         self.require(not missing, f"S2: a listing lacks {missing}")

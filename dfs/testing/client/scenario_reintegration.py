@@ -182,7 +182,8 @@ class _Run:
 
     async def _get_lease(self) -> None:
         fs, shared = self.writer, self.random.random() < 0.5
-        await trio.sleep(2)  # An idle rival does not prevent a lease on the whole volume.
+        if not shared:
+            await self._collect_lock_reports()
         self.top = (await fs.mkdir(ROOT_INO, b"top", 0o755)).ino
         self.private = (await fs.mkdir(self.top, b"private", 0o755)).ino
         self.contested = (await fs.mkdir(self.top, b"contested", 0o755)).ino
@@ -195,6 +196,18 @@ class _Run:
                 await self.rival.setattr(elsewhere, mtime=steps)
             await _change(fs, self.random.choice((self.private, self.contested)), self.random)
             await trio.sleep(0.1)
+
+    async def _collect_lock_reports(self) -> None:
+        """Make the rival report to the final leader now; a report recalls the lease on `/`."""
+        fs = self.writer
+        attr, handle = await fs.create(ROOT_INO, b"first lock", 0o644)
+        for step in range(6):  # The leader moves to the machine of the lease holder.
+            await trio.sleep(0.5)
+            await fs.setattr(attr.ino, mtime=step)
+        await fs.lock(handle, claim := LockClaim(handle, flock=True))
+        await fs.unlock(handle, claim)
+        await fs.release(handle)
+        await trio.sleep(5)
 
     async def _write_while_cut_off(self) -> None:
         fs, random = self.writer, self.random

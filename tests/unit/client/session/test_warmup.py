@@ -230,8 +230,9 @@ async def test_nodes_of_former_trees_do_not_stay(pause, every):
                 await session.transact(fill(9000, count=1, size=n))
                 await trio.sleep(pause)
             assert await session.read(sizes(1000 + n % 4 * COUNT, COUNT // 2)) == {n}
+            await trio.sleep(0.1)  # The read-ahead arrives in the background.
             held.append(session.nodes.used)
-        assert max(held) < 2 * held[0]
+        assert max(held) < 1.1 * max(held[:4])  # The reads repeat after four rounds.
         if (
             every < WARMUP_TIMEOUT
         ):  # reads meet the journal, and the next tree is there before they do not
