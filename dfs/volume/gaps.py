@@ -7,8 +7,11 @@ in place of a node's hash, and the session fetches that step. No reader can see 
 whatever has happened to the leases. A checkpoint replaces the steps that it covers.
 """
 
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import chain, islice
+from operator import attrgetter
 
 from dfs.base.ids import SessionId
 from dfs.volume.effects import DELETE, OMITTED, PUT, Effect
@@ -95,6 +98,17 @@ class Gaps(dict[bytes, list[Step]]):
             for seq, step in self.get(group, ())
             if isinstance(step, OmittedPart) and step.effects is None
         }
+
+    def absent_near(self, parts: Collection[PartId], limit: int) -> dict[PartId, OmittedPart]:
+        """Further absent parts of the same authors: first the later ones, then the earlier ones."""
+        known, authors = self._parts, {sid for _, sid in parts}
+        at = bisect_left(known, min(parts)[0], key=attrgetter("seq"))
+        found = (
+            ((part.seq, part.sid), part)
+            for part in chain(known[at:], reversed(known[:at]))
+            if part.effects is None and part.sid in authors and (part.seq, part.sid) not in parts
+        )
+        return dict(islice(found, limit))
 
     def require(self, groups: Iterable[bytes]) -> None:
         """Raise one `Missing` for all of the groups that lack a part."""

@@ -4,7 +4,7 @@ Such a transaction cannot conflict, so it stores its writes as final values inst
 Operations use it exactly like a `Txn`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 
 from dfs.volume import items, tree
@@ -18,9 +18,10 @@ class LocalTxn(Txn):
 
     A change of None is a deletion. `size` is the bytes written. A patch may raise `Missing`.
     `seen` has the values that `get` found in the view, which reveal conflicts after a lost lease.
+    An operation may set `on_applied`, which runs only if the changes reach the view.
     """
 
-    __slots__ = ("changes", "ranges", "seen", "size")
+    __slots__ = ("changes", "on_applied", "ranges", "seen", "size")
 
     def __init__(self, view: View) -> None:
         """Begin on the view's current state, which must not change until the operation ends."""
@@ -29,6 +30,7 @@ class LocalTxn(Txn):
         self.ranges: list[tuple[bytes, bytes]] = []
         self.seen: dict[bytes, bytes | None] = {}
         self.size = 0
+        self.on_applied: Callable[[], None] | None = None
 
     def get(self, key: bytes) -> bytes | None:
         """Value of an item, or None."""

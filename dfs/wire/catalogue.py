@@ -547,8 +547,8 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (_VOLUME, _SID, ("parts", many("parts", counts(2))), _HOPS),
             "(((seq, author, effects), ...), owner)",
             "Returns the full effects of parts of DATA entries. Each of `parts` is (seq, the author's session). The "
-            "reply ends after about 8 MiB, or before the first entry that the journal no longer has. The session gets "
-            "later parts of these authors in full, until its next `vol.omit`. Older nodes reply with UnknownMethod.",
+            "reply ends after about 512 KiB, or before the first entry that the journal no longer has. The session "
+            "gets later parts of these authors in full, until its next `vol.omit`. Older nodes reply with UnknownMethod.",
             needed=3,
         ),
         "vol.claim": RpcMethod(

@@ -8,6 +8,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, NamedTuple
 
+from dfs.base.codec import pack
 from dfs.base.ids import SessionId
 from dfs.metadata.leader.core_view import CoreView
 from dfs.metadata.leader.tail import ANSWER_BYTES, Numbered, kind_of
@@ -15,6 +16,7 @@ from dfs.volume import entries, thin
 from dfs.volume.gaps import PartId
 
 CACHE_BYTES = 1 << 20  # of thin entries
+PARTS_BYTES = 512 << 10  # that end a reply; a slow link must carry it within the timeout
 PER_ENTRY = 600  # bytes of memory besides the encoded entry
 
 ReadEntries = Callable[[int, int], tuple[Numbered, ...] | None]  # `VolumeReplica.entries_after`
@@ -73,13 +75,14 @@ class ThinFeed:
 
         The session then gets the later parts of their authors in full.
         """
-        found, size = [], 0
+        found, decoded, size = [], 0, 0
         for seq, author in wanted:
             full = self._read_one(seq) if 0 < seq <= self._core.seq else b""
-            if kind_of(full) != entries.DATA or size > ANSWER_BYTES:
+            if kind_of(full) != entries.DATA or decoded > ANSWER_BYTES or size > PARTS_BYTES:
                 break
-            size += len(full)
-            found += [(seq, author, p[3]) for p in entries.decode(full).body[0] if p[0] == author]
+            part = [(seq, author, p[3]) for p in entries.decode(full).body[0] if p[0] == author]
+            found += part
+            decoded, size = decoded + len(full), size + len(pack(part))
             if sid in self._follows and author in self._core.sessions:
                 self._follows[sid].add(author)
         return tuple(found)

@@ -321,8 +321,8 @@ class FileCommitter:
             if start >= 0 and (shift := append_offset(inode.size, start, before) - start):
                 placed = shift_extents(new, start, shift)
             done = self._contents.write(txn, ino, inode, placed, mtime, scan=scan, lookup=lookup)
-            if start >= 0 and isinstance(txn, LocalTxn) and self._session.has_write_lease(ino):
-                self._dirty.recorder.append_placing(ino, position)
+            if start >= 0 and isinstance(txn, LocalTxn):
+                txn.on_applied = partial(self._dirty.recorder.append_placing, ino, position)
             return done
 
         return op

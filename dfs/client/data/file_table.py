@@ -65,6 +65,9 @@ class FileTable:
             for key in keys:
                 if file := self.files.get(int.from_bytes(key[:8], "big")):
                     file.cached_extents, file.size = None, -1
+                    if key[8] == items.INODE and self._session.mode == "rw":
+                        # Writes during an outage need the inode, and so does their reintegration.
+                        self._session.prefetch_inode(file.ino)
                 elif key.startswith(_ORPHANS) and (file := self.files.get(items.suffix_u64(key))):
                     self.mark_orphan(file)
                     if file.unnamed:  # A cancelled `link` may have given it a name.

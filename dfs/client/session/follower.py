@@ -42,7 +42,7 @@ class JournalFollower:
             state.retrier,
         )
         self.omissions = Omissions(state, self.feed.warmup.switch_now)
-        self._wanted: Sequence[bytes] = ()
+        self._wanted: dict[bytes, None] = {}
         self._prefetch_wanted = trio.lowlevel.ParkingLot()
         if state.hard:
             self.feed.leave_tree = self._leave_unreachable_tree
@@ -79,15 +79,15 @@ class JournalFollower:
 
     def prefetch(self, hashes: Sequence[bytes]) -> None:
         """`fetch` in the background, for a caller that cannot wait and will try again."""
-        self._wanted = hashes
+        self._wanted.update(dict.fromkeys(hashes))
         self._prefetch_wanted.unpark_all()
 
     async def serve_prefetches(self) -> None:
-        """Serve the latest call of `prefetch`, until cancelled."""
+        """Serve the calls of `prefetch`, until cancelled."""
         while True:
             while not self._wanted:
                 await self._prefetch_wanted.park()
-            wanted, self._wanted = self._wanted, ()
+            wanted, self._wanted = [*self._wanted], {}
             try:
                 await self.fetch(wanted)
             except DfsError as e:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from dfs.base.ids import ROOT_INO, Ino, SessionId
 from dfs.volume import items
 from dfs.volume.coverage import ancestry, is_directory
-from dfs.volume.effects import Effect
+from dfs.volume.effects import OMITTED, Effect
 from dfs.volume.leases import MAX_LEASES, LeaseTable
 from dfs.volume.sharing import covering_directory
 from dfs.volume.tree import Missing
@@ -184,7 +184,8 @@ class LeasePlanner:
         found: set[Ino] = set()
         for at, effects in self._foreign:
             if at >= now - FOREIGN:
-                changed = (e[1] for e in effects if e[1][8] in (items.ENTRY, items.EXTENT))
+                keys = (key for e in effects for key in (e[3] if e[0] == OMITTED else e[1:2]))
+                changed = (key for key in keys if key[8] in (items.ENTRY, items.EXTENT))
                 found.update(int.from_bytes(key[:8]) for key in islice(changed, SAMPLE))
                 found.add(ROOT_INO)
         return found

@@ -1,7 +1,8 @@
 """Asking the leader for thin entries, and fetching what they omit (`dfs.volume.gaps`).
 
 After a fetch, the leader sends the parts of the same authors in full, so a reader that follows a
-writer pays one more round trip and not one for each change. The next `vol.omit` ends that.
+writer pays one more round trip and not one for each change. The next `vol.omit` ends that. Fetches
+in quick succession read ahead, because a program is then going through the files of those authors.
 """
 
 import logging
@@ -22,6 +23,7 @@ log = logging.getLogger(__name__)
 
 FOLLOW_SECONDS = 10.0  # from a fetch or a request for thin entries until the next such request
 MAX_PARTS = 256  # in one fetch
+SUCCESSION = 1.0  # seconds after a fetch within which the next one doubles the read-ahead
 
 
 class Omissions:
@@ -33,7 +35,8 @@ class Omissions:
         self._state = state
         self._switch_tree = switch_tree
         self._now = state.clock.monotonic
-        self._ask_at = float("-inf")
+        self._ask_at = self._fetched_at = float("-inf")
+        self._ahead = 0  # parts that the last fetch could request beyond the needed ones
         self._fetching = trio.Lock()  # Concurrent readers usually lack the same parts.
 
     def note_full_part(self) -> None:
@@ -86,11 +89,16 @@ class Omissions:
 
     async def _fetch_some(self, groups: Sequence[bytes]) -> bool:
         """Send at most one request; returns False if the journal no longer has the oldest part."""
-        absent = self._state.view.gaps.absent(groups)
-        if not absent:
+        gaps = self._state.view.gaps
+        if not (absent := gaps.absent(groups)):
             return True
         self._ask_at = self._now() + FOLLOW_SECONDS
-        found = await self._request(tuple(sorted(absent)[:MAX_PARTS]))
+        successive = self._now() < self._fetched_at + SUCCESSION
+        self._ahead = min(2 * self._ahead + 1, MAX_PARTS) if successive else 0
+        ahead = gaps.absent_near(absent, self._ahead)
+        found = await self._request((*sorted(absent), *ahead)[:MAX_PARTS])
+        self._fetched_at = self._now()
+        absent |= ahead
         for seq, author, effects in found:
             if (seq, author) in absent:
                 absent[seq, author].supply(effects)

@@ -27,6 +27,10 @@ class RestTimer:
             self._used_at = now
         self._refreshed_at = now
 
+    def note_failure(self) -> None:
+        """End the rest after a failed watch, so that an outage and its end are noticed soon."""
+        self._used_at = self._state.clock.monotonic()
+
     def is_due(self) -> bool:
         """Whether the next watch may be a long one."""
         last_op = self._state.lease.last_op

@@ -38,6 +38,7 @@ from dfs.client.session.watcher import Watcher
 from dfs.client.session.write_lease import LEASE_SECONDS
 from dfs.errors import DfsError, FsError
 from dfs.system.future import SyncCallback
+from dfs.volume.items import inode_key
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.tree import Missing
 from dfs.volume.view import NodeCache, Txn, View
@@ -286,6 +287,11 @@ class Session(OldSessionNames):
     async def fetch(self, hashes: Sequence[bytes]) -> None:
         """Get what is `Missing`, or move to a tree that still exists; raises `FsError` EIO."""
         await self._follower.fetch(hashes)
+
+    def prefetch_inode(self, ino: int) -> None:
+        """Fetch the omitted changes of an INODE item in the background, if there are any."""
+        if self.view.gaps.absent(keys := [inode_key(ino)]):
+            self._follower.prefetch(keys)
 
     def unreadable(self, what: str, error: DfsError) -> FsError:
         """The error to raise when a part of the volume cannot be read."""

@@ -222,6 +222,8 @@ class Watcher:
             except DfsError as e:
                 log.debug("watch of volume %s: %s", state.volume.hex(), e)
                 attempt, timed_out = attempt + 1, isinstance(e, DeadlineExceeded)
+                self.rest.note_failure()
+                self._rested = False
                 self._note_lasting_error(e)
                 if self._note_denial(e):
                     await trio.sleep(DENIED_PAUSE)

@@ -283,6 +283,8 @@ class WriteLease:
             self.added_usage = self.added_usage[0] + usage[0], self.added_usage[1] + usage[1]
         for key, added in sums.items() if sums else ():
             batch.sums.setdefault(key, []).append((self.last_op, *added))
+        if txn.on_applied is not None:
+            txn.on_applied()
         self.recorder.operation_applied(batch.number, changes, ranges, oldest)
         if not batch.witnessed:
             if batch.size >= BATCH_BYTES:

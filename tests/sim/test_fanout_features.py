@@ -1,0 +1,142 @@
+"""Thin entries and resting sessions, together with the features that are older than they are."""
+
+from math import inf
+from unittest import mock
+
+import pytest
+import trio
+
+from dfs.client.session.omissions import Omissions
+from dfs.client.session.resting import REST_AFTER
+from dfs.testing.simulator.network import SimEndpoint
+from dfs.testing.simulator.seeded import run_seeded
+from dfs.testing.simulator.wrapping import wrapped
+from dfs.volume import items
+from tests.sim.lease_stories import lease, lingering, mkdir, stall, subtrees, two_directories
+from tests.sim.shared_mounts import mounts
+from tests.sim.surviving_mounts import surviving
+from tests.sim.test_fanout import replies
+from tests.sim.test_fanout_hazards import checkpoint, give_back
+from tests.unit.client.support import read_file, write_file
+
+pytestmark = pytest.mark.full
+
+
+def test_an_append_that_waits_for_omitted_changes_survives_the_death_of_the_process():
+    async def story():
+        async with (
+            two_directories() as (world, a, _b, first, _),
+            surviving(world, "mount") as (mount,),
+            trio.open_nursery() as nursery,
+        ):
+            logs, fs = await mkdir(first, b"logs", a), mount.fs
+            ino = await write_file(first, logs, b"log", b"old")
+            await lease(first, a)
+            await first.mknod(logs, b"unrelated", 0o644)
+            await give_back(first, a)
+            await lease(fs, a)
+            handle = await mount.open(ino)
+            assert fs.session.view.gaps.absent([items.group(logs, items.ENTRY)])
+            with lingering(), mock.patch.object(Omissions, "_request", stall):
+                await fs.append(handle, b"+new")
+                nursery.start_soon(fs.flush, handle)
+                await trio.sleep(0.01)
+                await fs.mknod(a, b"meanwhile", 0o644)
+                nursery.cancel_scope.cancel()
+                mount.kill()
+            with trio.CancelScope(shield=True):
+                await mount.start()
+                await mount.restore()
+                await trio.sleep(3)
+                assert await read_file(first, ino) == b"old+new"
+
+    run_seeded(story, seed=1)
+
+
+def test_a_buffered_write_outlives_the_lease_although_another_mount_wrote_the_file_earlier():
+    async def story():
+        async with two_directories() as (world, a, b, first, second):
+            ino = await write_file(second, a, b"file", b"old")
+            handle = await second.open(ino, writable=True)
+            await lease(first, a)
+            await lease(second, b)
+            await first.setattr(ino, size=0)
+            await trio.sleep(3)
+            world.network.isolate("client1")
+            await second.write(handle, 0, b"own")
+            for n in range(3):  # This revokes the lease, and trims the journal.
+                for name in range(12):
+                    await write_file(first, b, b"%d.%d" % (n, name), bytes(range(250)) * 12)
+                await checkpoint(world, first)
+            world.network.heal()
+            await trio.sleep(8)
+            assert second.session.generation == 2
+            await second.fsync(handle)
+            assert await read_file(first, ino) == b"own"
+
+    run_seeded(story, seed=1)
+
+
+def test_reading_many_uploads_of_another_mount_takes_few_fetches():
+    async def story():
+        async with two_directories() as (world, a, _b, writer, reader):
+            contents = [world.random.randbytes(2000) for _ in range(60)]
+            files = [(await write_file(writer, a, d[:8].hex().encode(), d), d) for d in contents]
+            world.random.shuffle(files)
+            with replies("client1") as seen:
+                for ino, data in files:
+                    assert await read_file(reader, ino) == data
+            assert 1 <= seen["vol.parts"] <= 7
+
+    run_seeded(story, seed=1)
+
+
+def test_a_reader_requests_no_lease_above_a_file_whose_writes_are_omitted():
+    async def story():
+        async with two_directories() as (_, a, _b, writer, reader):
+            handle = await writer.open(await write_file(writer, a, b"busy", b""), writable=True)
+            await write_file(writer, a, b"quiet", b"")
+            await trio.sleep(2)
+            subtrees(reader)._ask = True
+            for n in range(10):
+                await writer.write(handle, 0, b"%04d" % n * 200)
+                await writer.fsync(handle)
+                for _ in range(4):
+                    await reader.find(a, b"quiet")
+                assert a not in subtrees(reader).own
+
+    run_seeded(story, seed=1)
+
+
+def test_a_resting_hard_mount_notices_an_outage_with_its_first_failed_watch():
+    async def story():
+        async with (
+            mounts() as (world,),
+            world.filesystem(world.connect("c"), "v", deadline=inf) as fs,
+        ):
+            await trio.sleep(2 * REST_AFTER)
+            await fs.session.wait_news()  # The next watch begins now.
+            world.network.isolate("c")
+            await trio.sleep(5)
+            noticed = fs.session.in_outage and not fs.session.in_touch
+            world.network.heal()
+        assert noticed
+
+    run_seeded(story, seed=1)
+
+
+def test_a_mount_behind_a_slow_link_can_read_a_directory_with_megabytes_of_omitted_changes():
+    def post(real, self, source, stream, method, ok, meta, data):
+        arrival = trio.current_time() + (len(meta) / 1e6 if source.name == "client1" else 0)
+        self.network.timers.at(arrival, real, self, source, stream, method, ok, meta, data)
+
+    async def story():
+        async with two_directories() as (world, a, _b, writer, reader):
+            await lease(writer, a)
+            with wrapped([(SimEndpoint, "_post_reply", post)]):
+                for n in range(300):
+                    await write_file(writer, a, b"%d" % n, world.random.randbytes(16_000))
+                    await trio.sleep(0.03)
+                assert await reader.find(a, b"0")
+
+    run_seeded(story, seed=1)
