@@ -22,6 +22,7 @@ import zlib
 from pathlib import Path
 
 TURN = 4.0  # seconds
+JOB = 0.1  # seconds after which deliveries use new names
 NAMES = "abc"
 PROGRAMS = 16  # at most
 TOKENS = 0o2000 // PROGRAMS  # per program and directory
@@ -31,7 +32,9 @@ HEAD = 32  # bytes of such a file before its filling: token and version
 OFD_SETLKW = 38
 AT_FDCWD, NOREPLACE, EXCHANGE = -100, 1, 2
 GONE = {errno.ENOTCONN, errno.ECONNABORTED}
-WEIGHTS = {"name": 10, "append": 6, "log": 1, "locked": 5, "slot": 4, "replace": 2, "look": 4}
+WEIGHTS = {
+    "name": 10, "deliver": 4, "append": 6, "log": 1, "locked": 5, "slot": 4, "replace": 2, "look": 4,
+}  # fmt: skip
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -159,6 +162,21 @@ class Program:
             self.do(("lookup", what[1]), getattr(self, f"by_{kind}"), path)
         if self.random.random() < 0.2:
             self.settle()
+
+    def do_deliver(self):
+        """Create and rename a file whose names other programs want only at about the same time."""
+        job = int((time.monotonic() - self.begin) / JOB)
+        old, new = f"tmp{job}", f"new{job}"
+        names = f"{self.turn}/{old}", f"{self.turn}/{new}"
+        if (
+            self.do(("create", names[0], self.number), self.create, self.path(old), self.number)[0]
+            == "ok"
+        ):
+            self.do(
+                ("rename", *names, NOREPLACE), renameat2, self.path(old), self.path(new), NOREPLACE
+            )
+        earlier = f"new{job - self.random.randrange(3)}"
+        self.do(("lookup", f"{self.turn}/{earlier}"), self.by_open, self.path(earlier))
 
     def create(self, path, token):
         os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, token))

@@ -24,6 +24,7 @@ from dfs.client.registry import create_volume
 from tests.contest import program
 from tests.contest.judge import Call, Fault, Judge, parse
 from tests.support.clusters.localcluster import LocalCluster, wait_gone
+from tests.support.clusters.meteredmount import MeteredMount
 
 SOURCE = Path(program.__file__)
 STOPS = (0.3, 1, 3, 8, 17, 25)  # seconds
@@ -45,6 +46,8 @@ class Contest:
         self.surviving = surviving
         self.mounts = [self.base / f"m{i}" for i in range(mounts)]
         self.pids = [0] * mounts
+        self.metered = {}
+        self.claims = 0  # granted to the mount processes that are alive at the end
         self.lives = [0] * mounts
         self.running = []
         self.faults = []
@@ -53,13 +56,8 @@ class Contest:
 
     def mount(self, i):
         options = ("--survive",) if i < self.surviving else ()
-        where = self.cluster.mount(self.volume, self.mounts[i], *options)
-        wanted = os.fsencode(str(where))
-        for path in (self.cluster.dir / "run").glob("mount*.pid"):
-            pid = path.read_text().strip()
-            with contextlib.suppress(OSError):
-                if wanted in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0"):
-                    self.pids[i] = int(pid)
+        self.metered[i] = MeteredMount(self.cluster, self.volume, self.mounts[i], *options)
+        self.pids[i] = self.metered[i].pid
 
     def start(self, i):
         """Start the programs of a mount."""
@@ -96,6 +94,8 @@ class Contest:
                 stack = Path(f"/proc/{process.pid}/stack").read_text().splitlines()[:3]
                 hung.append(f"program {process.args[4]} hangs: {stack}")
         self.save()
+        self.claims = sum(mount.metric("claims_total") for mount in self.metered.values())
+        self.note(self.claims, "claims in shared directories")
         return hung + judge(self.history)
 
     def disturb(self, stops):

@@ -23,6 +23,7 @@ def history(sides, tmp_path_factory):
     finally:
         contest.close()
     assert wrong == []
+    assert contest.claims
     return contest.history
 
 

@@ -33,6 +33,13 @@ def test_random_programs_on_three_mounts_see_what_they_see_on_ext4(sides, seeds)
 
 
 @pytest.mark.full
+def test_random_programs_in_shared_directories_see_what_they_see_on_ext4(sides):
+    with taking_turns(sides.cluster, "claims", [["--xattrs"]] * 3) as turns:
+        assert turns.round(6, turns=20, shared=True) is None
+        assert turns.claims > 0
+
+
+@pytest.mark.full
 def test_the_comparison_finds_the_stale_names_of_release_0_3(tmp_path, tmp_path_factory):
     cluster = LocalCluster(tmp_path, nodes=1)
     cluster.env |= {"PYTHONPATH": str(unpack("c120a5b", tmp_path_factory)), "PYTHONSAFEPATH": "1"}

@@ -3,7 +3,8 @@
     PYTHONPATH=tests:. python -m tests.turns.run --seed 1 --seconds 1200 [--release CHECKOUT]
 
 A seed is one round in a new directory. The round runs on ext4 first, so that nothing separates its
-steps on the mounts. These begin with leases, and with the names in their kernels' caches.
+steps on the mounts. These begin with leases, and with the names in their kernels' caches. In every
+third round, all mounts share the directories instead, and so work under claims.
 """
 
 import argparse
@@ -20,12 +21,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.support.clusters.localcluster import LocalCluster, end_in_order
-from tests.support.clusters.meteredmount import MeteredMount
+from tests.support.clusters.meteredmount import MeteredMount, try_to_share
 from tests.turns.programs import CHANGES, READS, tool, tree
 
 WORK_DIRS = ("top/a", "top/b", "top/deep/c")  # where each mount does most of its work
 NAMES = ("f", "g", "log", "d", "d/f", "d/g", "d/d", "d/d/f", "link", "link/f")
 OPTIONS = (["--xattrs"], ["--xattrs"], ["--xattrs", "--survive"])
+SHARE_EVERY = 10  # steps; many programs end shared leases, so the mounts earn them again
 
 
 def move_to_local_disk(path, *_):
@@ -92,6 +94,7 @@ class Turns:
     def __init__(self, mounts, reference):
         self.mounts, self.reference = mounts, reference
         self.steps = self.leases = 0  # in all rounds; the leases are counted as a round begins
+        self.claims = 0  # that the steps themselves were granted
 
     def earn_leases(self, rng, name):
         roles = rng.choice(["www", "www", "wwr", "rww", "rrr", "w--", "--w", "wr-"])
@@ -111,7 +114,18 @@ class Turns:
                 time.sleep(0.3)  # A directory that has just been changed is not leased to others.
         self.leases += held
 
-    def round(self, seed, turns=40):
+    def count_claims(self):
+        return sum(mount.metric("claims_total") for mount in self.mounts)
+
+    def share_directories(self, name, steps):
+        """Try to get shared leases where these steps work."""
+        before = self.count_claims()
+        for directory in sorted({Path(name, step.path).parent for step in steps}):
+            if os.path.isdir(self.mounts[0] / directory):
+                try_to_share(self.mounts, directory)
+        self.claims -= self.count_claims() - before
+
+    def round(self, seed, turns=40, *, shared=False):
         """Return the first difference from ext4 with the steps before it, or None."""
         rng, name = random.Random(seed), f"round{seed}"
         populate(self.reference / name)
@@ -120,12 +134,19 @@ class Turns:
         final = tree(self.reference / name)
         script += [(Step(n, "walk parent", "top", "", 0), final) for n in range(3)]
         populate(rng.choice(self.mounts) / name)
-        self.earn_leases(rng, name)
+        if shared:
+            self.claims -= self.count_claims()
+        else:
+            self.earn_leases(rng, name)
         for n, (step, expected) in enumerate(script):
+            if shared and n % SHARE_EVERY == 0:
+                self.share_directories(name, [each for each, _ in script[n : n + SHARE_EVERY]])
             self.steps += 1
             if (found := step.run(self.mounts[step.mount] / name)) != expected:
                 last = "\n".join(f"  {each}" for each, _ in script[max(0, n - 8) : n + 1])
                 return f"seed {seed}, step {n}: {difference(expected, found)}\n{last}"
+        if shared:
+            self.claims += self.count_claims()
         for top in (self.reference, rng.choice(self.mounts)):
             subprocess.run(["rm", "-r", top / name], check=True)
         return None
@@ -163,7 +184,7 @@ def main():
     args = parser.parse_args()
     end_in_order()
     seeds, end = itertools.count(args.seed), time.monotonic() + args.seconds
-    rounds = wrong = steps = leases = 0
+    rounds = wrong = steps = leases = claims = 0
     with tempfile.TemporaryDirectory() as base:
         cluster = LocalCluster(base)
         if args.release:
@@ -174,13 +195,15 @@ def main():
                 with taking_turns(cluster, f"turns{rounds}") as turns:
                     for seed in itertools.islice(seeds, 8):
                         rounds += 1
-                        if found := turns.round(seed):
+                        if found := turns.round(seed, shared=seed % 3 == 0 and not args.release):
                             wrong += 1
                             print(found, flush=True)
                     steps, leases = steps + turns.steps, leases + turns.leases
+                    claims += turns.claims
         finally:
             cluster.destroy()
-    print(f"{wrong} of {rounds} rounds differ; {steps} steps; {leases} mounts began with leases")
+    print(f"{wrong} of {rounds} rounds differ; {steps} steps with {claims} claims;", end=" ")
+    print(f"{leases} mounts began with leases")
     return bool(wrong)
 
 

@@ -1,8 +1,9 @@
 """Checks a volume's chosen journal against the rules of leases, independently of the clients.
 
-L1  A write lease overlaps no other lease.
+L1  A write lease overlaps no other lease, and no read or write lease covers a shared directory.
 L2  A session changes nothing that another session's lease covers, before or after the change.
 L3  The state after each entry is a consistent file system, whose USAGE is exact.
+L4  Only the holders of a shared directory change its entries.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -80,6 +81,9 @@ class JournalAudit:
         if others := (holders | self._holders(inos)) - {sid}:
             yield f"L2: entry {seq} of session {sid:x} changes what {min(others):x} has leased"
         for change in changes:
+            sharers = self.table.shared.get(int.from_bytes(change[1][:8]))
+            if sharers and sid not in sharers and change[1][8] == items.ENTRY:
+                yield f"L4: entry {seq} of session {sid:x} changes a directory that others share"
             if change[0] == effects.PUT and change[1][8] == items.ENTRY:
                 for name, _, _ in items.decode_entries(change[2]):
                     self.created.setdefault(name, seq)
@@ -101,6 +105,8 @@ class JournalAudit:
 
     def _overlaps(self, seq: int) -> Iterator[str]:
         rows = self.table.by_root
+        if self._holders(self.table.shared):
+            yield f"L1: after entry {seq}, a lease covers a shared directory"
         for root, here in rows.items():
             over = [row for ino in self._above(root) for row in rows.get(ino, {}).values()]
             for row in here.values():

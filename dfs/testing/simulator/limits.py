@@ -26,7 +26,7 @@ SHARE = 0.6  # of the limits are shrunk in a run; the others must not hide what 
 SCENARIOS = (
     "rollovers", "volume", "appends", "locks", "orphans", "subtrees", "collect", "collect_stripes",
     "endings", "sites", "intents", "homes", "maps", "growth", "recovery", "redundancy", "chunks",
-    "stripes",
+    "stripes", "spool",
 )  # fmt: skip
 
 # "module:CONSTANT" or "module:Class.parameter" of a constructor -> the smallest and largest value.
@@ -67,10 +67,12 @@ LIMITS = {
     "client.data.compaction:MAX_SCHEDULED": (1, 2),
     "client.data.dirty:MAX_DIRTY": (256 * KIB, 1024 * KIB),
     "client.data.orphans:MAX_TRACKED": (4, 32),
+    "client.session.own_claims:MAX_GRANTS": (4, 16),
     "client.session.write_lease:MAX_PENDING": (2 * KIB, 64 * KIB),
     "metadata.intents.witness:MAX_PERMITS": (1, 4),
     "metadata.leader.checkpointer:CHECKPOINT_BYTES": (8 * KIB, 64 * KIB),
     "metadata.leader.checkpointer:WINDOW_NAMES": (50, 500),
+    "metadata.leader.claim_table:MAX_CLAIMS": (64, 256),
     "volume.conflict_window:WAITING": (1, 16),
     "volume.view:FORMER": (1, 2),
     "volume.view:WINDOW": (4, 100),

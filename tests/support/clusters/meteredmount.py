@@ -12,6 +12,7 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor, wait
 
 from dfs.client.session.lease_planner import READ_AFTER
+from dfs.client.session.shared_changes import SHARE_AFTER
 from dfs.client.session.write_lease import LEASE_SECONDS
 from tests.support.clusters.localcluster import free_ports
 from tests.support.waiting import wait_until
@@ -67,6 +68,25 @@ def acquire_write_leases(*places):
     while not all(found := [mount.writes_locally(directory) for mount, directory in places]):
         assert time.monotonic() < give_up, f"write leases on {[d for _, d in places]}: {found}"
         time.sleep(0.02)
+
+
+def try_to_share(mounts, directory):
+    """Change a directory on each mount in turn; returns whether all of them have used claims."""
+    before = [mount.metric("claims_total") for mount in mounts]
+    for _ in range(SHARE_AFTER):
+        for n, mount in enumerate(mounts):
+            (mount / directory / f"probe{n}").symlink_to("nowhere")
+            (mount / directory / f"probe{n}").unlink()
+    return all(m.metric("claims_total") > n for m, n in zip(mounts, before, strict=True))
+
+
+def acquire_shared_leases(mounts, *directories):
+    """Work in these directories until all the mounts share them."""
+    wait_until(
+        lambda: sum(try_to_share(mounts, each) for each in directories) == len(directories),
+        LEASE_TIMEOUT,
+        f"shared leases on {directories}",
+    )
 
 
 def acquire_read_lease(mount, file):

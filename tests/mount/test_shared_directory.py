@@ -1,0 +1,79 @@
+"""Real mounts that create, rename and remove files in the same directories, under claims."""
+
+import contextlib
+import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from dfs.client.registry import create_volume
+from tests.mount.survivingmount import servers_of
+from tests.support.clusters.meteredmount import (
+    MeteredMount,
+    acquire_shared_leases,
+    assert_sound,
+    tree,
+)
+from tests.support.waiting import wait_until
+from tests.support.workloads.maildir import deliver_everywhere
+
+pytestmark = [pytest.mark.mount, pytest.mark.full]
+
+FILES = 20
+EMPTY = {"tmp": None, "new": None}
+
+
+@contextlib.contextmanager
+def sharing(cluster, base, *options):
+    """Two mounts of a new volume that share `tmp` and `new`. The first has these options."""
+    volume = base.name.replace("_", "-")
+    cluster.ask(lambda c: create_volume(c, volume))
+    with contextlib.ExitStack() as stack:
+        mounts = []
+        for n, flags in enumerate((options, ())):
+            mounts.append(MeteredMount(cluster, volume, base / f"m{n}", *flags))
+            stack.callback(mounts[-1].umount)
+        for name in EMPTY:
+            (mounts[0] / name).mkdir()
+        acquire_shared_leases(mounts, *EMPTY)
+        yield mounts
+        assert mounts[1].metric("sessions_total") == 1
+        assert_sound(cluster, volume, mounts[1].path)
+
+
+@pytest.mark.both_transports
+def test_deliveries_use_claims_and_the_other_mount_sees_each_at_once(sides, tmp_path):
+    with sharing(sides.cluster, tmp_path) as (one, two):
+        claims, validated = one.metric("claims_total"), one.metric("transactions_total")
+        wanted = EMPTY | deliver_everywhere([one, two], "mail", FILES)
+        assert one.metric("claims_total") - claims >= FILES
+        assert one.metric("transactions_total") - validated < FILES
+        for writer, reader in [(one, two), (two, one)] * 3:
+            before = (reader / "new").stat()
+            (writer / "new/turn").write_text("first")
+            after = (reader / "new").stat()
+            assert after.st_mtime_ns > before.st_mtime_ns
+            assert after.st_mtime_ns == (writer / "new").stat().st_mtime_ns
+            assert (reader / "new/turn").read_text() == "first"
+            (writer / "new/turn").write_text("other")
+            assert (reader / "new/turn").read_text() == "other"
+            (writer / "new/turn").rename(writer / "tmp/turn")
+            assert "turn" in os.listdir(reader / "tmp")
+            (writer / "tmp/turn").unlink()
+            assert not (reader / "tmp/turn").exists()
+        assert tree(one.path) == tree(two.path) == wanted
+
+
+@pytest.mark.kernel_transport("--survive ignores the transport")
+def test_a_killed_mount_process_loses_no_delivery_and_no_name_has_two_winners(sides, tmp_path):
+    with sharing(sides.cluster, tmp_path, "--survive") as mounts, ThreadPoolExecutor(1) as pool:
+        wanted, survivor = dict(EMPTY), mounts[0]
+        for life in range(2):
+            acquire_shared_leases(mounts, *EMPTY)
+            serving, begun = servers_of(survivor.pid)[-1], survivor.metric("claims_total") + 5
+            work = pool.submit(deliver_everywhere, mounts, f"life{life}", 2 * FILES)
+            wait_until(lambda n=begun: survivor.metric("claims_total") > n, 60, interval=0.01)
+            os.kill(serving, signal.SIGKILL)
+            wanted |= work.result()
+            assert tree(survivor.path) == tree(mounts[1].path) == wanted

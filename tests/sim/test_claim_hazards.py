@@ -1,0 +1,24 @@
+"""Each fixed schedule for claims passes on the real code, and fails as stated on its mutant."""
+
+import pytest
+
+from dfs.testing.client.claim_mutants import MUTANTS, broken
+from dfs.testing.simulator.seeded import run_seeded
+from tests.sim.claim_stories import STORIES, WITHOUT_MUTANT
+from tests.support.plugins.pinned import violates
+
+pytestmark = pytest.mark.full
+
+
+@pytest.mark.parametrize(
+    "story", [*dict.fromkeys(story for story, _ in STORIES.values()), *WITHOUT_MUTANT]
+)
+def test_each_hazard_schedule_keeps_the_guarantees(story):
+    run_seeded(story, seed=1)
+
+
+@pytest.mark.parametrize("mutant", MUTANTS)
+def test_the_mutant_is_found(mutant):
+    story, violation = STORIES[mutant]
+    with broken(mutant), violates(violation):
+        run_seeded(story, seed=1)

@@ -1,0 +1,19 @@
+"""Programs on several mounts share directories under faults, and every guarantee holds."""
+
+import pytest
+
+from dfs.testing.client import scenario_spool
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", [24, 10, 26], ids=["no faults", "nodes fail", "clients fail"])
+def test_programs_in_shared_directories_keep_the_guarantees(seed):
+    found = scenario_spool.trace(seed)
+    assert found.violations == []
+    assert found.claims > 20
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(100, 300))
+def test_soak(seed):
+    assert scenario_spool.run(seed) == []
