@@ -7,6 +7,7 @@ import pytest
 
 from dfs.cli.monitoring.sim_cmd import scenarios
 from dfs.testing.kv.directed import SCHEDULES
+from tests.sim import claim_stories
 from tests.sim.lease_stories import STORIES
 from tests.support.plugins.pinned import expect_violation
 
@@ -325,6 +326,7 @@ OWN_TABLES = {
 # Random schedules expose these mutants too rarely, so a fixed sequence of steps does.
 DIRECTED = {
     "kv": set(SCHEDULES),  # test_kv_directed.py
+    "spool": set(claim_stories.STORIES),  # test_claim_hazards.py
     "subtrees": set(STORIES),  # test_lease_hazards.py
     "sweep": {"unaware"},  # tests/unit/metadata/gc/test_missed_rounds.py
     "sync": {"oldhint", "nograce"},  # test_sync.py
