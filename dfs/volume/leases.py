@@ -40,13 +40,23 @@ class LeaseNeed(IntEnum):
 
 
 class Lease(NamedTuple):
-    """One row of the table; `epoch` is that of its grant. A `shared` one also has `write`."""
+    """One row of the table; `epoch` is that of its grant."""
 
     sid: SessionId
     root: Ino
     write: bool
     epoch: int
-    shared: bool = False
+
+    @property
+    def shared(self) -> bool:
+        """Whether it is a shared lease."""
+        return isinstance(self, SharedLease)
+
+
+class SharedLease(Lease):
+    """The row of a shared lease, which always has `write`."""
+
+    __slots__ = ()
 
 
 class LeaseTable:
@@ -107,8 +117,8 @@ class LeaseTable:
         self._remove(self.of(closed))
         self.supported |= step != LeaseStep.INHERIT
         for root in roots:
-            shared = step == LeaseStep.SHARED or root in inherited
-            self._add(seq, Lease(sid, root, step != LeaseStep.READ, self.epoch, shared), self.epoch)
+            kind = SharedLease if step == LeaseStep.SHARED or root in inherited else Lease
+            self._add(seq, kind(sid, root, step != LeaseStep.READ, self.epoch), self.epoch)
 
     def _add(self, seq: int, row: Lease, commit_epoch: int) -> None:
         (self.shared if row.shared else self.by_root).setdefault(row.root, {})[row.sid] = row
@@ -120,8 +130,9 @@ class LeaseTable:
         self._changed()
 
     def _remove(self, rows: Iterable[Lease]) -> None:
-        for sid, root, _, _, shared in rows:
-            index = self.shared if shared else self.by_root
+        for ended in rows:
+            sid, root, _, _ = ended
+            index = self.shared if ended.shared else self.by_root
             del index[root][sid], self.by_session[sid][root]
             if not index[root]:
                 del index[root]
@@ -163,8 +174,8 @@ class LeaseTable:
             return params
         rows = [row for sid in self.by_session for row in self.of(sid)] if self.partitioned else []
         saved = tuple(
-            (sid, root, _SHARED if shared else write, epoch, self.writers.get(sid, 0))
-            for sid, root, write, epoch, shared in rows
+            (r.sid, r.root, _SHARED if r.shared else r.write, r.epoch, self.writers.get(r.sid, 0))
+            for r in rows
         )
         return {**params, PARAMETER: (seq, self.supported, saved)}
 
@@ -176,7 +187,8 @@ class LeaseTable:
         saved_at, supported, rows = params.get(PARAMETER, (0, False, ()))
         self.supported = saved_at == seq and supported
         for sid, root, mode, granted, commit_epoch in rows if saved_at == seq else ():
-            self._add(seq, Lease(sid, root, bool(mode), granted, mode == _SHARED), commit_epoch)
+            kind = SharedLease if mode == _SHARED else Lease
+            self._add(seq, kind(sid, root, bool(mode), granted), commit_epoch)
 
 
 def grants_subtree(kind: int, body: tuple[Any, ...]) -> bool:

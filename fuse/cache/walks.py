@@ -11,12 +11,16 @@ The size and times of a shared directory need a flush by its holders. A permissi
 neither, so the mount skips that flush when it can tell that a GETATTR serves one.
 """
 
+import logging
+
 from dfs.base.ids import HISTORY_INO
 from dfs.client.lookups import PathWalk
 from dfs.client.session.session import Session
 from dfs.fuse.cache.permission_checks import is_permission_check
 from dfs.fuse.cache.validity import CacheValidity
 from dfs.volume.coverage import is_directory
+
+log = logging.getLogger(__name__)
 
 UNSHARED = 600.0  # seconds without shared leases after a caller could not be inspected
 MAX_CHECKED = 4096  # directories that are remembered; forgetting one costs a round trip
@@ -28,6 +32,7 @@ class KernelWalks:
     def __init__(self, session: Session, validity: CacheValidity) -> None:
         self._session = session
         self._validity = validity
+        self._warned = False
         # Directory -> `Session.lease_period` of its last refresh. While that period lasts, no lease
         # protects the directory, so every reply about it is uncached and every GETATTR refreshes.
         self._checked: dict[int, int | None] = {}
@@ -54,12 +59,23 @@ class KernelWalks:
         if session.claims.is_shared(ino):
             checks = thread is not None and is_permission_check(thread)
             if checks is None:  # A flush for each check would be slower than validated commits.
-                session.claims.stop_sharing(UNSHARED)
+                self._stop_sharing(thread)
             if not checks:
                 await session.confirm((ino,), set())
         elif validity.expiring:
             await session.claims.flush((ino,), set())
         await validity.expire_outdated(ino)
+
+    def _stop_sharing(self, thread: int | None) -> None:
+        self._session.claims.stop_sharing(UNSHARED)
+        if not self._warned:
+            self._warned = True
+            log.warning(
+                "cannot read /proc/%s/stack, so directories that several mounts change are slower:"
+                " run the mount with CAP_SYS_ADMIN, in the PID namespace of its programs or above"
+                " it, on Linux 5.11 or later",
+                thread,
+            )
 
     def through(self, directory: int) -> PathWalk:
         """The walk to which a LOOKUP in the directory, or its OPENDIR, belongs."""

@@ -9,7 +9,7 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import LockClaim
 from dfs.client.session.freshness import FRESH_SECONDS
-from dfs.client.session.lease_planner import Wish
+from dfs.client.session.lease_planner import SharedWish
 from dfs.errors import FsError
 from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
 from dfs.volume import entries
@@ -33,7 +33,7 @@ from tests.unit.client.support import read_file, write_file
 async def share(fs, directory):
     """Make a session request this shared lease now."""
     await fs.session.refresh()
-    subtrees(fs).wish_for(Wish(directory, True, shared=True))
+    subtrees(fs).wish_for(SharedWish(directory))
     await trio.sleep(0.2)
     assert subtrees(fs).shares(directory), "the lease was not granted"
 
@@ -248,7 +248,7 @@ async def client_of_release_0_3():
         with mock.patch("dfs.client.session.watcher.entries", wraps=entries) as seen:
             seen.REPORTS_LOCKS, seen.KNOWS_CLAIMS = entries.REPORTS_LOCKS, b"old"
             async with world.filesystem(world.connect("old"), "v") as old:
-                subtrees(first).wish_for(Wish(a, True, shared=True))
+                subtrees(first).wish_for(SharedWish(a))
                 await trio.sleep(1)
                 shared = bool(old.session._state.leases.shared)
         assert not shared, "still shared"

@@ -28,7 +28,7 @@ import trio
 from dfs.base.ids import ROOT_INO, Ino
 from dfs.client.session.claim_client import ClaimClient
 from dfs.client.session.freshness import FRESH_SECONDS
-from dfs.client.session.lease_planner import Wish
+from dfs.client.session.lease_planner import SharedWish
 from dfs.client.session.shared_changes import SharedChanges
 from dfs.client.session.state import SessionState
 from dfs.client.session.subtree_leases import LeasePhase, OwnLease, SubtreeLeases
@@ -321,7 +321,7 @@ class LeaseGuard:
         shared = [root for root in obstacles if root in self._table.shared]
         # A shared lease that is being returned may be the only obstacle, so the others stay.
         needs = [need for need in needs if not (need[0] in shared and need[0] in idle)]
-        state.planner.pause([Wish(r, True, shared=True) for r in shared if r not in idle], now)
+        state.planner.pause([SharedWish(r) for r in shared if r not in idle], now)
         for want in obstacles.values():
             state.planner.note_contended(ancestry(state.view, want) if want else (), now, False)
         if not own:

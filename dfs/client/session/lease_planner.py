@@ -41,7 +41,15 @@ class Wish(NamedTuple):
 
     root: Ino
     write: bool
-    shared: bool = False
+
+
+class SharedWish(NamedTuple):
+    """A shared lease to request."""
+
+    root: Ino
+
+
+AnyWish = Wish | SharedWish
 
 
 class _Demand(NamedTuple):
@@ -57,7 +65,7 @@ class LeasePlanner:
         self._table = table
         self._demands: deque[_Demand] = deque(maxlen=32)
         self._foreign: deque[tuple[float, Sequence[Effect]]] = deque(maxlen=8)
-        self._contended: dict[Wish, tuple[float, float]] = {}  # -> (until when, pause)
+        self._contended: dict[AnyWish, tuple[float, float]] = {}  # -> (until when, pause)
         self._passes, self._passed_at = 0, float("-inf")
 
     def is_demand(self, now: float, *, passing: bool) -> bool:
@@ -98,11 +106,11 @@ class LeasePlanner:
         """
         self.pause([Wish(ino, write) for ino in inos for write in modes], now)
 
-    def is_paused(self, wish: Wish, now: float) -> bool:
+    def is_paused(self, wish: AnyWish, now: float) -> bool:
         """Whether this lease was recalled or refused a short time ago."""
         return self._contended.get(wish, (now, 0.0))[0] > now
 
-    def pause(self, wishes: Iterable[Wish], now: float) -> None:
+    def pause(self, wishes: Iterable[AnyWish], now: float) -> None:
         """`note_contended`, for leases of any kind."""
         marks = {wish: mark for wish, mark in self._contended.items() if now < mark[0] + PAUSE_MAX}
         for wish in wishes:
@@ -112,7 +120,7 @@ class LeasePlanner:
                 marks[wish] = now + pause, pause
         self._contended = marks
 
-    def postpone(self, wish: Wish, until: float) -> None:
+    def postpone(self, wish: AnyWish, until: float) -> None:
         """Do not repeat a request that the leader has refused before this time."""
         self._contended[wish] = until, self._contended.get(wish, (0.0, PAUSE_MIN / 2))[1]
 

@@ -4,7 +4,7 @@ from collections.abc import Collection
 
 from dfs.base.ids import Ino
 from dfs.client.session.claim_client import ClaimClient
-from dfs.client.session.lease_planner import Wish
+from dfs.client.session.lease_planner import SharedWish
 from dfs.client.session.own_claims import Claimed
 from dfs.client.session.state import SessionState
 from dfs.client.session.subtree_leases import LeasePhase, SubtreeLeases
@@ -153,7 +153,7 @@ class SharedChanges:
             count, last = self._contested.pop(ino, (0, now))
             count = count + 1 if now < last + SHARE_GAP else 1
             if count >= needed and self._subtrees.may_share(ino):
-                self._subtrees.wish_for(Wish(ino, True, shared=True))
+                self._subtrees.wish_for(SharedWish(ino))
             if len(self._contested) >= MAX_DIRECTORIES:
                 self._contested.clear()
             self._contested[ino] = count, now

@@ -19,6 +19,8 @@ from dfs.client.session.lease_planner import (
     BUSY,
     PAUSE_MIN,
     WRITE_AFTER,
+    AnyWish,
+    SharedWish,
     Wish,
     is_shared_file,
     rival_roots,
@@ -76,7 +78,7 @@ class SubtreeLeases:
     ) -> None:
         """`wake` wakes the commit task. Leases are requested only if `ask` is true."""
         self.own: dict[Ino, OwnLease] = {}  # by root
-        self.wish: Wish | None = None
+        self.wish: AnyWish | None = None
         self.echo: tuple[int, ...] = ()  # the answer to the leader's last notice
         self.valid_until = float("-inf")
         self._state = state
@@ -86,7 +88,7 @@ class SubtreeLeases:
         self._now = state.clock.monotonic
         self._request_at = self._unsupported_until = float("-inf")
         self._share_at = float("-inf")  # no shared lease is requested before this time
-        self._requested: Wish | None = None  # while its request is in flight
+        self._requested: SharedWish | None = None  # while its request is in flight
         self._unplanned = 0  # round trips since the planner was last consulted
         state.hooks.leases_changed.append(self._on_table_changed)
         state.hooks.fenced.append(self._on_fenced)
@@ -171,7 +173,7 @@ class SubtreeLeases:
             if need == LeaseNeed.RECALL:
                 state.planner.note_contended(path, now, True, False)
                 if root in state.leases.shared:
-                    state.planner.pause([Wish(root, True, shared=True)], now)
+                    state.planner.pause([SharedWish(root)], now)
             elif state.lease.recently_changed(now).isdisjoint(path[1:] or path):
                 state.planner.note_contended(path, now, True)
             else:
@@ -311,7 +313,7 @@ class SubtreeLeases:
         """Whether the session may request a shared lease on this directory."""
         state, now = self._state, self._now()
         able = self.plans and state.mode == "rw" and len(self.own) < MAX_LEASES
-        paused = state.planner.is_paused(Wish(directory, True, shared=True), now)
+        paused = state.planner.is_paused(SharedWish(directory), now)
         return able and now >= self._share_at and not paused
 
     def stop_sharing(self, seconds: float) -> None:
@@ -321,7 +323,7 @@ class SubtreeLeases:
             if own.row.shared:
                 self.release(own)
 
-    def wish_for(self, wish: Wish) -> None:
+    def wish_for(self, wish: SharedWish) -> None:
         """Let the commit task request a lease, unless it has another wish."""
         if self.wish is None and self._requested != wish:
             self.wish = wish
@@ -329,8 +331,8 @@ class SubtreeLeases:
 
     async def join(self, directory: Ino) -> None:
         """Wait for one request of a shared lease that other sessions already hold."""
-        wish = Wish(directory, True, shared=True)
-        if self.wish is not None and not self.wish.shared:
+        wish = SharedWish(directory)
+        if isinstance(self.wish, Wish):
             self.wish = None
         self.wish_for(wish)
         with trio.move_on_after(ATTEMPT_TIMEOUT):
@@ -355,7 +357,7 @@ class SubtreeLeases:
         if self.wish is None or self.wish == WHOLE_VOLUME:
             return False
         try:
-            return self.wish.shared or not self.make_room(self.wish.root)
+            return isinstance(self.wish, SharedWish) or not self.make_room(self.wish.root)
         except Missing:
             self.wish = None
             return False
@@ -364,7 +366,7 @@ class SubtreeLeases:
         """Request the lease that is wished for, once."""
         state, wish = self._state, self.wish
         self.wish = None
-        if wish and wish.shared:
+        if isinstance(wish, SharedWish):
             await self._request_shared(wish)
             return
         try:
@@ -387,7 +389,7 @@ class SubtreeLeases:
             log.debug("lease on a part of volume %s: %s", state.volume.hex(), e)
             self._request_at = self._now() + ATTEMPT_TIMEOUT
 
-    async def _request_shared(self, wish: Wish) -> None:
+    async def _request_shared(self, wish: SharedWish) -> None:
         """Unless another grant came first, a refusal pauses the wish, so that `join` ends."""
         state, table, self._requested = self._state, self._state.leases, wish
         wait, version = PAUSE_MIN, table.version

@@ -74,9 +74,7 @@ class LeaseBatch:
         self.keys: dict[bytes, object] = {}
         self.ranges: list[tuple[bytes, bytes]] = []  # deleted key ranges
         self.charges: list[Charge] = []  # under subtree leases, instead of the item USAGE
-        self.sums: dict[
-            bytes, list[Charge]
-        ] = {}  # instead of the INODE items of shared directories
+        self.sums: dict[bytes, list[Charge]] = {}  # instead of the INODE of a shared directory
         self.repeated_until = number  # the last batch that shares an intent with this one
         self.effects: tuple[Effect, ...] = ()  # set by `close`
         self.size = 0
