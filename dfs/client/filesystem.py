@@ -841,7 +841,7 @@ class FileSystem:
 
     async def opendir(self, ino: int) -> int:
         """Update the view, then open a directory. Raises ENOENT or ENOTDIR."""
-        return self.handles.add(DirHandle(ino, await self._names.open_directory(ino)))
+        return self.handles.add(DirHandle(ino, *await self._names.open_directory(ino)))
 
     async def releasedir(self, handle: int) -> None:
         """Close a directory."""
@@ -895,7 +895,7 @@ class FileSystem:
         self, ino: int, cookie: int = 0, limit: int = SCAN, taken: Collection[bytes] = ()
     ) -> builtins.list[Entry]:
         """Return the entries after `cookie`. With `taken`, also the other names at `cookie`."""
-        h = DirHandle(ino, await self._names.open_directory(ino))
+        h = DirHandle(ino, *await self._names.open_directory(ino))
         return await self._entries(h, cookie, limit, taken)
 
     async def _entries(

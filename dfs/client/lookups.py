@@ -19,7 +19,7 @@ from dfs.client.posix.namespace import Namespace
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.volume.coverage import inodes_in
-from dfs.volume.items import entry_key
+from dfs.volume.items import Inode, entry_key
 from dfs.volume.localtxn import TrackedTxn
 from dfs.volume.view import Txn
 
@@ -125,16 +125,15 @@ class CurrentNames:
             raise removed
         return attr
 
-    async def open_directory(self, ino: int) -> set[int]:
-        """Start a listing, and return the inodes that it has confirmed. Raises as `find` does."""
+    async def open_directory(self, ino: int) -> tuple[set[int], Inode]:
+        """Start a listing; returns the confirmed inodes and the directory. Raises like `find`."""
         session, walk = self._session, _walk.get()
         confirmed = set() if walk is None else set(walk.confirmed)
         if not session.is_current(ino):
             session.note_unleased_read(ino)
             # A mount refreshes again when the listing is read. It may only want to sync.
             await session.confirm((ino,), confirmed, claims=not (walk and walk.defers_directories))
-        await session.read(lambda txn: self._namespace.directory(txn, ino))
-        return confirmed
+        return confirmed, await session.read(lambda txn: self._namespace.directory(txn, ino))
 
     async def entries(
         self, ino: int, cookie: int, limit: int, taken: Collection[bytes], confirmed: set[int]

@@ -67,12 +67,17 @@ class ReplacedDirectories:
     async def attributes(self, ino: int) -> Attr:
         """Return an inode's attributes, even if this mount removed it; raise ENOENT or ESTALE.
 
-        The kernel asks for a directory's attributes before it uses a name in it.
+        The kernel asks for a directory's attributes before it uses a name in it. An open directory
+        keeps its attributes after any removal, because the kernel cannot retry `fstat`.
         """
         try:
             return await self._fs.getattr(ino)
         except FsError as e:
             if e.errno == errno.ESTALE and ino not in self._removed:
+                if (inode := self._fs.handles.opened_directory(ino)) is not None:
+                    attr = Attr(ino, inode)
+                    attr.nlink = attr.size = 0
+                    return attr
                 await self._check(ino)
                 raise FsError(f"inode {ino:x} was removed", errno.ENOENT) from None
             return self._removed.attributes_or_raise(e, ino)

@@ -172,6 +172,22 @@ def test_name_changes_are_pushed_to_the_other_mount(pair):
     assert sorted(waits)[len(waits) // 2] < SOON / 2
 
 
+@pytest.mark.parametrize("replaced", [False, True])
+def test_an_open_directory_keeps_its_attributes_when_another_mount_removes_it(pair, replaced):
+    one, two = pair
+    os.mkdir(one / "d", 0o700)
+    fd = os.open(two / "d", os.O_RDONLY)
+    try:
+        os.rmdir(one / "d")
+        if replaced:
+            os.mkdir(one / "d")
+            create(one / "d/f")
+        assert (os.fstat(fd).st_mode & 0o777, os.fstat(fd).st_nlink) == (0o700, 0)
+        assert (two / "d").exists() == (two / "d/f").exists() == replaced
+    finally:
+        os.close(fd)
+
+
 @pytest.mark.full
 def test_names_are_found_in_a_directory_that_is_replaced_all_the_time(pair):
     """Every version of the directory contains the file, so no lookup may return ENOENT.

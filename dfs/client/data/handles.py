@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from dfs.client.data.openfile import OpenFile
 from dfs.client.posix.attributes import fs_error
+from dfs.volume.items import Inode
 
 if TYPE_CHECKING:
     from dfs.errors import FsError
@@ -71,10 +72,13 @@ class DirHandle:
     were already returned, so that a listing can resume inside a bucket.
     """
 
-    __slots__ = ("confirmed", "cookie", "ino", "loss_unreported", "names")
+    __slots__ = ("confirmed", "cookie", "ino", "inode", "loss_unreported", "names")
 
-    def __init__(self, ino: int, confirmed: set[int] | None = None) -> None:
+    def __init__(
+        self, ino: int, confirmed: set[int] | None = None, inode: Inode | None = None
+    ) -> None:
         self.ino = ino
+        self.inode = inode  # as of the open; None if an earlier mount process opened it
         self.confirmed = confirmed or set()  # see `dfs.client.lookups`
         self.cookie = 0
         self.names: set[bytes] = set()
@@ -156,6 +160,11 @@ class HandleTable:
                 handle.loss_unreported = True
                 if self._listener is not None:
                     self._listener.handle_lost(number, handle)
+
+    def opened_directory(self, ino: int) -> Inode | None:
+        """Return a directory's inode as its newest handle saw it, or None if it is not open."""
+        handles = reversed(self._handles.values())
+        return next((h.inode for h in handles if type(h) is DirHandle and h.ino == ino), None)
 
     def files(self) -> list[FileHandle]:
         """Return all file handles."""
