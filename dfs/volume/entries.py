@@ -39,7 +39,7 @@ REPORTS_GC_CYCLE = b"rnd1"
 REPORTS_ORPHANS = REPORTS_GC_CYCLE + b"hld"
 # The prefix of sessions that also take file locks and report them.
 REPORTS_LOCKS = REPORTS_ORPHANS + b"2"
-# Follows that prefix in sessions that respect shared leases (`metadata/leader/CLAIMS.md`).
+# Follows either prefix in sessions that respect shared leases (`metadata/leader/CLAIMS.md`).
 KNOWS_CLAIMS = b"clm"
 # A parameter of volumes whose inode numbers may be those of another cluster (`dfs/client/backup`).
 FOREIGN = "foreign"
@@ -64,7 +64,7 @@ class JournalEntry(NamedTuple):
 
 def knows_claims(nonce: bytes) -> bool:
     """COMPAT(0.3): whether the session with this nonce respects shared leases."""
-    return nonce.startswith(REPORTS_LOCKS + KNOWS_CLAIMS)
+    return nonce.startswith((REPORTS_LOCKS + KNOWS_CLAIMS, REPORTS_ORPHANS + KNOWS_CLAIMS))
 
 
 def encode(kind: int, stamp: int, *body: Any) -> bytes:

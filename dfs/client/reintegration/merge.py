@@ -227,6 +227,9 @@ def _apply_inode(txn: Txn, change: InodeChange) -> None:
         txn.delete_range(xattrs, items.group_end(xattrs))
     elif current is None or current.kind != DIR:
         txn.put(items.inode_key(ino), after.encode())
+        if current is not None and after.nlink and after.parent != current.parent:
+            # Leases must see the file arrive. Under a shared lease, the operation may omit this.
+            patch_inode(txn, after.parent, (items.F_SIZE, fx.ADD, 0))
     else:
         patch: list[fx.Change] = [(items.F_SIZE, fx.ADD, 0)]  # Leases must see every change.
         for at, old, new in change.fields():

@@ -24,6 +24,7 @@ from dfs.volume.tree import Missing
 # An operation that collects claims keeps them for this many round trips, within these seconds.
 KEEP_TRIPS, KEEP_MIN, KEEP_MAX = 4, 0.05, 0.5
 MAX_FLUSHED = 4096  # inodes whose last flush is remembered
+MAX_PROBED = 4096  # names that are remembered as claimed but not created
 
 
 class ClaimClient:
@@ -40,6 +41,7 @@ class ClaimClient:
         self._now = state.clock.monotonic
         self._flushed: dict[Ino, float] = {}  # as in `LeaseGuard`, for files and directories
         self._next_stop: dict[Ino, Ino] = {}  # where a directory's files move under the same name
+        self._probed: set[bytes] = set()  # names that a lookup has claimed, and nothing has used
 
     # ------------------------------------------------------------------ own claims
 
@@ -69,11 +71,13 @@ class ClaimClient:
         sums = [charge for at, charge in lease.sums_after(lease.last_journaled) if at == key]
         return (sum([charge[1] for charge in sums]), sums[-1][2]) if sums else None
 
-    def is_foreign(self, ino: Ino) -> bool:
-        """Whether a change of the inode would need a claim or a shared lease that is not held."""
-        if self.is_shared(ino):
-            return not self.is_holder(ino)
-        return bool(self.directory_of(ino)) and not self.holds_file(ino)
+    def is_foreign(self, ino: Ino, *, claims: bool) -> bool:
+        """Whether a change of the inode needs a shared lease, or `claims`, that are not held."""
+        if not (directory := self.directory_of(ino)):
+            return False
+        if claims and directory != ino:
+            return not self.holds_file(ino)
+        return not self.is_holder(directory)
 
     def holds_file(self, ino: Ino) -> bool:
         """Whether a claim lets this session read and change a file locally. Raises nothing."""
@@ -127,14 +131,23 @@ class ClaimClient:
         """Make the view current for a name, and for its file `ino` unless that is 0.
 
         A holder claims an absent name and the `upcoming` inode numbers, as a creation may follow.
+        If none followed the last time, it only reads: all mounts may be looking for that name.
         """
-        if ino or not self._subtrees.shares(parent):
+        if ino or key in self._probed or not self._subtrees.shares(parent):
             await self._read((key,), (ino,) if ino else (), confirmed)
             return
+        if len(self._probed) >= MAX_PROBED:
+            self._probed.clear()
+        self._probed.add(key)
         keys = (key, *map(inode_key, upcoming))
         if self._subtrees.shares(target := self._next_stop.get(parent, 0)):
             keys += (entry_key(target, suffix_u64(key)),)
         await self.request(keys, claim=True)
+
+    def note_done(self, keys: Collection[bytes]) -> None:
+        """Record that a transaction has used these claims. Raises nothing."""
+        self._own.note_done(keys)
+        self._probed.difference_update(keys)
 
     def note_move(self, old_key: bytes, new_key: bytes) -> None:
         """Learn from a rename between directories. A spool moves each file in the same way."""

@@ -116,7 +116,8 @@ class InodeAllocator:
     def _start_reservation(self) -> None:
         state = self._state
         if self._nursery and not (self._spare or self._nonce) and state.phase is SessionPhase.OPEN:
-            prefix = entries.REPORTS_ORPHANS  # A new leader must not wait for a report of locks.
+            # A new leader must not wait for a report of locks.
+            prefix = entries.REPORTS_ORPHANS + entries.KNOWS_CLAIMS
             self._nonce = prefix + state.cluster.random.randbytes(16 - len(prefix))
             self._nursery.start_soon(self._reserve, state.generation)
 

@@ -432,10 +432,13 @@ class Session(OldSessionNames):
         """Whether an operation waits for another session that holds a lease."""
         return self._watcher.awaits_holder or self.claims.waiting > 0
 
-    def is_leased_elsewhere(self, ino: int) -> bool:
-        """Whether another session may have changes of the inode that are not in the journal."""
+    def is_leased_elsewhere(self, ino: int, *, claims: bool = True) -> bool:
+        """Whether another session may have changes of the inode that are not in the journal.
+
+        Without `claims`, a file does not count if this session can claim it, which ends no lease.
+        """
         try:
-            if self._table.shared and self.claims.is_foreign(ino):
+            if self._table.shared and self.claims.is_foreign(ino, claims=claims):
                 return True
             return self.leased_elsewhere or bool(self._guard.foreign_writers((ino,)))
         except Missing:

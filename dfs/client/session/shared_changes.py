@@ -46,22 +46,22 @@ class SharedChanges:
 
     def apply_locally(self, txn: TrackedTxn, written: list[bytes], oldest: int) -> bool:
         """Apply an operation if it stays within this session's claims."""
-        state, now = self._state, self._now()
-        found = footprint(self._table, state.view, [*txn.read, *written])
+        state, now, touched = self._state, self._now(), [*txn.read, *written]
+        found = footprint(self._table, state.view, touched)
         if found.outside or found.scanned or not found.claims:
             return False
         keys = [*found.claims, *(key for key in found.absent if key in txn.changes)]
-        directories = found.directories | (inodes_in(txn.read) & self._table.shared.keys())
+        directories = found.directories | (inodes_in(touched) & self._table.shared.keys())
         if not (state.claims.holds(keys, now) and all(map(self._subtrees.shares, directories))):
             return False
         if (sums := self._sums(txn, written)) is None:
             return False
         self._note_use(found.directories)
         if written:
-            for key in sums:
-                del txn.changes[key]
+            for ino in directories:  # Their changes are sums, or have changed nothing.
+                txn.changes.pop(items.inode_key(ino), None)
             state.lease.apply(state.view, txn, oldest, now, txn.detach_usage(), sums)
-        state.claims.note_done(keys)
+        self._client.note_done(keys)
         if len(sums) == 2:
             names = [key for key in written if key[8] == items.ENTRY]
             self._client.note_move(*sorted(names, key=lambda key: bool(txn.changes[key]))[:2])
@@ -83,6 +83,8 @@ class SharedChanges:
             if key[8] == items.ENTRY or key in sums:
                 continue
             if int.from_bytes(key[:8]) in self._table.shared:
+                if key[8] == items.INODE and txn.changes[key] == txn.view.get(key):
+                    continue  # A hard link in it has become the primary name.
                 return None
             if key[8] == items.INODE and (value := txn.changes[key]) is not None:
                 fields = items.decode(value, items.INODE_FIELDS)
@@ -112,7 +114,7 @@ class SharedChanges:
         found = self._footprint(txn)
         if len(found.claims) > MAX_KEYS:
             return found.directories
-        altered = inodes_in(effect[1] for effect in txn.effects if not _is_access(effect))
+        altered = inodes_in(effect[1] for effect in txn.effects if not _commutes(effect))
         altered = (altered & self._table.shared.keys()) - _with_changed_names(txn)
         return found.scanned | altered | {i for i in found.directories if not self._may_use(i)}
 
@@ -136,7 +138,7 @@ class SharedChanges:
             await self._client.request(keys, claim=True, keep=True)
             return None
         self._note_use(found.directories)
-        state.claims.note_done(claimed)
+        self._client.note_done(claimed)
         # A file that moves into a shared directory meanwhile must cause a conflict.
         txn.keys.update(dict.fromkeys(map(items.inode_key, inodes_in(e[1] for e in txn.effects))))
         return claimed
@@ -163,6 +165,8 @@ def _with_changed_names(txn: Txn) -> set[Ino]:
     return inodes_in(effect[1] for effect in txn.effects if effect[1][8] == items.ENTRY)
 
 
-def _is_access(effect: fx.Effect) -> bool:
-    """Whether an effect only records an access time, which commutes with the holders' sums."""
-    return effect[0] == fx.PATCH and all(change[0] == items.F_ATIME for change in effect[2])
+def _commutes(effect: fx.Effect) -> bool:
+    """Whether an effect changes at most an access time, and so commutes with the holders' sums."""
+    return effect[0] == fx.PATCH and all(
+        field == items.F_ATIME or (how, value) == (fx.ADD, 0) for field, how, value in effect[2]
+    )
