@@ -11,6 +11,9 @@ prints a row with the costs of one transaction:
 
 A virtual machine changes its speed, so a fixed loop runs ten times a second.  `loop` is its mean CPU time
 in milliseconds, and `dfs/loop` is the cost of a transaction without the machine's drift.
+
+PostgreSQL begins a checkpoint every five minutes, and then logs whole pages for a while.  From the first one
+on, it also writes its tables.  Periods that are five minutes apart are therefore the most alike.
 """
 
 import argparse

@@ -36,6 +36,7 @@ RESULT = r"\| readdir_1k \|.*\d"
         (f"transports.py {ONE}", RESULT),
         (f"versions.py . {ONE}", RESULT),
         ("tails.py --seconds 1 --writers 2", r"killed.*\d"),
+        ("sustained.py --periods 1 --seconds 2 --size 1", r"\| 1 \| \d"),
         ("backup.py --mib 4 --files 10", r"receive.*\d"),
         ("sites.py --files 100 --changes 1 --idle 1 --mib 4", r"\| mirror \|.*MiB/s \| \d"),
     ],

@@ -10,9 +10,9 @@ import trio
 from trio.lowlevel import current_task
 
 from dfs.system.poller import STREAK, WATCHED, current_poller
+from tests.unit.system.support import TIMEOUT, Passes, enabled
 
 pytestmark = pytest.mark.realtime
-TIMEOUT = 20  # seconds after which a leader that has missed something is stopped
 
 
 @pytest.fixture
@@ -26,21 +26,6 @@ def pair():
             return ends
 
         yield make
-
-
-async def enabled():
-    poller = current_poller()
-    await poller.enable()
-    return poller
-
-
-class Passes:
-    """Counts the passes of the scheduler."""
-
-    count = 0
-
-    def before_io_wait(self, _timeout):
-        self.count += 1
 
 
 async def rally(poller, ends, strokes):

@@ -9,7 +9,7 @@ import trio
 
 from dfs.system import gil
 from dfs.system.threads import ThreadPool
-from tests.unit.system.test_poller import TIMEOUT, Passes, enabled
+from tests.unit.system.support import TIMEOUT, Passes, enabled
 
 pytestmark = pytest.mark.realtime
 
