@@ -23,7 +23,7 @@ from dfs.admin.mounts import servers_of
 from dfs.client.registry import create_volume
 from tests.contest import program
 from tests.contest.judge import Call, Fault, Judge, parse
-from tests.support.clusters.localcluster import LocalCluster, wait_gone
+from tests.support.clusters.localcluster import LocalCluster, free_ports, wait_gone
 from tests.support.clusters.meteredmount import MeteredMount
 
 SOURCE = Path(program.__file__)
@@ -47,6 +47,8 @@ class Contest:
         self.mounts = [self.base / f"m{i}" for i in range(mounts)]
         self.pids = [0] * mounts
         self.metered = {}
+        # A later search could find the port of a surviving mount free, between two processes.
+        self.first_port = free_ports(mounts)
         self.claims = 0  # granted to the mount processes that are alive at the end
         self.lives = [0] * mounts
         self.running = []
@@ -56,7 +58,9 @@ class Contest:
 
     def mount(self, i):
         options = ("--survive",) if i < self.surviving else ()
-        self.metered[i] = MeteredMount(self.cluster, self.volume, self.mounts[i], *options)
+        self.metered[i] = MeteredMount(
+            self.cluster, self.volume, self.mounts[i], *options, port=self.first_port + i
+        )
         self.pids[i] = self.metered[i].pid
 
     def start(self, i):

@@ -25,9 +25,9 @@ SAMPLE = re.compile(r'^dfs_(?:mount_|fuse_requests_total\{kind=")(\w+)\S* (\S+)'
 class MeteredMount:
     """A mount that serves metrics. `mount / name` is a path in it."""
 
-    def __init__(self, cluster, volume, where, *options):
+    def __init__(self, cluster, volume, where, *options, port=None):
         self.cluster = cluster
-        self._port = free_ports(1)
+        self._port = port or free_ports(1)
         self._pid_file = where.with_suffix(".pid")
         self.path = cluster.mount(
             volume, where, f"--metrics={self._port}", f"--pid-file={self._pid_file}", *options
