@@ -169,6 +169,8 @@ class LeaderCore:
                 " a newer version wrote it, upgrade this node"
             )
         else:
+            if kind == entries.CONFIG:
+                self.intents.note_configured(seq)
             if leases.grants_subtree(kind, body):
                 self._window.leased(seq)  # as with a mark
             if self.complete:  # otherwise the next checkpoint repeats the result

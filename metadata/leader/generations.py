@@ -29,6 +29,13 @@ class IntentGenerations:
         """Start a term. The previous leader may have issued permits."""
         self._logging, self._floor = set(core.leases.writers.values()), core.seq
 
+    def note_configured(self, seq: int) -> None:
+        """Record that entry `seq` changes the members. Later generations get no lower name.
+
+        A witness discards intents if its journal has reached their generation and does not list it.
+        """
+        self._floor = max(self._floor, seq - 1)
+
     def permit(self, core: CoreView, epoch: int) -> int:
         """Return the generation in which a lease holder may log intents; raises `Busy`."""
         current = core.leases.writers.values()

@@ -356,3 +356,16 @@ def test_a_replay_omits_intents_that_no_leader_would_accept(bad, caplog):
     assert replayed(intent(0, 1), refused, intent(3, 4)) == [(1, effects_of(1))]
     assert "up to operation 3 is not replayed" in caplog.text
     assert replayed(intent(0, 2), refused, intent(2, 4)) == [(4, effects_of(2) + effects_of(4))]
+
+
+async def test_no_generation_is_named_after_an_entry_before_the_last_change_of_members():
+    """A new member that lags behind that change would conclude that the volume has moved away."""
+    async with stage() as s:
+        replica = s.node(s.owner).homes.find(s.volume)
+        for _ in range(3):  # Only the first change follows a seal.
+            await trio.sleep(0.2)
+            assert await replica.configure(replica.journal.members, confirm=True)
+            configured = s.core.seq
+        await s.warm()
+        generation, *_ = await s.ask(s.owner, "intent.open", s.core.epoch)
+        assert generation >= configured
