@@ -29,6 +29,7 @@ REST_AFTER = 5.0  # seconds without a session, so that the next client finds a s
 REST_BYTES = 256 << 10  # bytes of journal that justify a checkpoint of an idle volume
 MAX_CHECKPOINT_BYTES = 32 << 20  # bytes of entries; a build needs about 8 times as much memory
 WINDOW_NAMES = 500_000  # keys and groups in the conflict window that trigger a checkpoint
+THIN_PARTS = 16_000  # parts that trigger one; each takes up to 800 bytes in the gaps of a hot file
 LARGE_BYTES = 256 << 10  # of entries; larger checkpoints take turns, because they hold all of them
 TURNS = 2  # large checkpoints that a node builds at once: one for each worker process
 MAX_DELAY = 1.0  # seconds that a commit waits for checkpoints, at most
@@ -80,6 +81,7 @@ class Checkpointer:
             core.marked > core.covered
             or tail.uncovered_bytes >= checkpoint_bytes(core)
             or core.window_names > WINDOW_NAMES
+            or replica.thin_parts > THIN_PARTS
         ):
             return self._throttle.retry_at
         at = replica.checkpoint_at + CHECKPOINT_AGE

@@ -173,6 +173,11 @@ class VolumeReplica:
             self._feed = ThinFeed(self.current_term().core, self._entry)
         return self._feed
 
+    @property
+    def thin_parts(self) -> int:
+        """The number of parts that sessions with thin entries have got since the checkpoint."""
+        return 0 if self._feed is None else self._feed.recent_parts
+
     def _entry(self, seq: int) -> bytes:
         try:
             return (self.tail.between(seq - 1, seq) or self.journal.entries(seq - 1, 1))[0][1]

@@ -26,6 +26,7 @@ class _ThinEntry(NamedTuple):
     encoded: bytes
     authors: frozenset[SessionId]  # of the parts that omit something
     unleased: frozenset[SessionId]  # those authors that need their own part back
+    parts: int = 0
 
 
 class ThinFeed:
@@ -33,6 +34,9 @@ class ThinFeed:
 
     def __init__(self, core: CoreView, read_one: Callable[[int], bytes]) -> None:
         """`read_one` returns a chosen entry, or b"" if it is trimmed."""
+        # The parts that were prepared since the last checkpoint. Each can lengthen a view's gaps.
+        self.recent_parts = 0
+        self._counted = core.covered  # the last entry in that count
         self._core = core
         self._read_one = read_one
         # The sessions that accept thin entries, each with the authors whose changes it uses.
@@ -89,11 +93,14 @@ class ThinFeed:
 
     def trim(self, covered: int) -> None:
         """Forget the entries that a checkpoint covers, so that an idle volume needs no memory."""
+        self.recent_parts, self._counted = 0, max(self._counted, covered)
         for seq in [seq for seq in self._cache if seq <= covered]:
             self._evict(seq)
 
     def _add(self, seq: int, full: bytes) -> _ThinEntry:
         entry = self._cache[seq] = self._thin(full, ())
+        if seq > self._counted:
+            self.recent_parts, self._counted = self.recent_parts + entry.parts, seq
         self._cached_bytes += len(entry.encoded) + PER_ENTRY
         while self._cached_bytes > CACHE_BYTES:
             self._evict(next(iter(self._cache)))
@@ -120,7 +127,7 @@ class ThinFeed:
                 authors.add(sid)
             parts.append((sid, number, results, kept))
         encoded = entries.encode(entry.kind, entry.stamp, tuple(parts)) if authors else full
-        return _ThinEntry(encoded, frozenset(authors), frozenset(unleased & authors))
+        return _ThinEntry(encoded, frozenset(authors), frozenset(unleased & authors), len(parts))
 
 
 def _wanted(entry: _ThinEntry, sid: SessionId, follows: set[SessionId]) -> frozenset[SessionId]:

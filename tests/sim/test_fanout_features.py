@@ -8,6 +8,7 @@ import trio
 
 from dfs.client.session.omissions import Omissions
 from dfs.client.session.resting import REST_AFTER
+from dfs.errors import NoQuorum
 from dfs.testing.simulator.network import SimEndpoint
 from dfs.testing.simulator.seeded import run_seeded
 from dfs.testing.simulator.wrapping import wrapped
@@ -138,5 +139,76 @@ def test_a_mount_behind_a_slow_link_can_read_a_directory_with_megabytes_of_omitt
                     await write_file(writer, a, b"%d" % n, world.random.randbytes(16_000))
                     await trio.sleep(0.03)
                 assert await reader.find(a, b"0")
+
+    run_seeded(story, seed=1)
+
+
+@pytest.mark.parametrize("written", ["before", "after"])
+def test_a_write_outlives_the_lease_although_an_outage_prevents_the_fetch_of_its_inode(written):
+    async def story():
+        async with two_directories() as (world, a, b, first, second), trio.open_nursery() as tasks:
+            ino = await write_file(second, a, b"file", b"old")
+            handle = await second.open(ino, writable=True)
+            await lease(first, a)
+            await lease(second, b)
+            with mock.patch.object(second.session, "prefetch_inode"):
+                await first.setattr(ino, size=0)
+                if written == "before":
+                    await second.write(handle, 0, b"own")
+                await first.session.sync()
+                await second.session.refresh()
+            assert second.session.view.gaps.absent([items.inode_key(ino)])
+            world.network.isolate("client1")
+            if written == "after":
+                tasks.start_soon(second.write, handle, 0, b"own")
+            for n in range(3):  # This revokes the lease, and the checkpoints trim the journal.
+                for name in range(12):
+                    await write_file(first, b, b"%d.%d" % (n, name), bytes(range(250)) * 12)
+                if written == "after":
+                    await checkpoint(world, first)
+            with mock.patch.object(Omissions, "_request", side_effect=NoQuorum("still cut off")):
+                await trio.sleep(3)  # The lost session's own fetch must not win the race.
+                world.network.heal()
+                await trio.sleep(8)
+            assert second.session.generation == 2
+            await second.fsync(handle)
+            assert await read_file(first, ino) == b"own"
+
+    run_seeded(story, seed=1)
+
+
+def test_many_small_commits_cause_a_checkpoint_that_shortens_the_gaps(monkeypatch):
+    monkeypatch.setattr("dfs.metadata.leader.checkpointer.THIN_PARTS", 20)
+
+    async def story():
+        async with two_directories() as (_, a, _b, writer, idle):
+            handle = await writer.open(await write_file(writer, a, b"hot", b""), writable=True)
+            longest = 0
+            for n in range(120):
+                await writer.write(handle, 0, b"%04d" % n * 200)
+                await writer.fsync(handle)
+                await trio.sleep(0.1)
+                longest = max([longest, *map(len, idle.session.view.gaps.values())])
+            assert 10 < longest < 80
+
+    run_seeded(story, seed=1)
+
+
+def test_the_changes_of_an_open_file_do_not_queue_up_behind_its_fetched_inode():
+    async def story():
+        async with two_directories() as (_, a, _b, writer, idle):
+            ino = await write_file(writer, a, b"hot", b"old")
+            await idle.open(ino, writable=True)
+            await lease(writer, a)
+            await trio.sleep(1)
+            await writer.setattr(ino, size=0)
+            with replies("client1") as seen:
+                await trio.sleep(1)
+            assert seen["vol.parts"]
+            await give_back(writer, a)
+            for size in range(10):
+                await writer.setattr(ino, size=size)
+            await trio.sleep(1)
+            assert items.inode_key(ino) not in idle.session.view.gaps
 
     run_seeded(story, seed=1)

@@ -218,7 +218,7 @@ async def queued_transaction_that_read_omitted_data():
 
 
 async def conflict_copy_in_a_directory_that_was_never_listed():
-    async with two_directories() as (world, a, _b, first, second):
+    async with two_directories() as (world, a, b, first, second):
         await lease(first, a)
         ino = await write_file(first, a, b"file", b"old")
         await first.session.commit_pending()
@@ -234,6 +234,10 @@ async def conflict_copy_in_a_directory_that_was_never_listed():
             await second.release(handle)
             world.network.isolate("client1")
             await first.setattr(ino, size=0)
+        for n in range(3):  # The journal then lacks the omitted changes.
+            for name in range(12):
+                await write_file(first, b, b"%d.%d" % (n, name), bytes(range(250)) * 12)
+            await checkpoint(world, first)
         world.network.heal()
         await trio.sleep(8)
         names = await first.session.read(lambda txn: txn.scan(items.group(a, items.ENTRY)))

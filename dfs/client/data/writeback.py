@@ -25,6 +25,7 @@ from dfs.client.data.writebuffer import WINDOW
 from dfs.client.posix.attributes import MAX_SIZE, fs_error, get_inode
 from dfs.client.session.session import Session
 from dfs.errors import FsError
+from dfs.volume.items import inode_key
 
 log = logging.getLogger(__name__)
 
@@ -64,6 +65,8 @@ class WriteBack:
 
     async def write(self, file: OpenFile, offset: int, data: Buffer, cached: bool = False) -> int:
         """Buffer a write and return its length. Normally this does not wait."""
+        if (gaps := self._session.view.gaps) and gaps.absent(keys := [inode_key(file.ino)]):
+            await self._session.fetch(keys)  # Reintegration needs the version that is overwritten.
         if file.error is not None and not (cached and self._errors.is_only_delayed(file)):
             self._errors.raise_file_error(file)
         self._session.check()

@@ -4,6 +4,8 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TypeVar
 
+from dfs.client.session.omissions import MAX_PARTS, request_parts
+from dfs.client.session.router import VolumeRouter
 from dfs.client.session.session import DEADLINE, Session
 from dfs.client.session.stranded import StrandedChanges
 from dfs.errors import NoQuorum, NotFound
@@ -17,14 +19,26 @@ T = TypeVar("T")
 
 
 async def read_view(session: Session, view: View, op: Callable[[Txn], T]) -> T:
-    """Run a read on an old view. Raises `NotFound` if its tree was deleted."""
+    """Run a read on an old view. Raises `NotFound` if its tree or its journal was deleted."""
     while True:
         try:
             return op(LocalTxn(view))
         except Missing as e:
             if any(map(is_gap, e.hashes)):  # never for what it changed; see `View.prepare_local`
-                raise NotFound("the lost session had not read another session's changes") from e
+                await _fetch_omitted(session, view, e.hashes)
+                continue
             view.nodes.add(await session.retrier.call(partial(_fetch, session, view, e.hashes)))
+
+
+async def _fetch_omitted(session: Session, view: View, groups: Sequence[bytes]) -> None:
+    """Supply the oldest parts that the view lacks for these groups."""
+    absent, router = view.gaps.absent(groups), VolumeRouter(session.cluster, session.volume)
+    found = await request_parts(router, session.volume, session.sid, (*sorted(absent)[:MAX_PARTS],))
+    if not found:
+        raise NotFound("the lost session had not read another session's changes")
+    for seq, author, effects in found:
+        if (seq, author) in absent:
+            absent[seq, author].supply(effects)
 
 
 async def _fetch(session: Session, view: View, hashes: Sequence[bytes]) -> dict[bytes, bytes]:

@@ -17,7 +17,7 @@ from dfs.volume import effects as fx
 from dfs.volume import entries
 from dfs.volume.gaps import is_gap
 from dfs.volume.thin import changed_keys
-from dfs.volume.view import NodeCache
+from dfs.volume.view import Missing, NodeCache
 
 log = logging.getLogger(__name__)
 
@@ -90,7 +90,9 @@ class JournalFollower:
             wanted, self._wanted = [*self._wanted], {}
             try:
                 await self.fetch(wanted)
-            except DfsError as e:
+                for group in filter(is_gap, wanted):
+                    self._state.view.get(group)  # Later effects then need not queue in its gap.
+            except (DfsError, Missing) as e:
                 log.debug("prefetch for volume %s: %s", self._state.volume.hex(), e)
 
     async def _leave_deleted_tree(self, root: bytes, error: Gone) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 import trio
 
-from dfs.client.session.router import ATTEMPT_TIMEOUT
+from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.state import SessionState
 from dfs.cluster.map import METADATA
 from dfs.errors import DfsError, Fenced, UnknownMethod
@@ -107,15 +107,21 @@ class Omissions:
         return bool(found)
 
     async def _request(self, parts: tuple[PartId, ...]) -> Any:
-        state, ask = self._state, self._state.router.ask_any
-        session = state.volume, state.sid
-        try:
-            found, _ = await ask("vol.parts", (*session, parts), timeout=ATTEMPT_TIMEOUT)
-        except UnknownMethod:
-            # COMPAT(0.3): such a leader answers the return of no leases with the full entries.
-            args = (*session, parts[0][0] - 1, int(LeaseStep.RETURN), (), ())
-            _, _, received, _ = await ask("vol.lease", args, timeout=ATTEMPT_TIMEOUT)
-            wanted = {seq for seq, _ in parts}
-            bodies = ((seq, entries.decode(full).body) for seq, full in received if seq in wanted)
-            return [(seq, part[0], part[3]) for seq, body in bodies for part in body[0]]
-        return found
+        return await request_parts(self._state.router, self._state.volume, self._state.sid, parts)
+
+
+async def request_parts(
+    router: VolumeRouter, volume: bytes, sid: int, parts: tuple[PartId, ...]
+) -> Any:
+    """Return (seq, author, effects) for the first parts; nothing if the first one is trimmed."""
+    ask, session = router.ask_any, (volume, sid)
+    try:
+        found, _ = await ask("vol.parts", (*session, parts), timeout=ATTEMPT_TIMEOUT)
+    except UnknownMethod:
+        # COMPAT(0.3): such a leader answers the return of no leases with the full entries.
+        args = (*session, parts[0][0] - 1, int(LeaseStep.RETURN), (), ())
+        _, _, received, _ = await ask("vol.lease", args, timeout=ATTEMPT_TIMEOUT)
+        wanted = {seq for seq, _ in parts}
+        bodies = ((seq, entries.decode(full).body) for seq, full in received if seq in wanted)
+        return [(seq, part[0], part[3]) for seq, body in bodies for part in body[0]]
+    return found
