@@ -1,8 +1,5 @@
 """What a mount receives and requests depends on its own work, not on that of other mounts."""
 
-import contextlib
-from collections import Counter
-
 import pytest
 import trio
 
@@ -10,29 +7,14 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.session.omissions import FOLLOW_SECONDS
 from dfs.client.session.resting import REST_AFTER
-from dfs.testing.simulator.network import SimEndpoint
 from dfs.testing.simulator.seeded import run_seeded
-from dfs.testing.simulator.wrapping import wrapped
+from tests.sim.fanout_steps import replies
 from tests.sim.lease_stories import lease, mkdir, subtrees, two_directories
 from tests.sim.shared_mounts import mounts, together
 from tests.unit.client.support import read_file, write_file
 
 pytestmark = pytest.mark.full
 SIZE = 4096
-
-
-@contextlib.contextmanager
-def replies(client="client"):
-    """Counts the replies to the clients with this prefix by method, and their "bytes"."""
-    counts = Counter()
-
-    def post(real, self, source, stream, method, ok, meta, data):
-        if source.name.startswith(client):
-            counts.update({method: 1, "bytes": len(meta) + len(data)})
-        real(self, source, stream, method, ok, meta, data)
-
-    with wrapped([(SimEndpoint, "_post_reply", post)]):
-        yield counts
 
 
 async def write_files(world, fs, directory, count):

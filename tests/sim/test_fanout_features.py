@@ -13,11 +13,10 @@ from dfs.testing.simulator.network import SimEndpoint
 from dfs.testing.simulator.seeded import run_seeded
 from dfs.testing.simulator.wrapping import wrapped
 from dfs.volume import items
+from tests.sim.fanout_steps import checkpoint, give_back, replies
 from tests.sim.lease_stories import lease, lingering, mkdir, stall, subtrees, two_directories
 from tests.sim.shared_mounts import mounts
 from tests.sim.surviving_mounts import surviving
-from tests.sim.test_fanout import replies
-from tests.sim.test_fanout_hazards import checkpoint, give_back
 from tests.unit.client.support import read_file, write_file
 
 pytestmark = pytest.mark.full

@@ -12,7 +12,6 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import LockClaim
-from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.session.committer import Committer
 from dfs.client.session.lease_planner import Wish
 from dfs.client.session.resting import REST_AFTER
@@ -22,6 +21,7 @@ from dfs.testing.client import subtree_mutants
 from dfs.testing.client.fanout_mutants import MUTANTS, broken
 from dfs.testing.simulator.seeded import run_seeded
 from dfs.volume import items
+from tests.sim.fanout_steps import checkpoint, give_back
 from tests.sim.lease_stories import (
     deaf,
     leader_of,
@@ -38,10 +38,6 @@ from tests.unit.client.support import read_file, write_file
 
 def cut_off_leader(world, fs):
     world.network.isolate(f"m{leader_of(world, fs).homes.find(fs.session.volume).number}")
-
-
-async def checkpoint(world, fs):
-    await force_checkpoint(world.connect(f"operator{trio.current_time()}"), fs.session.volume)
 
 
 # ---------------------------------------------------------------------------- watches
@@ -132,11 +128,6 @@ async def rewrite(holder, ino, other, data=b"newer"):
     await holder.session.commit_pending()
     await other.session.refresh(ROOT_INO)
     assert other.session.view.gaps.absent([items.inode_key(ino)])
-
-
-async def give_back(holder, root):
-    subtrees(holder).release(subtrees(holder).own[root])
-    await trio.sleep(0.5)
 
 
 async def read_after_the_return():
