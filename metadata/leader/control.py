@@ -8,7 +8,7 @@ do not modify the core.
 from typing import Any, NamedTuple
 
 from dfs.base.ids import SessionId
-from dfs.errors import Busy, InvalidArgument, Outdated
+from dfs.errors import Busy, Fenced, InvalidArgument, Outdated
 from dfs.metadata.leader.batches import Answer
 from dfs.metadata.leader.core_view import CoreView
 from dfs.metadata.leader.deletion import client_sessions, deleted, session_ended
@@ -110,6 +110,9 @@ def _plan_open(core: CoreView, request: Open) -> ControlPlan | None:
     if core.deletion is not None:  # a deletion is final and needs no confirmation
         return ControlPlan(deleted(core.params, core.deletion))
     sid = core.nonces.get(request.nonce)
+    short = entries.knows_claims(request.nonce)  # Such a nonce has only 40 random bits.
+    if short and sid is not None and not core.sessions[sid].has_label(request.name):
+        return ControlPlan(Fenced("another client has chosen the same session nonce: try again"))
     if sid is None and (rivals := core.conflicting_sessions(request)):
         return ControlPlan(Excluded(rivals))  # checked first, so a rejected open recalls no lease
     if _held_by_others(core, request, sid):

@@ -58,6 +58,11 @@ class SessionRecord:
         elif self.name == SESSION_NAME:  # COMPAT(0.3): see `owned_label`
             self.owner = ""
 
+    def has_label(self, label: str) -> bool:
+        """Whether the label has this session's name, which `owned_label` may have shortened."""
+        name = label.partition(_OWNER)[0]
+        return name.startswith(self.name) or self.name.startswith(name)
+
     @property
     def writes(self) -> bool:
         """Whether the session may change the volume."""

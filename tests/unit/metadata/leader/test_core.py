@@ -154,6 +154,15 @@ def test_a_checkpoint_that_covers_less_changes_nothing():
     assert (j.core.covered, j.core.root) == (4, b"new")
 
 
+def test_two_clients_with_the_same_nonce_do_not_share_a_session():
+    j, nonce = Journal(0), entries.REPORTS_LOCKS + entries.KNOWS_CLAIMS + bytes(5)
+    assert j.run(Open(1, "rw", nonce, "mount on a")) == 1
+    assert isinstance(j.run(Open(2, "rw", nonce, "mount on b")), Fenced)
+    j.core.submit(again := Open(3, "rw", nonce, "mount on a"))
+    assert j.turn() == ({}, [again])
+    assert j.core.answer_confirmed(again) == 1
+
+
 def test_sessions_open_and_close():
     j = Journal(1)
     again = Open(7, "rw", b"1", "")
