@@ -64,10 +64,18 @@ class ClaimService:
         if self._queue:
             self._recall.wake()
 
-    async def serve(self, sid: SessionId, serial: int, keys: Sequence[bytes]) -> bool:
-        """Claim the keys if `serial` is not 0. False means that their owners have only flushed."""
+    def claim_nowait(self, sid: SessionId, serial: int, keys: Sequence[bytes]) -> bool:
+        """Claim the keys if `serial` is not 0, no other session owns one, and no request waits."""
         if len(keys) > MAX_KEYS or not _KEY_SIZES.issuperset(map(len, keys)):
             raise InvalidArgument(f"a claim names at most {MAX_KEYS} keys of entries or inodes")
+        if not serial or self._queue or self.table.owners(keys) - {sid}:
+            return False
+        return self._may_grant(sid) and self.table.grant(sid, serial, keys)
+
+    async def serve(self, sid: SessionId, serial: int, keys: Sequence[bytes]) -> bool:
+        """Claim the keys if `serial` is not 0. False means that their owners have only flushed."""
+        if self.claim_nowait(sid, serial, keys):
+            return True
         deadline = self._now() + RECALL_WAIT
         if serial and await self._claim(sid, serial, keys, deadline):
             return True
@@ -80,8 +88,7 @@ class ClaimService:
     async def _claim(
         self, sid: SessionId, serial: int, keys: Sequence[bytes], deadline: float
     ) -> bool:
-        if not (stuck := self.table.owners(keys) - {sid}) and not self._queue:
-            return self._may_grant(sid) and self.table.grant(sid, serial, keys)
+        stuck = self.table.owners(keys) - {sid}
         flushes = _Flushes(self._core, self._recall)
         self._queue[flushes] = frozenset(keys)
         try:

@@ -301,8 +301,7 @@ class VolumeDispatcher:
         volume, own, hops = _parse(args, 7)
         if ctx.grants is not None:
             self.check_user(volume, own[4])
-        service = self._services.get(volume)
-        if service is not None and service.replica.is_leader():
+        if (service := self._service_nowait(ctx, volume, own[0])) is not None:
             later = Deferred()
 
             def decided(answer: tuple[Any, ...] | DfsError) -> None:
@@ -313,9 +312,7 @@ class VolumeDispatcher:
                 else:
                     later.answer(answer)
 
-            user, core = user_of(ctx, volume), service.replica.current_term().core
-            admitted = user is None or session_owners.owns_open_session(user, core, own[0])
-            if admitted and service.commit_with_callback(own, decided):
+            if service.commit_with_callback(own, decided):
                 return later
         return self._serve(ctx, "vol.commit", volume, own, hops, lambda s: s.commit(own))
 
@@ -359,15 +356,32 @@ class VolumeDispatcher:
 
         return await self._serve(ctx, "vol.tail", volume, own, hops, local, waits=waits)
 
-    async def _look(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _look(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply | Awaitable[Reply]:
         volume, own, hops = _parse(args, 3)
-        return await self._serve(ctx, "vol.look", volume, own, hops, lambda s: s.watches.look(*own))
+        service = self._service_nowait(ctx, volume, own[0])
+        if service is not None and (reply := service.watches.look_nowait(*own)):
+            return reply, b""
+        return self._serve(ctx, "vol.look", volume, own, hops, lambda s: s.watches.look(*own))
 
-    async def _claim(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _claim(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply | Awaitable[Reply]:
         volume, own, hops = _parse(args, 6)
-        return await self._serve(
-            ctx, "vol.claim", volume, own, hops, lambda s: s.watches.claim(*own)
-        )
+        service = self._service_nowait(ctx, volume, own[0])
+        if service is not None and (reply := service.watches.claim_nowait(*own)):
+            return reply, b""
+        return self._serve(ctx, "vol.claim", volume, own, hops, lambda s: s.watches.claim(*own))
+
+    def _service_nowait(self, ctx: RequestContext, volume: bytes, sid: int) -> VolumeService | None:
+        """The service for a fast path, if this node leads and the caller may use the session."""
+        service = self._services.get(volume)
+        if service is None or not service.replica.is_leader():
+            return None
+        user, core = user_of(ctx, volume), service.replica.current_term().core
+        admitted = user is None or session_owners.owns_open_session(user, core, sid)
+        return service if admitted else None
 
     async def _omit(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 1)

@@ -114,10 +114,16 @@ class WatchService:
 
     async def look(self, sid: SessionId, have: int, held: tuple[int, ...]) -> tuple[Any, ...]:
         """Serve `vol.look`: an immediate `tail` whose caller confirms the ballot itself."""
+        return self.look_nowait(sid, have, held) or await self._confirmed_look(sid, have, held)
+
+    def look_nowait(
+        self, sid: SessionId, have: int, held: tuple[int, ...]
+    ) -> tuple[Any, ...] | None:
+        """The reply of `look`, or None if the leader must confirm it."""
         term, journal = self._replica.current_term(), self._replica.journal
         core, recall, ballot = term.core, term.recall, journal.leading_ballot
         if ballot is None or sid not in core.sessions or core.holder or core.control_pending:
-            return await self._confirmed_look(sid, have, held)
+            return None
         recall.heartbeat(sid)
         term.open_orphans.report(sid, have, held, core.sessions)
         return *self._watch_reply(term, sid, have), recall.notice(sid), (ballot, journal.members)
@@ -141,6 +147,21 @@ class WatchService:
         granted = sid in term.core.sessions and await term.claims.serve(sid, serial, keys)
         *reply, leadership = await (self._confirmed_look if confirm else self.look)(sid, have, held)
         return *reply, granted, leadership
+
+    def claim_nowait(
+        self,
+        sid: SessionId,
+        have: int,
+        held: tuple[int, ...],
+        serial: int,
+        keys: tuple[bytes, ...],
+        confirm: bool,
+    ) -> tuple[Any, ...] | None:
+        """The reply of `claim` for free keys. After None, `claim` may repeat the grant."""
+        if confirm or not self._replica.current_term().claims.claim_nowait(sid, serial, keys):
+            return None
+        reply = self.look_nowait(sid, have, held)
+        return reply and (*reply[:-1], True, reply[-1])
 
     async def _await_entries(
         self, term: LeaderTerm, sid: SessionId, have: int, wait: float, mark: int, access: Access

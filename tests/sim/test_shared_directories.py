@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dfs.testing.simulator.seeded import run_seeded
-from tests.sim.lease_stories import mkdir, require_consistent
+from tests.sim.lease_stories import lease, mkdir, require_consistent
 from tests.sim.shared_mounts import mounts, round_trips, together
 
 MOUNTS, FILES = 3, 20
@@ -41,11 +41,14 @@ async def replace(fs, tmp, new, name):
     await move(fs, tmp, name, tmp, b"index")
 
 
-async def costs_of(program):
+async def costs_of(program, own_leases=False):
     """What one run costs, after the mounts have got their leases by themselves."""
     async with mounts(*["rw"] * MOUNTS) as (_, *systems):
         directories = [await mkdir(systems[0], name) for name in (b"tmp", b"new")]
+        homes = [await mkdir(fs, b"%x" % fs.session.sid) for fs in systems if own_leases]
         await trio.sleep(2)
+        for fs, home in zip(systems, homes, strict=False):
+            await lease(fs, home)
 
         async def work(fs, numbers):
             for n in numbers:
@@ -77,3 +80,8 @@ def test_a_file_in_a_shared_directory_costs_few_requests(program, limits, monkey
     monkeypatch.setattr("tests.sim.shared_mounts.ROUND_TRIP", 0.002)
     costs = run_seeded(costs_of, program, seed=1)
     assert all(costs[name] <= limit for name, limit in limits.items()), costs
+
+
+@pytest.mark.full
+def test_mounts_with_write_leases_elsewhere_still_share_a_directory():
+    assert run_seeded(costs_of, upload, True, seed=1)["round trips"] <= 1.5

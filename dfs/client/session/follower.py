@@ -16,7 +16,7 @@ from dfs.errors import DfsError, NoQuorum, UnknownMethod
 from dfs.volume import effects as fx
 from dfs.volume import entries
 from dfs.volume.gaps import is_gap
-from dfs.volume.thin import changed_keys
+from dfs.volume.thin import changed_keys, is_private
 from dfs.volume.view import Missing, NodeCache
 
 log = logging.getLogger(__name__)
@@ -178,7 +178,7 @@ class JournalFollower:
                 self.feed.warmup.note_foreign(effects)
                 if effects and effects[0][0] != fx.OMITTED:
                     self.omissions.note_full_part()
-                if sid not in state.leases.writers or sid in state.leases.sharers:
+                if not is_private(sid, effects, state.leases):
                     state.planner.note_foreign(effects, state.clock.monotonic())
             elif lease.partial and lease.is_pending(number):
                 lease.confirm(state.view, number, state.view.seq)

@@ -92,7 +92,7 @@ class LeasePlanner:
                 self._demands.append(_Demand(now, common, wrote))
 
     def note_foreign(self, effects: Sequence[Effect], now: float) -> None:
-        """Record a commit of another session that has no write lease, or a shared one."""
+        """Record a commit of another session outside its write leases."""
         self._foreign.append((now, effects[:SCANNED]))
 
     def forget_foreign(self) -> None:

@@ -27,7 +27,7 @@ from dfs.client.session.lease_planner import (
 )
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
-from dfs.client.session.write_lease import LEASE_SECONDS
+from dfs.client.session.write_lease import LEASE_SECONDS, MAX_SLACK
 from dfs.errors import DfsError, Fenced, InvalidArgument, UnknownMethod
 from dfs.volume.coverage import ancestry
 from dfs.volume.items import inode_key
@@ -106,6 +106,7 @@ class SubtreeLeases:
             state.claims.clear()
         elif any(row.shared and row not in known for row in rows):
             state.claims.distrust()
+        lease.slack = min(1 + 2 * len(table.writers.keys() - {state.sid}), MAX_SLACK)
         epoch = table.writers.get(state.sid, 0) if table.partitioned else 0
         if lease.partial and epoch != lease.epoch:
             if lease.batches:

@@ -39,6 +39,9 @@ if TYPE_CHECKING:
 
 LEASE_SECONDS = 12.0  # The leader revokes the lease after 15 s.
 LINGER = 0.05  # seconds that an operation stays volatile if no caller waits for it
+# Beside other holders it stays longer, by up to this factor, so that the commits per second
+# do not grow with each of them. A sync, a flush and a recall never wait for that.
+MAX_SLACK = 8
 BATCH_BYTES = 512 << 10  # size at which a batch is closed
 # A batch that witnesses hold may wait and grow for longer. It is sent at these limits, and closed
 # at 1.5 times the bytes, which leaves room for operations that arrive during `before_commit`.
@@ -122,13 +125,14 @@ class WriteLease:
         "_changed", "_charges", "_committed", "_last_batch", "_last_op_with_chunk", "_open",
         "added_usage", "batches", "committed_batches", "epoch", "gate", "holds_locks", "in_flight",
         "last_durable", "last_journaled", "last_op", "last_sent", "partial", "pending_bytes",
-        "recalled", "recorder", "returning", "sync_waiters", "volatile", "volatile_bytes",
+        "recalled", "recorder", "returning", "slack", "sync_waiters", "volatile", "volatile_bytes",
         "volatile_oldest", "wanted",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.epoch = 0
         self.partial = False  # The leases cover subtrees, and not `/`.
+        self.slack = 1  # the factor for `LINGER`; `SubtreeLeases` sets it
         self.gate = 0  # the number that `cut` has reserved, until its request is decided
         self.added_usage = (0, 0)  # the bytes and inodes of `_charges`, which the view lacks
         self._charges: deque[Charge] = deque()  # of the operations that are not in the journal
@@ -300,7 +304,8 @@ class WriteLease:
         if len(self.batches) > 1 or batch is not self._open or batch.ready or batch.waiters:
             return now
         since = self.volatile[0][2] if self.volatile else now
-        return min(since + LINGER, batch.since + (WITNESSED_LINGER if batch.witnessed else LINGER))
+        linger = LINGER * self.slack
+        return min(since + linger, batch.since + (WITNESSED_LINGER if batch.witnessed else linger))
 
     def _close(self, view: View) -> None:
         if self._open is not None:
