@@ -25,6 +25,7 @@ from dfs.volume.view import Txn
 
 T = TypeVar("T")
 UPCOMING = 2  # inode numbers that are claimed together with an absent name
+NAMED_LOOKS = 2  # flushes of single claims in one read, before it flushes their whole directories
 
 
 class PathWalk:
@@ -59,14 +60,21 @@ _walk: ContextVar[PathWalk | None] = ContextVar("walk", default=None)
 async def read_current(session: Session, op: Callable[[Txn], T]) -> T:
     """Give this guarantee to any read-only operation that raises no errors of its own."""
 
-    def tracked(txn: Txn) -> tuple[T, set[int]]:
+    def tracked(txn: Txn) -> tuple[T, set[int], set[bytes]]:
         own = TrackedTxn(txn.view)
-        return op(own), inodes_in(own.read) or {ROOT_INO}
+        return op(own), inodes_in(own.read) or {ROOT_INO}, session.claims.named_keys(own.read)
 
     confirmed: set[int] = set()
+    flushed: set[bytes] = set()
+    looks = 0
     while True:
-        result, inos = await session.peek(tracked)
-        if session.is_current(*inos) or not await session.confirm(inos, confirmed):
+        result, inos, keys = await session.peek(tracked)
+        if session.is_current(*inos):
+            return result
+        if keys - flushed and (looks := looks + 1) <= NAMED_LOOKS:
+            await session.claims.flush_keys(keys, confirmed)
+            flushed |= keys
+        elif not await session.confirm(inos, confirmed, claims=not (keys and keys <= flushed)):
             return result
 
 

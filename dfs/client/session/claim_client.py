@@ -16,7 +16,7 @@ from dfs.client.session.state import SessionState
 from dfs.client.session.subtree_leases import UNSUPPORTED, SubtreeLeases
 from dfs.client.session.watcher import HOLDER_WAIT, Watcher
 from dfs.errors import UnknownMethod
-from dfs.volume.items import entry_key, inode_key, split_key, suffix_u64
+from dfs.volume.items import ENTRY, entry_key, inode_key, split_key, suffix_u64
 from dfs.volume.leases import LeaseNeed
 from dfs.volume.sharing import EVERYTHING, MAX_KEYS, covering_directory, footprint
 from dfs.volume.tree import Missing
@@ -81,7 +81,11 @@ class ClaimClient:
 
     def holds_file(self, ino: Ino) -> bool:
         """Whether a claim lets this session read and change a file locally. Raises nothing."""
-        if ino in self._table.by_root or not self._own.holds((inode_key(ino),), self._now()):
+        return self._own.holds((inode_key(ino),), self._now()) and self.may_claim(ino)
+
+    def may_claim(self, ino: Ino) -> bool:
+        """Whether a claim is all that a local change of a file needs. Raises nothing."""
+        if ino in self._table.by_root:
             return False
         try:
             return self._subtrees.shares(
@@ -107,6 +111,18 @@ class ClaimClient:
         since, flushed = began - FRESH_SECONDS, self._flushed
         stale = (i for i in inos if flushed.get(i, -inf) < since and not self.holds_file(i))
         return [ino for ino in stale if flushed.get(self.directory_of(ino), -inf) < since]
+
+    def named_keys(self, read: Collection[bytes]) -> set[bytes]:
+        """The claims that a read depends on; none if it needs a flush of a whole directory."""
+        shared = self._table.shared
+        if not shared or any(key[8] != ENTRY and int.from_bytes(key[:8]) in shared for key in read):
+            return set()
+        found = footprint(self._table, self._state.view, read)
+        return set() if found.scanned else set(found.claims)
+
+    async def flush_keys(self, keys: Collection[bytes], confirmed: set[int]) -> None:
+        """Flush the claims on the result of `named_keys`."""
+        await self._read(sorted(keys), (), confirmed)
 
     async def flush(self, inos: Collection[Ino], confirmed: set[int]) -> bool:
         """Flush the claims on these files and in these directories; False if none is shared."""

@@ -21,6 +21,7 @@ leases below that directory. A holder can therefore resolve the path to its leas
 
 import errno
 from collections.abc import Awaitable, Callable, Collection, Iterable
+from contextlib import suppress
 from typing import TypeVar
 
 import trio
@@ -343,13 +344,24 @@ class LeaseGuard:
         """Recall others' subtree write leases on these inodes; no await follows the last check."""
         if not self._state.leases_known:
             await self._watcher.look(())
-        if self._table.shared:  # The new owner of a lock must see what others have closed.
-            await self.claims.flush([i for i in inos if not self.claims.holds_file(i)], set())
+        if self._table.shared:
+            await self._flush_locked(inos)
         while self._table.partitioned and (found := await self._find_writers(inos)):
             self._state.planner.note_contended(found, self._now(), True)
             await self._watcher.look(
                 [(r, want, int(LeaseNeed.RECALL)) for r, want in found.items()]
             )
+
+    async def end_lock_wait(self, inos: Collection[Ino]) -> None:
+        """Flush the claims that others have got on these files while a lock request was blocked."""
+        await self._flush_locked(inos)
+        with suppress(Missing):  # The next wait is counted instead.
+            for ino in inos:
+                self.shared.note_lock_wait(self.claims.directory_of(ino))
+
+    async def _flush_locked(self, inos: Collection[Ino]) -> None:
+        """The new owner of a lock must see what other sessions have closed."""
+        await self.claims.flush([ino for ino in inos if not self.claims.holds_file(ino)], set())
 
 
 def attempt(op: Callable[[Txn], T], txn: Txn) -> tuple[tuple[T] | None, DfsError | None]:

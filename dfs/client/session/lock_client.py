@@ -456,6 +456,11 @@ class LockClient:
             await state.router.back_off(8)
         if not decided or not await self._catch_up(seq, received, generation):
             return
+        if state.leases.shared:
+            waited = [self._blocked[ticket] for ticket, _ in decided if ticket in self._blocked]
+            await self._guard.end_lock_wait({parts(0, each.request)[0].ino for each in waited})
+        if not state.is_current(generation):
+            return
         if reports != self._reports_sent or self._report is not LockReport.CURRENT:
             return  # A report omits these grants, and the leader releases what a report omits.
         for ticket, granted in decided:

@@ -25,6 +25,8 @@ from dfs.volume.view import Txn
 SHARE_AFTER = 4  # validated changes of names beside another session's, until the lease is requested
 SHARE_GAP = 3.0  # seconds without such a change after which they are counted anew
 MAX_DIRECTORIES = 256  # that are remembered
+LOCK_WAIT_COST = 4  # local changes of names that save as much as the lease adds to a lock wait
+MAX_DEFICIT = 8  # in the same unit; a lease that has cost more than it saved by this much ends
 
 
 class SharedChanges:
@@ -41,6 +43,7 @@ class SharedChanges:
         self._now = state.clock.monotonic
         self._contested: dict[Ino, tuple[int, float]] = {}  # (changes, the time of the last)
         self._versions: dict[Ino, bytes | None] = {}  # a directory's INODE at its last use
+        self._deficits: dict[Ino, int] = {}  # see `note_lock_wait`
 
     # ------------------------------------------------------------------ local operations
 
@@ -62,6 +65,9 @@ class SharedChanges:
                 txn.changes.pop(items.inode_key(ino), None)
             state.lease.apply(state.view, txn, oldest, now, txn.detach_usage(), sums)
         self._client.note_done(keys)
+        if sums and self._deficits:
+            left = ((ino, n - (ino in directories)) for ino, n in self._deficits.items())
+            self._deficits = {ino: n for ino, n in left if n and ino in self._subtrees.own}
         if len(sums) == 2:
             names = [key for key in written if key[8] == items.ENTRY]
             self._client.note_move(*sorted(names, key=lambda key: bool(txn.changes[key]))[:2])
@@ -102,6 +108,19 @@ class SharedChanges:
                     self._versions.clear()
                 self._versions[ino] = version
                 self._subtrees.own[ino].used_at = self._now()
+
+    def note_lock_wait(self, directory: Ino) -> None:
+        """Return the lease if the session often waits for locks on the directory's files.
+
+        Each new owner of such a lock must also fetch the claim, while the other sessions wait.
+        """
+        if self._subtrees.shares(directory):
+            deficit = self._deficits.pop(directory, 0) + LOCK_WAIT_COST
+            if deficit < MAX_DEFICIT:
+                self._deficits[directory] = deficit
+            else:
+                self._state.planner.pause([SharedWish(directory)], self._now())
+                self._subtrees.release(self._subtrees.own[directory])
 
     # ------------------------------------------------------------------ validated transactions
 
