@@ -37,14 +37,15 @@ class KernelWalks:
         # protects the directory, so every reply about it is uncached and every GETATTR refreshes.
         self._checked: dict[int, int | None] = {}
 
-    async def before_attributes(self, ino: int, thread: int | None = None) -> None:
+    async def before_attributes(self, ino: int, thread: int | None = None) -> bool:
         """Prepare the answer to a GETATTR. The LOOKUP of a file has already refreshed the file.
 
-        `thread` is the caller, if the request may serve a permission check.
+        `thread` is the caller, if the request may serve a permission check. Returns whether it is
+        such a check of a shared directory, which needs neither its size nor its times.
         """
         session, validity = self._session, self._validity
         if ino >= HISTORY_INO:
-            return
+            return False
         period = session.lease_period
         if not session.keeps_place(ino) and (
             validity.expiring or await session.peek(lambda txn: is_directory(txn.view, ino))
@@ -56,6 +57,7 @@ class KernelWalks:
             self._checked[ino] = period
         elif validity.has_unprotected_names(ino):  # A lease below protects only its own path.
             await session.confirm((ino,), set(), claims=False)
+        checks: bool | None = False
         if session.claims.is_shared(ino):
             checks = thread is not None and is_permission_check(thread)
             if checks is None:  # A flush for each check would be slower than validated commits.
@@ -65,6 +67,7 @@ class KernelWalks:
         elif validity.expiring:
             await session.claims.flush((ino,), set())
         await validity.expire_outdated(ino)
+        return bool(checks)
 
     def _stop_sharing(self, thread: int | None) -> None:
         self._session.claims.stop_sharing(UNSHARED)

@@ -20,7 +20,7 @@ from dfs.base.ids import HISTORY_INO
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Attr, Caller, FileSystem
 from dfs.client.posix.acl import ACCESS, from_mode, grants
-from dfs.client.posix.attributes import Misled, fs_error
+from dfs.client.posix.attributes import Misled, fs_error, get_attr
 from dfs.client.posix.namespace import RENAME_EXCHANGE
 from dfs.errors import DfsError, FsError
 from dfs.fuse import binding
@@ -370,14 +370,22 @@ class Operations(binding.Operations):
         """GETATTR; `opened` means that it came through a handle, so the kernel will not retry."""
         try:
             if not opened:
-                await self.cache.walks.before_attributes(ino, ctx and ctx.pid)
+                checks = await self.cache.walks.before_attributes(ino, ctx and ctx.pid)
                 await self.cache.outdated.correct(ino, ctx)
+                if checks and self._fs.session.claims.is_shared(ino):
+                    return await self._permissions(ino)
             attr = await self.cache.replaced.attributes(ino)
         except FsError as e:
             if not opened:
                 self._note_estale(e, ctx)
             raise
         return self._attributes(attr)
+
+    async def _permissions(self, ino: int) -> EntryAttributes:
+        """Fast path: uncached attributes of a shared directory, without its pending sums."""
+        entry = self._blank()
+        entry.entry_timeout = entry.attr_timeout = 0.0
+        return self._fill(entry, await self._fs.session.peek(lambda txn: get_attr(txn, ino)))
 
     @fuse_handler
     async def statx(self, ino: int, _ctx: Any) -> tuple[Any, int]:
