@@ -8,6 +8,7 @@ caller is not being fenced.
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
+from math import inf
 from typing import Any
 
 import trio
@@ -45,6 +46,7 @@ from dfs.metadata.leader.watch_service import MAX_WATCH, WatchService
 from dfs.metadata.leader.write_lease import SESSION_TIMEOUT, Delegated
 from dfs.system.future import ResultCallback
 from dfs.volume.entries import JOURNALED, SAME
+from dfs.volume.sharing import EVERYTHING
 from dfs.volume.validation import validate
 
 log = logging.getLogger(__name__)
@@ -350,6 +352,8 @@ class VolumeService:
         """Serve `vol.mark`: get a tree of the current state, and possibly begin a GC cycle."""
         term = self.replica.current_term()
         core, until = term.core, self._clock.monotonic() + MAX_WATCH
+        if number == SAME and core.leases.partitioned:
+            await _flush_for_snapshot(term)
         request = Mark(SAME, with_intents=False) if number == JOURNALED else Mark(number)
         number = await term.execute(request)
         marked = core.marked
@@ -454,6 +458,15 @@ class VolumeService:
             await term.execute(Close(sids))
         except DfsError as e:
             log.info("volume %s: cannot close sessions now: %s", volume, e)
+
+
+async def _flush_for_snapshot(term: LeaderTerm) -> None:
+    """Have holders commit their batches. Raises `Busy` while the owner of a claim has not."""
+    await term.claims.serve(0, 0, (EVERYTHING,))
+    with trio.move_on_after(MAX_WATCH):  # A silent holder of a write lease keeps its session.
+        await term.recall.flush_all(0, inf)
+    if term.ended:
+        raise OwnershipLost("the volume has another leader")
 
 
 def _expired(term: LeaderTerm, now: float) -> tuple[SessionId, ...]:

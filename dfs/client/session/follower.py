@@ -113,9 +113,11 @@ class JournalFollower:
         state, view = self._state, self._state.view
         if view.root != root:
             return True  # Another task has moved the view.
+        # SAME would wait for this session's flush, which may in turn need the new tree.
+        number = entries.JOURNALED if state.leases.shared else entries.SAME
         try:
             _, _, covered, newest, *_ = await state.router.ask_any(
-                "vol.mark", (state.volume, entries.SAME), timeout=ATTEMPT_TIMEOUT
+                "vol.mark", (state.volume, number), timeout=ATTEMPT_TIMEOUT
             )
         except UnknownMethod:  # Servers of that version delete no trees.
             return False
