@@ -56,6 +56,7 @@ class SweepVolume:
         self.ended = False
         self.is_leader = True
         self.checkpoint_at = self.control_entry_at = leaders.loop.now
+        self.thin_parts = 0
         self.folder_blobs = SweepBlobs(leaders.cluster)
         self.clock = leaders.cluster.clock()
         self.state = ModelState()
