@@ -32,7 +32,7 @@ PINS = {
         "fixed": (0, "A1:"),
     },
     "bursts": {
-        "following_is_fresh": (4, "B2:"),
+        "following_is_fresh": (0, "B2:"),
         "passive_refresh": (3, "B1:"),
         "stat_recalls": (0, "B3:"),
     },
@@ -185,11 +185,11 @@ PINS = {
     },
     "locks": {
         "forgetful": (2, "got a lock that another client holds"),
-        "unfenced": (3, " where only "),
+        "unfenced": (21, " where only "),
         "kept_book": (5, "got a lock that another client holds"),
         "unlock_first": (0, " where only "),
         "blind": (1, " where only "),
-        "data_kept": (3, " where only "),
+        "data_kept": (2, " where only "),
     },
     "maps": {
         "phase_early": (0, "is not at"),
@@ -231,7 +231,7 @@ PINS = {
     },
     "orphans": {
         "deaf": (0, "O1:"),
-        "trusting": (1, "O1:"),
+        "trusting": (0, "O1:"),
         "silent": (1, "O1:"),
     },
     "recovery": {
@@ -245,10 +245,10 @@ PINS = {
     },
     "reintegration": {
         "discard": (0, "R1:"),
-        "overwrite": (1, "R2:"),
-        "repeat": (0, "R4:"),
-        "repeat_own": (6, "R4:"),
-        "unfenced": (11, "R6:"),
+        "overwrite": (2, "R2:"),
+        "repeat": (7, "R4:"),
+        "repeat_own": (11, "R4:"),
+        "unfenced": (1, "R6:"),
         "silent": (1, "R5:"),
     },
     "rollback": {
@@ -256,7 +256,7 @@ PINS = {
         "beside_others": (0, "rolled back by a session that is not alone"),
         "old_reads": (0, "not serializable: other effects"),
     },
-    "rollovers": {"inodes_run_out": (0, "R2:")},
+    "rollovers": {"inodes_run_out": (1, "R2:")},
     "rounds": {
         "unread": (0, "not serializable: other effects"),
         "taken_over": (25, "not serializable: other effects"),
@@ -307,11 +307,11 @@ PINS = {
         "nodigest": (0, "equal copies have different digests"),
     },
     "volume": {
-        "no_barrier": (11, "C1:"),
+        "no_barrier": (7, "C1:"),
         "fold_drops": (0, "V2:"),
         "wrong_nlink": (4, "has nlink"),
-        "newest_first": (3, "V4:"),
-        "early_sync": (2, "V4:"),
+        "newest_first": (0, "V4:"),
+        "early_sync": (3, "V4:"),
     },
 }
 
