@@ -1,13 +1,20 @@
 """Clients of whole clusters lock the data that they change, and the locks exclude each other."""
 
+import errno
 import functools
+from unittest import mock
 
 import pytest
+import trio
 
+from dfs.client.data.filelocks import LockClaim
+from dfs.errors import FsError
 from dfs.testing.client import scenario_locks
 from dfs.testing.simulator.seeded import run_seeded
 from tests.sim.lease_stories import lease, try_lock, two_directories
+from tests.sim.shared_mounts import together
 from tests.support.plugins.tiers import tiered
+from tests.unit.client.support import read_file
 
 SEEDS = range(len(scenario_locks.LIVES) + 1)  # each mix of faults, and a seed that loses locks
 traced = functools.cache(scenario_locks.trace)
@@ -51,6 +58,59 @@ def test_a_lost_lock_has_no_owner_in_the_next_session():
             await fs.session.refresh()
             assert fs.session.fresh
             assert not record.is_owned(shared=True)
+
+    run_seeded(story, seed=1)
+
+
+async def write_under_lock(fs, ino, at):
+    """Lock one byte through a new handle, and write it. Returns the arguments of `unlock`."""
+    handle, claim = await fs.open(ino, writable=True), LockClaim(1 + at, False, at, at)
+    await fs.lock(handle, claim)
+    await fs.write(handle, at, b"x")
+    return handle, claim
+
+
+async def unlock_fails(fs, locked):
+    with pytest.raises(FsError):
+        await fs.unlock(*locked)
+
+
+def next_commit_fails_late(fs):
+    async def fail(*_, **__):
+        patch.stop()
+        await trio.sleep(0.5)
+        raise FsError("the outcome is unknown", errno.EIO)
+
+    (patch := mock.patch.object(fs.session, "transact", fail)).start()
+
+
+def test_an_unlock_reports_the_writes_that_a_concurrent_unlock_has_discarded():
+    async def story():
+        async with two_directories() as (_, a, _b, fs, _other):
+            attr, _ = await fs.create(a, b"file", 0o644)
+            owners = [await write_under_lock(fs, attr.ino, at) for at in (0, 1)]
+            next_commit_fails_late(fs)
+            await together(*(unlock_fails(fs, locked) for locked in owners))
+
+    run_seeded(story, seed=1)
+
+
+def test_a_late_failure_of_a_lost_session_keeps_the_writes_under_a_new_lock():
+    async def story():
+        async with two_directories() as (_, a, _b, fs, other):
+            attr, handle = await fs.create(a, b"file", 0o644)
+            old = await write_under_lock(fs, attr.ino, 0)
+            next_commit_fails_late(fs)
+
+            async def next_owner():
+                await trio.sleep(0.01)
+                fs.session.lose("the leader has closed it")
+                with pytest.raises(FsError):
+                    await fs.flush(handle)
+                await fs.unlock(*await write_under_lock(fs, attr.ino, 1))
+
+            await together(unlock_fails(fs, old), next_owner())
+            assert await read_file(other, attr.ino) == b"\0x"
 
     run_seeded(story, seed=1)
 

@@ -135,17 +135,25 @@ class FileLocks:
             return error
         if self._commit_nowait(handle, target, owner):
             return None
+        buffer = handle.file.buffer
         try:
             await self._files.writeback.flush(handle.file)
         except FsError as e:
+            error = e
+        lost = handle.loss_unreported or not self._locks.holds(target, owner)
+        if lost and handle.file.buffer is not buffer:
+            # The writes were dropped during the wait, and another call may have taken the file's
+            # error. The new buffer belongs to later owners.
+            error = error or fs_error(errno.EIO, "the written data was discarded")
+        elif error is not None:
             self._errors.discard_writes(handle.ino)
-            self._errors.mark_reported(handle.ino)
             for other in self._siblings(handle):  # their writes were in the same buffer
                 if other.locks:
-                    other.unlock_error = e
-            handle.loss_unreported = False
-            return e
-        return None
+                    other.unlock_error = error
+        if error is not None:
+            self._errors.mark_reported(handle.ino)
+            handle.loss_unreported, handle.unlock_error = False, None
+        return error
 
     def _commit_nowait(self, handle: FileHandle, target: LockTarget, owner: int) -> bool:
         """Fast path of `_commit`. A local commit suffices; see `LockClient`."""
