@@ -293,7 +293,7 @@ def test_names_in_a_directory_removed_elsewhere_are_gone_and_not_stale(mount):
             raises(errno.ENOENT, lambda: os.chmod(name, 0o700, **how))  # noqa: B023
             raises(errno.ENOENT, lambda: os.open(name, os.O_RDONLY, **how))  # noqa: B023
         raises(errno.ENOENT, os.rename, "x", m.path / "y")
-        raises(errno.ENOENT, os.listdir, fd)
+        assert os.listdir(fd) == []  # as on ext4
     os.close(fd)
 
 

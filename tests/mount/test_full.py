@@ -127,7 +127,8 @@ def test_full_chunk_disks_refuse_writes_and_lose_nothing(small, mounted, tmp_pat
     accepted[where / "d" / "f3"] = accepted.pop(where / "f3")
     assert time.monotonic() - began < 45
 
-    (tmp_path / "big").write_bytes(random.Random(2).randbytes(8 * MIB))
+    # The file is larger than all that the collector may have freed by now.
+    (tmp_path / "big").write_bytes(random.Random(2).randbytes(24 * MIB))
     refused = small.cluster.refused("put", tmp_path / "big", f"{name}:/big")
     # The write fails before or during the upload, because the deletion may have freed some space.
     assert re.search("no space left: (0 of 3|too few) chunkservers have free space", refused)

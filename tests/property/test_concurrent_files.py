@@ -675,13 +675,13 @@ def sets_times_back(patch):
 # Each mutant with the mode and the seed that expose it, and the violation.
 MUTANTS = {
     forgets_later_writes: ("shared", 13, "check_read: assert bytes(got) in seen"),
-    commits_what_is_left: ("shared", 3, "check_disk: assert content in possible"),
+    commits_what_is_left: ("shared", 9, "check_disk: assert content in possible"),
     cuts_beside_commits: ("failing", 8, "check_size: assert size in seen"),
     cuts_what_is_dirty_only: ("shared", 1, "check_size: assert size in seen"),
     does_not_wait_for_cuts: ("shared", 32, "check_disk: assert content in possible"),
-    commits_what_was_dropped: ("lost_discarded", 7, "quiet: assert content in"),
-    spends_errors: ("lost", 44, "assert not model.owed"),
-    counts_twice: ("limited", 207, "there is room"),
+    commits_what_was_dropped: ("lost_discarded", 24, "quiet: assert content in"),
+    spends_errors: ("lost", 157, "assert not model.owed"),
+    counts_twice: ("limited", 11, "there is room"),
     does_not_reserve: ("limited", 50, "more than the limit"),
     leaves_orphans: ("shared", 117, "quiet: assert left == wanted"),
     syncs_nothing: ("failing", 0, "is committed is not durable"),

@@ -7,7 +7,7 @@ from dfs.testing.client import scenario_bursts
 
 @pytest.mark.full
 def test_readers_see_what_the_holder_has_closed():
-    found = scenario_bursts.trace(0)
+    found = scenario_bursts.trace(1)
     assert found.violations == []
     assert found.local
     assert found.recalls

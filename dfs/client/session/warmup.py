@@ -60,9 +60,13 @@ class Warmup:
     def move(self, view: View, root: bytes, seq: int) -> None:
         """Switch the view soon to the checkpoint `root`, which covers entry `seq`."""
         if self._running:
-            self.switch_now()  # The view may lag by at most one checkpoint.
-            self._next, now = (root, seq), trio.current_time()
-            self._frequent, self._moved_at = now < self._moved_at + FREQUENT, now
+            now = trio.current_time()
+            frequent = now < self._moved_at + FREQUENT
+            # The view may lag by one checkpoint. When small ones begin to be frequent, it skips the
+            # one that still waits for a pause, because none of that tree is cached.
+            if self._frequent or not frequent or view.statistics()["overlay"] > FEW_ITEMS:
+                self.switch_now()
+            self._next, self._frequent, self._moved_at = (root, seq), frequent, now
             self._wakeup.unpark_all()
         else:
             view.rebase(root, seq)
@@ -132,10 +136,20 @@ class Warmup:
                     view.nodes.drop_unseen()
                     prefetched = False
 
+    def _needs_new_nodes(self, view: View) -> bool:
+        """Whether the session uses all changes, or makes some itself beside a few of others.
+
+        A writer's next operation can need any leaf, such as the one where a new name belongs.
+        """
+        if not view.gaps and all(self._foreign.values()):
+            return True
+        inos = (int.from_bytes(key[:8]) for key in view.changed_until(view.seq))
+        return len(view.gaps) <= FEW_ITEMS and any(ino not in self._foreign for ino in inos)
+
     async def _switch_tree(self, view: View, target: tuple[bytes, int]) -> None:
         with trio.move_on_after(WARMUP_TIMEOUT):
             hurried = self._frequent and view.statistics()["overlay"] <= FEW_ITEMS
-            if hurried and not view.gaps and all(self._foreign.values()):
+            if hurried and self._needs_new_nodes(view):
                 await self._ignoring_errors(self._fetch_new_nodes(view, target[0]))
             else:
                 seq = -1
