@@ -56,11 +56,12 @@ class WatchService:
         """
         term = self._replica.current_term()
         term.recall.touch(sid)
-        self._has.pop(sid, None)  # Only later commits can make `have` outdated.
         if held is not None and sid in term.core.sessions:
             term.open_orphans.report(sid, have, held, term.core.sessions)
         await self._await_entries(term, sid, have, wait, term.core.batches_proposed, Access.READ)
         term.recall.touch(sid)
+        if sid not in term.core.leases.writers:  # Its reply must begin right after `have`.
+            self._has.pop(sid, None)
         return self._watch_reply(term, sid, have)
 
     async def tail(

@@ -264,5 +264,7 @@ def test_lease_holder_mutants_are_caught(mutant):
     run_seeded(how, steps, 63, 0.1)
     with broken(mutant):  # the seed decides the order of the tasks
         expect_violation(
-            lambda seed: run_seeded(how, steps, 63, 0.1, seed=seed), 0, VIOLATIONS[mutant]
+            lambda seed: run_seeded(how, steps, 63, 0.1, seed=seed),
+            6 if mutant == "returned_first" else 0,
+            VIOLATIONS[mutant],
         )

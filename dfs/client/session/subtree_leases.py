@@ -278,6 +278,8 @@ class SubtreeLeases:
         except Missing as e:  # No operation may ever read the inodes that other sessions work in.
             self._follower.prefetch(sorted({e.hashes[0], *self._unread_roots()}))
             self._unplanned = WRITE_AFTER
+        if self.wish == WHOLE_VOLUME:  # Their batches would keep the commit task from that request.
+            self._release_shared()
         if self.wish is not None:
             self._wake()
 
@@ -320,6 +322,9 @@ class SubtreeLeases:
     def stop_sharing(self, seconds: float) -> None:
         """Return the shared leases, and request none for this long."""
         self._share_at = self._now() + seconds
+        self._release_shared()
+
+    def _release_shared(self) -> None:
         for own in self.own.values():
             if own.row.shared:
                 self.release(own)

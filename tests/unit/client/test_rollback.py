@@ -16,6 +16,7 @@ from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.session.session import open_session
 from dfs.client.snapshots import create_snapshot, delete_snapshot, list_snapshots
 from dfs.errors import Fenced, FsError, InUse, NotFound
+from dfs.metadata.leader.watch_service import PACE
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.unit.client.support import names
 from tests.unit.client.volume_files import read, write
@@ -129,7 +130,7 @@ async def test_mounts_that_are_rolled_back_by_force_show_no_mixture(monkeypatch,
             await trio.sleep(0.1)
             await a.write(handle, 3000, b"newer")  # it is not committed yet
             before = await roll_back(volumes, "v", "s", force=True)
-            await trio.sleep(0.1)
+            await trio.sleep(PACE + 0.1)  # The next watch tells the idle mount.
             stop.cancel()
             with pytest.raises(FsError) as lost:
                 await a.fsync(handle)
