@@ -46,7 +46,7 @@ PINS = {
         "resurrect": (20, "C4:"),
         "trust-cache": (0, "C1a:"),
     },
-    "collect_stripes": {"not_expanded": (0, "C6:"), "unreferenced": (2, "C4:")},
+    "collect_stripes": {"not_expanded": (3, "C6:"), "unreferenced": (2, "C4:")},
     "collect": {
         "late_commit": (7, "C4:"),
         "this_round": (3, "liveness: after the faults the volume is not usable"),
@@ -135,14 +135,14 @@ PINS = {
     },
     "intents": {
         "lone": (1, "I3:"),
-        "few": (2, "I3:"),
+        "few": (0, "I3:"),
         "unsealed": (0, "I3:"),
         "unsynced": (0, "I1:"),
-        "closing": (1, "I3:"),
+        "closing": (3, "I3:"),
         "succeeding": (0, "I3:"),
         "marking": (0, "I3:"),
         "moving": (8, "I3:"),
-        "heedless": (0, "I3:"),
+        "heedless": (1, "I3:"),
         "patient": (0, "I5:"),
     },
     "keys": {
@@ -187,7 +187,7 @@ PINS = {
         "forgetful": (2, "got a lock that another client holds"),
         "unfenced": (21, " where only "),
         "kept_book": (5, "got a lock that another client holds"),
-        "unlock_first": (0, " where only "),
+        "unlock_first": (1, " where only "),
         "blind": (1, " where only "),
         "data_kept": (2, " where only "),
     },
@@ -307,11 +307,11 @@ PINS = {
         "nodigest": (0, "equal copies have different digests"),
     },
     "volume": {
-        "no_barrier": (7, "C1:"),
-        "fold_drops": (0, "V2:"),
+        "no_barrier": (9, "C1:"),
+        "fold_drops": (4, "V2:"),
         "wrong_nlink": (4, "has nlink"),
         "newest_first": (0, "V4:"),
-        "early_sync": (3, "V4:"),
+        "early_sync": (0, "V4:"),
     },
 }
 
