@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from dfs.compat import MovedModuleImporter
 
 if TYPE_CHECKING:
-    from dfs.client.kv import connect
+    from dfs.client.keys.store import connect
     from dfs.client.opening import open_volume
 
 __all__ = ["connect", "open_volume"]
@@ -29,7 +29,7 @@ def __getattr__(name: str) -> Any:
 
         return open_volume
     if name == "connect":
-        from dfs.client.kv import connect
+        from dfs.client.keys.store import connect
 
         return connect
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

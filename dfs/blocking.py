@@ -16,8 +16,9 @@ import shutil
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from typing import Any, BinaryIO, Concatenate, Generic, ParamSpec, TypeVar
 
-from dfs.client import kv
 from dfs.client.fileio import VolumeIO
+from dfs.client.keys import store
+from dfs.client.keys.store import KeyStore
 from dfs.client.opening import open_volume as open_async
 from dfs.client.posix.attributes import Attr
 from dfs.client.volume import BLOCK, Path, Volume
@@ -158,13 +159,25 @@ class BlockingVolume(_Twin[Volume]):
             return file.tell()
 
 
-class BlockingKeys(_Twin[kv.KV]):
-    """A `KV` whose methods block instead of being awaited."""
+class BlockingKeys(_Twin[KeyStore]):
+    """A `KeyStore` whose methods block instead of being awaited."""
 
-    get = _call(kv.KV.get)
-    put = _call(kv.KV.put)
-    delete = _call(kv.KV.delete)
-    scan = _each(kv.KV.scan)
+    get = _call(KeyStore.get)
+    put = _call(KeyStore.put)
+    delete = _call(KeyStore.delete)
+    scan = _each(KeyStore.scan)
+    page = _call(KeyStore.page)
+    increment = _call(KeyStore.increment)
+    add = _call(KeyStore.add)
+    remove = _call(KeyStore.remove)
+    delete_prefix = _call(KeyStore.delete_prefix)
+    export_keys = _call(KeyStore.export_keys)
+    import_keys = _call(KeyStore.import_keys)
+    keyspaces = _call(KeyStore.keyspaces)
+    keyspace_of = _call(KeyStore.keyspace_of)
+    create_keyspace = _call(KeyStore.create_keyspace)
+    change_keyspace = _call(KeyStore.change_keyspace)
+    drop_keyspace = _call(KeyStore.drop_keyspace)
 
 
 @contextlib.contextmanager
@@ -177,5 +190,5 @@ def open_volume(cluster: ClusterChoice, volume: str, **options: Any) -> Iterator
 @contextlib.contextmanager
 def connect(cluster: ClusterChoice = None, **options: Any) -> Iterator[BlockingKeys]:
     """Connect to the key-value store for a `with` block. Takes the options of `dfs.connect`."""
-    with contextlib.closing(TrioThread(kv.connect(cluster, **options))) as thread:
+    with contextlib.closing(TrioThread(store.connect(cluster, **options))) as thread:
         yield BlockingKeys(thread, thread.value)

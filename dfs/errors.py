@@ -25,6 +25,7 @@ class DfsError(Exception):
 
     code: ClassVar[int] = 1
     errno: int = _errno.EIO
+    outcome_unknown: bool = False  # set by the KV client if the failed write may still take effect
 
     def __init__(self, message: str = "", *details: Any) -> None:
         """Keep the message for people and `details` (msgpack-able) for programs."""
@@ -223,6 +224,30 @@ class Outdated(DfsError):
 
     code = 37
     errno = _errno.EAGAIN
+
+
+class QuotaExceeded(DiskFull):
+    """The keyspace has reached its quota; delete keys or raise the quota."""
+
+    code = 38
+    errno = _errno.EDQUOT
+
+
+class ConditionFailed(DfsError):
+    """The key does not have the version that a conditional write requires; nothing was written."""
+
+    code = 39
+    errno = _errno.ECANCELED
+
+
+class WrongKeyspace(DfsError):
+    """The key belongs to another keyspace than the request names.
+
+    `details` holds the fields of the key's keyspace, or nothing if it has none.
+    """
+
+    code = 40
+    errno = _errno.EINVAL
 
 
 class FsError(DfsError):

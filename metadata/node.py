@@ -25,13 +25,16 @@ from dfs.errors import DfsError, DiskFull
 from dfs.metadata.admission import Admission
 from dfs.metadata.blobs import MAX_HINTS
 from dfs.metadata.collector import Collect, Collector, in_process
+from dfs.metadata.expiry_host import ExpiryHost
 from dfs.metadata.geo_host import GeoHost
 from dfs.metadata.health_host import HealthHost
 from dfs.metadata.intents.ring import RING_SIZE
 from dfs.metadata.intents.witness import Witness
 from dfs.metadata.journal.host import JournalHost
+from dfs.metadata.kv.actors import ACTORS_ROW
 from dfs.metadata.kv.replica import Request
 from dfs.metadata.kv.service import KvService
+from dfs.metadata.kv.sweep import KeyspaceSweep
 from dfs.metadata.leader.checkpoint import process_builder
 from dfs.metadata.leader.routing import TreeBuilder, VolumeDispatcher
 from dfs.metadata.loops import life_loops, loops
@@ -104,6 +107,7 @@ class MetadataNode:
         """
         self._index_bytes = index_bytes
         self._hosts_jobs = hosts_jobs
+        self.serves_keyspaces = hosts_jobs  # A simulation that needs them sets it before `run`.
         self._ring = ring
         self._reserve = reserve
         self._env = env
@@ -159,7 +163,10 @@ class MetadataNode:
             env, self._number, self._get_map, store,
             digests=sync.digests, hints=sync.keeper, is_up=self.is_up,
             admit=self._admit, waiting=sync.pull_first.waiting, inflight=inflight,
+            admit_user=self._admit_user,
         )  # fmt: skip
+        if self.serves_keyspaces:
+            await kv.keyspaces.load(is_new=store.get(ACTORS_ROW) is None)
         self.journals = journals = self.journals_class(env, self._number, self._get_map)
         client = BlobClient(env.rpc, self._get_map, env.clock, inflight=inflight)
         builder = self._builder or process_builder(env.processes, self._get_map, client)
@@ -211,6 +218,7 @@ class MetadataNode:
                 await nursery.start(homes.run)
                 await nursery.start(witness.run)
                 await nursery.start(kv.run)
+                self._start_keyspaces(nursery)
                 self.health.starting = ""
                 await env.rpc.serve(address, handlers, started=task_status.started)
 
@@ -283,10 +291,13 @@ class MetadataNode:
         for worker in (*synchronising, handoff, discard, redundancy, self.collector):
             nursery.start_soon(worker.run)
         nursery.start_soon(self.collector.watch_disks)
+        self._start_keyspaces(nursery)
         if self._hosts_jobs:
             recode = RecodeHost(env, number, self.homes, keeper)
-            self.workers += (self.geo, self._health_host, recode)
+            expiry = ExpiryHost(env, number, self.homes, keeper, self.kv.registers.ledger)
+            self.workers += (self.geo, self._health_host, recode, expiry)
             nursery.start_soon(recode.run)
+            nursery.start_soon(expiry.run)
             nursery.start_soon(self.kv.format.run)
             nursery.start_soon(self.geo.run)
             nursery.start_soon(self._health_host.run)
@@ -299,6 +310,13 @@ class MetadataNode:
         boot.admitted.set()
         self.health.starting = ""
         await boot.run()
+
+    def _start_keyspaces(self, nursery: trio.Nursery) -> None:
+        if self.serves_keyspaces:
+            sweep = KeyspaceSweep(self._env, self.store, self.kv.replica, self.kv.keyspaces)
+            self.workers += (sweep,)
+            nursery.start_soon(self.kv.keyspaces.run)
+            nursery.start_soon(sweep.run)
 
     async def _write_kv_rows(self, requests: Sequence[Request]) -> list[Any]:
         return await self.kv.replica.write(requests)
@@ -325,6 +343,12 @@ class MetadataNode:
         """Raise `DiskFull` or `Busy` if a client's value of that size cannot be accepted now."""
         self._disk_watch.check_write(size)
         self._inflight.check(size)
+
+    def _admit_user(self, size: int) -> None:
+        """Like `_admit`, but leave room for volumes and for the cluster's own keys."""
+        self._disk_watch.check_keys(size)
+        if size:
+            self._inflight.check(size)
 
     def is_up(self, node: int) -> bool:
         """Whether metadata node `node` answers, as far as gossip knows."""

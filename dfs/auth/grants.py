@@ -28,6 +28,7 @@ _UNRESTRICTED = frozenset(
         "node.space",
         "node.survey",
         "gc.wanted",
+        "kv.keyspaces",  # the reply depends on the grants
         "auth.volumes",
         "auth.ticket",
         "blob.get",
@@ -98,21 +99,28 @@ class Grants:
     volumes: Mapping[bytes, tuple[str, bool]] = field(default_factory=dict)  # id -> name, writes
     keys: tuple[bytes, ...] = ()  # prefixes
     user: str = field(default="", compare=False)  # the user's name, if known
+    read_keys: tuple[bytes, ...] = ()  # prefixes that the user may only read
+
+    @property
+    def readable_keys(self) -> tuple[bytes, ...]:
+        """All granted prefixes."""
+        return self.keys + self.read_keys
 
     def encode(self) -> bytes:
         """Encode the value of the KV entry."""
         volumes = tuple((name, volume, rw) for volume, (name, rw) in sorted(self.volumes.items()))
-        return pack((FORMAT, self.credential, self.admin, self.until, volumes, self.keys))
+        fields = FORMAT, self.credential, self.admin, self.until, volumes, self.keys
+        return pack((*fields, self.read_keys) if self.read_keys else fields)
 
     @classmethod
     def decode(cls, data: bytes) -> "Grants":
         """Decode the value of the KV entry; raises `Corrupt`."""
         try:
-            form, credential, admin, until, volumes, keys, *_ = unpack(data)
+            form, credential, admin, until, volumes, keys, *newer = unpack(data)
             if form != FORMAT:
                 raise Corrupt(f"a user's record has format {form}: upgrade this node")
             granted = {volume: (name, writes) for name, volume, writes in volumes}
-            return cls(credential, admin, until, granted, keys)
+            return cls(credential, admin, until, granted, keys, read_keys=newer[0] if newer else ())
         except (TypeError, ValueError, RemoteProtocolError) as e:
             raise Corrupt(f"a user's record is damaged: {e}") from e
 
@@ -142,14 +150,18 @@ class Grants:
                 )
             return ""
         if method in _KEYS and args[0] == USER_SPACE:
-            mine = any(args[1].startswith(prefix) for prefix in self.keys)
-            return "" if mine else self._other_keys()
+            return self.refuses_key(args[1], write=method == "kv.put")
         return FOR_OPERATORS
 
-    def _other_keys(self) -> str:
-        if not self.keys:
+    def refuses_key(self, key: bytes, *, write: bool) -> str:
+        """Return why a restricted user may not use a key, or all keys with this prefix, or ""."""
+        if key.startswith(self.keys):
+            return ""
+        if key.startswith(self.read_keys):
+            return "the user has a read-only grant for this key" if write else ""
+        if not self.readable_keys:
             return "the user has no grant for KV keys"
-        prefixes = ", ".join(key.decode(errors="replace") for key in self.keys)
+        prefixes = ", ".join(key.decode(errors="replace") for key in self.readable_keys)
         return f"the user's grant covers only keys that begin with {prefixes}"
 
 
@@ -174,12 +186,15 @@ def merge_siblings(values: tuple[bytes, ...]) -> Grants | None:
         if all(volume in o.volumes for o in others)
     }
     ends = [grants.until for grants in found if grants.until]
+    keys = tuple(key for key in first.keys if all(key in o.keys for o in others))
+    readable = (key for key in first.readable_keys if all(key in o.readable_keys for o in others))
     return Grants(
         first.credential,
         all(grants.admin for grants in found),
         min(ends, default=0),
         shared,
-        tuple(key for key in first.keys if all(key in o.keys for o in others)),
+        keys,
+        read_keys=tuple(key for key in readable if key not in keys),
     )
 
 

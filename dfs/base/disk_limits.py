@@ -1,6 +1,6 @@
 """Disk usage thresholds for both daemons, like Ceph's nearfull, backfillfull and full ratios.
 
-- At `near`, operators get a warning.
+- At `near`, operators get a warning, and the key-value store refuses the values of users.
 - At `backfill`, the node refuses data that another node could store: moved partitions, hints and
   hand-offs.
 - At `full`, client writes fail with `DiskFull`. The remaining space is reserved for work that frees
@@ -140,6 +140,13 @@ class DiskWatch:
         may_skip = self._credit and self._level is DiskLevel.OK
         self._unseen = UNCHECKED_BYTES if may_skip else 0
         self._unseen_writes = UNCHECKED_WRITES if may_skip else 0
+
+    def check_keys(self, size: int) -> None:
+        """Raise `DiskFull` if the remaining space is kept from the key-value entries of users."""
+        self.check_write(size)
+        if self._level is not DiskLevel.OK:
+            advice = "the rest is kept for volumes; delete keys or add capacity"
+            self._check(DiskLevel.NEAR, size, advice)
 
     def check_move(self, size: int = 0) -> None:
         """Raise `DiskFull` if the disk no longer accepts data that another node could store."""

@@ -15,7 +15,7 @@ Each call chooses its consistency through `Options`. The design follows DeCandia
 """
 
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, TypedDict, TypeVar, Unpack
@@ -28,28 +28,28 @@ from dfs.base.codec import Buffer
 from dfs.base.hashing import digest, partition_of
 from dfs.base.ids import USER_SPACE
 from dfs.client.connect import Cluster
-from dfs.client.diagnosis import reached
 from dfs.client.kv_contexts import seal, unseal
+from dfs.cluster.keyspaces import LEVELS
 from dfs.cluster.map import METADATA
 from dfs.errors import (
     Busy,
     DeadlineExceeded,
     DfsError,
     DiskFull,
+    Forbidden,
     InvalidArgument,
     NoQuorum,
     NotHome,
     StaleEpoch,
     TooManySiblings,
     Unreachable,
+    WrongKeyspace,
 )
 from dfs.rpc.cluster_keys import ANY_REPLICA
 from dfs.rpc.unresponsive import unresponsive_nodes_of
-from dfs.system.contexts import ClusterChoice, find_cluster
 from dfs.system.forkguard import ForkGuard
 
 T = TypeVar("T")
-LEVELS = ("one", "quorum", "all", "local-quorum", "each-zone")
 MAX_KEY = 1024  # bytes
 MAX_VALUE = 1 << 20
 BLIND = b""  # a context that has seen nothing
@@ -58,6 +58,7 @@ ATTEMPT_TIMEOUT = 1.5  # seconds to wait for the first coordinator before asking
 QUORUM_SHARE = 0.25  # of the timeout, after which `get_or_stale` settles for one replica
 PAGE = 500  # keys of a scan fetched at once
 _ELSEWHERE = (Unreachable, DeadlineExceeded, Busy, NotHome, StaleEpoch)
+_REFUSALS = (InvalidArgument, Forbidden, TooManySiblings, WrongKeyspace)  # Nothing was written.
 
 
 class Options(TypedDict, total=False):
@@ -98,15 +99,32 @@ class Entry(NamedTuple):
         """The newest value, or None if the key has no value."""
         return self.values[0] if self.values else None
 
+    @property
+    def type(self) -> str:
+        """The type of the key's keyspace, or "" for a plain key."""
+        return str(self.info.get("type", ""))
+
+    @property
+    def expires(self) -> tuple[float | None, ...]:
+        """When each value expires, in seconds since 1970, or None if it does not."""
+        times = self.info.get("expires") or (0,) * len(self.values)
+        return tuple(time / 1e6 if time else None for time in times)
+
+    @property
+    def version(self) -> str:
+        """The version of a strict key, for `if_version`. It is "" for an absent or other key."""
+        return str(self.info.get("version", ""))
+
 
 @dataclass(slots=True)
-class _Call:
+class KvCall:
     """A request that is sent until it has a final answer."""
 
     method: str
     args: tuple[Any, ...]
     deadline: float  # monotonic seconds
     attempts: int = 0  # not counting those that a full coordinator has refused
+    skipped: int = 0  # coordinators to pass over at first
 
 
 def partition_of_key(key: bytes, space: int = USER_SPACE) -> int:
@@ -114,7 +132,7 @@ def partition_of_key(key: bytes, space: int = USER_SPACE) -> int:
     return partition_of(digest(bytes([space]) + key))
 
 
-def _as_bytes(data: Buffer, what: str) -> bytes:
+def as_bytes(data: Buffer, what: str) -> bytes:
     """The bytes of a buffer, independent of the caller's memory; raises `InvalidArgument`."""
     try:
         return bytes(immutable(data))
@@ -122,35 +140,37 @@ def _as_bytes(data: Buffer, what: str) -> bytes:
         raise InvalidArgument(f"the {what} must be bytes, not {type(data).__name__}") from None
 
 
-def _checked(key: Buffer, options: Options) -> bytes:
+def checked_key(key: Buffer, options: Options) -> bytes:
     """Return the key as bytes; raises `InvalidArgument` for a wrong key or level."""
-    name = _as_bytes(key, "key")
+    name = as_bytes(key, "key")
     if not 0 < len(name) <= MAX_KEY:
         raise InvalidArgument(f"a key must have 1 to {MAX_KEY} bytes, not {len(name)}")
+    check_level(options)
+    return name
+
+
+def checked_value(key: bytes, value: Buffer) -> bytes:
+    """Return the value as bytes; raises `InvalidArgument` if it is too large."""
+    value = as_bytes(value, "value")
+    if len(value) > MAX_VALUE:
+        raise InvalidArgument(
+            f"the value of {key!r:.60} has {len(value)} bytes, but the limit for a KV entry is"
+            f" {MAX_VALUE}: store large data in a volume"
+        )
+    return value
+
+
+def check_level(options: Options) -> None:
+    """Raise `InvalidArgument` for an unknown level."""
     level = options.get("level")
     if level is not None and level not in LEVELS:
         raise InvalidArgument(
             f"unknown consistency level {level!r}; the levels are {', '.join(LEVELS)}"
         )
-    return name
-
-
-@contextlib.asynccontextmanager
-async def connect(
-    cluster: ClusterChoice = None, *, timeout: float = TIMEOUT
-) -> "AsyncIterator[KV]":
-    """Connect to the key-value store for the duration of a `with` block.
-
-    `cluster` selects the cluster in the same way as for `open_volume`. `timeout` limits each
-    call, in seconds. Raises `ConfigError` for an unusable file, and `Unreachable` if no node
-    replies.
-    """
-    async with reached(find_cluster(cluster)) as found:
-        yield KV(found, timeout=timeout)
 
 
 class KV:
-    """A client of the key-value store. `connect` creates it."""
+    """A client for plain keys, and for the cluster's own. Applications get a `KeyStore`."""
 
     def __init__(
         self, cluster: Cluster, *, space: int = USER_SPACE, timeout: float = TIMEOUT
@@ -166,7 +186,7 @@ class KV:
 
     async def get(self, key: bytes, **options: Unpack[Options]) -> Entry:
         """Read a key. Raises `NoQuorum`, `Unreachable` or `InvalidArgument`."""
-        key = _checked(key, options)
+        key = checked_key(key, options)
         values, context, info = await self._read(key, options, self._deadline())
         return Entry(key, tuple(dict.fromkeys(values)), seal(key, context), info)
 
@@ -208,13 +228,7 @@ class KV:
         unknown, and the value may still appear later. Repeat the write with the same context, or
         read the key.
         """
-        value = _as_bytes(value, "value")
-        if len(value) > MAX_VALUE:
-            raise InvalidArgument(
-                f"the value of {key!r:.60} has {len(value)} bytes, but the limit for a KV entry is"
-                f" {MAX_VALUE}: store large data in a volume"
-            )
-        return await self._write(key, value, context, options)
+        return await self._write(key, checked_value(key, value), context, options)
 
     async def delete(
         self, key: bytes, *, context: bytes | None = None, **options: Unpack[Options]
@@ -232,34 +246,45 @@ class KV:
 
         A key that exists during the whole scan is returned exactly once.
         """
-        prefix, cursor = _as_bytes(prefix, "prefix"), b""
+        prefix, cursor = as_bytes(prefix, "prefix"), b""
         while True:
-            args = (self._space, prefix, cursor, PAGE, dict(options))
-            items, cursor = await self._call(_Call("kv.scan", args, self._deadline()))
-            for key, values, context in items:
-                yield Entry(key, tuple(dict.fromkeys(values)), seal(key, context), {})
+            entries, cursor = await self._page(prefix, cursor, PAGE, options)
+            for entry in entries:
+                yield entry
             if not cursor:
                 return
+
+    async def _page(
+        self, prefix: bytes, cursor: bytes, limit: int, options: Options
+    ) -> tuple[list[Entry], bytes]:
+        args = (self._space, prefix, cursor, limit, dict(options))
+        items, cursor = await self._call(KvCall("kv.scan", args, self._deadline()))
+        entries = []
+        for key, values, context, *expires in items:
+            info = {"expires": expires[0]} if expires else {}
+            entries.append(Entry(key, tuple(dict.fromkeys(values)), seal(key, context), info))
+        return entries, cursor
 
     def _deadline(self) -> float:
         self._guard.check()
         return self._cluster.clock.monotonic() + self._timeout
 
     async def _read(self, key: bytes, options: Options, deadline: float) -> Any:
-        return await self._call(_Call("kv.get", (self._space, key, options), deadline), key)
+        return await self._call(KvCall("kv.get", (self._space, key, options), deadline), key)
 
     async def _write(
         self, key: bytes, value: bytes | None, context: bytes | None, options: Options
     ) -> Entry:
-        key, deadline = _checked(key, options), self._deadline()
+        key, deadline = checked_key(key, options), self._deadline()
         call = await self._prepare(key, value, context, options, deadline)
         refusals = 0
         while True:
             try:
                 new, siblings, info = await self._call(call, key)
                 break
-            except TooManySiblings:
-                if context is not None:
+            except DfsError as e:
+                e.outcome_unknown = call.attempts > isinstance(e, _REFUSALS)
+                if context is not None or not isinstance(e, TooManySiblings):
                     raise
                 await self._pause(refusals, deadline)
                 if self._cluster.clock.monotonic() >= deadline:
@@ -279,7 +304,7 @@ class KV:
         context: bytes | None,
         options: Options,
         deadline: float,
-    ) -> _Call:
+    ) -> KvCall:
         """Fix the ID and the context that all attempts of a write carry.
 
         A coordinator must not read the context itself. It may stand still until the call is over,
@@ -289,20 +314,20 @@ class KV:
             # The write replaces what is read, so it needs no read repair, which full disks refuse.
             _, seen, _ = await self._read(key, {**options, "eventual": True}, deadline)
         else:
-            seen = unseal(key, _as_bytes(context, "context"))
+            seen = unseal(key, as_bytes(context, "context"))
         request = self._cluster.random.getrandbits(128).to_bytes(16, "big")
-        return _Call(
+        return KvCall(
             "kv.put", (self._space, key, value, seen, {**options, "request": request}), deadline
         )
 
-    async def _call(self, call: _Call, key: bytes = b"") -> Any:
+    async def _call(self, call: KvCall, key: bytes = b"") -> Any:
         """Try the nodes, the replicas of `key` first, until a final answer or the deadline."""
         clock = self._cluster.clock
         now = clock.monotonic()
         deadline = call.deadline
         partition = partition_of_key(key, self._space)
         attempt = 0
-        tried = 0
+        tried = call.skipped
         without: set[int] = set()  # nodes that lack a quorum or disk space; others may succeed
         error: DfsError | None = None
         while True:
@@ -333,20 +358,25 @@ class KV:
                 tried += 1
                 if isinstance(e, StaleEpoch):
                     await self._cluster.refresh_map(self._cluster.get_map().address(METADATA, node))
-                elif isinstance(e, Unreachable | DeadlineExceeded):
-                    self._silence.failed(METADATA, node)
+                elif self._note_failure(node, e):
                     tried = 0  # it is the last of the new order
             attempt += 1
             if attempt >= len(order):
                 await self._pause(attempt, deadline)
             now = clock.monotonic()
 
+    def _note_failure(self, node: int, error: DfsError) -> bool:
+        """Try the node last for a while if it was unresponsive, and return whether it was."""
+        if unresponsive := isinstance(error, Unreachable | DeadlineExceeded):
+            self._silence.failed(METADATA, node)
+        return unresponsive
+
     async def _pause(self, failures: int, deadline: float) -> None:
         pause = backoff(failures, 0.02, 0.5)
         left = max(0.0, deadline - self._cluster.clock.monotonic())
         await trio.sleep(min(left, pause * self._cluster.random.uniform(0.5, 1.0)))
 
-    async def _send(self, node: int, call: _Call, timeout: float) -> Any:
+    async def _send(self, node: int, call: KvCall, timeout: float) -> Any:
         call.attempts += 1
         if call.method == "kv.put" and call.attempts > 1:
             *args, options = call.args

@@ -155,9 +155,10 @@ _BY_NAME = {
     for name in (row.key, row.flag, row.storage_class, row.docker)
     if name
 } | dict.fromkeys(("encrypted", "encryption"), PARAMETERS["encrypt"])
+KEYSPACE = "keyspace"  # the parameter with the prefix of the strict keyspace that a volume stores
 # The parameters that dfs itself records, with their types.
 _INTERNAL: dict[str, type] = {
-    **dict.fromkeys(("salt", "secret", "root", "receiving"), bytes),
+    **dict.fromkeys(("salt", "secret", "root", "receiving", KEYSPACE), bytes),
     **dict.fromkeys(("chunk_size", "created", "n", "w", "foreign"), int),
     **dict.fromkeys(("class", "name", "copy_of", "pending"), str),
     **dict.fromkeys(("csi", "received"), dict),

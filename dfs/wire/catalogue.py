@@ -76,7 +76,7 @@ ROOMS = {
     "[journals](../../metadata/journal/README.md).",
     "Registers": "A register is an entry of the key-value store. Its [design note](../../metadata/kv/README.md) "
     'defines the consistency levels. Errors of `kv.*`: NoQuorum (details: wanted, {node: "ok" or the '
-    "reason}), TooManySiblings, DiskFull, Busy.",
+    "reason}), TooManySiblings, DiskFull, QuotaExceeded, WrongKeyspace, Busy.",
     "Volumes": "Any replica of a volume accepts these requests. A follower forwards them to the leader (`owner`) and "
     "increments `hops`. While a session holds the write lease (`delegation`), `vol.sync` and other sessions' "
     "`vol.open`, `vol.commit` and `vol.watch` make the leader recall it. Those requests wait for up to a "
@@ -403,14 +403,39 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (_SPACE, ("key", BYTES), ("value", or_none(BYTES)), ("context", or_none(BYTES)), _OPTIONS,
              ("forwarded", FLAG)),
             "(context, siblings, info)",
-            "A value of None deletes the key.",
+            "A value of None deletes the key. In a keyspace, the option `keyspace` is its ID, and `write` is (operation, "
+            "time to live or None, the client's clock in microseconds). The value of `increment` is an encoded integer, "
+            "and its reply has the sum in place of the context. The value of `add` and `remove` is an encoded tuple of "
+            "members.",
             needed=5,
         ),
         "kv.scan": RpcMethod(
             ANYBODY,
             (_SPACE, ("prefix", BYTES), ("cursor", BYTES), ("limit", COUNT), _OPTIONS),
             "(((key, values, context), ...), cursor)",
-            'The cursor b"" means the start in a request, and the end in a reply. A page before the end can be empty.',
+            'The cursor b"" means the start in a request, and the end in a reply. A page before the end can be empty. '
+            "With the option `keyspace`, each item also has the expiries of its values.",
+        ),
+        "kv.keyspaces": RpcMethod(
+            ANYBODY,
+            (("prefix", BYTES),),
+            "(((keyspace, (bytes, entries) or None), ...), time)",
+            "Lists the keyspaces that can have keys with the prefix, with their estimated usage. `time` is the one by "
+            "which values expire, in microseconds. A user sees only the keyspaces that overlap the user's grants.",
+        ),
+        "kv.define": RpcMethod(
+            OPERATOR,
+            (("catalog", BYTES), ("reserved", BYTES)),
+            "(catalog, map_epoch)",
+            'Merges a catalog of keyspaces durably. `reserved` is b"" or the ID of a new keyspace, which is refused with '
+            "AlreadyExists if its prefix overlaps another one.",
+        ),
+        "reg.keyspaces": RpcMethod(
+            NODE,
+            (("digest", HASH),),
+            "(catalog, time, partitions, ((id, bytes, rows), ...))",
+            'The catalog is b"" if it has the caller\'s digest, and None if the node has yet to fetch it. `partitions` is '
+            "the number that the node stores, or 0 until it has counted its rows.",
         ),
         "kv.upgrade": RpcMethod(
             OPERATOR,

@@ -21,9 +21,11 @@ from collections.abc import Callable, Iterable
 from math import inf
 from typing import Any
 
+from dfs.cluster.keyspaces import ADD, PUT
 from dfs.cluster.map import METADATA, ClusterMap, Row
 from dfs.errors import Busy, DfsError, InvalidArgument, NotHome
 from dfs.metadata.kv import receipts
+from dfs.metadata.kv.datatypes import KeyspaceWrite
 from dfs.metadata.kv.operation import MINTING, OVER, KvOperation, Ticket
 from dfs.metadata.kv.quorum import QuorumOptions, QuorumPlan
 from dfs.metadata.kv.replica import Request, partition_of_row
@@ -89,16 +91,24 @@ class KvCoordinator:
     # ---------------------------------------------------------------------------------- stimuli
 
     def start_get(
-        self, now: float, token: Any, row: bytes, options: QuorumOptions, deadline: float
+        self,
+        now: float,
+        token: Any,
+        row: bytes,
+        options: QuorumOptions,
+        deadline: float,
+        typed: tuple[str, int] | None = None,
     ) -> list[Effect]:
         """Read a register; DONE has (values, context, info).
 
+        `typed` is the type of the key's keyspace, and the time by which values expire.
         Raises `InvalidArgument`, or `NotHome` with the replicas if this node is not one of them.
         """
         partition = partition_of_row(row)
         plan = self._plan_for(partition, options)
         self.gets += 1
         operation = self._begin(now, token, row, partition, plan, options, deadline)
+        operation.typed = typed
         operation.read(now)
         return self._effects()
 
@@ -108,7 +118,7 @@ class KvCoordinator:
         token: Any,
         row: bytes,
         context: bytes | None,
-        value: bytes | None,
+        value: bytes | KeyspaceWrite | None,
         options: QuorumOptions,
         deadline: float,
     ) -> list[Effect]:
@@ -117,7 +127,11 @@ class KvCoordinator:
         request = options.request
         call: tuple[bytes, bool] | tuple[()] = ()
         # A delete needs no receipt. A put without a context could supersede its own first attempt.
-        if request and value is not None and context is not None and self.keeps_receipts():
+        if isinstance(value, KeyspaceWrite):  # Nodes that know keyspaces know receipts.
+            has_receipt = value.operation in (PUT, ADD)
+        else:
+            has_receipt = value is not None and context is not None and self.keeps_receipts()
+        if request and has_receipt:
             call = receipts.tag_of(request), options.resent
             if options.resent:  # It needs a lasting receipt, even if the first attempt came here.
                 request += b"resent"

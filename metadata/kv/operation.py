@@ -25,7 +25,7 @@ from dfs.errors import (
     StaleEpoch,
     Unreachable,
 )
-from dfs.metadata.kv import versions
+from dfs.metadata.kv import datatypes, versions
 from dfs.metadata.kv.quorum import QuorumOptions, QuorumPlan, Requirement, satisfied
 from dfs.metadata.kv.replica import GET, HINT, MERGE, MINT, Request
 
@@ -76,8 +76,8 @@ class KvOperation:
     __slots__ = (
         "acked", "answers", "asked", "attempt", "call", "context", "core", "deadline", "done",
         "failures", "generation", "hinted", "hints", "mints", "options", "partition", "phase",
-        "plan", "register", "reply", "retry_at", "row", "slow_at", "tokens", "value",
-        "waiting",
+        "plan", "register", "reply", "retry_at", "row", "slow_at", "tokens", "typed",
+        "value", "waiting",
     )  # fmt: skip
 
     def __init__(
@@ -93,7 +93,8 @@ class KvOperation:
         self.deadline = deadline
         self.done = False  # answered; copies may be under way
         self.mints = False
-        self.value: bytes | None = None
+        self.value: bytes | datatypes.KeyspaceWrite | None = None
+        self.typed: tuple[str, int] | None = None  # of a get in a keyspace: its type, and the time
         self.context: bytes | None = None
         self.call: tuple[bytes, bool] | tuple[()] = ()  # the receipt's tag or b"", and `resent`
         self.attempt = b""  # the key under which the coordinator remembers the put
@@ -192,10 +193,17 @@ class KvOperation:
             self.context = context
             self.mint()
             return
-        values = tuple([sibling[2] for sibling in register[1]])
         info: dict[str, Any] = {"acked": tuple(answers), "coordinator": self.core.number}
-        self.reply = (values, context, info)
         same = len(different) == 1
+        if self.typed is None:
+            values = tuple([sibling[2] for sibling in register[1]])
+        else:
+            # Writing the removal back keeps a node with a slower clock from returning the value.
+            settled = datatypes.settle(self.typed[0], register, self.typed[1])
+            if settled is not register:
+                data, same = versions.encode(settled), False
+            values, info["expires"] = datatypes.contents(self.typed[0], settled)
+        self.reply = (values, context, info)
         if same and (not data or not self.plan.joint or self._weak()):
             self._answer(self.reply)
             self.phase = OVER
@@ -234,6 +242,10 @@ class KvOperation:
         self.reply = (context, siblings, info)
         core.minted(now, self)
         if self.done:  # too late for the caller; a resend sends this register
+            self.phase = OVER
+            return
+        if not self.register:  # a delete has found nothing
+            self._answer(self.reply)
             self.phase = OVER
             return
         if core.changed_since(self):

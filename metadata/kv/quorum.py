@@ -8,10 +8,10 @@ operation has one requirement per replica set, or per zone of each set.
 from collections.abc import Mapping
 from typing import Any
 
+from dfs.cluster.keyspaces import LEVELS
 from dfs.cluster.map import METADATA, ClusterMap, Row
 from dfs.errors import InvalidArgument
 
-LEVELS = ("one", "quorum", "all", "local-quorum", "each-zone")
 _NUMBERS = ("n", "r", "w", "pr", "pw")
 _KNOWN = frozenset((*_NUMBERS, "level", "eventual", "request", "resent"))
 REQUEST_SIZE = 16

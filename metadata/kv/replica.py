@@ -22,6 +22,8 @@ from struct import pack, unpack_from
 from typing import Any, Protocol
 
 from dfs.base.hashing import PARTITIONS, digest, partition_of
+from dfs.base.ids import USER_SPACE
+from dfs.cluster.keyspaces import LWW, SIBLINGS
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import (
     Busy,
@@ -32,8 +34,9 @@ from dfs.errors import (
     StaleEpoch,
 )
 from dfs.metadata.digests import REGISTERS, Change, Op, OrderedRows
-from dfs.metadata.kv import versions
+from dfs.metadata.kv import datatypes, ledger, versions
 from dfs.metadata.kv.actors import Actors
+from dfs.metadata.kv.datatypes import KeyspaceWrite
 from dfs.metadata.kv.receipts import WriteOrigin
 from dfs.metadata.kv.regained import RegainedPartitions
 
@@ -46,7 +49,8 @@ HEAD = 4  # bytes of a row before the key: prefix, partition, space
 GET = "g"  # row -> register bytes, b"" if there is none
 MERGE = "m"  # row, register -> None, durable
 HINT = "h"  # row, register, target, written -> None, durable: keep it for node `target`
-MINT = "p"  # row, context, value or None[, tag, resent] -> (register, context, siblings); own node
+# row, context, value or None or `KeyspaceWrite`[, tag, resent] -> (register, context, siblings)
+MINT = "p"  # own node only
 PURGE = "x"  # row, BLAKE3 of the register -> whether it was that and is gone; own node only
 DISCARD = "d"  # the same for registers that have values: ghosts of what others purged
 SETTLE = "j"  # row, BLAKE3 of the register, another or b"" -> whether it replaced it; own node only
@@ -148,6 +152,8 @@ class KvReplica:
         self._hints: HintSink = hints or NoHints()
         self.actors = Actors(table, number, cluster_map)
         self.regained = self.regained_class(table, number, cluster_map)
+        self.ledger = ledger.KeyspaceLedger()
+        self._changes: list[Change] = []  # of the batch under way
         self._clearing: list[int] = []  # partitions whose old rows go in the batch under way
         self._unstored: dict[bytes, bytes | None] = {}
         self.freed = 0  # bytes by which rows have shrunk in the last batch
@@ -254,7 +260,7 @@ class KvReplica:
                 replies.append(e)
             except (TypeError, ValueError, IndexError) as e:
                 replies.append(InvalidArgument(f"malformed request {request!r:.80}: {e}"))
-        changes: list[Change] = []
+        self._changes = changes = []
         self.freed = grown = 0
         smaller: list[bytes] = []
         for row, old in before.items():
@@ -303,11 +309,14 @@ class KvReplica:
 
     def stored(self) -> None:
         """Record that the batch of the last `apply` is durable."""
+        self.ledger.stored(self._changes)
+        self._changes = []
         self._unstored.clear()
         self._clearing = []
 
     def abandon(self, ops: Sequence[Op]) -> None:
         """Undo a batch that failed or whose outcome is unknown. Its dots are never used."""
+        self._changes = []
         self._unstored.clear()
         self._digests.reload(ops)
         self.actors.unsaved()
@@ -342,6 +351,8 @@ class KvReplica:
         if kind == MINT:
             self._check_shown(partition)
             _, _, context, value, *call = request
+            if value.__class__ is KeyspaceWrite:
+                return self._mint_typed(now_us, row, partition, context, value, before, *call)
             return self._mint(now_us, row, partition, context, value, before, *call)
         if kind == HINT:
             _, _, register, target, written = request
@@ -374,7 +385,7 @@ class KvReplica:
         before: dict[bytes, bytes | None],
     ) -> None:
         old = self._current(row)
-        if old == data:
+        if old == data or self.ledger.discards(row):
             return
         register = versions.decode(data)
         own = versions.EMPTY if old is None else versions.decode(old)
@@ -391,6 +402,8 @@ class KvReplica:
         if len(merged[1]) > self.siblings_max:
             self.siblings_max = len(merged[1])
         self.merges += 1
+        if row[3] == ledger.SPACE:
+            self.ledger.expect_expiry(merged)
         self._set(row, old, versions.encode(merged), before)
 
     def _mint(
@@ -409,18 +422,12 @@ class KvReplica:
         origin = WriteOrigin(tag, resent, replaces) if tag or resent or replaces else None
         if value is not None and (value.__class__ is not bytes or len(value) > versions.MAX_VALUE):
             raise InvalidArgument(f"a value must be at most {versions.MAX_VALUE} bytes")
+        if row[3] == USER_SPACE and self.ledger.catalog.find(row[HEAD:]) is not None:
+            raise Busy(f"a keyspace was just created for {row[HEAD:]!r:.60}: try again")
         old = self._current(row)
         own = versions.EMPTY if old is None else versions.decode(old)
-        actors = self.actors
-        if seen:
-            actors.recognise(partition, seen, own[0])
-        actor = actors.actor(partition)
-        if actor is None:
-            replicas = self._map.read_replicas(METADATA, partition)
-            raise NotHome(
-                f"node {self._number} is not a replica of partition {partition}", *replicas
-            )
-        hlc = actors.tick(now_us, actor, versions.join(own[0], seen))
+        actor = self._actor(partition, seen, own)
+        hlc = self.actors.tick(now_us, actor, versions.join(own[0], seen))
         register = versions.put(own, seen, actor, hlc, value, origin)
         if len(register[1]) > self.siblings_max:
             self.siblings_max = len(register[1])
@@ -428,6 +435,59 @@ class KvReplica:
         data = versions.encode(register)
         self._set(row, old, data, before)
         after = versions.context_after(register, context, value, tag, (actor, hlc))
+        return data, after, len(register[1])
+
+    def _actor(self, partition: int, seen: versions.Vector, own: versions.Register) -> bytes:
+        if seen:
+            self.actors.recognise(partition, seen, own[0])
+        actor = self.actors.actor(partition)
+        if actor is None:
+            replicas = self._map.read_replicas(METADATA, partition)
+            raise NotHome(
+                f"node {self._number} is not a replica of partition {partition}", *replicas
+            )
+        return actor
+
+    def _mint_typed(
+        self,
+        now_us: int,
+        row: bytes,
+        partition: int,
+        context: bytes,
+        write: KeyspaceWrite,
+        before: dict[bytes, bytes | None],
+        tag: bytes = b"",
+        resent: bool = False,
+    ) -> tuple[bytes, bytes, int]:
+        """Like `_mint`. The register is b"" if a delete finds nothing, and so stores nothing."""
+        replaces, vector = versions.split_context(context)
+        seen, kind = versions.decode_context(vector), write.keyspace.type
+        old = self._current(row)
+        stored = versions.EMPTY if old is None else versions.decode(old)
+        own = datatypes.settle(kind, stored, write.now)
+        actor = self._actor(partition, seen, own)
+        known = tuple(entry for entry in versions.join(own[0], seen) if entry[0] != datatypes.STAMP)
+        hlcs: list[int] = []
+
+        def tick() -> int:
+            hlcs.append(self.actors.tick(now_us, actor, known))
+            return hlcs[-1]
+
+        origin = WriteOrigin(tag, resent, replaces if kind == SIBLINGS else b"")
+        register = datatypes.apply(write, own, seen, origin, actor, tick)
+        data = versions.encode(register)
+        growth = len(data) - (len(old) if old else -len(row))
+        if not write.removes or len(register[1]) == len(stored[1]):
+            # Only a last-writer-wins delete affects values that neither side has seen.
+            idle = write.removes and not replaces and versions.join(own[0], seen) == own[0]
+            if idle and (kind != LWW or growth > write.room):
+                return old or b"", context, len(stored[1])
+            if growth > write.room:
+                raise write.refusal()
+        self.mints += 1
+        self.ledger.expect_expiry(register)
+        self._set(row, old, data, before)
+        after = datatypes.context_after(write, register, context, tag, (actor, hlcs[-1]))
         return data, after, len(register[1])
 
     def rule_unjudged(self, now_us: int, partition: int, own: versions.Register) -> bool:

@@ -13,18 +13,20 @@ meanwhile may be missed.
 from collections.abc import Awaitable, Callable
 from functools import partial
 from struct import pack, unpack
-from typing import Any
+from typing import Any, NamedTuple
 
 import trio
 
 from dfs.base.hashing import PARTITIONS
+from dfs.base.ids import USER_SPACE
+from dfs.cluster.keyspaces import ID_SIZE, Keyspace
 from dfs.cluster.map import METADATA, ClusterMap, Row
 from dfs.env import Rpc
 from dfs.errors import DfsError, InvalidArgument, NoQuorum, StaleEpoch
-from dfs.metadata.kv import versions
+from dfs.metadata.kv import datatypes, ledger, versions
 from dfs.metadata.kv.coordinator import KvCoordinator
 from dfs.metadata.kv.quorum import QuorumOptions
-from dfs.metadata.kv.replica import MAX_KEY, PREFIX, KvReplica
+from dfs.metadata.kv.replica import HEAD, MAX_KEY, PREFIX, KvReplica
 
 WINDOW = 256  # partitions asked for at first
 MAX_LIMIT = 1000  # keys in a page
@@ -35,8 +37,19 @@ PARALLEL_READS = 32  # rows that are read again in parallel
 RETRIES = 5  # of a window, when nodes fail or the map changes
 _YIELD = 64  # partitions that are listed without yielding to other tasks
 
-Items = tuple[tuple[bytes, tuple[bytes, ...], bytes], ...]
+Items = tuple[tuple[Any, ...], ...]  # (key, values, context), and in a keyspace the expiries
 Rows = dict[bytes, bytes]
+
+
+class ScannedKeyspace(NamedTuple):
+    """The keyspace of a scan, and the time by which its values expire."""
+
+    keyspace: Keyspace
+    now: int
+
+    def key_of(self, row: bytes) -> bytes:
+        """The user's key of a row."""
+        return self.keyspace.prefix + row[HEAD + ID_SIZE :]
 
 
 class Scanner:
@@ -49,7 +62,7 @@ class Scanner:
         core: KvCoordinator,
         get_map: Callable[[], ClusterMap],
         offer: Callable[[bytes], None],
-        read: Callable[[bytes, QuorumOptions, float], Awaitable[Any]],
+        read: Callable[[bytes, QuorumOptions, float, tuple[str, int] | None], Awaitable[Any]],
     ) -> None:
         """`read` gets a row of which this node is a replica; other rows are read by RPC."""
         self._rpc = rpc
@@ -67,15 +80,19 @@ class Scanner:
         limit: int,
         options: QuorumOptions,
         deadline: float,
+        within: ScannedKeyspace | None = None,
     ) -> tuple[Items, bytes]:
         """Up to `limit` keys after the cursor `after` (b"" = the beginning), and the next cursor.
 
         Raises `NoQuorum`, `InvalidArgument`.
         """
         _check(space, prefix, after, limit)
+        if within is not None:
+            keyspace = within.keyspace
+            space, prefix = ledger.SPACE, keyspace.id + prefix[len(keyspace.prefix) :]
         limit = min(limit, MAX_LIMIT)
         row = PREFIX + after if after else b""
-        items: list[tuple[bytes, tuple[bytes, ...], bytes]] = []
+        items: list[tuple[Any, ...]] = []
         window = WINDOW
         size = 0
         until = trio.current_time() + PAGE_TIME
@@ -92,11 +109,11 @@ class Scanner:
             cut_at = max(until, trio.current_time() + PAGE_TIME / 2)
             for start in range(0, len(rows), PARALLEL_READS):
                 batch = {found: answers[found] for found in rows[start : start + PARALLEL_READS]}
-                agreed = await self._agree(batch, options, deadline)
+                agreed = await self._agree(batch, options, deadline, within)
                 for found in batch:
-                    values, context = agreed[found]
-                    if values:
-                        items.append((found[4:], values, context))
+                    if values := agreed[found][0]:
+                        key = within.key_of(found) if within else found[HEAD:]
+                        items.append((key, *agreed[found]))
                         size += len(found) + sum(len(value) for value in values)
                         if len(items) == limit:
                             return tuple(items), found[1:]
@@ -106,29 +123,39 @@ class Scanner:
         return tuple(items), row[1:]
 
     async def _agree(
-        self, copies: dict[bytes, list[bytes]], options: QuorumOptions, deadline: float
-    ) -> dict[bytes, tuple[tuple[bytes, ...], bytes]]:
-        """Return the values and the context of each row."""
-        agreed = {}
+        self,
+        copies: dict[bytes, list[bytes]],
+        options: QuorumOptions,
+        deadline: float,
+        within: ScannedKeyspace | None,
+    ) -> dict[bytes, tuple[Any, ...]]:
+        """Return the item of each row, without its key."""
+        agreed: dict[bytes, tuple[Any, ...]] = {}
         errors: list[DfsError] = []
 
         async def read_again(row: bytes, readers: Row) -> None:
             try:
-                agreed[row] = (await self._get(row, readers, options, deadline))[:2]
+                values, context, info = await self._get(row, readers, options, deadline, within)
             except DfsError as e:
                 errors.append(e)
+            else:
+                agreed[row] = (values, context, info["expires"]) if within else (values, context)
 
         doubtful = []
         for row, answers in copies.items():
             plan = self._core.plan(unpack(">H", row[1:3])[0], options)
             if plan.joint or any(answer != answers[0] for answer in answers):
                 doubtful.append((row, plan.readers))
-            else:
-                register = versions.decode(answers[0])
-                agreed[row] = (
-                    tuple([x[2] for x in register[1]]),
-                    versions.encode_context(register[0]),
-                )
+                continue
+            register = versions.decode(answers[0])
+            context = versions.encode_context(register[0])
+            if within is None:
+                agreed[row] = tuple([x[2] for x in register[1]]), context
+            elif datatypes.settle(within.keyspace.type, register, within.now) is register:
+                values, expiries = datatypes.contents(within.keyspace.type, register)
+                agreed[row] = values, context, expiries
+            else:  # A get makes the expiry permanent.
+                doubtful.append((row, plan.readers))
         if doubtful:
             async with trio.open_nursery() as nursery:
                 for row, readers in doubtful:
@@ -137,20 +164,31 @@ class Scanner:
             raise errors[0]
         return agreed
 
-    async def _get(self, row: bytes, readers: Row, options: QuorumOptions, deadline: float) -> Any:
+    async def _get(
+        self,
+        row: bytes,
+        readers: Row,
+        options: QuorumOptions,
+        deadline: float,
+        within: ScannedKeyspace | None,
+    ) -> Any:
         if self._number in readers:
-            return await self._read(row, options, deadline)
+            typed = within and (within.keyspace.type, within.now)
+            return await self._read(row, options, deadline, typed)
         given: dict[str, Any] = {} if options.level is None else {"level": options.level}
         for name in ("n", "r", "w", "pr", "pw"):
             if getattr(options, name) is not None:
                 given[name] = getattr(options, name)
         if options.eventual:
             given["eventual"] = True
+        space, key = row[3], row[HEAD:]
+        if within is not None:
+            space, key, given["keyspace"] = USER_SPACE, within.key_of(row), within.keyspace.id
         cluster = self._get_map()
         reply, _ = await self._rpc.call(
             cluster.address(METADATA, self._core.order(readers)[0]),
             "kv.get",
-            (row[3], row[4:], given),
+            (space, key, given),
             timeout=REPLY_TIMEOUT,
             epoch=cluster.epoch,
         )

@@ -15,6 +15,8 @@ from typing import Any
 import trio
 from trio.lowlevel import Abort, Task, current_task, reschedule, wait_task_rescheduled
 
+from dfs.base.ids import USER_SPACE
+from dfs.cluster.keyspaces import INCREMENT
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Deferred, Env, Handler, Reply, RequestContext
 from dfs.errors import (
@@ -30,9 +32,10 @@ from dfs.errors import (
 )
 from dfs.metadata.kv.coordinator import DONE, SEND, TICK, Effect, KvCoordinator
 from dfs.metadata.kv.format_switch import RECEIPTS, RegisterFormatSwitch
+from dfs.metadata.kv.keeper import KeyspaceKeeper
 from dfs.metadata.kv.operation import Ticket
 from dfs.metadata.kv.outbox import ERROR, Outbox
-from dfs.metadata.kv.quorum import DEFAULTS, REQUEST_SIZE, QuorumOptions, defaults_with
+from dfs.metadata.kv.quorum import QuorumOptions
 from dfs.metadata.kv.replica import (
     GET,
     HINT,
@@ -41,9 +44,9 @@ from dfs.metadata.kv.replica import (
     HintSink,
     KvReplica,
     Request,
-    row_of,
 )
-from dfs.metadata.kv.scan import Scanner, scan_rows
+from dfs.metadata.kv.routing import KeyRouter, parse_options
+from dfs.metadata.kv.scan import ScannedKeyspace, Scanner, scan_rows
 from dfs.metadata.kv.writer import KvWriter
 from dfs.metadata.store.engine import Store
 from dfs.rpc.budget import WriteBudget
@@ -75,19 +78,22 @@ class KvService:
         admit: Callable[[int], None] = lambda size: None,
         waiting: Callable[[int], bool] = lambda partition: False,
         inflight: WriteBudget | None = None,
+        admit_user: Callable[[int], None] | None = None,
     ) -> None:
         """Serve the registers in `store`.
 
         `get_map` may be a `MapKeeper`: then newer maps are learned and followed.  `is_up` is the
         liveness of nodes as gossip sees it; `admit(bytes)` raises `DiskFull` or `Busy` when values
         of that size are not taken now (deletes always are); `waiting` is for `KvReplica`.
-        Copies on their way to other nodes are charged to `inflight`.
+        Copies on their way to other nodes are charged to `inflight`. `admit_user` replaces `admit`
+        for the keys of users, and raises `DiskFull` earlier.
         """
         self._env = env
         self._number = number
         self._get_map = get_map
         self._keeper = get_map if isinstance(get_map, MapKeeper) else None
         self._admit = admit
+        self._admit_user = admit_user or admit
         current = get_map()
         self.format = RegisterFormatSwitch(env.rpc, get_map, store)
         self.registers = KvReplica(
@@ -97,6 +103,10 @@ class KvService:
         self.core = KvCoordinator(
             number, current, is_up=is_up, keeps_receipts=lambda: self.format.in_use >= RECEIPTS
         )
+        self.keyspaces = KeyspaceKeeper(
+            env, number, get_map, self.replica, self.core.keeps_receipts
+        )
+        self._router = KeyRouter(self.keyspaces, self._is_nearly_full)
         self._outbox = Outbox(
             env.rpc, env.clock, number, get_map, on_reply=self._on_reply,
             observe=self.core.observe, inflight=inflight,
@@ -110,6 +120,9 @@ class KvService:
             "kv.get": self._get,
             "kv.put": self._put,
             "kv.scan": self._scan,
+            "kv.keyspaces": self.keyspaces.on_list,
+            "kv.define": self.keyspaces.on_define,
+            "reg.keyspaces": self.keyspaces.on_exchange,
             "kv.upgrade": self.format.on_upgrade,
             "reg.format": self.format.on_survey,
             "reg.batch": self._batch,
@@ -149,11 +162,13 @@ class KvService:
         space, key, given, *rest = args
         if self._keeper is not None and ctx.epoch > self._keeper.current.epoch:
             return self._late(self._get, ctx, args)
+        row, options, keyspace = self._router.route(space, key, given)
+        typed = keyspace and (keyspace.type, self.keyspaces.now())
         answer = Deferred()
         now = self._env.clock.monotonic()
         try:
             effects = self.core.start_get(
-                now, answer, row_of(space, key), _options(given), _answer_by(now, ctx.deadline)
+                now, answer, row, options, _answer_by(now, ctx.deadline), typed
             )
         except NotHome as e:
             return self._forward(ctx, "kv.get", args, rest, e)
@@ -169,20 +184,36 @@ class KvService:
                 return self._late(self._put, ctx, args)
             if keeper.forked:
                 raise Busy(keeper.alarm)
-        if value is not None:
-            self._admit(len(value))
+        row, options, keyspace = self._router.route(space, key, given)
+        write = value
+        if keyspace is not None:
+            write = self._router.write(keyspace, value, given)
+            if not write.removes:
+                self._admit_user(len(value))
+            if write.operation == INCREMENT:  # Forwarding tries several nodes.
+                rest = [True]
+        elif value is not None:
+            (self._admit_user if space == USER_SPACE else self._admit)(len(value))
+        elif context == b"" and space == USER_SPACE and self._is_nearly_full():
+            return (b"", 0, {"coordinator": self._number}), b""  # It would only add a tombstone.
         answer = Deferred()
         now = self._env.clock.monotonic()
         try:
             effects = self.core.start_put(
-                now, answer, row_of(space, key), context, value, _options(given),
-                _answer_by(now, ctx.deadline),
-            )  # fmt: skip
+                now, answer, row, context, write, options, _answer_by(now, ctx.deadline)
+            )
         except NotHome as e:
             return self._forward(ctx, "kv.put", args, rest, e)
         self._do(now, effects)
         self._wake_ticker()
         return answer
+
+    def _is_nearly_full(self) -> bool:
+        try:
+            self._admit_user(0)
+        except DiskFull:
+            return True
+        return False
 
     async def _late(
         self,
@@ -247,15 +278,20 @@ class KvService:
     async def _scan(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         space, prefix, after, limit, given = args
         deadline = min(ctx.deadline, self._env.clock.monotonic() + MAX_TIMEOUT)
-        options = _options(given)
-        items, cursor = await self._scanner.page(space, prefix, after, limit, options, deadline)
+        keyspace = self._router.scanned(space, prefix, given)
+        within = keyspace and ScannedKeyspace(keyspace, self.keyspaces.now())
+        items, cursor = await self._scanner.page(
+            space, prefix, after, limit, parse_options(given, keyspace), deadline, within
+        )
         return (items, cursor), b""
 
-    async def _read(self, row: bytes, options: QuorumOptions, deadline: float) -> Any:
+    async def _read(
+        self, row: bytes, options: QuorumOptions, deadline: float, typed: tuple[str, int] | None
+    ) -> Any:
         """Run a get for this node itself, and return (values, context, info)."""
         answer = Deferred()
         now = self._env.clock.monotonic()
-        self._do(now, self.core.start_get(now, answer, row, options, deadline))
+        self._do(now, self.core.start_get(now, answer, row, options, deadline, typed))
         self._wake_ticker()
         return (await _wait(answer))[0]
 
@@ -392,18 +428,6 @@ def _answer_by(now: float, deadline: float) -> float:
     """The deadline of an operation, early enough for its error to reach the caller."""
     left = deadline - now
     return now + min(left - min(MARGIN[0], left * MARGIN[1]), MAX_TIMEOUT)
-
-
-def _options(given: Any) -> QuorumOptions:
-    if not given:
-        return DEFAULTS
-    if given.__class__ is not dict:
-        raise InvalidArgument(f"options must be a map, not {given!r:.60}")
-    if len(given) == 1:
-        request = given.get("request")
-        if request.__class__ is bytes and len(request) == REQUEST_SIZE:
-            return defaults_with(request)
-    return QuorumOptions(given)
 
 
 def _encoded(replies: list[Any]) -> tuple[Any, ...]:

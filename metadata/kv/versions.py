@@ -73,15 +73,28 @@ def merge(a: Register, b: Register) -> Register:
     merged = _merge_dots(a[:2], b[:2])
     if len(a) == len(b) == 2:
         return merged
-    return _with_receipts(merged[0], merged[1], receipts.join(_logs(a), _logs(b)))
+    return _with_receipts(merged[0], merged[1], receipts.join(logs_of(a), logs_of(b)))
 
 
-def _logs(register: Register) -> Logs:
+def logs_of(register: Register) -> Logs:
+    """The receipts of a register."""
     return register[2] if len(register) == 3 else ()
 
 
 def _with_receipts(vector: Vector, siblings: Siblings, logs: Logs) -> Register:
     return (vector, receipts.surviving(siblings, logs), logs) if logs else (vector, siblings)
+
+
+def assemble(vector: Vector, siblings: Siblings, logs: Logs) -> Register:
+    """The canonical register with these parts. The siblings may be in any order."""
+    return _with_receipts(vector, tuple(sorted(siblings, key=_newest_first)), logs)
+
+
+def keeping(register: Register, siblings: Siblings) -> Register:
+    """The register with only these of its siblings. Every merge then drops the others too."""
+    if len(siblings) == len(register[1]):
+        return register
+    return _with_receipts(register[0], siblings, logs_of(register))
 
 
 def _merge_dots(a: tuple[Vector, Siblings], b: tuple[Vector, Siblings]) -> Register:
@@ -128,13 +141,15 @@ def put(
     hlc: int,
     value: bytes | None,
     origin: WriteOrigin | None = None,
+    limits: tuple[int, int] | None = None,
 ) -> Register:
     """The register after a write that has seen `context`; value None deletes.
 
     The dot must be new: `hlc` above what register and context have seen of the actor.  Raises
     `TooManySiblings` when another value does not fit beside those that the write has not seen.
+    `limits` replaces the usual number and bytes of siblings.
     """
-    seen, siblings, logs = register[0], register[1], _logs(register)
+    seen, siblings, logs = register[0], register[1], logs_of(register)
     if origin is not None and (origin.tag or origin.replaces):
         logs = receipts.record(logs, actor, hlc, origin, siblings)
     if context:
@@ -148,7 +163,7 @@ def put(
     written = _with_receipts(join(join(seen, context), ((actor, hlc),)), siblings, logs)
     if value is not None and len(written[1]) > 1:
         resent = origin is not None and origin.resent
-        _check_room(written[1], *(RESENT_LIMITS if resent else (MAX_SIBLINGS, MAX_VALUE)))
+        check_room(written[1], *limits or (RESENT_LIMITS if resent else (MAX_SIBLINGS, MAX_VALUE)))
     return written
 
 
@@ -160,7 +175,8 @@ def _without_aliases(vector: Vector) -> Vector:
     return tuple(entry for entry in vector if not entry[0].startswith(_ALIAS))
 
 
-def _check_room(siblings: Siblings, most: int, most_bytes: int) -> None:
+def check_room(siblings: Siblings, most: int, most_bytes: int) -> None:
+    """Raise `TooManySiblings` if the siblings, with a new one, exceed a number or a size."""
     others, size = len(siblings) - 1, sum(len(x[2]) for x in siblings)
     if others >= most:
         raise TooManySiblings(

@@ -23,7 +23,6 @@ GUESSES = {
     ("snapshot", "restore"): "snapshot rollback",
     ("volume", "add"): "volume create",
     ("user", "create"): "user add",
-    ("kv", "list"): "kv scan",
 }
 
 

@@ -29,7 +29,7 @@ from dfs.errors import AlreadyExists, Busy, DfsError, InvalidArgument, NotFound,
 from dfs.rpc.hedging import all_answers
 from dfs.volume.entries import FOREIGN
 from dfs.volume.nodecache import NodeCache
-from dfs.volume.parameters import sent_params
+from dfs.volume.parameters import KEYSPACE, sent_params
 from dfs.wire.geo_report import IN_USE_KEY, MIRROR, OPPOSITE, SITE, SOURCE
 
 log = logging.getLogger(__name__)
@@ -74,6 +74,11 @@ async def add_peer(
 async def become_site(volumes: Registry, info: VolumeInfo, name: str) -> VolumeLinks:
     """Make a volume the first of its sites. Raises `InUse` if it is mounted exclusively."""
     check_site_name(name)
+    if KEYSPACE in info.params:
+        raise InvalidArgument(
+            f"volume {info.name} stores a strict keyspace, whose conditions need one leader: use a"
+            " mirror instead of a site"
+        )
     group = volumes.cluster.random.randbytes(8).hex()
     async with open_session(volumes.cluster, info.volume_id, name="dfs site"):
         links = await change_links(

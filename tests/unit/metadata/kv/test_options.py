@@ -4,7 +4,7 @@ import pytest
 
 from dfs.errors import InvalidArgument
 from dfs.metadata.kv.quorum import DEFAULTS, QuorumOptions
-from dfs.metadata.kv.service import _options
+from dfs.metadata.kv.routing import parse_options
 
 
 def fields(options):
@@ -13,10 +13,12 @@ def fields(options):
 
 def test_options_with_only_a_request_id_match_the_constructor():
     request = bytes(range(16))
-    assert fields(_options({"request": request})) == fields(QuorumOptions({"request": request}))
-    assert _options({}) is DEFAULTS
-    assert _options(None) is DEFAULTS
-    assert fields(_options({"request": request, "w": 3})) == fields(
+    assert fields(parse_options({"request": request})) == fields(
+        QuorumOptions({"request": request})
+    )
+    assert parse_options({}) is DEFAULTS
+    assert parse_options(None) is DEFAULTS
+    assert fields(parse_options({"request": request, "w": 3})) == fields(
         QuorumOptions({"request": request, "w": 3})
     )
 
@@ -26,4 +28,4 @@ def test_options_with_only_a_request_id_match_the_constructor():
 )
 def test_invalid_options_are_refused(given):
     with pytest.raises(InvalidArgument):
-        _options(given)
+        parse_options(given)

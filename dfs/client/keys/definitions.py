@@ -1,0 +1,243 @@
+"""Creates, changes and drops keyspaces. `dfs.cluster.keyspaces` describes their states.
+
+A creation reserves the prefix on every metadata node, in the order of their numbers. The first
+node thus decides between concurrent creations. Only the creator activates its keyspace.
+"""
+
+import contextlib
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import trio
+
+from dfs.base.backoff import backoff
+from dfs.client.connect import Cluster
+from dfs.client.kv import KV
+from dfs.client.opening import registry
+from dfs.client.usage import change_limits
+from dfs.cluster.keyspaces import (
+    ACTIVE,
+    CREATING,
+    DROPPING,
+    ID_SIZE,
+    STATE_NAMES,
+    STRICT,
+    Keyspace,
+    KeyspaceCatalog,
+)
+from dfs.cluster.map import ClusterNode
+from dfs.errors import (
+    AlreadyExists,
+    Busy,
+    ConfigError,
+    DeadlineExceeded,
+    DfsError,
+    InUse,
+    NoQuorum,
+    NotFound,
+    UnknownMethod,
+    Unreachable,
+    VolumeNotFound,
+)
+from dfs.rpc.hedging import all_answers
+from dfs.volume.parameters import KEYSPACE
+
+NODE_TIMEOUT = 5.0  # seconds
+BYTES_PER_KEY = 512  # of a strict keyspace's quota, which also limits the number of its keys
+_NOTHING = KeyspaceCatalog()
+
+
+class KeyspaceAdmin:
+    """The operations of an operator. `timeout` is the seconds to wait for a quorum."""
+
+    def __init__(self, cluster: Cluster, timeout: float) -> None:
+        self._cluster = cluster
+        self._timeout = timeout
+
+    async def create(self, wanted: Keyspace) -> Keyspace:
+        """Create a keyspace with the prefix and the settings of `wanted`.
+
+        A strict one gets a new volume, unless `wanted` names an existing one.
+        """
+        wanted.check()
+        new = wanted._replace(
+            id=self._cluster.random.randbytes(ID_SIZE), state=CREATING, ttl=float(wanted.ttl)
+        )
+        await self._cluster.refresh_map()
+        known = await self._tell(_NOTHING, f"keyspace {new.name} is not created", everyone=True)
+        for other in known.overlapping(new.prefix):
+            raise AlreadyExists(
+                f"keyspace {other.name} exists ({STATE_NAMES[other.state]}), and prefixes cannot"
+                f" overlap: choose another prefix, or run `dfs kv drop {other.name}`"
+            )
+        await self._require_empty(new)  # first, because a reservation blocks the existing keys
+        if has_new_volume := new.type == STRICT and not new.volume:
+            new = new._replace(volume=_volume_name(new))
+        try:
+            if has_new_volume:
+                await self._create_volume(new)
+            await self._reserve(known, new)
+            await self._require_empty(new)
+        except BaseException:
+            # A node that misses this learns it from the others. `drop` repairs the remaining cases.
+            with trio.CancelScope(shield=True), contextlib.suppress(DfsError):
+                await self._ask_all(KeyspaceCatalog((), [new.id]))
+                if has_new_volume:
+                    await self._delete_volume(new)
+            raise
+        active = new._replace(state=ACTIVE)
+        what = f"keyspace {new.name} may not be active (see `dfs kv list`)"
+        if new.id in (await self._tell(KeyspaceCatalog([active]), what)).discarded:
+            raise NotFound(f"keyspace {new.name} was dropped while it was being created")
+        return active
+
+    async def _reserve(self, known: KeyspaceCatalog, new: Keyspace) -> None:
+        """Reserve on all nodes, including those that join meanwhile and may not inherit it."""
+        catalog, done, epoch = known.merge(KeyspaceCatalog([new])), set[int](), 0
+        while left := [node for node in self._nodes() if node.number not in done]:
+            for node in left:
+                try:
+                    _, newest = await self._ask(node, catalog, new.id)
+                except (Unreachable, DeadlineExceeded, Busy) as e:
+                    raise _incomplete(f"keyspace {new.name} is not created", {node.name: e}) from e
+                done.add(node.number)
+                epoch = max(epoch, newest)
+                if epoch > self._cluster.get_map().epoch:
+                    await self._cluster.refresh_map(node.metadata_addr)
+            if epoch > self._cluster.get_map().epoch:
+                raise Busy(f"keyspace {new.name} is not created: nodes are changing; try again")
+
+    async def _require_empty(self, new: Keyspace) -> None:
+        plain = KV(self._cluster, timeout=self._timeout).scan(new.prefix, level="all")
+        async with contextlib.aclosing(plain) as entries:
+            async for entry in entries:
+                raise AlreadyExists(
+                    f"a keyspace must begin empty, but the key {entry.key!r:.80} exists: choose"
+                    " another prefix, or export the keys, run `dfs kv delete --prefix"
+                    f" {new.name}`, and import them afterwards"
+                )
+
+    async def change(self, prefix: bytes, changes: Mapping[str, Any]) -> Keyspace:
+        """Change settings. Of two concurrent changes, the one that loses is applied again."""
+        what = "the keyspace is not changed"
+        while True:
+            old = _find(await self._tell(_NOTHING, what), prefix)
+            if old.state != ACTIVE:
+                raise InUse(f"keyspace {old.name} has the state {STATE_NAMES[old.state]}")
+            new = old._replace(revision=old.revision + 1, **changes)
+            new.check()
+            new = new._replace(ttl=float(new.ttl))
+            if new.type == STRICT and "quota" in changes:
+                async with registry(self._cluster, timeout=self._timeout) as volumes:
+                    await change_limits(volumes, new.volume, *_volume_limits(new.quota))
+            what = f"the change of keyspace {new.name} may not be in effect (see `dfs kv list`)"
+            if _find(await self._tell(KeyspaceCatalog([new]), what), prefix) == new:
+                return new
+
+    async def drop(self, prefix: bytes) -> Keyspace:
+        """Close a keyspace on all nodes, delete its data, and then free its prefix."""
+        await self._cluster.refresh_map()
+        old = _find(await self._tell(_NOTHING, "the keyspace is not dropped"), prefix)
+        if old.type == STRICT and old.state != DROPPING:
+            async with registry(self._cluster, timeout=self._timeout) as volumes:
+                with contextlib.suppress(VolumeNotFound):
+                    await volumes.check_deletable(await volumes.find_any_state(old.volume))
+        closed = KeyspaceCatalog([old._replace(state=DROPPING)])
+        what = f"the prefix {old.name} is closed but not yet free"
+        await self._tell(closed, what)
+        if old.type == STRICT:
+            await self._delete_volume(old)
+        await self._tell(closed, what, everyone=True)
+        await self._tell(KeyspaceCatalog((), [old.id]), what)
+        return old
+
+    # ------------------------------------------------------------------------------------ volumes
+
+    async def _create_volume(self, new: Keyspace) -> None:
+        size, inodes = _volume_limits(new.quota)
+        params = {"quota_bytes": size, "quota_inodes": inodes, "history": "none"}
+        async with registry(self._cluster, timeout=self._timeout) as volumes:
+            await volumes.create(new.volume, {**params, KEYSPACE: new.prefix})
+
+    async def _delete_volume(self, keyspace: Keyspace) -> None:
+        async with registry(self._cluster, timeout=self._timeout) as volumes:
+            with contextlib.suppress(VolumeNotFound):
+                await volumes.delete(keyspace.volume, force=True, by="dfs kv drop")
+
+    # -------------------------------------------------------------------------------------- nodes
+
+    def _nodes(self) -> list[ClusterNode]:
+        nodes = (node for node in self._cluster.get_map().nodes if node.metadata_addr)
+        return sorted(nodes, key=lambda node: node.number)
+
+    async def _ask(
+        self, node: ClusterNode, catalog: KeyspaceCatalog, reserved: bytes = b""
+    ) -> tuple[KeyspaceCatalog, int]:
+        """Merge a catalog into the node's, and return the result and the node's map epoch."""
+        deadline, attempt = trio.current_time() + NODE_TIMEOUT, 0
+        while True:
+            try:
+                (data, epoch), _ = await self._cluster.rpc.call(
+                    node.metadata_addr, "kv.define", (catalog.encode(), reserved),
+                    timeout=NODE_TIMEOUT,
+                )  # fmt: skip
+            except UnknownMethod:  # COMPAT(0.3)
+                raise ConfigError(
+                    f"{node.name} runs an older release: upgrade all metadata nodes, and run `dfs"
+                    " kv upgrade`"
+                ) from None
+            except Busy:  # It is starting.
+                if trio.current_time() >= deadline:
+                    raise
+                await trio.sleep(backoff(attempt := attempt + 1, 0.05, 0.5))
+            else:
+                return KeyspaceCatalog.decode(data), epoch
+
+    async def _ask_all(self, catalog: KeyspaceCatalog) -> dict[str, Any]:
+        nodes = {node.name: node for node in self._nodes()}
+        return await all_answers(
+            nodes, lambda name: self._ask(nodes[name], catalog), enough=len(nodes)
+        )
+
+    async def _tell(
+        self, catalog: KeyspaceCatalog, what: str, *, everyone: bool = False
+    ) -> KeyspaceCatalog:
+        """Send a catalog to all nodes, and return what they know. `what` describes a failure."""
+        merged, failures = catalog, {}
+        answers = await self._ask_all(catalog)
+        for name, answer in answers.items():
+            if isinstance(answer, Unreachable | DeadlineExceeded | Busy):
+                failures[name] = answer
+            elif isinstance(answer, DfsError):
+                raise answer
+            else:
+                merged = merged.merge(answer[0])
+        if failures and (everyone or 2 * len(failures) >= len(answers)):
+            raise _incomplete(what, failures)
+        return merged
+
+
+def _incomplete(what: str, failures: Mapping[str, DfsError]) -> NoQuorum:
+    reasons = "; ".join(f"{name}: {error}" for name, error in sorted(failures.items()))
+    return NoQuorum(
+        f"{what}, because metadata nodes do not answer ({reasons}): start or remove them, and"
+        " repeat the command"
+    )
+
+
+def _find(catalog: KeyspaceCatalog, prefix: bytes) -> Keyspace:
+    for keyspace in catalog.overlapping(prefix):
+        if keyspace.prefix == prefix:
+            return keyspace
+    raise NotFound(f"no keyspace has the prefix {prefix!r:.140}: `dfs kv list` shows them")
+
+
+def _volume_name(keyspace: Keyspace) -> str:
+    words = re.findall(rb"[A-Za-z0-9]+", keyspace.prefix[:40])
+    return "-".join(("kv", *(word.decode() for word in words), keyspace.id.hex()[:8]))
+
+
+def _volume_limits(quota: int) -> tuple[int, int]:
+    """The quotas of bytes and inodes. The root directory and one large write need an inode each."""
+    return quota, quota and quota // BYTES_PER_KEY + 2

@@ -1,0 +1,586 @@
+"""The client of the key-value store with keyspaces, which `dfs.connect` returns.
+
+    async with dfs.connect("cluster.json") as keys:
+        await keys.create_keyspace(b"visits/", "counter", ttl=86400)
+        await keys.increment(b"visits/home")
+
+The client learns a key's keyspace from the first refusal (`WrongKeyspace`), and repeats the call.
+"""
+
+import contextlib
+import math
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from functools import partial
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, TypeVar, Unpack, cast
+
+import trio
+
+from dfs.base.codec import pack, unpack
+from dfs.base.ids import USER_SPACE
+from dfs.client import kv
+from dfs.client.connect import Cluster
+from dfs.client.diagnosis import reached
+from dfs.client.keys.conditions import WriteCondition
+from dfs.client.kv import KV, Entry, KvCall, Options, as_bytes, checked_key, checked_value
+from dfs.client.kv_contexts import seal, unseal
+from dfs.cluster.keyspaces import (
+    ACTIVE,
+    ADD,
+    DELETE,
+    DROPPING,
+    INCREMENT,
+    OPERATIONS,
+    PUT,
+    REMOVE,
+    SIBLINGS,
+    STRICT,
+    Keyspace,
+    KeyspaceCatalog,
+    check_increment,
+    check_members,
+)
+from dfs.errors import (
+    Busy,
+    DfsError,
+    DiskFull,
+    Forbidden,
+    InvalidArgument,
+    NotHome,
+    RemoteProtocolError,
+    StaleEpoch,
+    UnknownMethod,
+    VolumeDeleted,
+    WrongKeyspace,
+)
+from dfs.system.contexts import ClusterChoice, find_cluster
+
+if TYPE_CHECKING:
+    from dfs.client.keys.bulk import ImportReport
+    from dfs.client.keys.strict_volumes import StrictVolumes
+
+T = TypeVar("T")
+MAX_PAGE = 1000  # entries
+CLOSE_TIMEOUT = 5.0  # seconds for the sessions of strict keyspaces
+STRICT_REFRESH = 2.0  # seconds for which a strict keyspace's defaults and time are cached
+_REDIRECTS = 5
+_NOT_APPLIED = (Busy, NotHome, StaleEpoch)  # errors that a coordinator raises only before a write
+
+
+class KeyPage(NamedTuple):
+    """A part of a scan. `cursor` continues it, and is b"" at the end. A page can be empty."""
+
+    entries: list[Entry]
+    cursor: bytes
+
+
+class KeyspaceStatus(NamedTuple):
+    """A keyspace and its usage, which is None while it is unknown.
+
+    `used` is the bytes that count towards the quota. Outside strict keyspaces, both numbers are
+    estimates that include the tombstones of deleted and expired keys.
+    """
+
+    keyspace: Keyspace
+    used: int | None
+    entries: int | None
+
+
+class KeyStore(KV):
+    """A `KV` for all keys, inside and outside keyspaces. `connect` creates it.
+
+    A write that fails has the attribute `outcome_unknown` set if it may still take effect.
+    """
+
+    def __init__(
+        self, cluster: Cluster, nursery: trio.Nursery, *, timeout: float = kv.TIMEOUT
+    ) -> None:
+        """`nursery` runs the sessions of strict keyspaces, until `close`."""
+        super().__init__(cluster, timeout=timeout)
+        self.cluster, self.timeout = cluster, timeout
+        self._nursery = nursery
+        self._known = KeyspaceCatalog()
+        self._volumes: StrictVolumes | None = None
+        self._time_offset = 0  # us from the local monotonic clock to the cluster's time
+        self._refreshed: dict[bytes, float] = {}  # ID of a strict keyspace -> when
+
+    def close(self) -> None:
+        """Let the sessions of strict keyspaces end."""
+        if self._volumes is not None:
+            self._volumes.close()
+
+    # -------------------------------------------------------------------------------------- reads
+
+    async def get(self, key: bytes, **options: Unpack[Options]) -> Entry:
+        """Read a key. A counter has one value, in decimal, and a set has its sorted members.
+
+        Raises `NoQuorum`, `Unreachable`, `Forbidden` or `InvalidArgument`.
+        """
+        key = checked_key(key, options)
+
+        async def read(keyspace: Keyspace | None) -> Entry:
+            if keyspace is not None and keyspace.type == STRICT:
+                keyspace = await self._current(keyspace, options)
+                return await self._strict().get(keyspace, key)
+            entry = await KV.get(self, key, **_naming(keyspace, options))
+            if keyspace is not None:
+                entry.info["type"] = keyspace.type
+            return entry
+
+        return await self._routed(key, read)
+
+    async def scan(
+        self, prefix: bytes = b"", **options: Unpack[Options]
+    ) -> AsyncGenerator[Entry, None]:
+        """Yield the entries whose keys start with `prefix`, in hash order and not in key order.
+
+        A key that exists during the whole scan is returned exactly once.
+        """
+        cursor = b""
+        while True:
+            entries, cursor = await self.page(prefix, cursor, **options)
+            for entry in entries:
+                yield entry
+            if not cursor:
+                return
+
+    async def page(
+        self,
+        prefix: bytes = b"",
+        cursor: bytes = b"",
+        limit: int = kv.PAGE,
+        **options: Unpack[Options],
+    ) -> KeyPage:
+        """Return up to `limit` entries of a `scan`, after the `cursor` of the previous page."""
+        prefix = as_bytes(prefix, "prefix")
+        if type(limit) is not int or not 0 < limit <= MAX_PAGE:
+            raise InvalidArgument(f"a page must have 1 to {MAX_PAGE} keys, not {limit!r:.60}")
+        if len(prefix) > kv.MAX_KEY:
+            raise InvalidArgument(f"a prefix must be at most {kv.MAX_KEY} bytes, not {len(prefix)}")
+        kv.check_level(options)
+        for _ in range(_REDIRECTS):
+            with contextlib.suppress(WrongKeyspace, VolumeDeleted):  # a keyspace has come or gone
+                return await self._page_of_part(prefix, cursor, limit, options)
+        return await self._page_of_part(prefix, cursor, limit, options)
+
+    async def _page_of_part(
+        self, prefix: bytes, cursor: bytes, limit: int, options: Options
+    ) -> KeyPage:
+        """A scan visits the plain keys, and then each keyspace. The cursor names the part."""
+        start, after = _parse_cursor(cursor)
+        found = [k for k in await self.find_keyspaces(prefix) if k.state != DROPPING]
+        parts: dict[bytes, Keyspace | None] = {keyspace.prefix: keyspace for keyspace in found}
+        if not any(prefix.startswith(k.prefix) and k.state == ACTIVE for k in found):
+            parts[b""] = None
+        left = sorted(name for name in parts if name >= start)
+        if not left:
+            return KeyPage([], b"")
+        keyspace, after = parts[left[0]], after if left[0] == start else b""
+        prefix = max(prefix, left[0], key=len)
+        if keyspace is not None and keyspace.type == STRICT:
+            entries, after = await self._strict().page(keyspace, prefix, after, limit)
+        else:
+            entries, after = await self._page(prefix, after, limit, _naming(keyspace, options))
+            for entry in entries if keyspace else ():
+                entry.info["type"] = cast("Keyspace", keyspace).type
+        if after:
+            return KeyPage(entries, pack((left[0], after)))
+        return KeyPage(entries, pack((left[1], b"")) if left[1:] else b"")
+
+    # ------------------------------------------------------------------------------------- writes
+
+    async def put(
+        self,
+        key: bytes,
+        value: bytes,
+        *,
+        context: bytes | None = None,
+        ttl: float | None = None,
+        if_version: str | None = None,
+        if_absent: bool = False,
+        **options: Unpack[Options],
+    ) -> Entry:
+        """Write a value; see `KV.put`. The further arguments need a keyspace.
+
+        - `ttl`: the seconds until the value expires. `math.inf` overrides the keyspace's default.
+        - `if_version`, `if_absent`: conditions, which only strict keyspaces accept. The version "*"
+          matches any value. There, a `context` is a condition too: the key must be unchanged.
+
+        Also raises `QuotaExceeded` or `ConditionFailed`.
+        """
+        condition = WriteCondition.of(if_version, if_absent=if_absent)
+        return await self._put(key, checked_value(key, value), context, ttl, condition, options)
+
+    async def delete(
+        self,
+        key: bytes,
+        *,
+        context: bytes | None = None,
+        if_version: str | None = None,
+        **options: Unpack[Options],
+    ) -> Entry:
+        """Delete the values that `context` covers (default: those that a read returns now).
+
+        It works for every type. `if_version`, the result and the errors are those of `put`.
+        """
+        return await self._put(key, None, context, None, WriteCondition.of(if_version), options)
+
+    async def _put(
+        self,
+        key: bytes,
+        value: bytes | None,
+        context: bytes | None,
+        ttl: float | None,
+        condition: WriteCondition | None,
+        options: Options,
+    ) -> Entry:
+        key = checked_key(key, options)
+        operation = DELETE if value is None else PUT
+
+        async def write(keyspace: Keyspace | None) -> Entry:
+            if keyspace is not None and keyspace.type == STRICT:
+                keyspace = await self._current(keyspace, options)
+                wanted = WriteCondition.with_context(condition, key, context)
+                return await self._strict().write(keyspace, key, value, ttl, wanted)
+            if condition is not None:
+                await self._refuse(key, keyspace, "a condition needs a strict keyspace")
+            if keyspace is None:
+                if ttl not in (None, math.inf):
+                    await self._refuse(key, None, "only the keys of a keyspace can expire")
+                return await self._write(key, value, context, options)
+            entry = await self._write(
+                key, value, context, await self._writing(key, keyspace, operation, ttl, options)
+            )
+            entry.info["type"] = keyspace.type
+            return entry
+
+        return await self._routed(key, write)
+
+    async def increment(
+        self, key: bytes, amount: int = 1, *, ttl: float | None = None, **options: Unpack[Options]
+    ) -> int:
+        """Add to a counter, and return the sum that the coordinator knows afterwards.
+
+        Concurrent calls can return the same sum. `ttl` applies only if the call creates the
+        counter. The call is applied at most once: after an error with `outcome_unknown`, repeating
+        it can count twice. Raises the errors of `put`.
+        """
+        key = checked_key(key, options)
+        check_increment(amount)
+
+        async def write(keyspace: Keyspace | None) -> int:
+            given = await self._writing(key, keyspace, INCREMENT, ttl, options)
+            return await self._increment(key, amount, given)
+
+        return await self._routed(key, write)
+
+    async def _increment(self, key: bytes, amount: int, options: Options) -> int:
+        """The read finds a live coordinator, and shows it the deletes that it has missed."""
+        deadline, clock, full = self._deadline(), self.cluster.clock, set[int]()
+        failures = 0
+        while True:
+            read = KvCall("kv.get", (USER_SPACE, key, {**options, "eventual": True}), deadline)
+            read.skipped = failures
+            _, seen, info = await self._call(read, key)
+            node, request = info["coordinator"], self.cluster.random.randbytes(16)
+            args = (USER_SPACE, key, pack(amount), seen, {**options, "request": request})
+            try:
+                left = max(deadline - clock.monotonic(), 0.001)
+                return int((await self._attempt(node, "kv.put", args, left))[0])
+            except DfsError as e:
+                refused = isinstance(e, DiskFull) and not e.details
+                if not refused and not isinstance(e, _NOT_APPLIED):
+                    e.outcome_unknown = not isinstance(
+                        e, InvalidArgument | Forbidden | WrongKeyspace
+                    )
+                    self._note_failure(node, e)
+                    raise
+                if refused and node in full:
+                    raise
+                full |= {node} if refused else set()
+                await self._pause(failures := failures + 1, deadline)
+                if clock.monotonic() >= deadline:
+                    raise
+
+    async def add(
+        self, key: bytes, *members: bytes, ttl: float | None = None, **options: Unpack[Options]
+    ) -> None:
+        """Add members to a set. Each expires after `ttl`. Raises the errors of `put`.
+
+        An addition wins over a concurrent removal of the same member.
+        """
+        await self._change_set(key, ADD, members, None, ttl, options)
+
+    async def remove(
+        self, key: bytes, *members: bytes, context: bytes | None = None, **options: Unpack[Options]
+    ) -> None:
+        """Remove members from a set. Raises the errors of `put`.
+
+        With the `context` of an earlier `get`, a member stays if it was added again since.
+        """
+        await self._change_set(key, REMOVE, members, context, None, options)
+
+    async def _change_set(
+        self,
+        key: bytes,
+        operation: str,
+        members: Iterable[bytes],
+        context: bytes | None,
+        ttl: float | None,
+        options: Options,
+    ) -> None:
+        key = checked_key(key, options)
+        listed = tuple(as_bytes(member, "member") for member in members)
+        check_members(listed)
+        if context is not None:
+            unseal(key, as_bytes(context, "context"))
+
+        async def write(keyspace: Keyspace | None) -> None:
+            given = await self._writing(key, keyspace, operation, ttl, options)
+            # Even with a context, the read brings the coordinator's copy up to date.
+            _, seen, _ = await self._read(key, {**given, "eventual": True}, self._deadline())
+            used = seal(key, seen) if context is None else context
+            await self._write(key, pack(listed), used, given)
+
+        await self._routed(key, write)
+
+    async def _writing(
+        self,
+        key: bytes,
+        keyspace: Keyspace | None,
+        operation: str,
+        ttl: float | None,
+        options: Options,
+    ) -> Options:
+        """Check a write to a leaderless keyspace, and return the options of all its attempts."""
+        if keyspace is None or operation not in OPERATIONS[keyspace.type]:
+            kinds = [kind for kind, names in OPERATIONS.items() if operation in names]
+            await self._refuse(key, keyspace, f"{operation} needs the type {' or '.join(kinds)}")
+        cast("Keyspace", keyspace).lifetime(ttl)
+        write = operation, ttl, self.cluster.clock.time_ns() // 1000
+        return cast("Options", {**_naming(keyspace, options), "write": write})
+
+    # ---------------------------------------------------------------------------------- many keys
+
+    async def delete_prefix(self, prefix: bytes, **options: Unpack[Options]) -> int:
+        """Delete what a `scan` of the prefix finds, and return the number of keys."""
+        from dfs.client.keys.bulk import delete_prefix
+
+        return await delete_prefix(self, prefix, options)
+
+    async def export_keys(self, prefix: bytes, sink: BinaryIO, **options: Unpack[Options]) -> int:
+        """Write the keyspaces and keys with a prefix to a file, and return the number of keys.
+
+        Like a `scan`, an export is no point in time. A worker thread writes to `sink`.
+        """
+        from dfs.client.keys.bulk import export_keys
+
+        return await export_keys(self, prefix, sink, options)
+
+    async def import_keys(self, source: BinaryIO) -> "ImportReport":
+        """Give the keys of an export their saved values, and create its missing keyspaces.
+
+        A damaged file raises `Corrupt`, and a key that does not fit its keyspace `InvalidArgument`,
+        before anything is written. After any other error, repeat the call.
+        """
+        from dfs.client.keys.bulk import import_keys
+
+        return await import_keys(self, source)
+
+    # ------------------------------------------------------------------------------------ routing
+
+    async def _routed(self, key: bytes, call: Callable[[Keyspace | None], Awaitable[T]]) -> T:
+        for _ in range(_REDIRECTS):
+            try:
+                return await call(self._known.find(key))
+            except WrongKeyspace as e:
+                if e.outcome_unknown and not e.details:  # Its keyspace was dropped meanwhile.
+                    self._learn(key, [])
+                    raise
+                self._learn(key, [Keyspace(*e.details)] if e.details else [])
+            except VolumeDeleted:
+                before = self._known.find(key)
+                await self.find_keyspaces(key)
+                if self._known.find(key) == before:
+                    raise
+        raise Busy(f"the keyspace of {key!r:.60} keeps changing: try again")
+
+    def _learn(self, prefix: bytes, found: list[Keyspace]) -> None:
+        """Replace what is known about the keys with a prefix."""
+        outdated = (prefix, *(keyspace.prefix for keyspace in found))
+        kept = [k for k in self._known.by_id.values() if not any(map(k.overlaps, outdated))]
+        self._known = KeyspaceCatalog((*kept, *found))
+
+    async def _refuse(self, key: bytes, assumed: Keyspace | None, why: str) -> None:
+        """Raise `InvalidArgument`, or `WrongKeyspace` if the key's keyspace is another one."""
+        found = await self.keyspace_of(key)
+        if found is not None and found.state != ACTIVE:
+            try:  # This waits for a node that can serve the key, which names its keyspace.
+                await self._read(key, {"level": "one"}, self._deadline())
+            except WrongKeyspace as e:
+                found = Keyspace(*e.details)
+            else:
+                found = None
+        if (found and found.id) != (assumed and assumed.id):
+            raise WrongKeyspace("", *found or ())
+        where = f"keyspace {found.name} of the type {found.type}" if found else "no keyspace"
+        raise InvalidArgument(f"{why}, but {key!r:.60} is in {where}: see `dfs kv create --help`")
+
+    async def _current(self, keyspace: Keyspace, options: Options) -> Keyspace:
+        """A strict keyspace with its recent settings. Raises `WrongKeyspace` if it is gone."""
+        if options.get("level") not in (None, "quorum") or options.keys() - {"level"}:
+            raise InvalidArgument(
+                f"keyspace {keyspace.name} is strict, and so always linearizable: omit the level"
+                " and the quorum options"
+            )
+        now = self.cluster.clock.monotonic()
+        if now < self._refreshed.get(keyspace.id, -math.inf) + STRICT_REFRESH:
+            return keyspace
+        found = [k for k in await self.find_keyspaces(keyspace.prefix) if k.id == keyspace.id]
+        if not found or found[0].state == DROPPING:
+            raise WrongKeyspace(f"keyspace {keyspace.name} was dropped")
+        self._refreshed[keyspace.id] = now
+        return found[0]
+
+    def _strict(self) -> "StrictVolumes":
+        if self._volumes is None:
+            from dfs.client.keys.strict_volumes import StrictVolumes  # slow to import
+
+            self._volumes = StrictVolumes(self.cluster, self._nursery, self.timeout, self.now)
+        return self._volumes
+
+    # ---------------------------------------------------------------------------------- keyspaces
+
+    def now(self) -> int:
+        """The time by which values expire, in microseconds, after any call that lists keyspaces."""
+        return self._time_offset + int(self.cluster.clock.monotonic() * 1e6)
+
+    async def _list(self, prefix: bytes) -> list[KeyspaceStatus]:
+        try:
+            listed, time = await self._call(KvCall("kv.keyspaces", (prefix,), self._deadline()))
+        except UnknownMethod:  # COMPAT(0.3): no keyspace can exist beside such a node
+            listed, time = (), self.cluster.clock.time_ns() // 1000
+        self._time_offset = time - int(self.cluster.clock.monotonic() * 1e6)
+        found = [KeyspaceStatus(Keyspace(*row), *usage or (None, None)) for row, usage in listed]
+        # Only a node that regards a keyspace as active may send a client to its volume.
+        self._learn(prefix, [k for k, *_ in found if k.state == ACTIVE])
+        return found
+
+    async def find_keyspaces(self, prefix: bytes = b"") -> list[Keyspace]:
+        """The keyspaces that can have keys with this prefix, in any state, without their usage."""
+        return [status.keyspace for status in await self._list(as_bytes(prefix, "prefix"))]
+
+    async def keyspace_of(self, key: bytes) -> Keyspace | None:
+        """The keyspace of a key, or None if it is a plain key."""
+        return KeyspaceCatalog(await self.find_keyspaces(key)).find(key)
+
+    async def keyspaces(self, prefix: bytes = b"") -> list[KeyspaceStatus]:
+        """List the keyspaces that can have keys with this prefix, with their usage.
+
+        A restricted user sees only those that overlap the user's grants.
+        """
+        found = await self._list(as_bytes(prefix, "prefix"))
+        if strict := [status.keyspace for status in found if status.keyspace.type == STRICT]:
+            usage = await self._strict().usage(strict)
+            for at, (keyspace, *_) in enumerate(found):
+                if keyspace.type == STRICT:
+                    found[at] = KeyspaceStatus(keyspace, *usage.get(keyspace.id, (None, None)))
+        return found
+
+    async def create_keyspace(
+        self,
+        prefix: bytes,
+        type: str = SIBLINGS,  # noqa: A002 - the manual's word
+        *,
+        level: str = "",
+        ttl: float = 0,
+        quota: int = 0,
+    ) -> Keyspace:
+        """Create a keyspace. It needs operator access, and all metadata nodes must be running.
+
+        `type` is "siblings", "lww", "counter", "set" or "strict". `level` and `ttl` (seconds) are
+        the defaults of its calls, and `quota` is in bytes. Raises `AlreadyExists` if the prefix has
+        keys or overlaps another keyspace, `NoQuorum`, `ConfigError` or `InvalidArgument`.
+        """
+        from dfs.client.keys.definitions import KeyspaceAdmin  # slow to import
+
+        wanted = Keyspace(b"", 0, 0, as_bytes(prefix, "prefix"), type, level, ttl, quota)
+        return await KeyspaceAdmin(self.cluster, self.timeout).create(wanted)
+
+    async def change_keyspace(
+        self,
+        prefix: bytes,
+        *,
+        level: str | None = None,
+        ttl: float | None = None,
+        quota: int | None = None,
+    ) -> Keyspace:
+        """Change the given settings; "" or 0 removes one. Existing values keep their expiry.
+
+        It needs operator access and a majority of the metadata nodes. Raises `NotFound`.
+        """
+        from dfs.client.keys.definitions import KeyspaceAdmin
+
+        given: dict[str, Any] = {"level": level, "ttl": ttl, "quota": quota}
+        changes = {name: value for name, value in given.items() if value is not None}
+        admin = KeyspaceAdmin(self.cluster, self.timeout)
+        changed = await admin.change(as_bytes(prefix, "prefix"), changes)
+        self._refreshed.pop(changed.id, None)
+        return changed
+
+    async def drop_keyspace(self, prefix: bytes) -> Keyspace:
+        """Delete a keyspace with all its keys. It needs operator access. Raises `NotFound`.
+
+        If a metadata node is down, the keys are deleted, but the prefix stays closed and the call
+        raises `NoQuorum`. Repeat it later.
+        """
+        from dfs.client.keys.definitions import KeyspaceAdmin
+
+        dropped = await KeyspaceAdmin(self.cluster, self.timeout).drop(as_bytes(prefix, "prefix"))
+        self._learn(dropped.prefix, [])
+        return dropped
+
+    async def remove_expired(self, keyspace: Keyspace) -> int:
+        """Free the expired keys of a strict keyspace, as the cluster does; return their number."""
+        return await self._strict().remove_expired(keyspace, partial(self._current, keyspace, {}))
+
+
+def _naming(keyspace: Keyspace | None, options: Options) -> Options:
+    return options if keyspace is None else cast("Options", {**options, "keyspace": keyspace.id})
+
+
+def _parse_cursor(cursor: bytes) -> tuple[bytes, bytes]:
+    with contextlib.suppress(RemoteProtocolError, TypeError, ValueError):
+        start, after = unpack(cursor) if cursor else (b"", b"")
+        if type(start) is type(after) is bytes:
+            return start, after
+    raise InvalidArgument("not a cursor: pass the cursor that the previous page returned")
+
+
+@contextlib.asynccontextmanager
+async def open_store(cluster: Cluster, *, timeout: float = kv.TIMEOUT) -> AsyncIterator[KeyStore]:
+    """Use a connected cluster's key-value store. The block's error is not wrapped in a group."""
+    error: Exception | KeyboardInterrupt | SystemExit | GeneratorExit | None = None
+    async with trio.open_nursery() as nursery:
+        store = KeyStore(cluster, nursery, timeout=timeout)
+        try:
+            yield store
+        except (Exception, KeyboardInterrupt, SystemExit, GeneratorExit) as e:
+            error = e
+        store.close()
+        nursery.cancel_scope.deadline = trio.current_time() + CLOSE_TIMEOUT
+    if error is not None:
+        raise error
+
+
+@contextlib.asynccontextmanager
+async def connect(
+    cluster: ClusterChoice = None, *, timeout: float = kv.TIMEOUT
+) -> AsyncIterator[KeyStore]:
+    """Connect to the key-value store for the duration of a `with` block.
+
+    `cluster` selects the cluster in the same way as for `open_volume`. `timeout` limits each
+    call, in seconds. Raises `ConfigError` for an unusable file, and `Unreachable` if no node
+    replies.
+    """
+    async with reached(find_cluster(cluster)) as found, open_store(found, timeout=timeout) as store:
+        yield store

@@ -1,0 +1,189 @@
+"""Keyspaces: prefixes of the key-value store with a type, defaults and a quota.
+
+Every metadata node stores the whole *catalog*. Catalogs merge in any order, because a keyspace's ID
+is never reused and its state only advances:
+
+    CREATING   The prefix is reserved, and nodes refuse requests for its keys.
+    ACTIVE     Nodes serve it. The creator sets this only after **all** nodes have reserved it.
+    DROPPING   Nodes refuse requests, and remove its rows.
+    dropped    The prefix is free. This is set only when no node can regard the keyspace as active.
+
+No two nodes can therefore accept writes to one key under different rules.
+
+An encoded catalog is the magic `DFSKEYS`, a version byte, the BLAKE3 hash of the body, and the
+body. That is the `dfs.base.codec` tuple (keyspaces, dropped IDs), each in ascending order.
+"""
+
+import math
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+from dfs.base.codec import pack, unpack
+from dfs.base.formatting import printable
+from dfs.base.hashing import DIGEST_SIZE, digest
+from dfs.errors import Corrupt, InvalidArgument, RemoteProtocolError, WrongVersion
+
+MAGIC, VERSION = b"DFSKEYS", 1
+SIBLINGS, LWW, COUNTER, SET, STRICT = TYPES = ("siblings", "lww", "counter", "set", "strict")
+LEVELS = ("one", "quorum", "all", "local-quorum", "each-zone")
+CREATING, ACTIVE, DROPPING = range(3)
+STATE_NAMES = ("creating", "active", "dropping")
+PUT, DELETE, INCREMENT, ADD, REMOVE = "put", "delete", "increment", "add", "remove"
+OPERATIONS = {
+    SIBLINGS: (PUT, DELETE),
+    LWW: (PUT, DELETE),
+    COUNTER: (INCREMENT, DELETE),
+    SET: (ADD, REMOVE, DELETE),
+    STRICT: (PUT, DELETE),
+}
+
+ID_SIZE = 8
+MAX_KEYSPACES = 1000
+MAX_PREFIX = 128  # bytes
+MAX_SUFFIX = 1024 - ID_SIZE  # bytes of a key after the prefix
+MAX_TTL = 100 * 365 * 86400.0  # seconds
+MAX_INCREMENT = (1 << 63) - 1
+MAX_MEMBERS = 1000  # of a set
+MAX_MEMBER = 1024  # bytes
+MEMBERS_PER_CALL = 100
+
+
+class Keyspace(NamedTuple):
+    """The definition of a keyspace. Of two definitions with one ID, the greater one is newer.
+
+    - `revision`: counts the changes of the settings.
+    - `level`: the default consistency level, or "" for that of the cluster.
+    - `ttl`: the default time to live in seconds, or 0.
+    - `quota`: the limit in bytes, or 0.
+    - `volume`: the name of the volume that stores a strict keyspace.
+    """
+
+    id: bytes
+    state: int
+    revision: int
+    prefix: bytes
+    type: str
+    level: str = ""
+    ttl: float = 0.0
+    quota: int = 0
+    volume: str = ""
+
+    @property
+    def name(self) -> str:
+        """The prefix as text, for messages."""
+        return printable(self.prefix.decode(errors="backslashreplace"))
+
+    def overlaps(self, prefix: bytes) -> bool:
+        """Whether some key belongs to this keyspace and begins with `prefix`."""
+        return prefix.startswith(self.prefix) or self.prefix.startswith(prefix)
+
+    def check(self) -> None:
+        """Raise `InvalidArgument` for an invalid setting."""
+        if not 0 < len(self.prefix) <= MAX_PREFIX:
+            raise InvalidArgument(
+                f"the prefix of a keyspace must have 1 to {MAX_PREFIX} bytes, not"
+                f" {len(self.prefix)}"
+            )
+        if self.type not in TYPES:
+            raise InvalidArgument(f"unknown type {self.type!r}; the types are {', '.join(TYPES)}")
+        if self.level not in ("", *LEVELS):
+            raise InvalidArgument(
+                f"unknown consistency level {self.level!r}; the levels are {', '.join(LEVELS)}"
+            )
+        if self.level and self.type == STRICT:
+            raise InvalidArgument("a strict keyspace is always linearizable: omit the level")
+        if self.ttl:
+            check_ttl(self.ttl)
+        if type(self.quota) is not int or not 0 <= self.quota < 1 << 63:
+            raise InvalidArgument(f"a quota must be a number of bytes, not {self.quota!r:.60}")
+
+    def require(self, operation: str) -> None:
+        """Raise `InvalidArgument` unless the keyspace's type has this write operation."""
+        if operation not in OPERATIONS[self.type]:
+            raise InvalidArgument(
+                f"keyspace {self.name} has the type {self.type}, which has no operation"
+                f" {operation!s:.60}: use {' or '.join(OPERATIONS[self.type])}"
+            )
+
+    def lifetime(self, ttl: float | None) -> float:
+        """The seconds that a value lives, or `inf`, if its write asks for `ttl`."""
+        if ttl is None:
+            return self.ttl or math.inf
+        if ttl != math.inf:
+            check_ttl(ttl)
+        return ttl
+
+
+def check_ttl(ttl: Any) -> None:
+    """Raise `InvalidArgument` unless `ttl` is a valid number of seconds."""
+    if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 0 < ttl <= MAX_TTL:
+        raise InvalidArgument(
+            f"a time to live must be more than 0 seconds and at most 100 years, not {ttl!r:.60}"
+        )
+
+
+def check_members(members: Any) -> None:
+    """Raise `InvalidArgument` unless one call may add or remove this tuple of members."""
+    if type(members) is not tuple or not 0 < len(members) <= MEMBERS_PER_CALL:
+        raise InvalidArgument(f"one call can add or remove 1 to {MEMBERS_PER_CALL} members")
+    if any(type(member) is not bytes or len(member) > MAX_MEMBER for member in members):
+        raise InvalidArgument(f"a member of a set must be at most {MAX_MEMBER} bytes")
+
+
+def check_increment(amount: Any) -> None:
+    """Raise `InvalidArgument` unless a counter can change by `amount`."""
+    if type(amount) is not int or abs(amount) > MAX_INCREMENT:
+        raise InvalidArgument(f"an increment must be an integer within ±{MAX_INCREMENT}")
+
+
+class KeyspaceCatalog:
+    """An immutable set of keyspaces, and the IDs of the dropped ones."""
+
+    def __init__(self, keyspaces: Iterable[Keyspace] = (), dropped: Iterable[bytes] = ()) -> None:
+        self.dropped = frozenset(dropped)
+        self.by_id = {k.id: k for k in sorted(keyspaces) if k.id not in self.dropped}
+        self.discarded = self.dropped | {k.id for k in self.by_id.values() if k.state == DROPPING}
+        # Prefixes overlap only until the loser of two concurrent creations is dropped.
+        active_last = sorted(self.by_id.values(), key=lambda k: k.state == ACTIVE)
+        self._by_prefix = {keyspace.prefix: keyspace for keyspace in active_last}
+        self._lengths = sorted({*map(len, self._by_prefix)})
+
+    def __bool__(self) -> bool:
+        return bool(self.by_id)
+
+    def find(self, key: bytes) -> Keyspace | None:
+        """The keyspace of a key, in any state."""
+        for length in self._lengths:
+            if (found := self._by_prefix.get(key[:length])) is not None:
+                return found
+        return None
+
+    def overlapping(self, prefix: bytes) -> list[Keyspace]:
+        """The keyspaces that can have keys with this prefix, in the order of their prefixes."""
+        found = (keyspace for keyspace in self.by_id.values() if keyspace.overlaps(prefix))
+        return sorted(found, key=lambda keyspace: keyspace.prefix)
+
+    def merge(self, other: "KeyspaceCatalog") -> "KeyspaceCatalog":
+        """The newest state of every keyspace in either catalog."""
+        keyspaces = (*self.by_id.values(), *other.by_id.values())
+        return KeyspaceCatalog(keyspaces, self.dropped | other.dropped)
+
+    def encode(self) -> bytes:
+        """The canonical bytes."""
+        body = pack(([*map(tuple, self.by_id.values())], sorted(self.dropped)))
+        return MAGIC + bytes([VERSION]) + digest(body) + body
+
+    @classmethod
+    def decode(cls, data: bytes) -> "KeyspaceCatalog":
+        """Raises `Corrupt` or `WrongVersion`."""
+        start = len(MAGIC) + 1
+        checksum, body = data[start : start + DIGEST_SIZE], data[start + DIGEST_SIZE :]
+        if not data.startswith(MAGIC) or digest(body) != checksum:
+            raise Corrupt("the catalog of keyspaces is damaged: its checksum does not match")
+        if (version := data[len(MAGIC)]) != VERSION:
+            raise WrongVersion(f"the catalog of keyspaces has format {version}: upgrade dfs")
+        try:
+            keyspaces, dropped = unpack(body)
+            return cls([Keyspace(*fields) for fields in keyspaces], dropped)
+        except (RemoteProtocolError, TypeError, ValueError) as e:
+            raise Corrupt(f"the catalog of keyspaces is damaged: {e}") from e

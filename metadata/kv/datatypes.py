@@ -1,0 +1,204 @@
+"""The types of keyspaces, as rules for writing and reading ordinary registers.
+
+`versions.merge` knows no types, so hints, digests and anti-entropy need no rules for them. A
+sibling's value begins with its expiry, a big-endian u64 of microseconds since 1970. The rest is:
+
+    siblings   the user's value
+    lww        the timestamp of the call as a u64, and the user's value
+    counter    the running total of the sibling's actor, in decimal
+    set        one member
+
+Removing a sibling needs no new dot. The vector still covers it, so every merge removes it too.
+`settle` uses this for expired values, and for the losers among last-writer-wins values.
+
+All attempts of a last-writer-wins call have the same timestamp, which exceeds those of the values
+that the caller has seen. The vector keeps the greatest timestamp as the pseudo-actor `STAMP`. A
+context thus carries it to the next writer, and a tombstone beats older values that arrive later.
+"""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from dfs.base.formatting import human_size
+from dfs.cluster.keyspaces import (
+    ADD,
+    COUNTER,
+    DELETE,
+    INCREMENT,
+    LWW,
+    MAX_MEMBERS,
+    PUT,
+    REMOVE,
+    SET,
+    SIBLINGS,
+    Keyspace,
+)
+from dfs.errors import Busy, DiskFull, InvalidArgument, QuotaExceeded
+from dfs.metadata.kv import receipts, versions
+from dfs.metadata.kv.receipts import Sibling, WriteOrigin
+from dfs.metadata.kv.versions import Register, Vector
+
+NEVER = (1 << 64) - 1  # the expiry of a value that has none
+STAMP = b"\xff" * versions.ACTOR_SIZE
+MAX_ACTORS = 256  # in a context; a forged one could otherwise inflate an entry
+_SET_LIMITS = (4 * MAX_MEMBERS, 3 * versions.MAX_VALUE)  # siblings and bytes, with duplicates
+_UNLIMITED = (1 << 30, 1 << 30)
+_TIME = 8  # bytes of an expiry or a timestamp
+
+
+class KeyspaceWrite(NamedTuple):
+    """One write to a key of a keyspace. Times are microseconds since 1970.
+
+    - `operands`: the value, the decimal increment, or the members.
+    - `stamp`: the client's clock at the start of the call.
+    - `room`: the bytes by which the entry may grow.
+    """
+
+    keyspace: Keyspace
+    operation: str
+    operands: tuple[bytes, ...]
+    now: int
+    expires: int = NEVER
+    stamp: int = 0
+    room: float = float("inf")
+
+    @property
+    def removes(self) -> bool:
+        """Whether the write adds no value."""
+        return self.operation in (DELETE, REMOVE)
+
+    def refusal(self) -> DiskFull:
+        """The error if the write needs more than its `room`."""
+        name, quota = self.keyspace.name, self.keyspace.quota
+        if not quota:
+            return DiskFull("the disk is nearly full, and this replica has no value to delete")
+        return QuotaExceeded(
+            f"the write would take keyspace {name} beyond its quota of {human_size(quota)}: delete"
+            f" keys, or ask an operator to run `dfs kv set {name} --quota SIZE`"
+        )
+
+
+def earliest_expiry(register: Register) -> int:
+    """When the first sibling expires."""
+    return int.from_bytes(min(s[2][:_TIME] for s in register[1])) if register[1] else NEVER
+
+
+def settle(kind: str, register: Register, now: int) -> Register:
+    """The register without the values that no read may return any more."""
+    siblings = register[1]
+    if kind == LWW and siblings:
+        newest = _stamp(register[0]).to_bytes(_TIME)
+        winner = max(newest, *(s[2][_TIME:] for s in siblings))
+        siblings = tuple(s for s in siblings if s[2][_TIME:] == winner)
+    time = now.to_bytes(_TIME)
+    return versions.keeping(register, tuple(s for s in siblings if s[2][:_TIME] > time))
+
+
+def contents(kind: str, register: Register) -> tuple[tuple[bytes, ...], tuple[int, ...]]:
+    """The distinct values of a settled register, and their expiries. 0 stands for none."""
+    found: dict[bytes, int] = {}
+    if kind != COUNTER:
+        start = 2 * _TIME if kind == LWW else _TIME
+        for _, _, data in register[1]:
+            value = data[start:]
+            found[value] = max(found.get(value, 0), int.from_bytes(data[:_TIME]))
+    elif register[1]:
+        found[b"%d" % _total(register[1])] = earliest_expiry(register)
+    values = tuple(sorted(found) if kind == SET else found)
+    return values, tuple([found[value] % NEVER for value in values])
+
+
+def apply(
+    write: KeyspaceWrite,
+    own: Register,
+    seen: Vector,
+    origin: WriteOrigin,
+    actor: bytes,
+    tick: Callable[[], int],
+) -> Register:
+    """The settled register `own` after a write that has seen `seen`. `tick` makes a new hlc.
+
+    Raises `InvalidArgument` or `TooManySiblings`, and `Busy` if another coordinator may succeed.
+    """
+    operation = write.operation
+    if len(seen) > MAX_ACTORS:
+        raise InvalidArgument("the context is too long: pass on what a get or a put returned")
+    if operation in (INCREMENT, REMOVE) and versions.join(own[0], seen) != own[0]:
+        raise Busy("this replica lacks writes that the client has read: try again")
+    if operation == INCREMENT:
+        return _increment(write, own, actor, tick())
+    if operation in (ADD, REMOVE):
+        return _change_set(write, own, seen, origin, actor, tick)
+    head = write.expires.to_bytes(_TIME)
+    if write.keyspace.type != LWW:
+        value = head + write.operands[0] if operation == PUT else None
+        return versions.put(own, seen, actor, tick(), value, origin)
+    stamp = max(write.stamp, _stamp(seen) + 1)
+    if stamp > versions.MAX_HLC:
+        raise InvalidArgument("the context has a timestamp beyond the supported range")
+    value = head + stamp.to_bytes(_TIME) + write.operands[0] if operation == PUT else None
+    seen = versions.join(seen, ((STAMP, stamp),))
+    return settle(LWW, versions.put(own, seen, actor, tick(), value, origin, _UNLIMITED), write.now)
+
+
+def context_after(
+    write: KeyspaceWrite, register: Register, context: bytes, tag: bytes, dot: tuple[bytes, int]
+) -> bytes:
+    """The context for the writer, as in `versions.context_after`. An increment gets the sum."""
+    kind = write.keyspace.type
+    if write.operation == INCREMENT:
+        return b"%d" % _total(register[1])
+    if kind == LWW:
+        return versions.encode_context(register[0])
+    if write.operation == DELETE or kind == SIBLINGS:
+        value = write.expires.to_bytes(_TIME) + write.operands[0] if write.operands else None
+        return versions.context_after(register, context, value, tag, dot)
+    return b""
+
+
+def _stamp(vector: Vector) -> int:
+    return vector[-1][1] if vector and vector[-1][0] == STAMP else 0
+
+
+def _total(siblings: tuple[Sibling, ...]) -> int:
+    return sum(int(sibling[2][_TIME:]) for sibling in siblings)
+
+
+def _increment(write: KeyspaceWrite, own: Register, actor: bytes, hlc: int) -> Register:
+    """Replace the actor's total. Its expiry stays, or an expired amount could be carried on."""
+    mine = tuple(sibling for sibling in own[1] if sibling[0] == actor)
+    expires = earliest_expiry((own[0], mine or own[1])) if own[1] else write.expires
+    value = expires.to_bytes(_TIME) + b"%d" % (_total(mine) + int(write.operands[0]))
+    return versions.put(own, tuple(s[:2] for s in mine[:1]), actor, hlc, value, None, _UNLIMITED)
+
+
+def _change_set(
+    write: KeyspaceWrite,
+    own: Register,
+    seen: Vector,
+    origin: WriteOrigin,
+    actor: bytes,
+    tick: Callable[[], int],
+) -> Register:
+    """Supersede the siblings of these members that the caller has seen, and no others."""
+    members, covered = dict.fromkeys(write.operands), dict(seen)
+    kept = tuple(s for s in own[1] if s[2][_TIME:] not in members or s[1] > covered.get(s[0], 0))
+    register = versions.keeping(own, kept)
+    if write.operation == REMOVE:
+        return versions.put(register, (), actor, tick(), None)
+    present = {sibling[2][_TIME:] for sibling in own[1]}
+    if len(present.union(members)) > max(MAX_MEMBERS, len(present)):
+        raise InvalidArgument(
+            f"the set has {len(present)} members, and the limit is {MAX_MEMBERS}: remove some, or"
+            " spread them over several keys"
+        )
+    # Each member has a tag of its own, because a receipt ties the dots of one tag together.
+    head, logs, added = write.expires.to_bytes(_TIME), versions.logs_of(own), []
+    for member in members:
+        added.append((actor, hlc := tick(), head + member))
+        call = WriteOrigin(receipts.tag_of(origin.tag + member), origin.resent)
+        logs = receipts.record(logs, actor, hlc, call, (*own[1], *added))
+    vector = versions.join(own[0], ((actor, hlc),))
+    register = versions.assemble(vector, (*register[1], *added), logs)
+    versions.check_room(register[1], *_SET_LIMITS)
+    return register

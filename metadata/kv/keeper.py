@@ -1,0 +1,277 @@
+"""A node's catalog of keyspaces, and its exchange of catalog, usage and time with the other nodes.
+
+The file `keyspaces` holds the encoded catalog. It is absent until the first keyspace is created,
+and empty on a new member that has yet to fetch the catalog. Such a node serves no user's key,
+because it cannot tell which keyspace the key belongs to.
+
+A cluster without keyspaces exchanges nothing, since a creation reaches every node directly.
+"""
+
+import logging
+import math
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import trio
+
+from dfs.base.hashing import PARTITIONS, digest
+from dfs.cluster.keyspaces import MAX_KEYSPACES, KeyspaceCatalog
+from dfs.cluster.map import METADATA, ClusterMap, ClusterNode
+from dfs.env import Env, Reply, RequestContext
+from dfs.errors import (
+    AlreadyExists,
+    Busy,
+    ConfigError,
+    Corrupt,
+    DfsError,
+    InvalidArgument,
+    NotFound,
+    UnknownMethod,
+)
+from dfs.metadata.kv.cluster_time import ClusterTime
+from dfs.metadata.kv.ledger import KeyspaceLedger, RowUsage
+from dfs.metadata.kv.writer import KvWriter
+from dfs.rpc.mapkeeper import MapKeeper
+
+log = logging.getLogger(__name__)
+
+FILE = "keyspaces"
+INTERVAL = 2.0  # seconds between exchanges
+RETRY_DELAY = 0.2  # seconds, while the node cannot serve keys
+TIMEOUT = 2.0  # seconds for a peer's reply
+PATIENCE = 3.0  # seconds for which keyspaces wait for the clocks of a majority
+
+
+class _Report(NamedTuple):
+    """The rows that one node stores."""
+
+    partitions: int
+    usage: dict[bytes, tuple[int, int]]
+
+
+class KeyspaceKeeper:
+    """Holds the catalog in the replica's ledger. Call `load` before serving, and start `run`."""
+
+    def __init__(
+        self,
+        env: Env,
+        number: int,
+        get_map: Callable[[], ClusterMap],
+        writer: KvWriter,
+        keeps_receipts: Callable[[], bool],
+    ) -> None:
+        self._keeps_receipts = keeps_receipts
+        self._env = env
+        self._number = number
+        self._get_map = get_map
+        self._writer = writer
+        self.ledger: KeyspaceLedger = writer.registers.ledger
+        self.time = ClusterTime(env.clock)
+        self.complete = True  # whether the catalog has every keyspace that may be active
+        self._is_damaged = False
+        self._encoded = self.ledger.catalog.encode()
+        self._lock = trio.Lock()
+        self._changed = trio.Event()
+        self._patient_until = -math.inf
+        self._reports: dict[int, _Report] = {}  # of the peers that answered the last exchange
+        self._own_then: dict[bytes, RowUsage] = {}  # the local usage at that exchange
+        self._held = (0, 0)  # a map epoch, and the number of local partitions in it
+
+    async def load(self, *, is_new: bool) -> None:
+        """Read the file. `is_new` says that the node has never run. Raises `WrongVersion`."""
+        disk = self._env.disk
+        data = await disk.run(self._read)
+        if data is None and is_new and self._get_map().epoch > 1:
+            await disk.run(disk.write_atomic, FILE, data := b"")
+        self.complete = data != b""
+        if data:
+            try:
+                self._use(KeyspaceCatalog.decode(data))
+            except Corrupt as e:
+                log.warning("%s: %s; another node must supply it", disk.path(FILE), e)
+                self.complete, self._is_damaged = False, True
+
+    def _read(self) -> bytes | None:
+        try:
+            file = self._env.disk.open(FILE)
+        except NotFound:
+            return None
+        try:
+            return file.pread(file.size(), 0)
+        finally:
+            file.close()
+
+    def _use(self, catalog: KeyspaceCatalog) -> None:
+        if not self.ledger.catalog:
+            self._patient_until = math.inf
+        self.ledger.catalog, self._encoded = catalog, catalog.encode()
+        self._changed.set()
+
+    def catalog(self) -> KeyspaceCatalog:
+        """The catalog. Raises `Busy` while it may lack a keyspace."""
+        if not self.complete:
+            advice = "try again"
+            if self._is_damaged:
+                path = self._env.disk.path(FILE)
+                advice = f"if none has it, stop the node and remove {path} to give them up"
+            raise Busy(
+                f"{self._get_map().name_of(self._number)} has yet to fetch the list of keyspaces"
+                f" from another metadata node: {advice}"
+            )
+        return self.ledger.catalog
+
+    def now(self) -> int:
+        """The `ClusterTime`. Raises `Busy` for a moment, until the clocks have been compared."""
+        if self._env.clock.monotonic() < self._patient_until:
+            raise Busy("this node is comparing its clock with the other nodes: try again")
+        return self.time.now()
+
+    def knows_time(self) -> bool:
+        """Whether the clocks of a majority are known."""
+        return 2 * self.time.samples > len(self._peers()) + 1
+
+    # -------------------------------------------------------------------------------------- usage
+
+    def usage(self, keyspace_id: bytes) -> RowUsage | None:
+        """Estimate one copy of a keyspace from the reachable nodes; None until one has counted.
+
+        Local changes since the last exchange stand for those of all nodes.
+        """
+        ledger, held = self.ledger, self._partitions()
+        own = ledger.of(keyspace_id)
+        then = self._own_then.get(keyspace_id, own) if self._reports else own
+        size, rows = then if ledger.counted else (0, 0)
+        partitions = held if ledger.counted else 0
+        for report in self._reports.values():
+            theirs = report.usage.get(keyspace_id, (0, 0))
+            size, rows = size + theirs[0], rows + theirs[1]
+            partitions += report.partitions
+        if not partitions:
+            return None
+        scale, own_scale = PARTITIONS / partitions, PARTITIONS / held if held else 0
+        return RowUsage(
+            max(0, round(size * scale + (own.size - then.size) * own_scale)),
+            max(0, round(rows * scale + (own.rows - then.rows) * own_scale)),
+        )
+
+    def recounted(self) -> None:
+        """Note that the ledger's numbers were corrected, which is no growth."""
+        self._own_then = {key: self.ledger.of(key) for key in self.ledger.catalog.by_id}
+
+    def _partitions(self) -> int:
+        current = self._get_map()
+        if self._held[0] != current.epoch:
+            self._held = current.epoch, len(current.written_to(METADATA, self._number))
+        return self._held[1]
+
+    # ----------------------------------------------------------------------------------- exchange
+
+    async def run(self) -> None:
+        """Exchange with all peers until cancelled."""
+        clock = self._env.clock
+        while True:
+            while self.complete and not self.ledger.catalog:
+                self._changed = trio.Event()
+                await self._changed.wait()
+            self._patient_until = min(self._patient_until, clock.monotonic() + PATIENCE)
+            try:
+                await self._exchange()
+            except DfsError as e:
+                log.warning("cannot update the list of keyspaces, and will try again: %s", e)
+            if self.knows_time():
+                self._patient_until = -math.inf
+            waiting = not self.complete or clock.monotonic() < self._patient_until
+            await trio.sleep(RETRY_DELAY if waiting else INTERVAL)
+
+    def _peers(self) -> list[ClusterNode]:
+        nodes = self._get_map().nodes
+        return [node for node in nodes if node.metadata_addr and node.number != self._number]
+
+    async def _exchange(self) -> None:
+        peers, epoch = self._peers(), self._get_map().epoch
+        self.time.keep_only({node.number for node in peers})
+        answers: dict[int, tuple[bytes | None, _Report | None]] = {}
+
+        async def ask(node: ClusterNode) -> None:
+            asked_at = self._env.clock.monotonic()
+            try:
+                (data, time, partitions, usage), _ = await self._env.rpc.call(
+                    node.metadata_addr, "reg.keyspaces", (digest(self._encoded),),
+                    timeout=TIMEOUT, epoch=epoch,
+                )  # fmt: skip
+            except UnknownMethod:  # COMPAT(0.3): no keyspace can exist beside such a node
+                answers[node.number] = b"", None
+            except DfsError as e:
+                log.debug("%s does not share its keyspaces: %s", node.name, e)
+            else:
+                self.time.observe(node.number, time, asked_at)
+                counts = {keyspace_id: (size, rows) for keyspace_id, size, rows in usage}
+                answers[node.number] = data, _Report(partitions, counts) if partitions else None
+                if self.complete and self.knows_time():  # A dead peer must not delay the start.
+                    self._patient_until = -math.inf
+
+        self.recounted()
+        async with trio.open_nursery() as nursery:
+            for node in peers:
+                nursery.start_soon(ask, node)
+        self._reports = {node: report for node, (_, report) in answers.items() if report}
+        known = [data for data, _ in answers.values() if data is not None]
+        if known or (len(answers) == len(peers) and not self._is_damaged):
+            async with self._lock:
+                await self._adopt(*(KeyspaceCatalog.decode(data) for data in known if data))
+
+    async def _adopt(self, *others: KeyspaceCatalog) -> None:
+        """Merge, and make the result durable and complete. The caller holds the lock."""
+        merged = self.ledger.catalog
+        for other in others:
+            merged = merged.merge(other)
+        data = merged.encode() if others else self._encoded
+        if data != self._encoded or not self.complete:
+            await self._env.disk.run(self._env.disk.write_atomic, FILE, data)
+            self._use(merged)
+            self.complete = True
+
+    # ----------------------------------------------------------------------------------- handlers
+
+    async def on_exchange(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        """Handle `reg.keyspaces`."""
+        if isinstance(self._get_map, MapKeeper):  # so that `kv.define` reports a new member
+            await self._get_map.catch_up(ctx.epoch)
+        data = b"" if args[0] == digest(self._encoded) else self._encoded
+        ledger = self.ledger
+        usage = tuple((key, *ledger.of(key)) for key in ledger.catalog.by_id)
+        time = self._env.clock.time_ns() // 1000
+        partitions = self._partitions() if ledger.counted else 0
+        return (data if self.complete else None, time, partitions, usage), b""
+
+    async def on_define(
+        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        """Handle `kv.define`."""
+        given, reserved = KeyspaceCatalog.decode(args[0]), args[1]
+        async with self._lock:
+            merged = self.catalog().merge(given)
+            if (new := merged.by_id.get(reserved)) is not None:
+                for other in merged.overlapping(new.prefix):
+                    if other.id != reserved:
+                        raise AlreadyExists(f"keyspace {other.name} is in the way of {new.name}")
+                if not self._keeps_receipts():
+                    raise ConfigError("keyspaces need the newest format: run `dfs kv upgrade`")
+                if len(merged.by_id) > MAX_KEYSPACES:
+                    raise InvalidArgument(
+                        f"the cluster has its limit of {MAX_KEYSPACES} keyspaces: drop one first"
+                    )
+            await self._adopt(given)
+        if reserved:  # The creator's scan must see the plain writes that were already accepted.
+            await self._writer.write(())
+        return (self._encoded, self._get_map().epoch), b""
+
+    def on_list(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        """Handle `kv.keyspaces`."""
+        found = self.catalog().overlapping(args[0])
+        if ctx.grants is not None:
+            found = [k for k in found if any(map(k.overlaps, ctx.grants.readable_keys))]
+        listed = tuple((tuple(k), (usage := self.usage(k.id)) and tuple(usage)) for k in found)
+        return (listed, self.now() if found else self.time.now()), b""

@@ -1,0 +1,147 @@
+"""Turns a client's request for a key into a row, quorum options and a write, by the key's keyspace.
+
+A request names the keyspace for which its client has prepared it, in the option `keyspace`. If that
+is not the key's keyspace, the node refuses it with `WrongKeyspace`, which has the right one.
+Clients thus need no catalog, and no write is applied under rules that its client did not expect.
+"""
+
+import math
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from dfs.base.codec import unpack
+from dfs.base.ids import USER_SPACE
+from dfs.cluster import keyspaces
+from dfs.cluster.keyspaces import ACTIVE, CREATING, LWW, MAX_SUFFIX, STRICT, Keyspace
+from dfs.errors import Busy, InvalidArgument, RemoteProtocolError, WrongKeyspace
+from dfs.metadata.kv import ledger, versions
+from dfs.metadata.kv.datatypes import NEVER, KeyspaceWrite
+from dfs.metadata.kv.keeper import KeyspaceKeeper
+from dfs.metadata.kv.quorum import DEFAULTS, REQUEST_SIZE, QuorumOptions, defaults_with
+from dfs.metadata.kv.replica import row_of
+
+MAX_AHEAD = 3600_000_000  # us by which the clock of a last-writer-wins client may be ahead
+_OWN_OPTIONS = ("keyspace", "write")
+
+
+class KeyRoute(NamedTuple):
+    """Where a key is stored, and the options for it."""
+
+    row: bytes
+    options: QuorumOptions
+    keyspace: Keyspace | None
+
+
+class KeyRouter:
+    """The rules of one coordinator. `is_nearly_full` describes the local disk."""
+
+    def __init__(self, keeper: KeyspaceKeeper, is_nearly_full: Callable[[], bool]) -> None:
+        self._keeper = keeper
+        self._is_nearly_full = is_nearly_full
+
+    def route(self, space: int, key: bytes, given: Any) -> KeyRoute:
+        """Raises `InvalidArgument`, `WrongKeyspace`, or `Busy` if another node may succeed."""
+        row = row_of(space, key)
+        keyspace = self._keyspace(space, key, given)
+        if keyspace is None:
+            return KeyRoute(row, parse_options(given), None)
+        _require_active(keyspace)
+        suffix = key[len(keyspace.prefix) :]
+        if len(suffix) > MAX_SUFFIX:
+            raise InvalidArgument(
+                f"a key of keyspace {keyspace.name} can have {MAX_SUFFIX} bytes after the prefix,"
+                f" not {len(suffix)}"
+            )
+        row = row[:3] + bytes((ledger.SPACE,)) + keyspace.id + suffix
+        return KeyRoute(row, parse_options(given, keyspace), keyspace)
+
+    def scanned(self, space: int, prefix: bytes, given: Any) -> Keyspace | None:
+        """The keyspace that a scan covers, or None for plain keys. Raises as `route` does.
+
+        While a keyspace is being created, both scans are allowed. The creator needs the plain one.
+        """
+        found = self._keeper.catalog().find(prefix) if space == USER_SPACE else None
+        if found is not None and found.state != ACTIVE and "keyspace" not in given:
+            return None
+        keyspace = self._keyspace(space, prefix, given)
+        if keyspace is not None and keyspace.state != CREATING:
+            _require_active(keyspace)
+        return keyspace
+
+    def _keyspace(self, space: int, key: bytes, given: Any) -> Keyspace | None:
+        found = self._keeper.catalog().find(key) if space == USER_SPACE else None
+        named = given.get("keyspace") if given else None
+        if found is None:
+            if named is None:
+                return None
+            raise WrongKeyspace(f"the keyspace of {key!r:.60} was dropped")
+        if named != found.id or found.type == STRICT:
+            _require_active(found)
+            raise WrongKeyspace(
+                f"{key!r:.60} belongs to keyspace {found.name}, which needs `dfs.connect` or the"
+                " command of release 0.4 or later: upgrade this client",
+                *found,
+            )
+        return found
+
+    def write(self, keyspace: Keyspace, value: bytes | None, given: Any) -> KeyspaceWrite:
+        """Check a write, whose option `write` is (operation, time to live, the client's clock)."""
+        try:
+            operation, ttl, stamp = given["write"]
+            keyspace.require(operation)
+            operands = _operands(operation, value)
+        except (KeyError, TypeError, ValueError, RemoteProtocolError) as e:
+            raise InvalidArgument(f"malformed write to keyspace {keyspace.name}: {e!r:.80}") from e
+        now, lifetime = self._keeper.now(), keyspace.lifetime(ttl)
+        if type(stamp) is not int or (keyspace.type == LWW and stamp > now + MAX_AHEAD):
+            raise InvalidArgument(
+                "the client's clock is more than an hour ahead of the cluster, so its write would"
+                f" beat later ones in keyspace {keyspace.name}: set the clock"
+            )
+        expires = NEVER if lifetime == math.inf else now + math.ceil(lifetime * 1e6)
+        write = KeyspaceWrite(keyspace, operation, operands, now, expires, stamp)
+        if write.removes and self._is_nearly_full():
+            return write._replace(room=0)
+        if keyspace.quota and (usage := self._keeper.usage(keyspace.id)) is not None:
+            return write._replace(room=max(0, keyspace.quota - usage.size))
+        return write
+
+
+def _operands(operation: str, value: Any) -> tuple[bytes, ...]:
+    if operation == keyspaces.DELETE:
+        return ()
+    if operation == keyspaces.INCREMENT:
+        keyspaces.check_increment(amount := unpack(value))
+        return (b"%d" % amount,)
+    if operation != keyspaces.PUT:
+        keyspaces.check_members(members := unpack(value))
+        return tuple(members)
+    if len(value) > versions.MAX_VALUE:
+        raise InvalidArgument(f"a value must be at most {versions.MAX_VALUE} bytes")
+    return (value,)
+
+
+def _require_active(keyspace: Keyspace) -> None:
+    if keyspace.state != ACTIVE:
+        doing = "created" if keyspace.state == CREATING else "dropped"
+        raise Busy(
+            f"keyspace {keyspace.name} is being {doing}: try again; if that command was"
+            f" interrupted, an operator must run `dfs kv drop {keyspace.name}`"
+        )
+
+
+def parse_options(given: Any, keyspace: Keyspace | None = None) -> QuorumOptions:
+    """The quorum options of a request, with the default level of its keyspace."""
+    if not given:
+        return DEFAULTS
+    if given.__class__ is not dict:
+        raise InvalidArgument(f"options must be a map, not {given!r:.60}")
+    if keyspace is not None:
+        given = {name: value for name, value in given.items() if name not in _OWN_OPTIONS}
+        if keyspace.level and given.get("level") is None:
+            given["level"] = keyspace.level
+    if len(given) == 1:
+        request = given.get("request")
+        if request.__class__ is bytes and len(request) == REQUEST_SIZE:
+            return defaults_with(request)
+    return QuorumOptions(given) if given else DEFAULTS
