@@ -65,7 +65,8 @@ async def test_jobs_run_in_worker_processes(tmp_path, monkeypatch):
         _, second = await processes.run("jobs_for_test:sleepy", 1)
         assert second != pid
         os.kill(second, signal.SIGKILL)  # dies while idle: replaced unnoticed
-        await trio.sleep(0.1)
+        # The child has a low priority, so its exit can take long on a busy machine.
+        await trio.to_thread.run_sync(os.waitid, os.P_PID, second, os.WEXITED | os.WNOWAIT)
         assert await processes.run("jobs_for_test:add", 1, 2) == 3
         with trio.move_on_after(0.2) as scope:
             await processes.run("jobs_for_test:hang")
