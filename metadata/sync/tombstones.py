@@ -33,19 +33,30 @@ from dfs.metadata.sync.steps import Call, Item, Merge, Pause, Purge, Steps
 
 GRACE = 24 * 3600_000_000  # us
 SETTLE = OLDEST + 3600_000_000  # us: older than any message, whatever the clocks say
-PENDING = 50_000  # prepared rows that are remembered; others are prepared again later
+PENDING = 2_000_000  # prepared rows that are remembered; others are prepared again later
+MARK = 8  # bytes of a tombstone's digest by which it is remembered
 
 Doomed = tuple[bytes, bytes]  # row, digest of its tombstone
 
 
 @dataclass(slots=True)
 class PurgeBatch:
-    """Tombstones of one partition that all its replicas have."""
+    """Tombstones of one partition that all its replicas have.
+
+    Keys that expire can leave millions of tombstones a day. While a batch waits, it therefore keeps
+    only the `marks` of its rows, and the `span` in which the local store has them.
+    """
 
     partition: int
     epoch: int
     prepared: int  # us
     rows: list[Doomed] = field(default_factory=list)
+    marks: bytes = b""
+    span: tuple[bytes, bytes] = (b"", b"")  # the row before the first, and the last
+
+    def known(self) -> set[bytes]:
+        """The marks of the waiting rows."""
+        return {self.marks[at : at + MARK] for at in range(0, len(self.marks), MARK)}
 
 
 class Tombstones:
@@ -93,31 +104,33 @@ class Tombstones:
         )
 
     def _pending(self) -> int:
-        return sum(len(batch.rows) for batch in self.batches)
+        return sum(len(batch.marks) for batch in self.batches) // MARK
 
     def prepare(self, partition: int, now: int) -> Steps[int]:
         """Send a partition's old tombstones to all replicas, and return how many all have."""
-        known = {row for b in self.batches if b.partition == partition for row, _ in b.rows}
-        after, more, count = b"", True, 0
-        while more and self._pending() < PENDING:
+        known = {mark for b in self.batches if b.partition == partition for mark in b.known()}
+        after, more, count, room = b"", True, 0, PENDING - self._pending()
+        while more and count < room:
             cluster = self.get_map()
             if not self.allowed(cluster, partition):
                 return count
             rows, more = rows_of(self._view, REGISTERS, partition, after, BATCH_ITEMS)
             items: list[Item] = []
-            size = 0
+            size, before = 0, after
             for row, value in rows:
                 if size > BATCH_BYTES:
                     more = True
                     break
                 after = row
-                if row not in known and self._expired(value, now):
+                if self._expired(value, now) and _mark(row, value) not in known:
                     items.append((row, value))
                     size += len(value)
             if items:
                 batch = yield from self._confirm(cluster, partition, items, now)
-                self.batches.append(batch)
                 count += len(batch.rows)
+                batch.marks = b"".join(digest[:MARK] for _, digest in batch.rows)
+                batch.rows, batch.span = [], (before, after)
+                self.batches.append(batch)
             yield Pause(sum(len(value) for _, value in rows))
         self.prepared += count
         return count
@@ -152,8 +165,20 @@ class Tombstones:
         for batch in due:
             cluster = self.get_map()
             if cluster.epoch == batch.epoch and self.allowed(cluster, batch.partition):
+                batch.rows = self._unchanged(batch)
                 count += yield from self._purge(cluster, batch)
+                batch.rows = []
         return count
+
+    def _unchanged(self, batch: PurgeBatch) -> list[Doomed]:
+        """The rows of a waiting batch that this node still has."""
+        known, (after, last), more, found = batch.known(), batch.span, True, []
+        while more and after < last:
+            rows, more = rows_of(self._view, REGISTERS, batch.partition, after, BATCH_ITEMS)
+            for after, value in rows:
+                if (digest := value_digest(REGISTERS, after, value))[:MARK] in known:
+                    found.append((after, digest))
+        return found
 
     def _purge(self, cluster: ClusterMap, batch: PurgeBatch) -> Steps[int]:
         rows = batch.rows
@@ -208,6 +233,10 @@ class Tombstones:
                 raise InvalidArgument(str(e)) from None
             if not right:
                 raise InvalidArgument(f"row {row[:40]!r} is not in partition {partition}")
+
+
+def _mark(row: bytes, value: bytes) -> bytes:
+    return value_digest(REGISTERS, row, value)[:MARK]
 
 
 def _digests(view: OrderedRows, rows: Sequence[bytes]) -> list[bytes]:

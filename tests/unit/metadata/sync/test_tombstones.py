@@ -41,6 +41,20 @@ def purge(nodes, number, now=NOW + SETTLE, **options):
     return run(nodes, number, nodes[number].tombstones.purge(now), now, **options)
 
 
+def test_a_waiting_batch_keeps_eight_bytes_a_row_and_purges_only_those_rows():
+    nodes, _ = make()
+    p, rows = led_by(nodes, 1, 4)
+    rows.sort()
+    for row in (rows[0], rows[2], rows[3]):
+        delete(nodes, row)
+    assert prepare(nodes, 1, p) == 3
+    assert [(len(b.marks), b.rows) for b in nodes[1].tombstones.batches] == [(24, [])]
+    delete(nodes, rows[1])  # within the batch's span, but not prepared
+    nodes[1].put(rows[2], b"written again", NOW)
+    assert purge(nodes, 1) == 2
+    assert [row for row in rows if nodes[2].store.get(row)] == rows[1:3]
+
+
 def test_old_tombstones_are_purged_on_all_replicas():
     nodes, _ = make()
     p, rows = led_by(nodes, 1, 4)
