@@ -24,7 +24,7 @@ from dfs.client.kv import KV
 from dfs.client.opening import registry
 from dfs.cluster.address import is_local
 from dfs.cluster.map import ClusterMap
-from dfs.errors import AlreadyExists, DfsError, InUse, NotFound, Unreachable
+from dfs.errors import AlreadyExists, DfsError, InUse, InvalidArgument, NotFound, Unreachable
 
 _ID = 8  # bytes
 
@@ -52,12 +52,19 @@ class UserAdmin:
             return {info.volume_id for info in await volumes.list()}
 
     async def add(
-        self, name: str, volumes: dict[str, bool], *, keys: tuple[str, ...], admin: bool, until: int
+        self,
+        name: str,
+        volumes: dict[str, bool],
+        *,
+        keys: tuple[str, ...],
+        admin: bool,
+        until: int,
+        read_keys: tuple[str, ...] = (),
     ) -> bytes:
         """Add a user and return the credential file. `volumes` maps a name to write permission."""
         _key(name)
         granted = await self._volumes(volumes)
-        new = Grants(secrets.token_bytes(_ID), admin, until, granted, _prefixes(keys))
+        new = _with_keys(Grants(secrets.token_bytes(_ID), admin, until, granted), keys, read_keys)
 
         def begin(there: Grants | None) -> Grants:
             if there is not None and there.credential != new.credential:
@@ -108,20 +115,24 @@ class UserAdmin:
         await self._change(name, change)
 
     async def grant(
-        self, name: str, volumes: dict[str, bool], keys: tuple[str, ...], until: int | None = None
+        self,
+        name: str,
+        volumes: dict[str, bool],
+        keys: tuple[str, ...],
+        until: int | None = None,
+        read_keys: tuple[str, ...] = (),
     ) -> Grants:
         """Add or change grants of volumes and keys, or the expiry. Return all the user's grants."""
         _key(name)
-        granted, prefixes = await self._volumes(volumes), _prefixes(keys)
+        granted = await self._volumes(volumes)
 
         def change(there: Grants | None) -> Grants:
             old = _existing(name, there)
             # A grant of the same name and another id is for a volume that was deleted.
             others = {v: given for v, given in old.volumes.items() if given[0] not in volumes}
             return replace(
-                old,
+                _with_keys(old, keys, read_keys),
                 volumes={**others, **granted},
-                keys=tuple(dict.fromkeys((*old.keys, *prefixes))),
                 until=old.until if until is None else until,
             )
 
@@ -145,12 +156,15 @@ class UserAdmin:
             old = _existing(name, there)
             names = {granted for granted, _ in old.volumes.values()}
             missing = [volume for volume in volumes if volume not in names]
-            missing += [f"keys {key!r}" for key in keys if os.fsencode(key) not in old.keys]
+            missing += [
+                f"keys {key!r}" for key in keys if os.fsencode(key) not in old.readable_keys
+            ]
             if missing and not begun:
                 raise NotFound(f"user {name} was not granted {', '.join(missing)}")
             begun = True
             left = {v: given for v, given in old.volumes.items() if given[0] not in volumes}
-            return replace(old, volumes=left, keys=tuple(k for k in old.keys if k not in gone))
+            writable, readable = _without(old.keys, gone), _without(old.read_keys, gone)
+            return replace(old, volumes=left, keys=writable, read_keys=readable)
 
         await self._change(name, change)
 
@@ -229,6 +243,27 @@ def _key(name: str) -> bytes:
 
 def _prefixes(keys: tuple[str, ...]) -> tuple[bytes, ...]:
     return tuple(map(os.fsencode, keys))
+
+
+def _without(prefixes: tuple[bytes, ...], gone: tuple[bytes, ...]) -> tuple[bytes, ...]:
+    return tuple(prefix for prefix in dict.fromkeys(prefixes) if prefix not in gone)
+
+
+def _with_keys(old: Grants, keys: tuple[str, ...], read_keys: tuple[str, ...]) -> Grants:
+    """Grant prefixes, each in place of an earlier grant of the other kind."""
+    writable, readable = _prefixes(keys), _prefixes(read_keys)
+    new = replace(
+        old,
+        keys=_without((*old.keys, *writable), readable),
+        read_keys=_without((*old.read_keys, *readable), writable),
+    )
+    for text, prefix in zip(read_keys, readable, strict=True):
+        if prefix.startswith(new.keys + writable):
+            raise InvalidArgument(
+                f"keys {text!r} cannot be read-only, because a --keys grant covers them: revoke"
+                " that grant first"
+            )
+    return new
 
 
 def _merge_siblings(values: tuple[bytes, ...]) -> Grants | None:

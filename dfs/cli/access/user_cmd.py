@@ -62,6 +62,12 @@ _KEYS = click.option(
     metavar="PREFIX",
     help="A key prefix in the key-value store (`dfs kv`). May be repeated.",
 )
+_READ_KEYS = click.option(
+    "--read-keys",
+    multiple=True,
+    metavar="PREFIX",
+    help="A key prefix that the user may read but not write. May be repeated.",
+)
 _FILE = click.option(
     "-o",
     "--output",
@@ -126,6 +132,7 @@ def _modes(grants: "Grants", ids: Container[bytes]) -> dict[str, str]:
 def _line(name: str, grants: "Grants", deleted: set[bytes]) -> str:
     parts = [f"{v}:{mode}" for v, mode in _modes(grants, grants.volumes.keys() - deleted).items()]
     parts += [f"keys {key.decode(errors='replace')}*" for key in grants.keys]
+    parts += [f"read-keys {key.decode(errors='replace')}*" for key in grants.read_keys]
     parts = ["everything"] if grants.admin else parts or ["nothing"]
     until = ""
     if grants.until:
@@ -150,6 +157,7 @@ def _line(name: str, grants: "Grants", deleted: set[bytes]) -> str:
     shell_complete=volume_grants,
 )
 @_KEYS
+@_READ_KEYS
 @click.option("--admin", is_flag=True, help="Grant full access, like that of the operator.")
 @click.option(
     "--expires",
@@ -163,6 +171,7 @@ def add(
     cluster_path: str | None,
     volumes: dict[str, bool],
     keys: tuple[str, ...],
+    read_keys: tuple[str, ...],
     admin: bool,
     expires: float | None,
     output: Path | None,
@@ -184,14 +193,16 @@ def add(
     check_name(name)
     _check_writable(path)
     until = _expiry(expires)
-    made = _admin(cluster_path, "add", name, volumes, keys=keys, admin=admin, until=until)
+    made = _admin(
+        cluster_path, "add", name, volumes, keys=keys, read_keys=read_keys, admin=admin, until=until
+    )
     _write(path, made)
     for volume, writes in volumes.items():
         option = "" if writes else "--read-only "
         click.echo(f"on any machine: dfs --cluster {path.name} mount {option}{volume} DIR")
         break
     else:
-        if not keys and not admin:
+        if not (keys or read_keys or admin):
             click.echo(
                 f"nothing is granted yet: grant a volume with `dfs user grant {name} VOLUME:rw`"
             )
@@ -226,6 +237,7 @@ def _as_json(name: str, grants: "Grants", deleted: set[bytes]) -> dict[str, Any]
         "volumes": _modes(grants, grants.volumes.keys() - deleted),
         "deleted_volumes": _modes(grants, deleted),
         "keys": [key.decode(errors="replace") for key in grants.keys],
+        "read_keys": [key.decode(errors="replace") for key in grants.read_keys],
     }
 
 
@@ -233,6 +245,7 @@ def _as_json(name: str, grants: "Grants", deleted: set[bytes]) -> dict[str, Any]
 @cluster_option
 @json_result
 @_KEYS
+@_READ_KEYS
 @click.option(
     "--expires",
     type=duration,
@@ -250,6 +263,7 @@ def _as_json(name: str, grants: "Grants", deleted: set[bytes]) -> dict[str, Any]
 def grant(
     cluster_path: str | None,
     keys: tuple[str, ...],
+    read_keys: tuple[str, ...],
     expires: float | None,
     name: str,
     volumes: dict[str, bool],
@@ -264,12 +278,13 @@ def grant(
       dfs user grant alice music:rw
       dfs user grant alice --expires 30d
     """
-    if not volumes and not keys and expires is None:
+    if not (volumes or keys or read_keys) and expires is None:
         raise click.UsageError(
-            "nothing to grant: give VOLUME:ro, VOLUME:rw, --keys PREFIX or --expires TIME"
+            "nothing to grant: give VOLUME:ro, VOLUME:rw, --keys PREFIX, --read-keys PREFIX or"
+            " --expires TIME"
         )
     until = None if expires is None else _expiry(expires)
-    grants = _admin(cluster_path, "grant", name, volumes, keys, until)
+    grants = _admin(cluster_path, "grant", name, volumes, keys, until, read_keys)
     deleted = _deleted(cluster_path, grants)
     click.echo(_line(name, grants, deleted))
     return _as_json(name, grants, deleted)
@@ -288,7 +303,7 @@ def revoke(
 
     Without VOLUME or --keys, the command revokes everything and deletes the user. A revocation
     takes effect within 10 seconds, also on existing mounts, wherever a majority of the metadata
-    nodes is reachable.
+    nodes is reachable. --keys also revokes a grant of --read-keys.
 
     \b
     Examples:

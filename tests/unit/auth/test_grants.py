@@ -69,7 +69,7 @@ def test_a_user_without_grants_cannot_learn_about_other_users():
     }
     assert free == {
         "ping", "map.get", "node.status", "node.space", "node.survey", "gc.wanted",
-        "auth.volumes", "auth.ticket",
+        "auth.volumes", "auth.ticket", "kv.keyspaces",  # These answer by the grants.
         "blob.get", "chunk.door", "chunk.get", "chunk.report",
     }  # fmt: skip
     status = {"disk_room": 1, "volumes": ((READ, 1, 1),), "errors": (("table of volume x", 1),)}
@@ -96,3 +96,14 @@ def test_concurrent_records_grant_only_their_intersection():
 def test_a_malformed_record_grants_nothing(data):
     with pytest.raises(Corrupt):
         Grants.decode(data)
+
+
+def test_a_read_only_grant_allows_no_write_and_wins_over_a_concurrent_wider_one():
+    reader = Grants(b"k1", read_keys=(b"alice/",))
+    assert Grants.decode(reader.encode()) == reader
+    for grants in (reader, merge_siblings((ALICE.encode(), reader.encode()))):
+        assert may(grants, "kv.get", USER_SPACE, b"alice/k", {})
+        assert may(grants, "kv.scan", USER_SPACE, b"alice/", b"", 1, {})
+        assert not may(grants, "kv.scan", USER_SPACE, b"", b"", 1, {})
+        assert "read-only" in grants.refuses("kv.put", (USER_SPACE, b"alice/k", None, b"", {}))
+        assert not may(grants, "kv.define", b"", b"")

@@ -122,3 +122,15 @@ def test_a_user_with_two_concurrent_credentials_can_be_repaired(cluster):
     run("add", "alice", "-o", "other", fails=AlreadyExists)
     run("rotate", "alice")
     assert record(cluster).credential not in (good, b"another!")
+
+
+@pytest.mark.full
+def test_a_prefix_is_granted_either_for_writing_or_for_reading(cluster):
+    run("add", "alice", "--keys", "a/", "--read-keys", "b/")
+    assert run("grant", "alice", "--read-keys", "a/") == "alice  read-keys b/* read-keys a/*\n"
+    assert run("grant", "alice", "--keys", "b/") == "alice  keys b/* read-keys a/*\n"
+    assert "cannot be read-only" in run(
+        "grant", "alice", "--read-keys", "b/c", fails=InvalidArgument
+    )
+    run("revoke", "alice", "--keys", "a/")
+    assert record(cluster).readable_keys == (b"b/",)
