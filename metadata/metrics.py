@@ -3,7 +3,7 @@
 The values come from each part's `statistics()`. A part that is not running has no metrics.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from dfs.cluster.map import METADATA, ROLES, ClusterMap
@@ -197,3 +197,15 @@ def measure(
     page.table(INTENTS, intents or {})
     page.table(KV, kv or {})
     page.table(COLLECTOR, collector or {})
+
+
+def measure_keyspaces(page: MetricsPage, keyspaces: Iterable[Mapping[str, Any]]) -> None:
+    """This node's estimate of the usage of each keyspace that is not strict."""
+    for row in keyspaces:
+        if "bytes" in row:
+            text = "Bytes that count towards a keyspace's quota, as this node estimates them"
+            page.gauge("keyspace_bytes", text, row["bytes"], keyspace=row["name"])
+            text = "Keys and tombstones of a keyspace, as this node estimates them"
+            page.gauge("keyspace_entries", text, row["entries"], keyspace=row["name"])
+            text = "Quota of a keyspace; 0 if unlimited"
+            page.gauge("keyspace_quota_bytes", text, row["quota"], keyspace=row["name"])

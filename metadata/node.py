@@ -42,7 +42,7 @@ from dfs.metadata.maps.boot import BootGuard
 from dfs.metadata.maps.membership import NodeMembership
 from dfs.metadata.maps.recovery import ForcedRecoverySteps
 from dfs.metadata.maps.redundancy import Redundancy
-from dfs.metadata.metrics import measure
+from dfs.metadata.metrics import measure, measure_keyspaces
 from dfs.metadata.presence import MetadataPresence
 from dfs.metadata.readiness import MetadataReadiness
 from dfs.metadata.recode_host import RecodeHost
@@ -374,6 +374,7 @@ class MetadataNode:
             collector=self.collector.statistics(),
             waits=len(self._redundancy().get("waits", ())),
         )
+        measure_keyspaces(page, self.kv.keyspaces.statistics())
         self.geo.measure(page)
         if self.presence is not None:
             measure_members(page, self._get_map(), self.presence.gossip.status)
@@ -491,6 +492,7 @@ class MetadataNode:
             "limits": self._limits(statistics),
             "store": statistics,
             "kv": self.kv.statistics(),
+            "keyspaces": self.kv.keyspaces.statistics(),
             "sync": self.sync.statistics(),
             "life": self.life.status() if self.life is not None else {},
             "redundancy": self._redundancy(),

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from dfs.errors import Forbidden, FsError, UnknownMethod
 from dfs.monitor.advice import advise
 from dfs.monitor.codes import CODES
+from dfs.monitor.keyspace_checks import check_keyspaces
 from dfs.monitor.limit_checks import check_limits
 from dfs.monitor.mutes import ALL
 from dfs.monitor.node_checks import check_nodes
@@ -31,6 +32,7 @@ _MOVEMENTS = {  # by the name of a daemon's backlog
 def evaluate(seen: ClusterObservation) -> list[Check]:
     """Return the raised checks in the order of `CODES`, which has the most severe first."""
     findings = [*check_nodes(seen), *check_volumes(seen), *check_limits(seen)]
+    findings += check_keyspaces(seen)
     findings += _failed_reads(seen, {code for code, _, _ in findings})
     texts: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     for code, subject, text in dict.fromkeys(findings):

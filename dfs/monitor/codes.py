@@ -164,8 +164,9 @@ _TYPES = (
         "DISK_NEAR_FULL",
         WARNING,
         "A disk is nearly full",
-        "By default, this begins at 85 %. From 90 % on, the disk accepts no data from other nodes.",
-        "Delete data or add capacity.",
+        "By default, this begins at 85 %, and a metadata node then refuses the key-value writes of"
+        " users. From 90 % on, the disk accepts no data from other nodes.",
+        "Delete data or add capacity. On a metadata node, `dfs kv list` shows what keys take.",
         "operations.md#disk-space",
     ),
     CheckType(
@@ -349,6 +350,24 @@ _TYPES = (
         " left. Writes that do not fit fail with EDQUOT.",
         "Delete files, or raise the quota with `dfs volume set`.",
         "volumes.md",
+    ),
+    CheckType(
+        "KEYSPACE_FULL",
+        WARNING,
+        "A keyspace is close to its quota, or has reached it",
+        "A keyspace uses 90 % of its quota. Writes that do not fit fail with `QuotaExceeded`. A"
+        " strict keyspace raises the checks of its volume instead.",
+        "Delete keys, or raise the quota with `dfs kv set`.",
+        "kv.md#quotas",
+    ),
+    CheckType(
+        "KEYSPACE_UNUSABLE",
+        WARNING,
+        "A keyspace refuses all requests",
+        "`dfs kv create` or `dfs kv drop` is running or was interrupted, or the volume of a strict"
+        " keyspace was deleted.",
+        "Restore the missing volume, or run `dfs kv drop`.",
+        "kv.md#managing-keyspaces",
     ),
     CheckType(
         "QUOTA_NEAR",

@@ -8,14 +8,13 @@ A cluster without keyspaces exchanges nothing, since a creation reaches every no
 """
 
 import logging
-import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import trio
 
 from dfs.base.hashing import PARTITIONS, digest
-from dfs.cluster.keyspaces import MAX_KEYSPACES, KeyspaceCatalog
+from dfs.cluster.keyspaces import MAX_KEYSPACES, STATE_NAMES, STRICT, KeyspaceCatalog
 from dfs.cluster.map import METADATA, ClusterMap, ClusterNode
 from dfs.env import Env, Reply, RequestContext
 from dfs.errors import (
@@ -39,7 +38,6 @@ FILE = "keyspaces"
 INTERVAL = 2.0  # seconds between exchanges
 RETRY_DELAY = 0.2  # seconds, while the node cannot serve keys
 TIMEOUT = 2.0  # seconds for a peer's reply
-PATIENCE = 3.0  # seconds for which keyspaces wait for the clocks of a majority
 
 
 class _Report(NamedTuple):
@@ -72,7 +70,6 @@ class KeyspaceKeeper:
         self._encoded = self.ledger.catalog.encode()
         self._lock = trio.Lock()
         self._changed = trio.Event()
-        self._patient_until = -math.inf
         self._reports: dict[int, _Report] = {}  # of the peers that answered the last exchange
         self._own_then: dict[bytes, RowUsage] = {}  # the local usage at that exchange
         self._held = (0, 0)  # a map epoch, and the number of local partitions in it
@@ -102,8 +99,6 @@ class KeyspaceKeeper:
             file.close()
 
     def _use(self, catalog: KeyspaceCatalog) -> None:
-        if not self.ledger.catalog:
-            self._patient_until = math.inf
         self.ledger.catalog, self._encoded = catalog, catalog.encode()
         self._changed.set()
 
@@ -121,14 +116,17 @@ class KeyspaceKeeper:
         return self.ledger.catalog
 
     def now(self) -> int:
-        """The `ClusterTime`. Raises `Busy` for a moment, until the clocks have been compared."""
-        if self._env.clock.monotonic() < self._patient_until:
-            raise Busy("this node is comparing its clock with the other nodes: try again")
+        """The `ClusterTime`. Raises `Busy` until it is known, because a wrong one loses data."""
+        if not self.time.is_known():
+            raise Busy(
+                f"{self._get_map().name_of(self._number)} is comparing its clock with the other"
+                " nodes: try again; if this lasts, start all metadata nodes and set their clocks"
+            )
         return self.time.now()
 
     def knows_time(self) -> bool:
-        """Whether the clocks of a majority are known."""
-        return 2 * self.time.samples > len(self._peers()) + 1
+        """See `ClusterTime.is_known`."""
+        return self.time.is_known()
 
     # -------------------------------------------------------------------------------------- usage
 
@@ -154,6 +152,16 @@ class KeyspaceKeeper:
             max(0, round(rows * scale + (own.rows - then.rows) * own_scale)),
         )
 
+    def statistics(self) -> tuple[dict[str, Any], ...]:
+        """The keyspaces for `node.status`. A strict one has the usage and quota of its volume."""
+        found = []
+        for keyspace in self.ledger.catalog.overlapping(b""):
+            usage = None if keyspace.type == STRICT else self.usage(keyspace.id)
+            row = {"name": keyspace.name, "state": STATE_NAMES[keyspace.state]}
+            sizes = {"bytes": usage.size, "entries": usage.rows} if usage is not None else {}
+            found.append({**row, **sizes, "quota": keyspace.quota, "volume": keyspace.volume})
+        return tuple(found)
+
     def recounted(self) -> None:
         """Note that the ledger's numbers were corrected, which is no growth."""
         self._own_then = {key: self.ledger.of(key) for key in self.ledger.catalog.by_id}
@@ -168,19 +176,16 @@ class KeyspaceKeeper:
 
     async def run(self) -> None:
         """Exchange with all peers until cancelled."""
-        clock = self._env.clock
         while True:
             while self.complete and not self.ledger.catalog:
+                self.time = ClusterTime(self._env.clock)  # Samples would grow stale meanwhile.
                 self._changed = trio.Event()
                 await self._changed.wait()
-            self._patient_until = min(self._patient_until, clock.monotonic() + PATIENCE)
             try:
                 await self._exchange()
             except DfsError as e:
                 log.warning("cannot update the list of keyspaces, and will try again: %s", e)
-            if self.knows_time():
-                self._patient_until = -math.inf
-            waiting = not self.complete or clock.monotonic() < self._patient_until
+            waiting = not self.complete or not self.knows_time()
             await trio.sleep(RETRY_DELAY if waiting else INTERVAL)
 
     def _peers(self) -> list[ClusterNode]:
@@ -207,8 +212,6 @@ class KeyspaceKeeper:
                 self.time.observe(node.number, time, asked_at)
                 counts = {keyspace_id: (size, rows) for keyspace_id, size, rows in usage}
                 answers[node.number] = data, _Report(partitions, counts) if partitions else None
-                if self.complete and self.knows_time():  # A dead peer must not delay the start.
-                    self._patient_until = -math.inf
 
         self.recounted()
         async with trio.open_nursery() as nursery:

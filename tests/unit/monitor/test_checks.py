@@ -37,6 +37,10 @@ HEALTHY = {
 }  # fmt: skip
 
 
+def keyspace(**fields):
+    return {"keyspaces": ({"name": "k/", "state": "active", "quota": 1000, "volume": ""} | fields,)}
+
+
 def observe(node_map=MAP, status=None, volume=None, **changes):
     """`m2` and `c2` are the daemons of node2. The other arguments are fields of the observation."""
     answers = {}
@@ -147,6 +151,12 @@ CASES = [
     ("SETTING_INVALID v", {"volume": {"invalid_settings": ["history is 7"]}}),
     ("QUOTA_NEAR v", {"volume": {"quota_inodes": 100, "inodes": 90}}),
     ("QUOTA_REACHED v", {"volume": {"quota_bytes": 10 << 20, "bytes": 19 << 19}}),
+    ("", {"m1": keyspace(bytes=899)}),
+    ("", {"m1": keyspace(bytes=5000, quota=0), "m2": keyspace(state="creating")}),
+    ("KEYSPACE_FULL k/", {"m1": keyspace(bytes=10), "m2": keyspace(bytes=900)}),
+    ("KEYSPACE_UNUSABLE k/", {"m1": keyspace(state="dropping")}),
+    ("KEYSPACE_UNUSABLE k/", {"m1": keyspace(volume="deleted")}),
+    ("", {"m1": keyspace(volume="v")}),
     ("CLIENT_OLD v", {"m1": {"old_clients": (("fuse", "10.0.0.1", (b"\0",)),)}}),
     ("", {"m1": {"old_clients": (("node2/metadata", "10.0.0.1", (b"\0",)),)}}),
     ("LIMIT_NEAR v", {"volume": {"snapshots": 8000}}),
