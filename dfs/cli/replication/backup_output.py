@@ -13,7 +13,7 @@ from dfs.cli.display.tables import table_lines
 
 if TYPE_CHECKING:
     from dfs.admin.backups.catalog import StoredBackup
-    from dfs.admin.backups.cluster.restoring import ClusterRestoreReport
+    from dfs.admin.backups.cluster.report import ClusterRestoreReport
     from dfs.admin.backups.inspection import BackupVerdict
     from dfs.admin.backups.job import RunOutcome
     from dfs.admin.backups.policies import BackupPolicy, PolicyStatus

@@ -69,7 +69,9 @@ async def write_saved(store: KeyStore, saved: SavedEntry, *, replace: bool) -> s
     missing = {value: ttl for value, ttl in wanted.items() if value not in present.values}
     if not extra and not missing:
         return UNCHANGED
-    if extra and not replace:
+    # An interrupted attempt has written the oldest siblings. Any other choice is a program's.
+    begun = present.type == SET or {*present.values} == {*[*wanted][: len(present.values)]}
+    if not replace and (extra or not begun):
         return KEPT
     if present.type == COUNTER:
         ((value, ttl),) = wanted.items()

@@ -74,6 +74,7 @@ class WholeClusterMachine:
                 blobs = BlobClient(endpoint, world.get_map, world.clock)
                 folder = world.wrap_folder(inline_builder(blobs))
                 service = MetadataNode(env, self.number, world.get_map, builder=folder, ring=RING)
+                service.serves_keyspaces = world.has_keyspaces
             else:
                 options = ChunkStoreOptions(
                     segment_size=SEGMENT_SIZE, reserve=0, hint_every=1 << 16
@@ -127,6 +128,7 @@ class WholeCluster:
         self.chunk_node: type[ChunkNode] = ChunkNode
         self.chunk_client: type[ChunkClient] = ChunkClient
         self.wrap_folder: Callable[[TreeBuilder], TreeBuilder] = lambda folder: folder
+        self.has_keyspaces = False  # Their background work would change other schedules.
         self.damaged = 0  # number of the machine whose files were damaged, 0 = none
         self.machines = [WholeClusterMachine(self, i) for i in range(1, machines + 1)]
 
@@ -197,6 +199,7 @@ async def make_whole_cluster(
     machines: int = 3,
     schemes: Sequence[Scheme] = (),
     network_class: type[SimNetwork] = SimNetwork,
+    keyspaces: bool = False,
     **network_options: Any,
 ) -> AsyncIterator[WholeCluster]:
     """Start a cluster that runs until the block ends."""
@@ -207,6 +210,11 @@ async def make_whole_cluster(
         world = WholeCluster(random, network, nursery, machines)
         for scheme in schemes:
             world.map = world.map.with_scheme(scheme)
+        world.has_keyspaces = keyspaces
         await world.start()
+        if keyspaces:
+            await network.endpoint("operator").call(
+                world.map.address(METADATA, 1), "kv.upgrade", timeout=30
+            )
         yield world
         nursery.cancel_scope.cancel()

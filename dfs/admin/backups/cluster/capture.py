@@ -1,11 +1,10 @@
 """Decides what a backup of the cluster contains, and reads those records from the cluster."""
 
 from collections.abc import Callable
-from contextlib import aclosing
 
 from dfs.admin.access_keys import AccessKeyStore
 from dfs.admin.backups import documents
-from dfs.admin.backups.cluster import records
+from dfs.admin.backups.cluster import key_data, records
 from dfs.admin.backups.locking import locked
 from dfs.admin.backups.policies import POLICY, BackupPolicy, PolicyTable
 from dfs.admin.backups.restoring import SUFFIX
@@ -55,9 +54,7 @@ async def capture(
     for info in filter(is_covered, await volumes.list()):
         params = {key: value for key, value in info.params.items() if key not in _OMITTED}
         await out.add(records.VOLUME, info.volume_id, info.name.encode(), pack(params))
-    async with aclosing(KV(cluster, timeout=timeout).scan()) as entries:
-        async for entry in entries:
-            await out.add(records.KV_DATA, entry.key, *entry.values)
+    await key_data.capture(cluster, timeout, out)
     if value := (await KV(cluster, space=CLUSTER_SPACE, timeout=timeout).get(settings.KEY)).value:
         await out.add(records.SETTINGS, b"", value)
     for status in await PolicyTable(cluster, timeout=timeout).all():

@@ -6,6 +6,8 @@ The body is the `dfs.base.codec` tuple (backup ID, part number, is last part, re
 
     origin       the cluster's origin ID    no value
     data         a key of the KV store      its siblings, newest first
+    keyspace     its prefix                 the codec tuple of its `Keyspace`
+    typed        a key of a keyspace        its type, the codec tuple of its expiries, its values
     volume       the volume's ID            its name, and a codec map of registry parameters
     settings     empty                      the encoded `ClusterSettings`
     policy       the policy's name          the document of the `BackupPolicy`
@@ -31,7 +33,9 @@ PART_SIZE = 4 << 20  # a part ends with the first record after this many bytes
 _OVERHEAD = 200  # bytes of memory for a record, apart from its key and values
 ORIGIN, KV_DATA, VOLUME, SETTINGS = "origin", "data", "volume", "settings"
 POLICY, USER, ACCESS_KEY = "policy", "user", "access-key"
-KINDS = (ORIGIN, KV_DATA, VOLUME, SETTINGS, POLICY, USER, ACCESS_KEY)
+KEYSPACE, TYPED_DATA = "keyspace", "typed"
+KINDS = (ORIGIN, KV_DATA, KEYSPACE, TYPED_DATA, VOLUME, SETTINGS, POLICY, USER, ACCESS_KEY)
+DATA_KINDS = (KV_DATA, TYPED_DATA)
 
 RecordIndex = dict[str, dict[bytes, tuple[bytes, ...]]]  # kind -> key -> values
 
@@ -125,7 +129,7 @@ async def read_index(
     index: RecordIndex = {kind: {} for kind in KINDS}
     async for records in RecordReader(store, backup, identities):
         for kind, key, values in records:
-            if kind != KV_DATA:
+            if kind not in DATA_KINDS:
                 index[kind][key] = values
     if len(index[ORIGIN]) != 1:
         raise Corrupt(f"backup {backup.name} is damaged: it does not name its cluster")

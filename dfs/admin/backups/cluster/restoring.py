@@ -2,9 +2,7 @@
 
 import contextlib
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
-
-import trio
+from dataclasses import replace
 
 from dfs.admin import restore_marks
 from dfs.admin.access_keys import AccessKeyStore
@@ -14,7 +12,9 @@ from dfs.admin.backups.catalog import IncludedVolume, StoredBackup
 from dfs.admin.backups.cluster import records
 from dfs.admin.backups.cluster.capture import origin_id
 from dfs.admin.backups.cluster.folders import volume_chain
-from dfs.admin.backups.cluster.records import ClusterRecord, RecordIndex, RecordReader, read_index
+from dfs.admin.backups.cluster.key_data import KeyDataRestore
+from dfs.admin.backups.cluster.records import RecordIndex, RecordReader, read_index
+from dfs.admin.backups.cluster.report import ClusterRestoreReport
 from dfs.admin.backups.contents import SILENT, ByteProgress
 from dfs.admin.backups.job import BEHIND, describe_error
 from dfs.admin.backups.locking import locked
@@ -30,27 +30,13 @@ from dfs.client import links
 from dfs.client.backup.following import ReceiveRecord
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.backup.target import MakeChunks
-from dfs.client.kv import BLIND, KV
+from dfs.client.keys.store import open_store
+from dfs.client.kv import KV
 from dfs.client.registry import Registry, VolumeInfo
 from dfs.client.states import CLUSTER_BACKUP
 from dfs.cluster import settings
-from dfs.errors import AlreadyExists, Corrupt, DfsError, TooManySiblings, WrongCluster
+from dfs.errors import AlreadyExists, Corrupt, DfsError, WrongCluster
 from dfs.volume.lineage import VolumeLineage
-
-KV_WRITERS = 32
-
-
-@dataclass(slots=True)
-class ClusterRestoreReport:
-    """What this restore and its earlier attempts have achieved."""
-
-    volumes: list[str] = field(default_factory=list)
-    users: list[str] = field(default_factory=list)
-    access_keys: list[str] = field(default_factory=list)
-    policies: list[str] = field(default_factory=list)
-    keys_written: int = 0  # to the KV store, by this attempt
-    warnings: list[str] = field(default_factory=list)
-    errors: list[str] = field(default_factory=list)  # each names something that is not restored
 
 
 class ClusterRestore:
@@ -203,55 +189,9 @@ class ClusterRestore:
             )
 
     async def _restore_data(self, backup: StoredBackup, index: RecordIndex) -> None:
-        """Restore each part once, so that keys that programs have deleted since stay deleted."""
-        (origin,) = index[records.ORIGIN]
-        whole = f"data/{origin.hex()}".encode()
-        if await restore_marks.is_done(self._kv, whole):
-            if not await restore_marks.is_done(self._kv, whole + f"/{backup.id}/1".encode()):
-                self._report.warnings.append(
-                    "the key-value data is left as another backup restored it: use a new cluster"
-                    " to get that of this backup"
-                )
-            return
-        data, errors = KV(self._cluster, timeout=self._timeout), len(self._report.errors)
-        different = 0
-
-        async def write(queue: Iterator[ClusterRecord]) -> None:
-            nonlocal different
-            for _, key, values in queue:
-                if not await self._restore_key(data, key, values):
-                    different += 1
-
-        reader = RecordReader(self._store, backup, self._identities)
-        async for part in reader:
-            mark = whole + f"/{backup.id}/{reader.number}".encode()
-            if not await restore_marks.is_done(self._kv, mark):
-                queue = (record for record in part if record.kind == records.KV_DATA)
-                before = len(self._report.errors)
-                async with trio.open_nursery() as nursery:
-                    for _ in range(KV_WRITERS):
-                        nursery.start_soon(write, queue)
-                if len(self._report.errors) == before:
-                    await restore_marks.mark_done(self._kv, mark)
-        if different:
-            self._report.warnings.append(
-                f"the key-value store keeps its own values of {count(different, 'key')}"
-            )
-        if len(self._report.errors) == errors:
-            await restore_marks.mark_done(self._kv, whole)
-
-    async def _restore_key(self, data: KV, key: bytes, values: tuple[bytes, ...]) -> bool:
-        """Write the missing siblings, oldest first. Return False if the key has other values."""
-        present, ordered = (await data.get(key)).values, values[::-1]
-        if set(present) != set(ordered[: len(present)]):
-            return False
-        try:
-            for value in ordered[len(present) :]:
-                await data.put(key, value, context=BLIND)
-        except TooManySiblings as e:  # Merged replicas can have more than a client may write.
-            self._report.errors.append(f"key {key!r:.100}: {e}")
-        self._report.keys_written += len(present) < len(values)
-        return True
+        async with open_store(self._cluster, timeout=self._timeout) as data:
+            restore = KeyDataRestore(data, self._kv, index, self._report)
+            await restore.run(backup, RecordReader(self._store, backup, self._identities))
 
     async def _restore_settings(self, index: RecordIndex) -> None:
         for values in index[records.SETTINGS].values():

@@ -1,6 +1,7 @@
 """Backups of a simulated cluster, and their restore on a second one with the same cluster ID."""
 
 import contextlib
+import math
 from collections import defaultdict
 from dataclasses import replace
 from functools import partial
@@ -26,9 +27,11 @@ from dfs.admin.backups.runner import BackupRunner
 from dfs.admin.users import UserAdmin
 from dfs.auth.grants import Grants
 from dfs.base.ids import CLUSTER_SPACE, ROOT_INO
+from dfs.client.keys.store import open_store
 from dfs.client.kv import BLIND, KV
 from dfs.client.snapshots import clone_volume, list_snapshots, mark_now
 from dfs.cluster import settings
+from dfs.cluster.keyspaces import TYPES
 from dfs.csi.claims import persistent_volumes
 from dfs.csi.volumes import find, lasting_snapshots
 from dfs.errors import Corrupt, DiskFull, Forbidden, NotFound, VolumeNotFound, WrongCluster
@@ -133,8 +136,9 @@ class Operator:
 
 
 @contextlib.asynccontextmanager
-async def cluster(target, seed, *names):
-    async with make_whole_cluster(Random(seed)) as world, registry(world) as volumes:
+async def cluster(target, seed, *names, keyspaces=False):
+    made = make_whole_cluster(Random(seed), keyspaces=keyspaces)
+    async with made as world, registry(world) as volumes:
         for name in names:
             await volumes.create(name)
         yield Operator(world, volumes, target)
@@ -176,6 +180,41 @@ async def test_a_new_cluster_gets_everything_and_leaves_the_old_backups_alone(ta
 
         assert ["dfs backup adopt" in run.error for run in await new.runner.run()] == [True, True]
         assert {name: store.objects for name, store in target.stores.items()} == stored
+
+
+@full
+async def test_keyspaces_are_restored_with_their_types_expiries_and_quotas(target):
+    async with cluster(target, 1, keyspaces=True) as old, open_store(old.volumes.cluster) as keys:
+        await old.add_policy()
+        for kind in TYPES:
+            await keys.create_keyspace(f"{kind}/".encode(), kind, ttl=9000)
+        await keys.put(b"siblings/k", b"old")
+        await keys.put(b"siblings/k", b"new", context=BLIND, ttl=math.inf)
+        await keys.put(b"lww/k", bytes(5000))
+        await keys.increment(b"counter/k", -7)
+        await keys.add(b"set/k", b"a", b"b")
+        version = (await keys.put(b"strict/k", b"v")).version
+        await keys.change_keyspace(b"lww/", quota=100)  # less than it holds
+        saved = {entry.key: entry async for entry in keys.scan()}
+        await keys.add(b"set/gone", b"x", ttl=60)
+        assert (await old.back_up()).result == "cluster"
+        defined = [keyspace[3:] for keyspace in await keys.find_keyspaces()]
+    await trio.sleep(60)
+    async with cluster(target, 2, keyspaces=True) as new, open_store(new.volumes.cluster) as keys:
+        await keys.put(b"set/plain", b"is in the way")
+        assert "keyspace set/" in (await new.restore()).errors[0]
+        await keys.delete(b"set/plain")
+        await keys.drop_keyspace(b"counter/")
+        del saved[b"counter/k"], defined[0]
+        report = await new.restore()
+        assert (report.errors, report.warnings) == ([], [])
+        assert [keyspace[3:] for keyspace in await keys.find_keyspaces()] == defined
+        restored = {entry.key: entry async for entry in keys.scan()}
+        assert restored.keys() == saved.keys()
+        for key, entry in saved.items():
+            assert (restored[key].type, restored[key].values) == (entry.type, entry.values)
+            assert restored[key].expires == pytest.approx(entry.expires, abs=1)
+        await keys.put(b"strict/k", b"w", if_version=version)
 
 
 @full

@@ -1,0 +1,139 @@
+"""The users' keys and keyspaces in a backup of the cluster.
+
+The keys of a strict keyspace are not among these records, because its volume has its own backup.
+"""
+
+from contextlib import aclosing
+
+from dfs.admin import restore_marks
+from dfs.admin.backups.catalog import StoredBackup
+from dfs.admin.backups.cluster import records
+from dfs.admin.backups.cluster.records import ClusterRecord, RecordIndex, RecordReader, RecordWriter
+from dfs.admin.backups.cluster.report import ClusterRestoreReport
+from dfs.base.codec import pack, unpack
+from dfs.base.formatting import count
+from dfs.client.connect import Cluster
+from dfs.client.keys.bulk import in_parallel
+from dfs.client.keys.copying import KEPT, WRITTEN, SavedEntry, write_saved
+from dfs.client.keys.definitions import KeyspaceAdmin
+from dfs.client.keys.store import KeyStore, open_store
+from dfs.client.kv import KV
+from dfs.cluster.keyspaces import ACTIVE, STRICT, Keyspace
+from dfs.errors import AlreadyExists, InvalidArgument, TooManySiblings
+
+
+async def capture(cluster: Cluster, timeout: float, out: RecordWriter) -> None:
+    """Write the records of all plain keys, and of each keyspace with its keys."""
+    async with aclosing(KV(cluster, timeout=timeout).scan()) as entries:
+        async for entry in entries:
+            await out.add(records.KV_DATA, entry.key, *entry.values)
+    async with open_store(cluster, timeout=timeout) as store:
+        for keyspace in await store.find_keyspaces():
+            if keyspace.state == ACTIVE:
+                await out.add(records.KEYSPACE, keyspace.prefix, pack(tuple(keyspace)))
+                if keyspace.type != STRICT:
+                    await _capture_keys(store, keyspace, out)
+
+
+async def _capture_keys(store: KeyStore, keyspace: Keyspace, out: RecordWriter) -> None:
+    # A weaker default level could leave keys out.
+    async with aclosing(store.scan(keyspace.prefix, level="quorum")) as entries:
+        async for entry in entries:
+            key, kind, values, expires = SavedEntry.of(entry)
+            if kind == keyspace.type:  # or else the keyspace was dropped meanwhile
+                await out.add(records.TYPED_DATA, key, kind.encode(), pack(expires), *values)
+
+
+def _saved(record: ClusterRecord) -> SavedEntry:
+    if record.kind == records.KV_DATA:
+        return SavedEntry(record.key, "", record.values, (0,) * len(record.values))
+    kind, expires, *values = record.values
+    return SavedEntry(record.key, kind.decode(), tuple(values), unpack(expires))
+
+
+class KeyDataRestore:
+    """One attempt to restore the records. `marks` is a client for the cluster's own keys."""
+
+    def __init__(
+        self, data: KeyStore, marks: KV, index: RecordIndex, report: ClusterRestoreReport
+    ) -> None:
+        self._data = data
+        self._marks = marks
+        self._report = report
+        (origin,) = index[records.ORIGIN]
+        self._whole = f"data/{origin.hex()}".encode()
+        self._keyspaces = [Keyspace(*unpack(data)) for (data,) in index[records.KEYSPACE].values()]
+        self._skipped: tuple[bytes, ...] = ()  # the prefixes of keyspaces that are not restored
+        self._different = 0
+
+    async def run(self, backup: StoredBackup, reader: RecordReader) -> None:
+        """Restore each part once, so that keys that programs have deleted since stay deleted."""
+        marks, whole, report = self._marks, self._whole, self._report
+        if await restore_marks.is_done(marks, whole):
+            if not await restore_marks.is_done(marks, whole + f"/{backup.id}/1".encode()):
+                report.warnings.append(
+                    "the key-value data is left as another backup restored it: use a new cluster"
+                    " to get that of this backup"
+                )
+            return
+        errors = len(report.errors)
+        for keyspace in self._keyspaces:
+            await self._create(keyspace)
+        if len(report.errors) > errors:  # Their keys would otherwise count as restored.
+            return
+        await self._data.find_keyspaces()  # for the time by which values expire
+        async for part in reader:
+            mark = whole + f"/{backup.id}/{reader.number}".encode()
+            if not await restore_marks.is_done(marks, mark):
+                before = len(report.errors)
+                wanted = (record for record in part if record.kind in records.DATA_KINDS)
+                await in_parallel(self._write, wanted)
+                if len(report.errors) == before:
+                    await restore_marks.mark_done(marks, mark)
+        for keyspace in self._keyspaces:
+            await self._limit(keyspace)
+        if self._different:
+            report.warnings.append(
+                f"the key-value store keeps its own values of {count(self._different, 'key')}"
+            )
+        if len(report.errors) == errors:
+            await restore_marks.mark_done(marks, whole)
+
+    def _mark(self, step: str, keyspace: Keyspace) -> bytes:
+        return self._whole + f"/{step}/{keyspace.id.hex()}".encode()
+
+    async def _create(self, keyspace: Keyspace) -> None:
+        """Create a keyspace, but set its quota later: it may have been above it."""
+        data, mark = self._data, self._mark("keyspace", keyspace)
+        found = await data.keyspace_of(keyspace.prefix)
+        same = (ACTIVE, keyspace.prefix, keyspace.type, keyspace.volume)
+        if found is None or (found.state, found.prefix, found.type, found.volume) != same:
+            if await restore_marks.is_done(self._marks, mark):  # It was dropped since.
+                self._skipped += (keyspace.prefix,)
+                return
+            wanted = keyspace if keyspace.type == STRICT else keyspace._replace(quota=0)
+            try:
+                await KeyspaceAdmin(data.cluster, data.timeout).create(wanted)
+            except AlreadyExists as e:
+                self._report.errors.append(
+                    f"the key-value data, because of keyspace {keyspace.name}: {e}"
+                )
+                return
+        await restore_marks.mark_done(self._marks, mark)
+
+    async def _limit(self, keyspace: Keyspace) -> None:
+        if keyspace.quota and keyspace.type != STRICT and keyspace.prefix not in self._skipped:
+            found = await self._data.keyspace_of(keyspace.prefix)
+            if found is not None and not found.quota:
+                await self._data.change_keyspace(keyspace.prefix, quota=keyspace.quota)
+
+    async def _write(self, record: ClusterRecord) -> None:
+        if record.key.startswith(self._skipped):
+            return
+        try:
+            outcome = await write_saved(self._data, _saved(record), replace=False)
+        except (TooManySiblings, InvalidArgument) as e:  # Merges can exceed a writer's limits.
+            self._report.errors.append(f"key {record.key!r:.100}: {e}")
+        else:
+            self._report.keys_written += outcome == WRITTEN
+            self._different += outcome == KEPT
