@@ -227,7 +227,7 @@ def cli(cluster_path: str | None, timeout: float | None) -> None:
 
     The exit status is 0 on success, 1 on failure, 2 for a usage error, 130 after Ctrl-C, 141
     if the output pipe was closed, and 143 after SIGTERM. `dfs fsck`, `dfs health` and `dfs doctor`
-    have their own exit statuses.
+    have their own exit statuses, and a failed condition of `dfs kv` exits with 3.
     """
 
 

@@ -10,9 +10,12 @@ line has the number of keys, and the hash of all earlier lines without their lin
 that writes such a file may omit the hash.
 """
 
+import codecs
+import io
 import json
 import re
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, BinaryIO
 
 from blake3 import blake3
@@ -25,7 +28,6 @@ from dfs.errors import Corrupt, InvalidArgument, WrongVersion
 
 FORMAT, VERSION = "dfs-kv", 1
 MAX_LINE = 64 << 20  # bytes; JSON takes up to six for each byte of a value
-_BOM = b"\xef\xbb\xbf"
 _MAX_TIME = 1 << 40  # seconds
 
 
@@ -63,11 +65,10 @@ class ExportEncoder:
 
 
 def read_export(file: BinaryIO) -> Iterator[Keyspace | SavedEntry]:
-    """Yield the contents. Raises `Corrupt`, also at the end of a cut file, or `WrongVersion`."""
+    """Yield the contents of a seekable file. Raises `WrongVersion`, or `Corrupt` at any point."""
     checksum, count, number, begun, ended = blake3(), 0, 0, False, False
-    while line := file.readline(MAX_LINE):
-        number += 1
-        if not (line := line.removeprefix(_BOM).rstrip(b"\r\n")).strip():
+    for number, text in enumerate(_lines(file), 1):
+        if not (line := text.rstrip("\r\n").encode(errors="surrogateescape")).strip():
             continue
         try:
             fields = _fields(line, ended=ended)
@@ -87,6 +88,19 @@ def read_export(file: BinaryIO) -> Iterator[Keyspace | SavedEntry]:
         begun = True
     if not ended:
         raise Corrupt(f"the export is cut off after line {number}: export or copy it again")
+
+
+def _lines(file: BinaryIO) -> Iterator[str]:
+    """Decode a seekable file. PowerShell writes redirected output as UTF-16."""
+    is_wide = file.read(2) in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+    file.seek(0)
+    encoding, errors = ("utf-16", "replace") if is_wide else ("utf-8-sig", "surrogateescape")
+    text = io.TextIOWrapper(file, encoding, errors, newline="\n")
+    try:
+        yield from iter(partial(text.readline, MAX_LINE), "")
+    finally:
+        if not file.closed:
+            text.detach()
 
 
 def _fields(line: bytes, *, ended: bool) -> dict[str, Any]:

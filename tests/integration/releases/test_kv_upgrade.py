@@ -25,6 +25,7 @@ def test_the_format_of_keys_changes_only_after_the_last_node(released_with_sites
                 cluster.tree = ROOT
                 refused = cluster.dfs("kv", "upgrade", check=False)
                 assert f"{node} runs an older release" in refused.stderr
+                assert "older release" in cluster.dfs("kv", "create", "n/", check=False).stderr
                 cluster.tree = released_with_sites
                 cluster.exchange(node, ROOT)
                 volume.write_bytes(node, b"written")
@@ -33,10 +34,13 @@ def test_the_format_of_keys_changes_only_after_the_last_node(released_with_sites
                 for key in (b"k1", b"k2", b"k3"):
                     keys.put(key, node.encode())
                     assert keys.get(key, level="all").values == (node.encode(),)
+        assert "run `dfs kv upgrade`" in cluster.dfs("kv", "create", "n/", check=False).stderr
         assert "uses format 2" in cluster.dfs("kv", "upgrade").stdout
         cluster.dfs("kv", "put", "k1", "new client")
+        cluster.dfs("kv", "create", "n/", "--type", "counter")
         cluster.tree = released_with_sites
         cluster.dfs("kv", "put", "k1", "old client")
         assert cluster.dfs("kv", "get", "k1", "--level", "all").stdout == "old client"
+        assert "upgrade this client" in cluster.dfs("kv", "put", "n/1", "v", check=False).stderr
     finally:
         cluster.destroy()

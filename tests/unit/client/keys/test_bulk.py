@@ -1,0 +1,119 @@
+"""Export, import and the deletion of a prefix."""
+
+import io
+import json
+from pathlib import Path
+
+import pytest
+import trio
+
+from dfs.client.keys.copying import SavedEntry
+from dfs.client.keys.export_format import ExportEncoder, read_export
+from dfs.client.kv import BLIND
+from dfs.cluster.keyspaces import ACTIVE, TYPES, Keyspace
+from dfs.errors import Corrupt, InvalidArgument, WrongVersion
+from dfs.testing.clusters.chunk_cluster import inline
+from tests.unit.client.keys.world import running
+
+GOLDEN = (Path(__file__).parents[3] / "data" / "kv-export-1.jsonl").read_bytes()
+CONTENTS = [
+    Keyspace(b"", ACTIVE, 0, b"carts/", "set", "one", 60.0, 1000),
+    SavedEntry(b"\xff", "", ("é\n".encode(), b"\x80"), (0, 0)),
+    SavedEntry(b"carts/1", "set", (b"milk",), (1_900_000_000_000_001,)),
+]
+
+
+@pytest.fixture(autouse=True)
+def no_threads(monkeypatch):
+    monkeypatch.setattr(trio.to_thread, "run_sync", inline)
+
+
+def read(data):
+    return [*read_export(io.BytesIO(data))]
+
+
+def written_by_hand(*lines):
+    rows = ({"format": "dfs-kv", "version": 1}, *lines, {"count": len(lines)})
+    return "\n".join(map(json.dumps, rows)).encode()
+
+
+async def contents(keys):
+    return {entry.key: (entry.type, entry.values) async for entry in keys.scan()}
+
+
+async def export(keys, prefix=b""):
+    await keys.export_keys(prefix, file := io.BytesIO())
+    return file.getvalue()
+
+
+def test_the_stored_form_of_an_export():
+    encoder = ExportEncoder()
+    lines = [encoder.header(), encoder.keyspace(CONTENTS[0]), *map(encoder.entry, CONTENTS[1:])]
+    assert b"".join([*lines, encoder.end()]) == GOLDEN
+    assert read(GOLDEN) == CONTENTS
+    assert read(b"\xef\xbb\xbf" + GOLDEN.replace(b"\n", b"\r\n") + b"\r\n") == CONTENTS
+    assert read(b"\xff\xfe" + GOLDEN.decode().encode("utf-16-le")) == CONTENTS
+
+
+def test_a_cut_or_changed_export_is_refused():
+    for damaged in (
+        *(GOLDEN[:end] for end in range(len(GOLDEN) - 1)),
+        GOLDEN.replace(b"milk", b"silk"),
+        GOLDEN + GOLDEN,
+        written_by_hand({"key": "k", "values": "text"}),
+        written_by_hand({"key": "k", "values": ["1.5"], "type": "counter"}),
+        written_by_hand({"key": "k", "values": ["v"], "expires": ["soon"]}),
+        written_by_hand({"key": "", "values": ["v"]}),
+        written_by_hand([]),
+    ):
+        with pytest.raises(Corrupt):
+            read(damaged)
+    with pytest.raises(WrongVersion):
+        read(GOLDEN.replace(b'"version": 1', b'"version": 2'))
+
+
+@pytest.mark.full
+async def test_an_import_restores_every_type_and_can_be_repeated():
+    async with running(*TYPES, quota=1 << 20) as (_, keys):
+        for key in (b"plain\xff", b"siblings/k", b"lww/k", b"strict/k"):
+            await keys.put(key, b"old")
+        for key in (b"plain\xff", b"siblings/k"):
+            await keys.put(key, b"new", context=BLIND)
+        await keys.increment(b"counter/k", 5)
+        await keys.add(b"set/k", b"a")
+        await keys.add(b"set/k", b"b", ttl=500)
+        saved, expires = await contents(keys), (await keys.get(b"set/k")).expires
+        await keys.put(b"lww/brief", b"v", ttl=30)
+        file = await export(keys)
+        await trio.sleep(30)
+
+        await keys.drop_keyspace(b"strict/")
+        await keys.increment(b"counter/k", 100)
+        await keys.remove(b"set/k", b"b")
+        await keys.add(b"set/k", b"c")
+        await keys.put(b"siblings/k", b"merged")
+        with pytest.raises(Corrupt, match="cut off"):
+            await keys.import_keys(io.BytesIO(file.rsplit(b"\n", 2)[0]))
+        assert await keys.keyspace_of(b"strict/k") is None
+        (created,), *counts = await keys.import_keys(io.BytesIO(file))
+        assert (created.type, created.quota, counts) == ("strict", 1 << 20, [4, 2, 1])
+        assert await keys.import_keys(io.BytesIO(file)) == ([], 0, 6, 1)
+        assert await contents(keys) == saved
+        assert (await keys.get(b"set/k")).expires == pytest.approx(expires, abs=1)
+
+
+@pytest.mark.full
+async def test_plain_keys_move_into_a_keyspace_unless_that_would_lose_siblings():
+    async with running() as (_, keys):
+        for key in (b"p/1", b"p/2", b"q"):
+            await keys.put(key, b"v")
+        single = await export(keys, b"p/")
+        await keys.put(b"p/2", b"w", context=BLIND)
+        double = await export(keys, b"p/")
+        assert await keys.delete_prefix(b"p/") == 2
+        await keys.create_keyspace(b"p/", "lww", ttl=100)
+        with pytest.raises(InvalidArgument, match="has 2 siblings"):
+            await keys.import_keys(io.BytesIO(double))
+        assert await contents(keys) == {b"q": ("", (b"v",))}
+        assert (await keys.import_keys(io.BytesIO(single))).written == 2
+        assert (await keys.get(b"p/1")).expires != (None,)

@@ -1,0 +1,109 @@
+"""Conditional writes in strict keyspaces."""
+
+import contextlib
+
+import pytest
+import trio
+
+from dfs.client.geo.linking import become_site
+from dfs.client.keys.store import open_store
+from dfs.client.keys.strict import KeyRecord
+from dfs.client.opening import registry
+from dfs.errors import ConditionFailed, Corrupt, InvalidArgument, VolumeDeleted
+from tests.unit.client.keys.world import running
+
+full = pytest.mark.full
+
+
+@pytest.mark.parametrize("size", [1, pytest.param(5000, marks=full)])
+async def test_a_write_happens_only_if_its_condition_holds(size):
+    async with running("strict") as (_, keys):
+        key, one, two = b"strict/k", b"1" * size, b"2" * size
+        absent = await keys.get(key)
+        with pytest.raises(ConditionFailed, match="has no value"):
+            await keys.put(key, one, if_version="*")
+        first = await keys.put(key, one, if_absent=True)
+        second = await keys.put(key, two, if_version=first.version)
+        for call in (
+            keys.put(key, one, if_absent=True),
+            keys.put(key, one, context=absent.context),
+            keys.put(key, one, context=first.context),
+            keys.delete(key, if_version=first.version),
+        ):
+            with pytest.raises(ConditionFailed, match=second.version):
+                await call
+        with pytest.raises(InvalidArgument, match="omit the level"):
+            await keys.get(key, level="one")
+        entry = await keys.get(key)
+        assert (entry.values, entry.version) == ((two,), second.version)
+        await keys.delete(key, context=entry.context)
+        assert (await keys.get(key)).values == ()
+        assert (await keys.keyspaces())[0][1:] == (0, 0)
+
+
+@full
+async def test_clients_that_compare_and_set_get_distinct_numbers():
+    async with running("strict") as (world, keys):
+        numbers = []
+
+        async def count(name):
+            async with open_store(world.connect(name)) as own:
+                while len(numbers) < 20:
+                    entry = await own.get(b"strict/n")
+                    number = int(entry.value or 0) + 1
+                    with contextlib.suppress(ConditionFailed):
+                        await own.put(b"strict/n", b"%d" % number, context=entry.context)
+                        numbers.append(number)
+
+        async with trio.open_nursery() as nursery:
+            for name in "abc":
+                nursery.start_soon(count, name)
+        assert sorted(numbers) == [*range(1, int((await keys.get(b"strict/n")).value) + 1)]
+
+
+@full
+async def test_an_expired_key_is_absent_for_conditions_and_stays_so_for_a_slow_clock():
+    async with running("strict") as (world, keys), open_store(world.connect("slow")) as slow:
+        old = await keys.put(b"strict/lock", b"a", ttl=5)
+        slow.now = lambda: 1
+        assert (await slow.get(b"strict/lock")).values == (b"a",)
+        await trio.sleep(6)
+        with pytest.raises(ConditionFailed, match="has no value"):
+            await keys.put(b"strict/lock", b"renewed", if_version=old.version)
+        assert (await slow.get(b"strict/lock")).values == ()
+        await keys.put(b"strict/lock", b"b", if_absent=True)
+
+
+@full
+async def test_pages_have_each_key_once():
+    async with running("strict", "lww") as (_, keys):
+        names = {b"%s%d" % (start, n) for start in (b"strict/", b"lww/", b"") for n in range(7)}
+        for name in names:
+            await keys.put(name, name)
+        found, cursor = [], b""
+        while (page := await keys.page(b"", cursor, 3)) and (cursor := page.cursor):
+            assert len(page.entries) <= 3
+            found += page.entries
+        assert sorted(entry.value for entry in found + page.entries) == sorted(names)
+        assert [entry.key async for entry in keys.scan(b"strict/3")] == [b"strict/3"]
+
+
+@full
+async def test_the_volume_cannot_become_a_site_and_its_loss_is_named():
+    async with running("strict") as (world, keys), registry(world.connect("operator")) as volumes:
+        (info,) = await volumes.list()
+        with pytest.raises(InvalidArgument, match="strict keyspace"):
+            await become_site(volumes, info, "here")
+        await volumes.delete(info.name)
+        with pytest.raises(VolumeDeleted, match="dfs kv drop strict/"):
+            await keys.get(b"strict/k")
+        await keys.drop_keyspace(b"strict/")
+
+
+def test_the_stored_form_of_a_key():
+    stored = b"DFSKEY\x01\x93\xc4\x01k\xa2ab\x07"
+    assert KeyRecord(b"k", "ab", 7).encode() == stored
+    assert KeyRecord.decode(stored) == (b"k", "ab", 7)
+    for damaged in (stored[:-1], stored.replace(b"Y\x01", b"Y\x02"), stored[7:]):
+        with pytest.raises(Corrupt):
+            KeyRecord.decode(damaged)

@@ -1,0 +1,204 @@
+"""The rules of each type, expiry and quotas. The scenario `keyspaces` adds faults."""
+
+import math
+
+import pytest
+import trio
+
+from dfs.base.ids import CLUSTER_SPACE, ROOT_INO
+from dfs.client.keys.store import open_store
+from dfs.client.kv import BLIND, KV
+from dfs.cluster.keyspaces import MAX_MEMBERS, MAX_SUFFIX, TYPES
+from dfs.errors import DiskFull, InvalidArgument, NoQuorum, QuotaExceeded
+from dfs.metadata.kv import versions
+from tests.unit.client.keys.world import running, stored
+
+full = pytest.mark.full
+LEADERLESS = TYPES[:-1]
+
+
+async def write(keys, key, **options):
+    """Give a key the value 1 in the way of its type."""
+    if key.startswith(b"counter/"):
+        return await keys.increment(key, **options)
+    return await (keys.add if key.startswith(b"set/") else keys.put)(key, b"1", **options)
+
+
+async def test_both_sides_of_a_partition_write_and_then_converge():
+    async with (
+        running(*LEADERLESS, level="one") as (world, left),
+        open_store(world.connect("right")) as right,
+    ):
+        await left.add(b"set/k", b"both", b"removed", level="all")
+        await left.put(b"lww/deleted", b"old", level="all")
+        world.network.partition([["m1", "client"], ["m2", "m3", "right"]])
+        for keys, value in ((left, b"left"), (right, b"right")):
+            await keys.put(b"siblings/k", value)
+            await keys.put(b"lww/k", value)
+            await keys.increment(b"counter/k", len(value))
+            await keys.add(b"set/k", value)
+        await left.add(b"set/k", b"both")
+        await right.remove(b"set/k", b"both", b"removed")
+        await left.put(b"lww/deleted", b"earlier than the delete")
+        await right.delete(b"lww/deleted")
+        world.network.heal()
+        assert {e.key: e.values async for e in left.scan(level="all")} == {
+            b"siblings/k": (b"right", b"left"),
+            b"lww/k": (b"right",),
+            b"counter/k": (b"9",),
+            b"set/k": (b"both", b"left", b"right"),
+        }
+
+
+@full
+async def test_a_condition_or_another_types_operation_is_refused():
+    async with running(*LEADERLESS) as (_, keys):
+        for call in (
+            keys.put(b"lww/k", b"v", if_absent=True),
+            keys.put(b"plain", b"v", if_version="*"),
+            keys.delete(b"siblings/k", if_version="0"),
+            keys.put(b"plain", b"v", ttl=1),
+            keys.put(b"lww/k", b"v", ttl=0),
+            keys.put(b"lww/k", b"v", ttl=math.nan),
+            keys.put(b"lww/" + bytes(MAX_SUFFIX + 1), b"v"),
+            keys.put(b"set/k", b"v"),
+            keys.add(b"counter/k", b"v"),
+            keys.add(b"set/k"),
+            keys.increment(b"plain"),
+            keys.increment(b"counter/k", 1 << 63),
+            keys.page(b"", b"no cursor"),
+        ):
+            with pytest.raises(InvalidArgument) as refused:
+                await call
+            assert not refused.value.outcome_unknown
+        assert [entry async for entry in keys.scan()] == []
+
+
+@full
+async def test_an_increment_whose_reply_is_lost_counts_once_and_says_so():
+    async with running("counter") as (world, keys):
+        assert await keys.increment(b"counter/k", -2) == -2
+        attempt = keys._attempt
+
+        async def unanswered(node, method, *rest):
+            if method == "kv.put":
+                world.network.block(f"m{node}", "client")
+            return await attempt(node, method, *rest)
+
+        keys._attempt = unanswered
+        with pytest.raises(Exception, match=r"kv\.put") as failed:
+            await keys.increment(b"counter/k", 10)
+        assert failed.value.outcome_unknown
+        assert (await keys.get(b"counter/k")).values == (b"8",)
+
+
+@full
+async def test_a_full_set_refuses_only_new_members():
+    async with running("set") as (_, keys):
+        members = [b"%04d" % n for n in range(MAX_MEMBERS)]
+        for at in range(0, MAX_MEMBERS, 100):
+            await keys.add(b"set/k", *members[at : at + 100])
+        with pytest.raises(InvalidArgument, match="the limit is 1000"):
+            await keys.add(b"set/k", b"new")
+        await keys.add(b"set/k", members[1])
+        await keys.remove(b"set/k", members[0])
+        assert (await keys.get(b"set/k")).values == tuple(members[1:])
+
+
+@full
+@pytest.mark.parametrize("machines", [3, 5])
+async def test_values_expire_by_keyspace_and_by_write(machines):
+    async with running(*TYPES, ttl=20, machines=machines) as (_, keys):
+        for kind in TYPES:
+            for name, ttl in (("default", None), ("long", 40), ("never", math.inf)):
+                await write(keys, f"{kind}/{name}".encode(), ttl=ttl)
+        (expires,) = (await keys.get(b"strict/long")).expires
+        assert expires == pytest.approx(keys.now() / 1e6 + 40, abs=1)
+        for names in (("default", "long", "never"), ("long", "never"), ("never",)):
+            found = sorted([entry.key.decode() async for entry in keys.scan()])
+            assert found == sorted(f"{kind}/{name}" for kind in TYPES for name in names)
+            await trio.sleep(21)
+
+
+@full
+async def test_expired_values_give_their_space_back_without_a_read():
+    async with running("lww", "strict", ttl=10) as (world, keys):
+        for key in (b"lww/k", b"strict/k"):
+            await keys.put(key, bytes(50_000))
+        await trio.sleep(5)
+        assert [status.used // 10_000 for status in await keys.keyspaces()] == [5, 5]
+        await trio.sleep(45)
+        assert await keys.remove_expired(await keys.keyspace_of(b"strict/k")) == 1
+        assert [status.used // 200 for status in await keys.keyspaces()] == [0, 0]
+        rows = [data for node in stored(world) for data in node.values()]
+        assert [versions.is_tombstone(versions.decode(data)) for data in rows] == [True] * 3
+
+
+@full
+@pytest.mark.parametrize("kind", ["siblings", "lww", "strict"])
+async def test_a_keyspace_at_its_quota_refuses_growth_but_not_deletes_or_volumes(kind):
+    async with running(kind, quota=100_000) as (world, keys):
+        names = [f"{kind}/{n}".encode() for n in range(10)]
+        for name in names[:9]:
+            await keys.put(name, bytes(10_900))
+        with pytest.raises(QuotaExceeded, match=f"keyspace {kind}/") as refused:
+            await keys.put(names[9], bytes(10_900))
+        assert not refused.value.outcome_unknown
+        await world.create_volume("v")
+        async with world.filesystem(world.connect("mount"), "v") as fs:
+            await fs.mkdir(ROOT_INO, b"writable", 0o755)
+        await keys.change_keyspace(f"{kind}/".encode(), quota=95_000)
+        before = stored(world)
+        await keys.delete(names[9])
+        assert stored(world) == before
+        await keys.delete(names[0])
+        await keys.put(names[1], b"smaller")
+        await trio.sleep(3)
+        await keys.put(names[9], bytes(10_900))
+
+
+@full
+async def test_a_restart_keeps_the_usage():
+    async with running("lww") as (world, keys):
+        for n in range(20):
+            await keys.put(b"lww/%d" % n, bytes(n * 100), level="all")
+        await trio.sleep(5)
+        (rows, *_), (status,) = stored(world), await keys.keyspaces()
+        assert status[1:] == (sum(len(row) + len(data) for row, data in rows.items()), 20)
+        for machine in world.machines:
+            machine.crash()
+            await machine.start()
+        await trio.sleep(10)
+        assert await keys.keyspaces() == [status]
+
+
+@full
+async def test_a_nearly_full_disk_is_kept_for_volumes_and_the_clusters_own_keys():
+    async with running("lww") as (world, keys):
+        await keys.put(b"plain", b"v", level="all")
+        for machine in world.machines:
+            watch = machine.services["metadata"]._disk_watch
+            watch._usage = lambda: (100 << 30, 14 << 30)
+            assert watch.level().label == "near"
+        for key in (b"new", b"lww/new"):
+            with pytest.raises(DiskFull, match="kept for volumes"):
+                await keys.put(key, b"v")
+            await keys.delete(key)
+        assert [len(node.store.scan(b"r")) for node in world.nodes("metadata")] == [1, 1, 1]
+        await keys.delete(b"plain")
+        await KV(world.connect("operator"), space=CLUSTER_SPACE).put(b"own", b"v")
+        await world.create_volume("v")
+
+
+@full
+async def test_a_failed_write_says_whether_it_may_take_effect():
+    async with running("lww", "strict") as (world, keys):
+        await keys.put(b"strict/k", b"v")
+        world.network.partition([["m1", "client"], ["m2"], ["m3"]])
+        with pytest.raises(NoQuorum) as unread:
+            await keys.put(b"lww/k", b"v")
+        with pytest.raises(NoQuorum) as unconfirmed:
+            await keys.put(b"lww/k", b"v", context=BLIND)
+        with pytest.raises(NoQuorum):
+            await keys.get(b"strict/k")
+        assert (unread.value.outcome_unknown, unconfirmed.value.outcome_unknown) == (False, True)

@@ -1,0 +1,38 @@
+"""The catalog of keyspaces."""
+
+from itertools import permutations
+from pathlib import Path
+
+import pytest
+
+from dfs.cluster.keyspaces import ACTIVE, CREATING, DROPPING, Keyspace, KeyspaceCatalog
+from dfs.errors import Corrupt, WrongVersion
+
+CARTS = Keyspace(b"1" * 8, ACTIVE, 2, b"carts/", "set", "one", 1.5, 1000)
+LOCKS = Keyspace(b"2" * 8, CREATING, 0, b"l", "strict", volume="kv-l-32323232")
+CATALOG = KeyspaceCatalog([LOCKS, CARTS], [b"3" * 8])
+
+
+def test_the_stored_form_of_a_catalog():
+    stored = (Path(__file__).parents[2] / "data" / "keyspaces-1.bin").read_bytes()
+    assert CATALOG.encode() == stored
+    decoded = KeyspaceCatalog.decode(stored)
+    assert (decoded.overlapping(b""), decoded.dropped) == ([CARTS, LOCKS], {b"3" * 8})
+    for damaged in (b"", stored[:-1], stored.replace(b"carts", b"darts")):
+        with pytest.raises(Corrupt):
+            KeyspaceCatalog.decode(damaged)
+    with pytest.raises(WrongVersion):
+        KeyspaceCatalog.decode(stored.replace(b"S\x01", b"S\x02", 1))
+
+
+def test_a_key_belongs_to_the_keyspace_of_its_prefix():
+    found = [CATALOG.find(key) for key in (b"carts/", b"carts/1", b"carts", b"lock", b"")]
+    assert found == [CARTS, CARTS, None, LOCKS, None]
+    assert CATALOG.overlapping(b"car") == CATALOG.overlapping(b"carts/1") == [CARTS]
+
+
+def test_catalogs_merge_in_any_order_and_states_only_advance():
+    closing = CARTS._replace(state=DROPPING, revision=0)
+    others = KeyspaceCatalog([closing]), KeyspaceCatalog([], [LOCKS.id])
+    for a, b, c in permutations((CATALOG, *others)):
+        assert a.merge(b).merge(c).overlapping(b"") == [closing]
