@@ -11,7 +11,7 @@ until the client has resent the call. That of a resend must last until a stopped
 returned with an earlier attempt, so resends have a longer list of their own.
 """
 
-from collections.abc import Iterator
+from struct import Struct
 from typing import NamedTuple
 
 from dfs.base.hashing import digest
@@ -21,6 +21,8 @@ SIZE = 16  # bytes of a receipt
 FIRST_COUNT, FIRST_AGE = 64, 600.0  # receipts and seconds that a log keeps of first attempts
 RESENT_COUNT, RESENT_AGE = 1024, 30 * 86400.0
 _NO_DOT = 1 << 63  # set in the hlc of a receipt that only declares its call superseded
+_RECEIPT = Struct(">8sQ")  # tag, hlc
+_FEW = 8  # siblings up to which searching the logs for each is faster than indexing them
 
 Sibling = tuple[bytes, int, bytes]  # actor, hlc, value
 Log = tuple[bytes, int, bytes, bytes]  # actor, hlc of the last change, first attempts, resends
@@ -44,57 +46,72 @@ def record(
     logs: Logs, actor: bytes, hlc: int, origin: WriteOrigin, siblings: tuple[Sibling, ...]
 ) -> Logs:
     """Add the receipts of a new dot, and drop the actor's old ones, except those of `siblings`."""
-    first, resent = next((log[2:] for log in logs if log[0] == actor), (b"", b""))
+    first = resent = b""
+    for log in logs:
+        if log[0] == actor:
+            _, _, first, resent = log
     if origin.replaces:
-        first += origin.replaces + (hlc | _NO_DOT).to_bytes(8)
+        first += _RECEIPT.pack(origin.replaces, hlc | _NO_DOT)
     if origin.tag and origin.resent:
-        resent += origin.tag + hlc.to_bytes(8)
+        resent += _RECEIPT.pack(origin.tag, hlc)
     elif origin.tag:
-        first += origin.tag + hlc.to_bytes(8)
+        first += _RECEIPT.pack(origin.tag, hlc)
     live = {sibling[1] for sibling in siblings if sibling[0] == actor}
     first = _trimmed(first, FIRST_COUNT, hlc - FIRST_AGE * 1e6, live)
-    resent = _trimmed(resent, RESENT_COUNT, hlc - RESENT_AGE * 1e6, live)
+    resent = resent and _trimmed(resent, RESENT_COUNT, hlc - RESENT_AGE * 1e6, live)
     return join(logs, ((actor, hlc, first, resent),))
 
 
 def _trimmed(receipts: bytes, count: int, oldest: float, live: set[int]) -> bytes:
-    kept = b""
-    for at in range(0, len(receipts), SIZE):
-        hlc = int.from_bytes(receipts[at + TAG_SIZE : at + SIZE])
-        if len(receipts) - at <= count * SIZE and hlc & ~_NO_DOT >= oldest:
-            return kept + receipts[at:]
+    kept, at, excess = [], 0, len(receipts) - count * SIZE
+    for _, hlc in _RECEIPT.iter_unpack(receipts):
+        if at >= excess and hlc & ~_NO_DOT >= oldest:
+            break
         if hlc in live:
-            kept += receipts[at : at + SIZE]
-    return kept
+            kept.append(receipts[at : at + SIZE])
+        at += SIZE
+    return b"".join(kept) + receipts[at:]
 
 
 def join(a: Logs, b: Logs) -> Logs:
     """The newer log of each actor."""
+    if not a or not b:
+        return a or b
+    if len(a) == len(b) == 1 and a[0][0] == b[0][0]:  # Most keys have only had one coordinator.
+        return max(a, b)
     return tuple({log[0]: log for log in sorted(a + b)}.values())
 
 
 def surviving(siblings: tuple[Sibling, ...], logs: Logs) -> tuple[Sibling, ...]:
-    """The siblings whose calls have no superseded dot."""
-    by_actor = {actor: first + resent for actor, _, first, resent in logs}
-    present = {(actor, hlc.to_bytes(8)) for actor, hlc, _ in siblings}
+    """The siblings whose calls have no superseded dot. It takes linear time."""
+    if len(siblings) <= _FEW and _have_single_dots(siblings, logs):
+        return siblings
+    present = {(actor, hlc) for actor, hlc, _ in siblings}
+    tagged = [
+        (tag, (actor, hlc))
+        for actor, _, first, resent in logs
+        for tag, hlc in _RECEIPT.iter_unpack(first + resent)
+    ]
+    superseded = {tag for tag, dot in tagged if dot not in present}
+    gone = {dot for tag, dot in tagged if tag in superseded}
+    return tuple([sibling for sibling in siblings if sibling[:2] not in gone])
 
-    def survives(sibling: Sibling) -> bool:
-        for own in _matching(by_actor.get(sibling[0], b""), sibling[1].to_bytes(8), TAG_SIZE):
-            for actor, receipts in by_actor.items():
-                for other in _matching(receipts, own[:TAG_SIZE], 0):
-                    if (actor, other[TAG_SIZE:]) not in present:
-                        return False
-        return True
 
-    return tuple(filter(survives, siblings))
-
-
-def _matching(receipts: bytes, field: bytes, offset: int) -> Iterator[bytes]:
-    """The receipts that have `field` at `offset`."""
-    at = -1
-    while (at := receipts.find(field, at + 1)) >= 0:
-        if at % SIZE == offset:
-            yield receipts[at - offset : at - offset + SIZE]
+def _have_single_dots(siblings: tuple[Sibling, ...], logs: Logs) -> bool:
+    """Whether no sibling's tag is in a second receipt. A chance match of bytes gives False."""
+    receipts = b""
+    for _, _, first, resent in logs:
+        receipts += first + resent
+    for _, hlc, _ in siblings:
+        time = hlc.to_bytes(8)
+        at = receipts.find(time)
+        if at >= 0:
+            if at % SIZE != TAG_SIZE or receipts.rfind(time) != at:
+                return False
+            tag = receipts[at - TAG_SIZE : at]
+            if receipts.find(tag) != receipts.rfind(tag):
+                return False
+    return True
 
 
 def check(logs: Logs, vector: dict[bytes, int]) -> None:
@@ -105,7 +122,6 @@ def check(logs: Logs, vector: dict[bytes, int]) -> None:
     for actor, hlc, first, resent in logs:
         if actor <= before or hlc.__class__ is not int or not 0 < hlc <= vector.get(actor, 0):
             raise ValueError("receipts that are out of order, or that the vector has not seen")
-        for receipts in (first, resent):
-            if receipts.__class__ is not bytes or len(receipts) % SIZE:
-                raise ValueError("a malformed receipt")
+        if not (type(first) is type(resent) is bytes) or len(first) % SIZE or len(resent) % SIZE:
+            raise ValueError("a malformed receipt")
         before = actor

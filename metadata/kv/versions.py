@@ -49,8 +49,13 @@ def join(a: Vector, b: Vector) -> Vector:
         return a
     if not a:
         return b
-    newest = dict(a)
-    for actor, hlc in b:
+    return _joined(a, b)
+
+
+def _joined(vector: Vector, dots: Vector) -> Vector:
+    """The vector that also covers the dots, which may be in any order."""
+    newest = dict(vector)
+    for actor, hlc in dots:
         if hlc > newest.get(actor, 0):
             newest[actor] = hlc
     return tuple(sorted(newest.items()))
@@ -70,10 +75,13 @@ def merge(a: Register, b: Register) -> Register:
         return a
     if not a[0]:
         return b
-    merged = _merge_dots(a[:2], b[:2])
-    if len(a) == len(b) == 2:
-        return merged
-    return _with_receipts(merged[0], merged[1], receipts.join(logs_of(a), logs_of(b)))
+    if _follows(a[0], b[0], b[1]):
+        vector, siblings = b[0], b[1]
+    elif _follows(b[0], a[0], a[1]):
+        vector, siblings = a[0], a[1]
+    else:
+        vector, siblings = _merged(a[0], a[1], b[0], b[1])[:2]
+    return _with_receipts(vector, siblings, receipts.join(logs_of(a), logs_of(b)))
 
 
 def logs_of(register: Register) -> Logs:
@@ -95,15 +103,6 @@ def keeping(register: Register, siblings: Siblings) -> Register:
     if len(siblings) == len(register[1]):
         return register
     return _with_receipts(register[0], siblings, logs_of(register))
-
-
-def _merge_dots(a: tuple[Vector, Siblings], b: tuple[Vector, Siblings]) -> Register:
-    (seen_a, in_a), (seen_b, in_b) = a, b
-    if _follows(seen_a, seen_b, in_b):
-        return b
-    if _follows(seen_b, seen_a, in_a):
-        return a
-    return _merged(seen_a, in_a, seen_b, in_b)
 
 
 def _follows(seen_a: Vector, seen_b: Vector, in_b: tuple[Sibling, ...]) -> bool:
@@ -154,13 +153,15 @@ def put(
         logs = receipts.record(logs, actor, hlc, origin, siblings)
     if context:
         by_context = dict(context)
-        siblings = tuple(x for x in siblings if x[1] > by_context.get(x[0], 0))
+        siblings = tuple([x for x in siblings if x[1] > by_context.get(x[0], 0)])
         if context[0][0].startswith(_ALIAS):
             siblings = tuple(x for x in siblings if _alias(x[0], x[1]) not in context)
             context = _without_aliases(context)
     if value is not None:
-        siblings = tuple(sorted((*siblings, (actor, hlc, value)), key=_newest_first))
-    written = _with_receipts(join(join(seen, context), ((actor, hlc),)), siblings, logs)
+        siblings = ((actor, hlc, value), *siblings)
+        if len(siblings) > 1 and hlc <= siblings[1][1]:
+            siblings = tuple(sorted(siblings, key=_newest_first))
+    written = _with_receipts(_joined(seen, (*context, (actor, hlc))), siblings, logs)
     if value is not None and len(written[1]) > 1:
         resent = origin is not None and origin.resent
         check_room(written[1], *limits or (RESENT_LIMITS if resent else (MAX_SIBLINGS, MAX_VALUE)))
@@ -212,17 +213,19 @@ def encode(register: Register) -> bytes:
 
 def decode(data: bytes) -> Register:
     """Decode and validate; raises `Corrupt`, also for another format or another order."""
-    if data[:1] not in (FORMAT, FORMAT_RECEIPTS):
+    form = data[:1]
+    if form not in (FORMAT, FORMAT_RECEIPTS):
         raise Corrupt(f"not a KV entry in a known format: starts with {data[:8]!r}")
     try:
         fields = codec.unpack(memoryview(data)[1:])
-        if data[:1] == FORMAT:
+        if form == FORMAT:
             vector, siblings = fields
+            by_vector = dict(vector)
         else:
             vector, siblings, logs = fields
-            receipts.check(logs, dict(vector))
+            receipts.check(logs, by_vector := dict(vector))
         _check_vector(vector)
-        _check_siblings(siblings, dict(vector))
+        _check_siblings(siblings, by_vector)
     except (TypeError, ValueError, AttributeError, RemoteProtocolError) as e:
         raise Corrupt(f"malformed KV entry: {e}") from e
     register: Register = fields
