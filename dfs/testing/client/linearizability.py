@@ -40,6 +40,9 @@ class RecordedCall:
     name, new name, flags).  A token is a unique number by which the caller identifies what it
     creates. `result` is "ok", the name of an errno, the token that a lookup found, or `UNKNOWN`.  A
     call without a `session` is never lost.
+
+    Keys also have ("assign", name, token) and ("swap", name, token, expected token), where the
+    token None deletes the key.  A swap that finds another token, or none, gives "ESTALE".
     """
 
     client: str
@@ -55,6 +58,11 @@ class RecordedCall:
     def names(self) -> tuple[bytes, ...]:
         """The names that the call depends on."""
         return self.what[1:3] if self.what[0] == "rename" else self.what[1:2]
+
+    @property
+    def is_blind(self) -> bool:
+        """Whether the call has the same result in every state."""
+        return bool(self.what[0] == "assign")
 
     @property
     def until(self) -> float:
@@ -91,6 +99,11 @@ def apply(state: State, what: What) -> tuple[State, Any]:
             return state, "EEXIST"
         have[name] = (what[2], DIRECTORY if kind == "mkdir" else FILE)
         return _sorted(have), OK
+    if kind in ("assign", "swap"):
+        if kind == "swap" and (old is None or old[0] != what[3]):
+            return state, "ESTALE"
+        have.pop(name, None)
+        return _sorted(have if what[2] is None else {**have, name: (what[2], FILE)}), OK
     if old is None:
         return state, "ENOENT"
     if kind == "rename":
@@ -236,6 +249,8 @@ class _Search:
             again = False
             for i in self._possible(left):
                 op = self.part[i]
+                if op.is_blind:  # It could change a later state.
+                    continue
                 if op.result is not UNKNOWN and apply(state, op.what) == (state, op.result):
                     left &= ~self.used[i]
                     again = True
@@ -246,7 +261,8 @@ class _Search:
         for i in self._possible(left):
             op = self.part[i]
             after, result = apply(state, op.what)
-            if after != state and op.result in (UNKNOWN, result):
+            is_step = after != state or (op.is_blind and op.result is not UNKNOWN)
+            if is_step and op.result in (UNKNOWN, result):
                 found.append((left & ~self.used[i], after))
         return found
 

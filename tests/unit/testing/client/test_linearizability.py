@@ -81,8 +81,25 @@ RIGHT = {
         op("x", ("create", A, 1), OK, 0, 1, "s", True),
         op("y", ("lookup", A), 1, 2, 3),
     ],
+    "a delete that begins before the put that it removes": [
+        op("x", ("assign", A, None), OK, 0, 10),
+        op("y", ("assign", A, 1), OK, 1, 2),
+        op("y", ("lookup", A), "ENOENT", 11, 12),
+    ],
+    "a delete of an absent key": [op("x", ("assign", A, None), OK, 0, 1)],
+    "one of two swaps wins": [
+        CREATE_A,
+        op("x", ("swap", A, 2, 1), "ESTALE", 2, 5),
+        op("y", ("swap", A, None, 1), OK, 3, 6),
+    ],
 }
 WRONG = {
+    "two swaps win": [
+        CREATE_A,
+        op("x", ("swap", A, 2, 1), OK, 2, 5),
+        op("y", ("swap", A, 3, 1), OK, 3, 6),
+    ],
+    "a swap fails without a reason": [CREATE_A, op("x", ("swap", A, 2, 1), "ESTALE", 2, 3)],
     "a stale look": [CREATE_A, op("y", ("lookup", A), "ENOENT", 2, 3)],
     "a look back in time": [
         op("x", ("create", A, 1), OK, 0, 10),
