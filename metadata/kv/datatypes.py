@@ -14,6 +14,8 @@ Removing a sibling needs no new dot. The vector still covers it, so every merge 
 All attempts of a last-writer-wins call have the same timestamp, which exceeds those of the values
 that the caller has seen. The vector keeps the greatest timestamp as the pseudo-actor `STAMP`. A
 context thus carries it to the next writer, and a tombstone beats older values that arrive later.
+Timestamps count from the year 2000, so `STAMP` is never the greatest time in a vector. Repair and
+purging take that time for the register's age, which must not depend on a client's clock.
 """
 
 from collections.abc import Callable
@@ -40,6 +42,7 @@ from dfs.metadata.kv.versions import Register, Vector
 
 NEVER = (1 << 64) - 1  # the expiry of a value that has none
 STAMP = b"\xff" * versions.ACTOR_SIZE
+STAMP_EPOCH = 946_684_800_000_000  # us from 1970 to 2000
 MAX_ACTORS = 256  # in a context; a forged one could otherwise inflate an entry
 _SET_LIMITS = (4 * MAX_MEMBERS, 3 * versions.MAX_VALUE)  # siblings and bytes, with duplicates
 _UNLIMITED = (1 << 30, 1 << 30)
@@ -50,7 +53,7 @@ class KeyspaceWrite(NamedTuple):
     """One write to a key of a keyspace. Times are microseconds since 1970.
 
     - `operands`: the value, the decimal increment, or the members.
-    - `stamp`: the client's clock at the start of the call.
+    - `stamp`: the client's clock at the start of the call, less `STAMP_EPOCH`.
     - `room`: the bytes by which the entry may grow.
     """
 
@@ -80,18 +83,23 @@ class KeyspaceWrite(NamedTuple):
 
 def earliest_expiry(register: Register) -> int:
     """When the first sibling expires."""
-    return int.from_bytes(min(s[2][:_TIME] for s in register[1])) if register[1] else NEVER
+    siblings = register[1]
+    if len(siblings) == 1:
+        return int.from_bytes(siblings[0][2][:_TIME])
+    return int.from_bytes(min(s[2][:_TIME] for s in siblings)) if siblings else NEVER
 
 
 def settle(kind: str, register: Register, now: int) -> Register:
     """The register without the values that no read may return any more."""
-    siblings = register[1]
+    siblings, time = register[1], now.to_bytes(_TIME)
     if kind == LWW and siblings:
-        newest = _stamp(register[0]).to_bytes(_TIME)
-        winner = max(newest, *(s[2][_TIME:] for s in siblings))
-        siblings = tuple(s for s in siblings if s[2][_TIME:] == winner)
-    time = now.to_bytes(_TIME)
-    return versions.keeping(register, tuple(s for s in siblings if s[2][:_TIME] > time))
+        winner = _stamp(register[0]).to_bytes(_TIME)
+        for _, _, data in siblings:
+            winner = max(winner, data[_TIME:])
+        kept = [s for s in siblings if s[2][_TIME:] == winner and s[2][:_TIME] > time]
+    else:
+        kept = [s for s in siblings if s[2][:_TIME] > time]
+    return versions.keeping(register, tuple(kept))
 
 
 def contents(kind: str, register: Register) -> tuple[tuple[bytes, ...], tuple[int, ...]]:

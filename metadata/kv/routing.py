@@ -15,7 +15,7 @@ from dfs.cluster import keyspaces
 from dfs.cluster.keyspaces import ACTIVE, CREATING, LWW, MAX_SUFFIX, STRICT, Keyspace
 from dfs.errors import Busy, InvalidArgument, RemoteProtocolError, WrongKeyspace
 from dfs.metadata.kv import ledger, versions
-from dfs.metadata.kv.datatypes import NEVER, KeyspaceWrite
+from dfs.metadata.kv.datatypes import NEVER, STAMP_EPOCH, KeyspaceWrite
 from dfs.metadata.kv.keeper import KeyspaceKeeper
 from dfs.metadata.kv.quorum import DEFAULTS, REQUEST_SIZE, QuorumOptions, defaults_with
 from dfs.metadata.kv.replica import row_of
@@ -99,7 +99,7 @@ class KeyRouter:
                 f" beat later ones in keyspace {keyspace.name}: set the clock"
             )
         expires = NEVER if lifetime == math.inf else now + math.ceil(lifetime * 1e6)
-        write = KeyspaceWrite(keyspace, operation, operands, now, expires, stamp)
+        write = KeyspaceWrite(keyspace, operation, operands, now, expires, stamp - STAMP_EPOCH)
         if write.removes and self._is_nearly_full():
             return write._replace(room=0)
         if keyspace.quota and (usage := self._keeper.usage(keyspace.id)) is not None:
