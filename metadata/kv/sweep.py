@@ -7,6 +7,7 @@ because its ID is never used again.
 
 import math
 from collections import Counter
+from collections.abc import Iterator
 
 from dfs.base.hashing import PARTITIONS, digest
 from dfs.daemon.workers import FAILED, Worker
@@ -27,6 +28,14 @@ PAUSE_FACTOR = 10  # the same, as a multiple of the last sweep's duration
 RECOUNT_INTERVAL = 86400.0  # seconds; storage repair can remove rows behind the ledger's back
 PAGE, PAGE_BYTES = 500, 4 << 20
 _EMPTY_PER_STEP = 128  # partitions without rows that are read between two rests
+
+
+def _occupied(snapshot: StoreSnapshot) -> Iterator[int]:
+    """The partitions that may have rows of keyspaces. One seek skips any number of empty ones."""
+    partition = 0
+    while rows := snapshot.scan(PREFIX, PREFIX + partition.to_bytes(2), 1, skip_lost=True):
+        yield (partition := int.from_bytes(rows[0][0][1:3]))
+        partition += 1
 
 
 class KeyspaceSweep(Worker):
@@ -85,7 +94,7 @@ class KeyspaceSweep(Worker):
         sizes, counts, changed = Counter[bytes](), Counter[bytes](), 0
         since_rest, self._queue = 0, []
         await self._flush()
-        for partition in range(PARTITIONS):
+        for partition in _occupied(snapshot):
             self.fraction = partition / PARTITIONS
             prefix, after = PREFIX + partition.to_bytes(2) + bytes((SPACE,)), b""
             since_rest += PAGE // _EMPTY_PER_STEP
