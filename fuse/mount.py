@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import itertools
 import logging
 import os
 import signal
@@ -65,6 +66,7 @@ DIRTY_PERCENT = 10  # of memory that may wait in the writeback cache; the kernel
 WARM_TIMEOUT = 0.2  # seconds that readiness waits for the warm-up to fetch tree nodes
 FLUSH_TIMEOUT = 60.0  # seconds that an unmount waits for dirty data
 COMMIT_PAUSE = 1.0  # seconds between the attempts of the last commit
+PORT_RETRY = 1.0  # seconds between the attempts of a successor to get the metrics port
 UNMOUNT_POLL = 1.0  # seconds between the checks whether a hard mount was unmounted
 SOURCE = 1000  # characters of a folder's path that /proc/mounts shows
 TIDY_TIMEOUT = 10.0  # seconds for cleanup that is optional or that other clients also do
@@ -275,6 +277,17 @@ async def mounted(
         cache_prober.close()
 
 
+async def _resume_metrics(server: MetricsServer, host: str, port: int) -> None:
+    """Serve the metrics in a successor. A port that was taken meanwhile must not end the mount."""
+    for attempt in itertools.count():
+        try:
+            await server.run(host, port)
+        except ConfigError as e:
+            if not attempt:
+                log.warning("the mount continues, and waits for its metrics port: %s", e)
+        await trio.sleep(PORT_RETRY)
+
+
 async def serve(
     fs: FileSystem,
     options: MountOptions,
@@ -323,8 +336,11 @@ async def serve(
                 nursery.start_soon(offer_metrics, Path(path), fs.session.volume.hex(), fill)
             if options.metrics is not None:
                 server = MetricsServer(fill, partial(_health_problem, fs))
-                await nursery.start(server.run, *options.metrics)
-                log.info("metrics at http://%s/metrics", server.address)
+                if recovery is not None and recovery.device >= 0:
+                    nursery.start_soon(_resume_metrics, server, *options.metrics)
+                else:
+                    await nursery.start(server.run, *options.metrics)
+                    log.info("metrics at http://%s/metrics", server.address)
             if recovery is not None:
                 nursery.start_soon(recovery.exit_with_supervisor)
                 recovery.serving()

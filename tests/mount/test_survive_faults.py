@@ -3,6 +3,7 @@
 import contextlib
 import os
 import signal
+import socket
 import time
 from pathlib import Path
 
@@ -11,7 +12,7 @@ import pytest
 from dfs.fuse.kernel.mounting import unmount
 from dfs.system.mountinfo import mounts_at
 from tests.mount.survivingmount import Mount
-from tests.support.clusters.localcluster import wait_gone
+from tests.support.clusters.localcluster import free_ports, wait_gone
 from tests.support.waiting import wait_until
 
 pytestmark = [
@@ -19,6 +20,36 @@ pytestmark = [
     pytest.mark.kernel_transport("always speaks the protocol itself"),
     pytest.mark.full,
 ]
+
+
+def test_a_successor_serves_although_its_metrics_port_was_taken(sides):
+    address = ("127.0.0.1", free_ports(1))
+    mount = Mount(sides, "port-taken", f"--metrics={address[1]}")
+    (mount.where / "file").write_text("kept")
+    server = mount.server()
+    waiting = [
+        mount.supervisor,
+        *(set(children(mount.supervisor)) | set(children(server))) - {server},
+    ]
+    try:
+        for pid in waiting:
+            os.kill(pid, signal.SIGSTOP)
+        os.kill(server, signal.SIGKILL)
+        wait_until(lambda: not is_listening(address), what="the port is free")
+        taken = socket.create_server(address)
+    finally:
+        for pid in waiting:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGCONT)
+    with taken:
+        wait_until(lambda: "metrics port" in mount.log.read_text(), what="the successor warns")
+        assert (mount.where / "file").read_text() == "kept"
+    wait_until(lambda: is_listening(address), what="the successor serves its metrics")
+
+
+def is_listening(address):
+    with socket.socket() as probe:
+        return probe.connect_ex(address) == 0
 
 
 def test_a_stop_request_during_a_restart_commits_first(sides):
@@ -93,6 +124,7 @@ def test_a_file_that_is_written_again_and_again_is_kept(sides):
 
 BUG = """
 import signal
+import socket
 def fail(*_):
     import trio
     def bug():
