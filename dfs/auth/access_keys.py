@@ -1,4 +1,4 @@
-"""Access keys, with which users authenticate to the S3 gateway.
+"""Access keys, with which users authenticate to the S3 gateway and the key-value gateway.
 
 A key is the KV entry `access-key/ID` in the cluster's own namespace, which only operators and nodes
 can read. Daemons store the entry without interpreting it. The entry contains the secret itself,

@@ -24,8 +24,6 @@ from dfs.system.http_connection import ClientGone
 
 log = logging.getLogger(__name__)
 
-HEALTH_PATH = b"/-/healthz"  # no bucket is named "-"
-
 
 @dataclass(frozen=True, slots=True)
 class S3Gateway:
@@ -40,9 +38,6 @@ class S3Gateway:
     async def handle(self, connection: S3Connection, http: h11.Request) -> None:
         """Answer one request. A failure after the status was sent truncates the response."""
         method, fields = http.method.decode(), list(http.headers)
-        if http.target == HEALTH_PATH and method in ("GET", "HEAD"):
-            await connection.respond(200, {"Content-Type": "text/plain"}, b"ok\n")
-            return
         began, request_id = trio.current_time(), secrets.token_hex(8)
         headers = {"x-amz-request-id": request_id, "X-Content-Type-Options": "nosniff"}
         name, user, problem, level = "Unknown", "-", "", logging.DEBUG

@@ -1,29 +1,18 @@
 """The gateway's Prometheus metrics. No label contains text that a client chooses."""
 
-from collections import Counter, defaultdict
-
-from dfs.base.histogram import LatencyHistogram
 from dfs.daemon.metrics import MetricsPage, measure_build
-from dfs.s3.http import ConnectionTable, S3Connection
+from dfs.gateway.request_counts import RequestCounts
+from dfs.s3.http import ConnectionTable
 from dfs.s3.volumes import GatewayVolumes
 
 
-class GatewayMetrics:
-    """Counts finished requests."""
+class GatewayMetrics(RequestCounts):
+    """The metrics of an S3 gateway."""
 
     def __init__(self, connections: ConnectionTable, volumes: GatewayVolumes) -> None:
+        super().__init__()
         self._connections = connections
         self._volumes = volumes
-        self._requests = Counter[tuple[str, int]]()
-        self._latencies = defaultdict[str, LatencyHistogram](LatencyHistogram)
-        self._received = self._sent = 0
-
-    def observe(self, operation: str, connection: S3Connection, seconds: float) -> None:
-        """Count the request that has just ended on a connection."""
-        self._requests[operation, connection.status] += 1
-        self._latencies[operation].observe(seconds)
-        self._received += connection.received
-        self._sent += connection.sent
 
     def fill(self, page: MetricsPage) -> None:
         """Add the current values to a scrape."""

@@ -1,4 +1,4 @@
-"""The options `--listen`, `--tls-cert` and `--tls-key` of the dashboard and the S3 gateway."""
+"""The options `--listen`, `--tls-cert` and `--tls-key` of the dashboard and the gateways."""
 
 import logging
 import re

@@ -1,4 +1,4 @@
-"""`dfs user key`, which manages the access keys for the S3 gateway."""
+"""`dfs user key`, which manages the access keys for the gateways."""
 
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, TypeVar
@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 @click.group(cls=CommandGroup)
 def key() -> None:
-    """Manage access keys for the S3 gateway.
+    """Manage access keys for S3 and `dfs kv serve`.
 
     An access key has the grants of its user. Deleting the user or running `dfs user rotate`
     revokes all of the user's keys.

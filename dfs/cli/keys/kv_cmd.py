@@ -21,7 +21,7 @@ from dfs.cli.common.invocation import (
     writing_stdout,
 )
 from dfs.cli.common.spellings import CommandGroup
-from dfs.cli.keys import bulk_cmd, keyspace_cmd, typed_cmd
+from dfs.cli.keys import bulk_cmd, keyspace_cmd, serve_cmd, typed_cmd
 from dfs.cli.keys.arguments import (
     argument_bytes,
     chosen,
@@ -58,7 +58,7 @@ def kv() -> None:
     """
 
 
-for _command in (*keyspace_cmd.COMMANDS, *typed_cmd.COMMANDS, *bulk_cmd.COMMANDS):
+for _command in (*keyspace_cmd.COMMANDS, *typed_cmd.COMMANDS, *bulk_cmd.COMMANDS, serve_cmd.serve):
     kv.add_command(_command)
 
 

@@ -18,6 +18,7 @@ SOURCES = {
     "dfs/mountservice/metrics.py": "The mount service, in addition to those of its mounts",
     "dfs/monitor/exporter.py": "The dashboard",
     "dfs/s3/metrics.py": "S3 gateways",
+    "dfs/kvgateway/metrics.py": "Key-value gateways",
 }
 INTRODUCTION = """
 # Metrics

@@ -12,6 +12,7 @@ WITHOUT_JSON = {
     "csi": "a server",
     "dashboard": "a server",
     "kubernetes-setup": "a server",
+    "kv serve": "a server",
     "mount-service": "a server",
     "s3 serve": "a server",
     "cat": "prints a file",

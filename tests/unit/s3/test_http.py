@@ -6,6 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock, lockstep_stream_pair
 
+from dfs.gateway import connections
 from dfs.s3 import http
 from dfs.s3.errors import S3Error
 from dfs.system.http_connection import HEAD_TIMEOUT, LINGER, STALL_TIMEOUT
@@ -106,7 +107,7 @@ def test_idle_connections_displace_only_each_other(monkeypatch):
         await uploading.send_all(b"ok")
         assert (await uploading.receive_some()).endswith(b"ok")
 
-    monkeypatch.setattr(http, "MAX_WAITING", 3)
+    monkeypatch.setattr(connections, "MAX_WAITING", 3)
     run(scenario)
 
 

@@ -1,0 +1,1 @@
+"""What the S3 gateway and the key-value gateway share."""

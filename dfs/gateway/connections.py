@@ -1,0 +1,106 @@
+"""A gateway's HTTP connections, their limits and their graceful stop.
+
+A connection is *admitted* while it carries an authenticated request, and *waiting* otherwise. The
+two kinds have separate limits, so that clients without a key cannot occupy the gateway.
+"""
+
+import abc
+import logging
+import ssl
+from collections.abc import Awaitable, Callable
+from typing import Generic, TypeVar
+
+import h11
+import trio
+
+from dfs.system.http_connection import ClientGone, HttpConnection
+
+log = logging.getLogger(__name__)
+
+HEALTH_PATH = b"/-/healthz"  # no bucket is named "-"
+MAX_WAITING = 1024  # connections; a further one closes the one that has waited longest
+
+C = TypeVar("C", bound=HttpConnection)
+RequestHandler = Callable[[C, h11.Request], Awaitable[None]]
+
+
+class GatewayConnections(abc.ABC, Generic[C]):
+    """Serves connections within the limits. A subclass gives refusals its protocol's form."""
+
+    def __init__(self, tls: ssl.SSLContext | None, max_requests: int) -> None:
+        self._tls = tls
+        self._max_requests = max_requests
+        self.waiting: dict[C, None] = {}  # the oldest first
+        self.admitted: set[C] = set()
+
+    def admit(self, connection: C) -> None:
+        """Protect a connection until its request ends. Raises `_overloaded` at the limit."""
+        if len(self.admitted) >= self._max_requests:
+            raise self._overloaded(
+                f"The gateway is at its limit of {self._max_requests} concurrent requests: retry."
+            )
+        self.waiting.pop(connection, None)
+        self.admitted.add(connection)
+
+    def drain(self) -> None:
+        """Close the waiting connections now, and the others after their current request."""
+        for connection in self.waiting:
+            connection.scope.cancel()
+        for connection in self.admitted:
+            connection.keep_alive = False
+
+    async def serve(self, handler: RequestHandler[C], plain: trio.SocketStream) -> None:
+        """Pass the requests of one connection to `handler`. No error affects other connections."""
+        try:
+            host, port, *_ = plain.socket.getpeername()
+        except OSError as e:
+            log.debug("a connection ended before its first request: %s", e)
+            return
+        stream: trio.abc.Stream = plain
+        if self._tls is not None:
+            stream = trio.SSLStream(plain, self._tls, server_side=True, https_compatible=True)
+        connection = self._connection(
+            stream, f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        )
+        try:
+            with connection.scope:
+                await self._serve_requests(handler, connection)
+                await connection.linger()
+        except* ClientGone as group:
+            log.debug("lost the connection from %s: %s", connection.peer, group.exceptions[0])
+        except* Exception:
+            log.exception("closed the connection from %s after an error", connection.peer)
+        finally:
+            self._forget(connection)
+
+    async def _serve_requests(self, handler: RequestHandler[C], connection: C) -> None:
+        while True:
+            self._forget(connection)
+            if len(self.waiting) >= MAX_WAITING:
+                oldest = next(iter(self.waiting))
+                self._forget(oldest)
+                oldest.scope.cancel()
+            self.waiting[connection] = None
+            request = await self._next_request(connection)
+            if request is None:
+                return
+            if request.target == HEALTH_PATH and request.method in (b"GET", b"HEAD"):
+                await connection.respond(200, {"Content-Type": "text/plain"}, b"ok\n")
+            else:
+                await handler(connection, request)
+
+    def _forget(self, connection: C) -> None:
+        self.waiting.pop(connection, None)
+        self.admitted.discard(connection)
+
+    @abc.abstractmethod
+    def _connection(self, stream: trio.abc.Stream, peer: str) -> C:
+        """Wrap a new stream."""
+
+    @abc.abstractmethod
+    async def _next_request(self, connection: C) -> h11.Request | None:
+        """The next request, or None at the end. It answers a malformed one, and returns None."""
+
+    @abc.abstractmethod
+    def _overloaded(self, message: str) -> Exception:
+        """The error for a request beyond the limit."""

@@ -1,0 +1,1 @@
+"""The key-value gateway, which `dfs kv serve` runs."""
