@@ -145,8 +145,20 @@ services:
     volumes: ["cluster:/cluster:ro", "scratch:/var/tmp"]
     command: [dfs, s3, serve, --listen, "0.0.0.0:9000", --behind-proxy, --metrics, "0.0.0.0:9100"]
 
+  # Serves the key-value store at http://127.0.0.1:9010 of the host, also without TLS.
+  #   docker compose -f deploy/docker/compose.yaml --profile kv up -d kv
+  kv:
+    <<: *client
+    profiles: [kv]
+    stop_grace_period: 40s
+    networks: [storage, kv]
+    ports: ["127.0.0.1:9010:9010"]
+    volumes: ["cluster:/cluster:ro", "scratch:/var/tmp"]
+    command: [dfs, kv, serve, --listen, "0.0.0.0:9010", --behind-proxy, --metrics, "0.0.0.0:9100"]
+
 networks:
   s3:  # Docker publishes no ports from an internal network
+  kv:
   storage:
     internal: true  # reachable from this project only
 

@@ -101,7 +101,7 @@ class StopCoordinator:
             else:
                 if done():
                     return True
-                self._report(", ".join(sorted(self._mounts)) or "the services mount and s3")
+                self._report(", ".join(sorted(self._mounts)) or "the services mount, s3 and kv")
             await trio.sleep(RETRY_DELAY)
 
     def _report(self, awaited: str) -> None:

@@ -16,7 +16,7 @@ from dfs.kubernetes.workloads import APP, pod_names, workload_pods
 log = logging.getLogger(__name__)
 
 DAEMONS = ("metadata", "chunkserver")
-SERVICES = ("s3", "csi-controller", "setup")  # `setup` is last, because it opens the others
+SERVICES = ("s3", "kv", "csi-controller", "setup")  # `setup` is last, because it opens the others
 CLOSED, ONE, ALL = None, 1, "100%"  # values of maxUnavailable
 ALLOW_DRAIN = "csi.dfs/allow-drain"  # a node label by which the operator risks its only copies
 
@@ -85,7 +85,7 @@ class DisruptionBudgets:
         pods = list(workload_pods(self._api, self._namespace, DAEMONS + SERVICES))
         if users := [pod for pod in pods if pod.volumes & found.volumes]:
             return f"damaged or single-copy volumes are in use: stop {pod_names(users)}"
-        # Any of these may be a client of the gateway. Tools cordon many nodes, and drain only one.
+        # Any of these may be a client of a gateway. Tools cordon many nodes, and drain only one.
         left = [pod for pod in pods if pod.drainable and pod.node in self._draining]
         if {pod.node for pod in left} == self._draining:
             return f"other pods must leave first: {pod_names(left)}"

@@ -18,6 +18,7 @@ JOBS = {
     "mount-default": "dfs-mounts",
     "dashboard": "dfs-dashboard",
     "s3": "dfs-s3",
+    "kv": "dfs-kv",
 }
 
 

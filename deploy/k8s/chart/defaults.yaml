@@ -134,6 +134,18 @@ s3:
       memory: '0'
     limits:
       memory: 2Gi
+kv:
+  enabled: false
+  replicas: 2
+  tlsSecret: ''
+  clientNamespaces: []
+  extraArgs: []
+  resources:
+    requests:
+      cpu: '0'
+      memory: '0'
+    limits:
+      memory: 2Gi
 storageClasses:
 - name: dfs
   reclaimPolicy: Delete

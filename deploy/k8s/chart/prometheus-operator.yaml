@@ -98,7 +98,7 @@ spec:
   - name: dfs-processes
     rules:
     - alert: DfsTargetDown
-      expr: up{job=~"dfs-daemons|dfs-mounts|dfs-s3"} == 0
+      expr: up{job=~"dfs-daemons|dfs-mounts|dfs-s3|dfs-kv"} == 0
       for: 2m
       labels:
         severity: warning

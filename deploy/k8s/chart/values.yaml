@@ -26,7 +26,7 @@ growWithNodes: true
 growAfterMinutes: 30  # a running cluster grows from one copy to three only onto nodes of this age
 seLinuxOptions: {}  # for the pods that use host directories; nodes that enforce SELinux need {type: spc_t}
 
-# Every component from here to `s3` also takes nodeSelector, tolerations, priorityClassName, podAnnotations
+# Every component from here to `kv` also takes nodeSelector, tolerations, priorityClassName, podAnnotations
 # and env. Kubelet never evicts a pod of a system-* priority class; "" sets no class. Such a pod preempts others
 # to get its requests, so only the pods that an upgrade replaces in place request more than 0.
 metadata:
@@ -89,6 +89,13 @@ s3:  # the S3 gateway; see docs/s3.md
   clientNamespaces: []  # the namespaces that may connect; if empty, all clients with TLS and none without
   keySecret: ""  # a Secret whose entry `key` opens encrypted volumes
   extraArgs: []  # further flags of `dfs s3 serve`
+  resources: {requests: {cpu: "0", memory: "0"}, limits: {memory: 2Gi}}
+kv:  # the key-value gateway; see docs/kv-http.md. Its values mean the same as those of `s3`.
+  enabled: false
+  replicas: 2
+  tlsSecret: ""
+  clientNamespaces: []
+  extraArgs: []  # further flags of `dfs kv serve`
   resources: {requests: {cpu: "0", memory: "0"}, limits: {memory: 2Gi}}
 
 # Each class also takes `parameters` and `mountOptions`; see docs/kubernetes-volumes.md. `default: true` needs

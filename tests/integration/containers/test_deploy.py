@@ -95,16 +95,36 @@ def ask_as_stranger(machine, cluster_file):
     return machine.run(Container(command, [Volume(theirs, "/theirs")], uid=0), check=False)
 
 
-def check_s3_gateways(compose):
-    """Write through the gateway of Compose, and read through that of the systemd unit."""
+def start_gateways(compose, name):
+    """Start a gateway as the service of Compose, and another one as the systemd unit."""
     machine = compose.machine
-    (start,) = re.findall(r"ExecStart=(.*)", (DEPLOY / "systemd/dfs-s3.service").read_text())
+    (start,) = re.findall(r"ExecStart=(.*)", (DEPLOY / f"systemd/dfs-{name}.service").read_text())
     etc = Volume(machine.base / "volumes/cluster", "/etc/dfs", read_only=True)
     command = ["sh", "-c", "exec " + start.replace("/.venv", "")]
-    machine.start("s3-unit", Container(command, [etc], read_only=True))
-    machine.start("s3", compose.container("s3"))
-    logs = [machine.logs / name for name in ("s3", "s3-unit")]
-    machine.until(lambda: all("gateway is at" in log.read_text() for log in logs), "S3 gateways")
+    machine.start(f"{name}-unit", Container(command, [etc], read_only=True))
+    machine.start(name, compose.container(name))
+    logs = [machine.logs / name, machine.logs / f"{name}-unit"]
+    machine.until(lambda: all("gateway is at" in log.read_text() for log in logs), "gateways")
+
+
+def check_kv_gateways(compose):
+    """Write through the gateway of Compose, and read through that of the systemd unit."""
+    start_gateways(compose, "kv")
+    script = """
+        dfs user add bob --keys bob/ --output /tmp/bob.dfs
+        export $(dfs user key add bob)
+        kv() { curl -sS --fail-with-body --user $AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY "$@"; }
+        curl -sSf http://kv:9100/healthz
+        kv -X PUT -d 'through HTTP' http://kv:9010/v1/keys/bob/key
+        kv http://127.0.0.1:9010/v1/keys/bob/key
+    """
+    assert compose.cli("sh", "-ec", script).stdout.endswith("through HTTP")
+    assert compose.machine.stop("kv", "kv-unit") == {"kv": 0, "kv-unit": 0}
+
+
+def check_s3_gateways(compose):
+    """Write through the gateway of Compose, and read through that of the systemd unit."""
+    start_gateways(compose, "s3")
     script = """
         dfs user add alice --grant photos:rw --output /tmp/alice.dfs
         export $(dfs user key add alice)
@@ -117,11 +137,11 @@ def check_s3_gateways(compose):
         s3 http://127.0.0.1:9000/photos/object
     """
     assert compose.cli("sh", "-ec", script).stdout.endswith("through S3")
-    assert machine.stop("s3", "s3-unit") == {"s3": 0, "s3-unit": 0}
+    assert compose.machine.stop("s3", "s3-unit") == {"s3": 0, "s3-unit": 0}
 
 
 def test_the_compose_services_form_a_working_cluster(tmp_path):
-    hosts = [*spec_hosts(DEPLOY / "docker/cluster.yaml"), "s3"]
+    hosts = [*spec_hosts(DEPLOY / "docker/cluster.yaml"), "s3", "kv"]
     with Machine(tmp_path / "machine", hosts) as machine:
         compose = Compose(machine)
         first = machine.run(compose.container("init")).stdout
@@ -146,6 +166,7 @@ def test_the_compose_services_form_a_working_cluster(tmp_path):
         sh = "head -c 3000000 /dev/urandom > /tmp/a && dfs put /tmp/a photos:/a && dfs get photos:/a - | cmp - /tmp/a"
         compose.cli("sh", "-ec", sh)
         check_s3_gateways(compose)
+        check_kv_gateways(compose)
 
         # The mount container needs no start order either. The host and the pods see its mount.
         compose.cli("dfs", "volume", "create", "default")

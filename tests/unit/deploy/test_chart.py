@@ -11,16 +11,18 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from dfs.cli.keys import serve_cmd
+from dfs.cli.servers import s3_cmd
 from dfs.cli.servers.kubernetes_setup_cmd import kubernetes_setup
-from dfs.cli.servers.s3_cmd import serve
 from dfs.daemon.datadir import MARKER
+from dfs.kubernetes.budgets import SERVICES
 from dfs.kubernetes.controller import IN_USE, PORTS, SetupOptions
 from dfs.kubernetes.daemons import GROW_AFTER, WANTED
 from tests.support.services.kubernetes_api import TOKEN, MemoryApi, serving
 
 K8S = Path(__file__).resolve().parents[3] / "deploy/k8s"
 CHART = K8S / "chart"
-OPTIONAL = ("backup", "dashboard", "s3", "mountDefault", "serviceMonitor", "prometheusRule")
+OPTIONAL = ("backup", "dashboard", "s3", "kv", "mountDefault", "serviceMonitor", "prometheusRule")
 EVERYTHING = {name: {"enabled": True} for name in OPTIONAL} | {"snapshots": True}
 COMPONENTS = (
     *PORTS,
@@ -32,6 +34,7 @@ COMPONENTS = (
     "backup",
     "dashboard",
     "s3",
+    "kv",
 )
 KINDS = {
     "v1": "Namespace Node ConfigMap Secret Service ServiceAccount ResourceQuota Pod",
@@ -118,7 +121,7 @@ def test_a_new_installation_is_deterministic_and_has_no_secret_or_job(tmp_path):
     objects = render()
     assert objects == render() == render_over({}, tmp_path) == render_over(objects, tmp_path)
     assert not {d["kind"] for d in objects.values()} & {"Secret", "ConfigMap", "Job"}
-    assert "Deployment/s3" not in objects
+    assert not {"Deployment/s3", "Deployment/kv"} & objects.keys()
     assert "DaemonSet/mount-default" not in objects
     assert objects["Namespace/dfs"]["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
     for role in PORTS:
@@ -200,24 +203,31 @@ def test_null_removes_a_default_and_the_driver_follows_the_mounts():
 
 @pytest.mark.parametrize("tls", ["", "certificate"])
 @pytest.mark.parametrize("clients", [[], ["apps"]])
-def test_the_s3_gateway_is_open_to_all_clients_only_with_tls(tls, clients):
-    values = {"tlsSecret": tls, "clientNamespaces": clients, "extraArgs": ["--region=seoul"]}
-    objects = render({"s3": values | {"enabled": True, "keySecret": "vault"}})
-    _metrics, *rules = objects["NetworkPolicy/s3"]["spec"]["ingress"]
+@pytest.mark.parametrize("name", ["s3", "kv"])
+def test_a_gateway_is_open_to_all_clients_only_with_tls(name, tls, clients):
+    values = {"tlsSecret": tls, "clientNamespaces": clients, "extraArgs": ["--max-requests=7"]}
+    values |= {"keySecret": "vault"} if name == "s3" else {}
+    objects = render({name: values | {"enabled": True}})
+    serve = (s3_cmd if name == "s3" else serve_cmd).serve
+    assert name in SERVICES
+    _metrics, *rules = objects[f"NetworkPolicy/{name}"]["spec"]["ingress"]
     if clients:
         assert rules[0]["from"][0]["namespaceSelector"]["matchExpressions"][0]["values"] == clients
     else:
-        assert rules == ([{"ports": [{"port": "s3"}]}] if tls else [])
-    pod = pods(objects)["Deployment/s3"]
+        assert rules == ([{"ports": [{"port": name}]}] if tls else [])
+    pod = pods(objects)[f"Deployment/{name}"]
     (container,) = pod["containers"]
     flags = dict(argument.partition("=")[::2] for argument in container["args"][3:])
     assert flags.keys() <= {flag for option in serve.params for flag in option.opts}
-    assert ("--behind-proxy" in flags, flags["--region"]) == (not tls, "seoul")
+    assert ("--behind-proxy" in flags, flags["--max-requests"]) == (not tls, "7")
+    assert container["args"][:3] == ["dfs", name, "serve"]
+    assert flags["--listen"] == f"*:{container['ports'][0]['containerPort']}"
     assert container["readinessProbe"]["httpGet"]["scheme"] == ("HTTPS" if tls else "HTTP")
     secrets = {v["name"]: v.get("secret", {}).get("secretName") for v in pod["volumes"]}
     mounted = {m["mountPath"]: secrets[m["name"]] for m in container["volumeMounts"]}
     assert mounted.get(os.path.dirname(flags.get("--tls-key", "")), "") == tls
-    assert mounted[os.path.dirname(container["env"][-1]["value"])] == "vault"
+    if name == "s3":
+        assert mounted[os.path.dirname(container["env"][-1]["value"])] == "vault"
 
 
 def test_storage_classes_need_no_root_and_no_right_to_create_volumes():
@@ -238,6 +248,7 @@ def test_storage_classes_need_no_root_and_no_right_to_create_volumes():
         ({"seLinuxOptions": {"typ": "spc_t"}}, "typ"),
         ({"hostPath": "relative"}, "hostPath"),
         ({"dashboard": {"url": "http://dfs.example"}}, "url"),
+        ({"kv": {"keySecret": "vault"}}, "keySecret"),
         ({"s3": {"clientNamespaces": "apps"}}, "clientNamespaces"),
         ({"metadata": {"storageClass": "dfs"}}, "own class"),
         ({"storageClasses": [{"name": "dfs", "default": True}]}, "own class"),
@@ -371,7 +382,7 @@ def test_essential_pods_survive_disk_pressure_and_their_upgrade_preempts_nothing
     chart = shutil.copytree(CHART, tmp_path / "new")
     if reused:
         shutil.copy(released_chart(reused, tmp_path) / "values.yaml", chart)
-    optional = {name: {"enabled": True} for name in ("backup", "dashboard", "s3")}
+    optional = {name: {"enabled": True} for name in ("backup", "dashboard", "s3", "kv")}
     values = {"snapshots": True, "metadata": {"tolerations": [{"key": "a"}]}, **optional}
     objects = render(values, chart=chart)
     (scope,) = objects["ResourceQuota/dfs-critical-pods"]["spec"]["scopeSelector"][

@@ -21,13 +21,13 @@ spec:
         - targetLabel: instance  # such as node1/mounts, because an upgrade changes the pod's name
           sourceLabels: [__meta_kubernetes_pod_node_name, __meta_kubernetes_pod_label_app_kubernetes_io_name]
           separator: /
-    {{- if .Values.s3.enabled }}
-    - port: s3-metrics
+    {{- range list "s3" "kv" }}{{ if (get $.Values .).enabled }}
+    - port: {{ . }}-metrics
       relabelings:
-        - {targetLabel: job, replacement: dfs-s3}
+        - {targetLabel: job, replacement: dfs-{{ . }}}
         - {targetLabel: cluster, replacement: main}
         - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
-    {{- end }}
+    {{- end }}{{ end }}
     {{- if .Values.dashboard.enabled }}
     - port: http
       authorization:
