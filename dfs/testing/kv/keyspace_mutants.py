@@ -1,0 +1,96 @@
+"""The mutants of the scenario `keyspaces`. Each breaks one rule."""
+
+from typing import Any
+
+from dfs.client.keys.definitions import KeyspaceAdmin
+from dfs.client.keys.store import KeyStore
+from dfs.cluster.keyspaces import REMOVE
+from dfs.errors import DfsError
+from dfs.metadata.kv import datatypes
+from dfs.metadata.kv.cluster_time import ClusterTime
+from dfs.metadata.kv.keeper import KeyspaceKeeper
+from dfs.metadata.kv.ledger import KeyspaceLedger
+from dfs.testing.simulator.wrapping import Wrapper
+
+
+async def _resend(real: Any, *args: Any) -> Any:
+    try:
+        return await real(*args)
+    except DfsError as e:
+        if not e.outcome_unknown:
+            raise
+    return await real(*args)
+
+
+async def _deny(real: Any, *args: Any) -> Any:
+    try:
+        return await real(*args)
+    except DfsError as e:
+        e.outcome_unknown = False
+        raise
+
+
+def _remove_unseen(real: Any, write: Any, own: Any, seen: Any, *rest: Any) -> Any:
+    return real(write, own, own[0] if write.operation == REMOVE else seen, *rest)
+
+
+def _tag_of_attempt(real: Any, write: Any, own: Any, seen: Any, origin: Any, *rest: Any) -> Any:
+    return real(write, own, seen, origin._replace(tag=origin.tag + rest[0]), *rest)
+
+
+def _ignore_stamp(real: Any, write: Any, own: Any, seen: Any, *rest: Any) -> Any:
+    return real(write, own, tuple(entry for entry in seen if entry[0] != datatypes.STAMP), *rest)
+
+
+async def _scan_once(real: Any, admin: KeyspaceAdmin, new: Any) -> None:
+    if "scanned" not in vars(admin):
+        vars(admin)["scanned"] = True
+        await real(admin, new)
+
+
+BROKEN: dict[str, tuple[str, Wrapper]] = {
+    "resent_increment": (
+        "the client repeats an increment whose outcome is unknown",
+        (KeyStore, "_increment", _resend),
+    ),
+    "certain_failure": (
+        "the client reports every failed increment as not applied",
+        (KeyStore, "_increment", _deny),
+    ),
+    "removal_wins": (
+        "a removal also removes the additions that its caller has not seen",
+        (datatypes, "apply", _remove_unseen),
+    ),
+    "second_addition": (
+        "a resent addition is a second one, which a removal of the first does not affect",
+        (datatypes, "_change_set", _tag_of_attempt),
+    ),
+    "clock_only": (
+        "the timestamp of a last-writer-wins call ignores those that its caller has seen",
+        (datatypes, "apply", _ignore_stamp),
+    ),
+    "own_clock": (
+        "values expire by the clock of a single node",
+        (ClusterTime, "now", lambda _real, time: time._clock.time_ns() // 1000),
+    ),
+    "two_clocks": (
+        "a node trusts the earlier of two clocks that differ by days",
+        (ClusterTime, "is_known", lambda _real, time: time.samples > 1),
+    ),
+    "late_expiry": (
+        "reads return a value for a minute after its expiry",
+        (datatypes, "settle", lambda real, kind, own, now: real(kind, own, now - 60_000_000)),
+    ),
+    "blank_member": (
+        "a new member serves keys without the catalog of keyspaces",
+        (KeyspaceKeeper, "load", lambda real, keeper, **_: real(keeper, is_new=False)),
+    ),
+    "single_scan": (
+        "the creator of a keyspace looks for plain keys only before it reserves the prefix",
+        (KeyspaceAdmin, "_require_empty", _scan_once),
+    ),
+    "kept_rows": (
+        "the rows of a dropped keyspace stay",
+        (KeyspaceLedger, "discards", lambda *_: False),
+    ),
+}
