@@ -13,10 +13,16 @@ from dfs.errors import InvalidArgument, NotFound
 class AccessKeyStore:
     """The access keys of one cluster."""
 
-    def __init__(self, cluster: Cluster, timeout: float = TIMEOUT) -> None:
-        """Use an open connection. `timeout` limits each request, in seconds."""
+    def __init__(
+        self, cluster: Cluster, timeout: float = TIMEOUT, *, without_quorum: bool = False
+    ) -> None:
+        """Use an open connection. `timeout` limits each request, in seconds.
+
+        With `without_quorum`, `find` and `grants` settle for one replica if no quorum answers.
+        """
         self._clock = cluster.clock
         self._kv = KV(cluster, space=CLUSTER_SPACE, timeout=timeout)
+        self._read = self._kv.get_or_stale if without_quorum else self._kv.get
 
     async def add(self, user: str) -> AccessKey:
         """Create a key for a user; raises `NotFound`, or `InvalidArgument` after the expiry."""
@@ -34,13 +40,13 @@ class AccessKeyStore:
         """Return the key with this ID, in any state."""
         if not KEY_ID.fullmatch(key_id):
             return None
-        value = (await self._kv.get(PREFIX + key_id.encode())).value
+        value = (await self._read(PREFIX + key_id.encode())).value
         return None if value is None else AccessKey.decode(value)
 
     async def grants(self, user: str) -> Grants | None:
         """Return a user's current record, or None if there is no such user."""
         check_name(user)
-        return merge_siblings((await self._kv.get(USER_PREFIX + user.encode())).values)
+        return merge_siblings((await self._read(USER_PREFIX + user.encode())).values)
 
     async def list(self, user: str | None = None) -> dict[AccessKey, KeyState]:
         """Return the keys of one user or of all users, ordered by user and age."""

@@ -20,6 +20,7 @@ from dfs.errors import DfsError
 from dfs.gateway.key_cache import UNREADABLE, GatewayKeyCache
 from dfs.kvgateway.errors import KvHttpError
 
+LOOKUP_TIMEOUT = 6.0  # seconds for each record, of which a quorum gets a quarter
 _WRONG_KEY = "The access key does not exist, or its secret is wrong."
 
 
@@ -60,7 +61,10 @@ class BasicAuthenticator:
     def __init__(self, cluster: Cluster, timeout: float, audit: AuditLog | None = None) -> None:
         """`cluster` must be connected with operator access."""
         self._clock = cluster.clock
-        self._keys = GatewayKeyCache(AccessKeyStore(cluster, timeout), cluster.clock)
+        # Keyspaces stay writable on the minority side of a partition, so their users must be known
+        # there. As on the nodes of that side, a revocation takes effect when the partition ends.
+        store = AccessKeyStore(cluster, min(timeout, LOOKUP_TIMEOUT), without_quorum=True)
+        self._keys = GatewayKeyCache(store, cluster.clock)
         self._audit = audit
 
     async def authenticate(self, headers: Mapping[str, str], peer: str) -> KvCaller:

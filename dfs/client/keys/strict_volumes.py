@@ -9,6 +9,7 @@ from functools import partial
 import trio
 
 from dfs.base.formatting import human_size
+from dfs.client.cache_budget import OpenVolumeBudget
 from dfs.client.connect import Cluster
 from dfs.client.keys.conditions import WriteCondition
 from dfs.client.keys.strict import StrictKeys
@@ -52,10 +53,18 @@ class StrictVolumes:
         self._timeout = timeout
         self._now = now
         self._pool = _SessionPool(nursery, MAX_SESSIONS)
+        self._budget = OpenVolumeBudget()
+        self._budgeting = trio.CancelScope()
+        nursery.start_soon(self._keep_budget)
+
+    async def _keep_budget(self) -> None:
+        with self._budgeting:
+            await self._budget.run()
 
     def close(self) -> None:
         """Close each session as soon as its calls have ended."""
         self._pool.retire_all()
+        self._budgeting.cancel()
 
     async def get(self, keyspace: Keyspace, key: bytes) -> Entry:
         """See `StrictKeys.get`."""
@@ -141,7 +150,8 @@ class StrictVolumes:
         )  # fmt: skip
         try:
             async with opening as volume:
-                yield StrictKeys(volume.fs, self._now, writable=writable)
+                with self._budget.including(volume.fs):
+                    yield StrictKeys(volume.fs, self._now, writable=writable)
         except VolumeNotFound as e:
             if granted is not None:
                 raise _needs_grant(keyspace) from e

@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from dfs.admin.access_keys import AccessKeyStore
 from dfs.base.codec import pack
 from dfs.kvgateway.request import cursor_text
 from tests.unit.kvgateway.support import running
@@ -86,3 +87,19 @@ async def test_a_page_of_another_origin_cannot_write():
                 assert (await site.key(method, "k", b"", headers)).error[1] == "cross_site_request"
         for headers in ({"Origin": "https://kv"}, {"Origin": "x", "Sec-Fetch-Site": "same-origin"}):
             assert (await site.key("PUT", "k", b"", headers)).status == 204
+
+
+@pytest.mark.full
+async def test_the_minority_side_admits_a_user_until_it_learns_of_the_revocation():
+    async with running("set") as site:
+        shop = await site.add_user("shop", keys=(b"set/",))
+        await trio.sleep(30)
+        site.world.network.partition([["m1", "gateway"], ["m2", "m3", "operator"]])
+        await AccessKeyStore(site.world.connect("operator")).remove(shop[0])
+        add = ("POST", "set/cart?level=one", b'{"add": ["tea"]}')
+        for _ in range(3):
+            assert (await site.key(*add, key=shop)).status == 204
+            await trio.sleep(20)
+        site.world.network.heal()
+        await trio.sleep(10)
+        assert (await site.key(*add, key=shop)).error == (401, "unauthenticated")
