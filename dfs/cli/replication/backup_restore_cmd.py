@@ -153,7 +153,8 @@ def _restore_cluster(
     old_access: bool,
     as_json: bool,
 ) -> None:
-    from dfs.admin.backups.cluster.restoring import ClusterRestore, ClusterRestoreReport
+    from dfs.admin.backups.cluster.report import ClusterRestoreReport
+    from dfs.admin.backups.cluster.restoring import ClusterRestore
     from dfs.admin.backups.contents import ByteProgress
     from dfs.admin.backups.inspection import select_chain
     from dfs.base.clock import SystemClock

@@ -179,11 +179,14 @@ def error_rows():
 def sections():
     yield INTRODUCTION
     yield from described(public(parse("dfs.client.opening"))["open_volume"], "dfs.")
-    yield from described(public(parse("dfs.client.kv"))["connect"], "dfs.")
+    yield from described(public(parse("dfs.client.keys.store"))["connect"], "dfs.")
     yield from module_section("dfs.client.volume")
     yield "## `dfs.client.posix.attributes`"
     yield from described(public(parse("dfs.client.posix.attributes"))["Attr"])
-    yield from module_section("dfs.client.kv", omit=["connect"])
+    yield from module_section("dfs.client.keys.store", omit=["connect"])
+    yield from module_section(
+        "dfs.client.kv", omit=["KvCall", "as_bytes", "check_level", "checked_key", "checked_value"]
+    )
     yield from module_section("dfs.blocking")
     yield from ("## `dfs.errors`", ast.get_docstring(parse("dfs.errors")))
     yield table(("Class", "Base", "Code", "errno", "Meaning"), error_rows())

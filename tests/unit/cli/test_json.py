@@ -16,6 +16,7 @@ WITHOUT_JSON = {
     "mount-service": "a server",
     "s3 serve": "a server",
     "cat": "prints a file",
+    "kv export": "prints a file",
     "config example": "prints a file",
     "mkdir": "prints nothing",
     "mv": "prints nothing",
