@@ -40,6 +40,7 @@ from dfs.errors import (
     InvalidArgument,
     NoQuorum,
     NotHome,
+    QuotaExceeded,
     StaleEpoch,
     TooManySiblings,
     Unreachable,
@@ -348,13 +349,15 @@ class KV:
             except (NoQuorum, DiskFull) as e:
                 if isinstance(e, DiskFull) and not e.details:  # Nothing was written.
                     call.attempts -= 1
-                error = e if isinstance(e, NoQuorum) or error is None else error
+                error = error if isinstance(error, NoQuorum) and isinstance(e, DiskFull) else e
                 tried += 1
                 without.add(node)
-                if without.issuperset(order):
+                # All nodes share a quota, but another one may have the value that a delete frees.
+                is_final = isinstance(e, QuotaExceeded) and call.args[2] is not None
+                if is_final or without.issuperset(order):
                     raise
             except _ELSEWHERE as e:
-                error = error if isinstance(error, NoQuorum) else e
+                error = error if isinstance(error, NoQuorum | DiskFull) else e
                 tried += 1
                 if isinstance(e, StaleEpoch):
                     await self._cluster.refresh_map(self._cluster.get_map().address(METADATA, node))

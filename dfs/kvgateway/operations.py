@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 import trio
 
 from dfs.base.json_bytes import to_json
-from dfs.client.keys.store import KeyspaceStatus, KeyStore
+from dfs.client.keys.keyspace_client import KeyspaceStatus
+from dfs.client.keys.store import KeyStore
 from dfs.client.kv import Entry
 from dfs.client.kv_contexts import to_text
 from dfs.cluster import keyspaces

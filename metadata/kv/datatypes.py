@@ -132,7 +132,7 @@ def apply(
     if len(seen) > MAX_ACTORS:
         raise InvalidArgument("the context is too long: pass on what a get or a put returned")
     if operation in (INCREMENT, REMOVE) and versions.join(own[0], seen) != own[0]:
-        raise Busy("this replica lacks writes that the client has read: try again")
+        raise Busy("this replica lacks writes that the context covers: get the key again")
     if operation == INCREMENT:
         return _increment(write, own, actor, tick())
     if operation in (ADD, REMOVE):

@@ -28,6 +28,7 @@ from dfs.errors import (
     NotHome,
     TooManySiblings,
     Unreachable,
+    WrongKeyspace,
     to_wire,
 )
 from dfs.metadata.kv.coordinator import DONE, SEND, TICK, Effect, KvCoordinator
@@ -250,8 +251,8 @@ class KvService:
                 error = e
                 if method == "kv.put" and core.keeps_receipts():
                     args = (*args[:4], {**args[4], "resent": True})
-            except TooManySiblings as e:
-                if tried:  # The client would conclude that no attempt was applied.
+            except (TooManySiblings, WrongKeyspace, InvalidArgument) as e:
+                if tried and method == "kv.put":  # The client would conclude that none was applied.
                     raise Busy(f"the outcome of a forwarded put is unknown: {error}; {e}") from e
                 raise
             except DiskFull as e:

@@ -33,7 +33,6 @@ def test_a_fast_client_clock_does_not_make_an_entry_look_recent():
     assert versions.newest_hlc(register) == now
 
 
-@pytest.mark.xfail(raises=Unreachable, strict=True, reason="the client waits for the last node")
 async def test_a_write_beyond_the_quota_is_refused_while_a_node_is_down():
     catalog = KeyspaceCatalog([Keyspace(bytes(8), ACTIVE, 0, b"k/", LWW, quota=100)]).encode()
     error = None

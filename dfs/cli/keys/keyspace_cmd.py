@@ -23,7 +23,7 @@ from dfs.cluster.keyspaces import ACTIVE, LEVELS, SIBLINGS, STATE_NAMES, STRICT,
 from dfs.errors import NotFound
 
 if TYPE_CHECKING:
-    from dfs.client.keys.store import KeyspaceStatus
+    from dfs.client.keys.keyspace_client import KeyspaceStatus
 
 _level_option = click.option(
     "--level",

@@ -38,7 +38,7 @@ class _KeyspaceNode(MetadataNode):
 class KeyspaceHost(MapClusterHost):
     """A machine whose clock outlasts its crashes."""
 
-    node_class = _KeyspaceNode
+    node_class: type[MetadataNode] = _KeyspaceNode
 
     def __init__(self, cluster: MapCluster, *args: Any) -> None:
         super().__init__(cluster, *args)
@@ -52,7 +52,7 @@ class KeyspaceHost(MapClusterHost):
 class KeyspaceCluster(MapCluster):
     """A `MapCluster` of `KeyspaceHost`."""
 
-    machine_class = KeyspaceHost
+    machine_class: type[MapClusterHost] = KeyspaceHost
 
     def __init__(self, seed: int, network: SimNetwork, nursery: trio.Nursery, nodes: int) -> None:
         super().__init__(seed, network, nursery, nodes=nodes)
