@@ -46,6 +46,7 @@ MAX_INCREMENT = (1 << 63) - 1
 MAX_MEMBERS = 1000  # of a set
 MAX_MEMBER = 1024  # bytes
 MEMBERS_PER_CALL = 100
+MERGED_ROOM = 4  # times its limit that an import accepts for a counter or a set
 
 
 class Keyspace(NamedTuple):

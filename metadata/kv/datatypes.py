@@ -28,7 +28,9 @@ from dfs.cluster.keyspaces import (
     DELETE,
     INCREMENT,
     LWW,
+    MAX_INCREMENT,
     MAX_MEMBERS,
+    MERGED_ROOM,
     PUT,
     REMOVE,
     SET,
@@ -44,7 +46,10 @@ NEVER = (1 << 64) - 1  # the expiry of a value that has none
 STAMP = b"\xff" * versions.ACTOR_SIZE
 STAMP_EPOCH = 946_684_800_000_000  # us from 1970 to 2000
 MAX_ACTORS = 256  # in a context; a forged one could otherwise inflate an entry
-_SET_LIMITS = (4 * MAX_MEMBERS, 3 * versions.MAX_VALUE)  # siblings and bytes, with duplicates
+_SET_LIMITS = (
+    MERGED_ROOM * MAX_MEMBERS,
+    4 * versions.MAX_VALUE,
+)  # siblings and bytes, with duplicates
 _UNLIMITED = (1 << 30, 1 << 30)
 _TIME = 8  # bytes of an expiry or a timestamp
 
@@ -87,6 +92,11 @@ def earliest_expiry(register: Register) -> int:
     if len(siblings) == 1:
         return int.from_bytes(siblings[0][2][:_TIME])
     return int.from_bytes(min(s[2][:_TIME] for s in siblings)) if siblings else NEVER
+
+
+def size(register: Register) -> int:
+    """The bytes of all siblings."""
+    return sum(len(sibling[2]) for sibling in register[1])
 
 
 def settle(kind: str, register: Register, now: int) -> Register:
@@ -134,7 +144,7 @@ def apply(
     if operation in (INCREMENT, REMOVE) and versions.join(own[0], seen) != own[0]:
         raise Busy("this replica lacks writes that the context covers: get the key again")
     if operation == INCREMENT:
-        return _increment(write, own, actor, tick())
+        return _increment(write, own, actor, tick(), _room(origin))
     if operation in (ADD, REMOVE):
         return _change_set(write, own, seen, origin, actor, tick)
     head = write.expires.to_bytes(_TIME)
@@ -172,8 +182,16 @@ def _total(siblings: tuple[Sibling, ...]) -> int:
     return sum(int(sibling[2][_TIME:]) for sibling in siblings)
 
 
-def _increment(write: KeyspaceWrite, own: Register, actor: bytes, hlc: int) -> Register:
+def _room(origin: WriteOrigin) -> int:
+    """The factor for a limit. As with siblings, a resend has the room that merges can take up."""
+    return MERGED_ROOM if origin.resent else 1
+
+
+def _increment(write: KeyspaceWrite, own: Register, actor: bytes, hlc: int, room: int) -> Register:
     """Replace the actor's total. Its expiry stays, or an expired amount could be carried on."""
+    before = _total(own[1])
+    if abs(before + int(write.operands[0])) > max(room * MAX_INCREMENT, abs(before)):
+        raise InvalidArgument(f"the counter is at {before}, and must stay within ±{MAX_INCREMENT}")
     mine = tuple(sibling for sibling in own[1] if sibling[0] == actor)
     expires = earliest_expiry((own[0], mine or own[1])) if own[1] else write.expires
     value = expires.to_bytes(_TIME) + b"%d" % (_total(mine) + int(write.operands[0]))
@@ -195,7 +213,7 @@ def _change_set(
     if write.operation == REMOVE:
         return versions.put(register, (), actor, tick(), None)
     present = {sibling[2][_TIME:] for sibling in own[1]}
-    if len(present.union(members)) > max(MAX_MEMBERS, len(present)):
+    if len(present.union(members)) > max(_room(origin) * MAX_MEMBERS, len(present)):
         raise InvalidArgument(
             f"the set has {len(present)} members, and the limit is {MAX_MEMBERS}: remove some, or"
             " spread them over several keys"

@@ -477,6 +477,10 @@ class KvReplica:
         register = datatypes.apply(write, own, seen, origin, actor, tick)
         data = versions.encode(register)
         growth = len(data) - (len(old) if old else -len(row))
+        if write.room < growth and datatypes.size(register) < datatypes.size(stored):
+            growth = (
+                0  # Only the receipts have grown, which must not stop a write that frees space.
+            )
         if not write.removes or len(register[1]) == len(stored[1]):
             # Only a last-writer-wins delete affects values that neither side has seen.
             idle = write.removes and not replaces and versions.join(own[0], seen) == own[0]

@@ -10,14 +10,18 @@ from typing import BinaryIO, NamedTuple, TypeVar
 import trio
 
 from dfs.client.keys.copying import EXPIRED, UNCHANGED, WRITTEN, SavedEntry, write_saved
+from dfs.client.keys.definitions import BYTES_PER_KEY
 from dfs.client.keys.export_format import ExportEncoder, read_export
 from dfs.client.keys.store import KeyStore
 from dfs.client.kv import Entry, Options
-from dfs.cluster.keyspaces import ACTIVE, Keyspace, KeyspaceCatalog
-from dfs.errors import ConditionFailed, DfsError
+from dfs.cluster.keyspaces import ACTIVE, MAX_KEYSPACES, Keyspace, KeyspaceCatalog
+from dfs.errors import ConditionFailed, DfsError, InvalidArgument, TooManySiblings
 
 T = TypeVar("T")
 PARALLEL = 32  # calls at once
+NAMED_REFUSALS = 5
+_REFUSED = "refused"
+_VALUE_OVERHEAD = 64  # bytes of a dot, a receipt and an expiry, rounded up
 
 
 class ImportReport(NamedTuple):
@@ -48,37 +52,64 @@ async def export_keys(store: KeyStore, prefix: bytes, sink: BinaryIO, options: O
 
 async def import_keys(store: KeyStore, source: BinaryIO) -> ImportReport:
     """See `KeyStore.import_keys`."""
+    outcomes, refusals = Counter[str](), list[str]()
+
+    async def write(saved: SavedEntry) -> None:
+        try:
+            outcome = await write_saved(store, saved, replace=True)
+        except (InvalidArgument, TooManySiblings, ConditionFailed) as e:  # Other keys may work.
+            outcome = _REFUSED
+            if len(refusals) < NAMED_REFUSALS:
+                refusals.append(f"{saved.key!r:.100}: {e}")
+        outcomes[outcome] += 1
+
     with tempfile.TemporaryFile() as copy:  # The source may be a pipe, or may change.
         await trio.to_thread.run_sync(shutil.copyfileobj, source, copy)
         existing = await store.find_keyspaces()
-        missing = await trio.to_thread.run_sync(_check, copy, existing)
-        created = [
-            await store.create_keyspace(k.prefix, k.type, level=k.level, ttl=k.ttl, quota=k.quota)
-            for k in missing
-        ]
-        outcomes = Counter[str]()
-
-        async def write(saved: SavedEntry) -> None:
-            outcome = await write_saved(store, saved, replace=True)
-            outcomes[outcome] += 1
-
+        missing, needs = await trio.to_thread.run_sync(_check, copy, existing)
+        # A keyspace may have been above its quota, so that is raised until its keys are back.
+        raised = {k.prefix: (need, k.quota) for k, need in needs.items() if 0 < k.quota < need}
+        for k in missing:
+            quota = raised[k.prefix][0] if k.prefix in raised else k.quota
+            await store.create_keyspace(k.prefix, k.type, level=k.level, ttl=k.ttl, quota=quota)
         copy.seek(0)
         await in_parallel(write, (x for x in read_export(copy) if isinstance(x, SavedEntry)))
+    for k in await store.find_keyspaces():
+        if k.prefix in raised and k.quota == raised[k.prefix][0]:
+            await store.change_keyspace(k.prefix, quota=raised[k.prefix][1])
+    if refusals:
+        raise InvalidArgument(
+            f"the import has written all keys but {outcomes[_REFUSED]}: {'; '.join(refusals)}"
+        )
+    prefixes = {k.prefix for k in missing}
+    created = [k for k in await store.find_keyspaces() if k.prefix in prefixes]
     return ImportReport(created, outcomes[WRITTEN], outcomes[UNCHANGED], outcomes[EXPIRED])
 
 
-def _check(file: BinaryIO, existing: list[Keyspace]) -> list[Keyspace]:
-    """Verify a whole export against the cluster, and return the keyspaces that it lacks."""
+def _check(file: BinaryIO, existing: list[Keyspace]) -> tuple[list[Keyspace], Counter[Keyspace]]:
+    """Verify a whole export against the cluster.
+
+    Return the keyspaces that the cluster lacks, and a quota that suffices for each of the file's.
+    """
     file.seek(0)
     catalog, missing = KeyspaceCatalog(existing), list[Keyspace]()
+    saved, needs = KeyspaceCatalog(), Counter[Keyspace]()
     for item in read_export(file):
         if isinstance(item, SavedEntry):
             target = catalog.find(item.key)
             item.check_fits(target.type if target else "")
-        elif not any(item.prefix.startswith(k.prefix) for k in catalog.by_id.values()):
-            missing.append(item._replace(id=b"%d" % len(missing)))
-            catalog = KeyspaceCatalog((*existing, *missing))
-    return missing
+            if (own := saved.find(item.key)) is not None:
+                sizes = (len(value) + _VALUE_OVERHEAD for value in item.values)
+                needs[own] += len(item.key) + BYTES_PER_KEY + sum(sizes)
+            continue
+        item = item._replace(id=b"%d" % len(saved.by_id))
+        saved = saved.merge(KeyspaceCatalog([item]))
+        if len(saved.by_id) > MAX_KEYSPACES:
+            raise InvalidArgument(f"the export has more than {MAX_KEYSPACES} keyspaces")
+        if catalog.find(item.prefix) is None:
+            missing.append(item)
+            catalog = catalog.merge(KeyspaceCatalog([item]))
+    return missing, needs
 
 
 async def delete_prefix(store: KeyStore, prefix: bytes, options: Options) -> int:

@@ -5,14 +5,26 @@ It writes values and never dots, and does only what is missing, so every step ca
 
 import math
 from collections import defaultdict
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from dfs.client.keys.store import KeyStore
-from dfs.client.kv import BLIND, Entry
-from dfs.cluster.keyspaces import COUNTER, LWW, MAX_TTL, MEMBERS_PER_CALL, SET, STRICT
+from dfs.client.kv import BLIND, MAX_VALUE, Entry
+from dfs.cluster.keyspaces import (
+    COUNTER,
+    LWW,
+    MAX_INCREMENT,
+    MAX_MEMBERS,
+    MAX_TTL,
+    MEMBERS_PER_CALL,
+    SET,
+    STRICT,
+)
 from dfs.errors import InvalidArgument
 
 WRITTEN, UNCHANGED, KEPT, EXPIRED = "written", "unchanged", "kept", "expired"
+SAME_EXPIRY = 2_000_000  # us by which a written expiry may differ from the saved one
+_MAX_SIBLINGS = 32  # that a node accepts from one writer
+_OVERHEAD = 8  # bytes that a node adds to a value in a keyspace
 
 
 class SavedEntry(NamedTuple):
@@ -53,52 +65,91 @@ async def write_saved(store: KeyStore, saved: SavedEntry, *, replace: bool) -> s
     have listed its keyspaces, so that it knows the time.
     """
     now = store.now()
-    # A plain key that moves into a keyspace gets that keyspace's default time to live.
-    lasting = math.inf if saved.type else None
-    wanted = {
-        value: min((expires - now) / 1e6, MAX_TTL) if expires else lasting
-        for value, expires in zip(saved.values[::-1], saved.expires[::-1], strict=True)
-        if not 0 < expires <= now
-    }
+    oldest_first = zip(saved.values[::-1], saved.expires[::-1], strict=True)
+    wanted = {value: expires for value, expires in oldest_first if not 0 < expires <= now}
     if not wanted:
         return EXPIRED
     # A weaker default level could miss what an earlier attempt has written.
-    present = await store.get(saved.key, level="quorum")
-    saved.check_fits(present.type)
-    extra = [value for value in present.values if value not in wanted]
-    missing = {value: ttl for value, ttl in wanted.items() if value not in present.values}
-    if not extra and not missing:
-        return UNCHANGED
+    entry = await store.get(saved.key, level="quorum")
+    saved.check_fits(entry.type)
+    present = dict(zip(entry.values, SavedEntry.of(entry).expires, strict=True))
+    extra = [value for value in present if value not in wanted]
     # An interrupted attempt has written the oldest siblings. Any other choice is a program's.
-    begun = present.type == SET or {*present.values} == {*[*wanted][: len(present.values)]}
+    begun = entry.type == SET or present.keys() == {*[*wanted][: len(present)]}
     if not replace and (extra or not begun):
         return KEPT
-    if present.type == COUNTER:
-        ((value, ttl),) = wanted.items()
-        change = int(value) - int(present.value or 0)
-        await store.increment(saved.key, change, ttl=ttl, level="quorum")
-    elif present.type == SET:
-        await _write_set(store, present, extra, missing)
+    # A plain key that moves into a keyspace gets that keyspace's default time to live.
+    checks_expiry = replace and bool(saved.type)
+    missing = {
+        value: expires
+        for value, expires in wanted.items()
+        if value not in present or (checks_expiry and abs(present[value] - expires) > SAME_EXPIRY)
+    }
+    if not extra and not missing:
+        return UNCHANGED
+    writer = _EntryWriter(store, saved, entry)
+    if entry.type == COUNTER:
+        await writer.count(*wanted.popitem(), checks_expiry=checks_expiry)
+    elif entry.type == SET:
+        await writer.change_set(extra, missing)
+    elif present and not extra and missing.keys().isdisjoint(present):
+        await writer.put(missing, BLIND)
     else:
-        context = present.context if extra or not present.values else BLIND
-        for value, ttl in (wanted if extra else missing).items():
-            await store.put(saved.key, value, context=context, ttl=ttl, level="quorum")
-            context = BLIND
+        await writer.put(wanted, entry.context)
     return WRITTEN
 
 
-async def _write_set(
-    store: KeyStore, present: Entry, extra: list[bytes], missing: dict[bytes, float | None]
-) -> None:
-    key, step = present.key, MEMBERS_PER_CALL
-    for at in range(0, len(extra), step):
-        await store.remove(key, *extra[at : at + step], context=present.context, level="quorum")
-    by_ttl = defaultdict[float | None, list[bytes]](list)
-    for member, ttl in missing.items():
-        by_ttl[ttl].append(member)
-    began = store.now()
-    for ttl, members in by_ttl.items():
-        for at in range(0, len(members), step):
-            left = ttl and ttl - (store.now() - began) / 1e6
-            if left is None or left > 0:
-                await store.add(key, *members[at : at + step], ttl=left, level="quorum")
+class _EntryWriter:
+    """The writes that turn the `present` state of a key into the saved one."""
+
+    def __init__(self, store: KeyStore, saved: SavedEntry, present: Entry) -> None:
+        self._store = store
+        self._saved = saved
+        self._present = present
+        self._options: dict[str, Any] = {"level": "quorum"}
+
+    def _ttl(self, expires: int) -> float | None:
+        if not expires:
+            return math.inf if self._saved.type else None
+        return min(max((expires - self._store.now()) / 1e6, 1e-6), MAX_TTL)
+
+    def _make_room(self, *, needed: bool) -> None:
+        """Merges can take a key beyond the limits of one writer. A resend has room for that."""
+        if needed:
+            self._options["resent"] = True
+
+    async def put(self, values: dict[bytes, int], context: bytes) -> None:
+        saved = self._saved.values
+        size = sum(len(value) + _OVERHEAD for value in saved)
+        self._make_room(needed=len(saved) > _MAX_SIBLINGS or (len(saved) > 1 and size > MAX_VALUE))
+        for value, expires in values.items():
+            ttl = self._ttl(expires)
+            await self._store.put(self._saved.key, value, context=context, ttl=ttl, **self._options)
+            context = BLIND
+
+    async def count(self, value: bytes, expires: int, *, checks_expiry: bool) -> None:
+        key, present = self._saved.key, SavedEntry.of(self._present)
+        total = int(present.values[0]) if present.values else 0
+        if checks_expiry and present.values and abs(present.expires[0] - expires) > SAME_EXPIRY:
+            await self._store.delete(key, context=self._present.context, **self._options)
+            total = 0
+        self._make_room(needed=abs(int(value)) > MAX_INCREMENT)
+        left = int(value) - total
+        while True:
+            step = max(-MAX_INCREMENT, min(left, MAX_INCREMENT))
+            await self._store.increment(key, step, ttl=self._ttl(expires), **self._options)
+            if not (left := left - step):
+                return
+
+    async def change_set(self, extra: list[bytes], missing: dict[bytes, int]) -> None:
+        key, context, step = self._saved.key, self._present.context, MEMBERS_PER_CALL
+        for at in range(0, len(extra), step):
+            await self._store.remove(key, *extra[at : at + step], context=context, **self._options)
+        self._make_room(needed=len(self._saved.values) > MAX_MEMBERS)
+        by_expiry = defaultdict[int, list[bytes]](list)
+        for member, expires in missing.items():
+            by_expiry[expires].append(member)
+        for expires, members in by_expiry.items():
+            for at in range(0, len(members), step):
+                ttl = self._ttl(expires)
+                await self._store.add(key, *members[at : at + step], ttl=ttl, **self._options)

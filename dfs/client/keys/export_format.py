@@ -145,6 +145,6 @@ def _entry(fields: dict[str, Any]) -> SavedEntry:
     limit = MAX_MEMBER if kind == SET else MAX_VALUE
     if not 0 < len(key) <= MAX_KEY or any(len(value) > limit for value in values):
         raise ValueError(f"a key must have 1 to {MAX_KEY} bytes, and a value at most {limit}")
-    if kind == COUNTER and not (len(values) == 1 and re.fullmatch(rb"-?[0-9]{1,40}", values[0])):
+    if kind == COUNTER and not (len(values) == 1 and re.fullmatch(rb"-?[0-9]{1,21}", values[0])):
         raise ValueError("a counter must have one decimal value")
     return SavedEntry(key, kind, values, tuple(round(t * 1e6) if t else 0 for t in times))

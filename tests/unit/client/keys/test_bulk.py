@@ -117,3 +117,45 @@ async def test_plain_keys_move_into_a_keyspace_unless_that_would_lose_siblings()
         assert await contents(keys) == {b"q": ("", (b"v",))}
         assert (await keys.import_keys(io.BytesIO(single))).written == 2
         assert (await keys.get(b"p/1")).expires != (None,)
+
+
+@pytest.mark.full
+async def test_an_import_corrects_the_expiry_of_an_equal_value():
+    async with running("lww", "set", "counter", "strict") as (_, keys):
+
+        async def write(ttl):
+            await keys.put(b"lww/k", b"1", ttl=ttl)
+            await keys.put(b"strict/k", b"1", ttl=ttl)
+            await keys.add(b"set/k", b"1", ttl=ttl)
+            await keys.delete(b"counter/k")
+            await keys.increment(b"counter/k", ttl=ttl)
+
+        await write(None)
+        file = await export(keys)
+        await write(100)
+        assert (await keys.import_keys(io.BytesIO(file))).written == 4
+        assert {(e.values, e.expires) async for e in keys.scan()} == {((b"1",), (None,))}
+
+
+@pytest.mark.full
+async def test_an_import_accepts_what_merges_and_an_exceeded_quota_have_left():
+    large = {
+        "s/k": ("set", [f"{n:04}" for n in range(1001)]),
+        "c/k": ("counter", [str(2**64)]),
+        "plain": ("", ["a" * 600_000, "b" * 600_000]),
+    }
+    lines = [{"key": key, "type": kind, "values": values} for key, (kind, values) in large.items()]
+    lines.insert(0, {"key": "c/too-large", "type": "counter", "values": [str(2**68)]})
+    header = [
+        {"keyspace": "s/", "type": "set", "quota": 1000},
+        {"keyspace": "c/", "type": "counter"},
+    ]
+    file = written_by_hand(*header, *lines).replace(b'"count": 6', b'"count": 4')
+    async with running() as (_, keys):
+        with pytest.raises(InvalidArgument, match="all keys but 1: b'c/too-large'"):
+            await keys.import_keys(io.BytesIO(file))
+        for key, (_, values) in large.items():
+            assert (await keys.get(key.encode())).values == tuple(map(str.encode, values))
+        assert (await keys.keyspace_of(b"s/")).quota == 1000
+        with pytest.raises(InvalidArgument, match="must stay within"):
+            await keys.increment(b"c/k")

@@ -151,6 +151,8 @@ async def test_a_keyspace_at_its_quota_refuses_growth_but_not_deletes_or_volumes
         before = stored(world)
         await keys.delete(names[9])
         assert stored(world) == before
+        if kind != "strict":
+            await keys.put(names[2], bytes(10_899))
         await keys.delete(names[0])
         await keys.put(names[1], b"smaller")
         await trio.sleep(3)
