@@ -7,8 +7,9 @@ The text form, for the command line, is the last two in base64.
 
 import base64
 
+from dfs.base.codec import unpack
 from dfs.base.hashing import digest_parts
-from dfs.errors import InvalidArgument
+from dfs.errors import InvalidArgument, RemoteProtocolError
 
 _MARKER = b"K"  # A context of the nodes begins with its format number instead.
 _CHECKSUM_SIZE = 6
@@ -34,6 +35,15 @@ def unseal(key: bytes, sealed: bytes) -> bytes:
             " put of this key returned"
         )
     return context
+
+
+def covers(seen: bytes, context: bytes) -> bool:
+    """Whether the nodes' context of a read includes every write of another of their contexts."""
+    try:
+        known, wanted = (dict(unpack(data[1:])) if data else {} for data in (seen, context))
+        return all(time <= known.get(actor, 0) for actor, time in wanted.items())
+    except (RemoteProtocolError, TypeError, ValueError):
+        return False
 
 
 def to_text(key: bytes, sealed: bytes) -> str:

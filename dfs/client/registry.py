@@ -24,7 +24,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import trio
 
-from dfs.base.formatting import count
+from dfs.base.formatting import count, printable
 from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME, scheme_in
 from dfs.client import states
 from dfs.client.connect import Cluster
@@ -49,7 +49,7 @@ from dfs.errors import (
 from dfs.rpc.hedging import all_answers
 from dfs.volume import entries, items, retention
 from dfs.volume.items import DIR, Inode
-from dfs.volume.parameters import parse_params
+from dfs.volume.parameters import KEYSPACE, parse_params
 from dfs.volume.redundancy import stored_params
 from dfs.volume.view import Txn
 
@@ -276,8 +276,14 @@ class Registry:
             if await self.session.transact(partial(_remove, info=info)):
                 return info
 
-    async def check_deletable(self, info: VolumeInfo) -> None:
-        """Raise `InUse` if a volume has links or snapshots, or a client reads its history."""
+    async def check_deletable(self, info: VolumeInfo, *, with_keyspace: bool = False) -> None:
+        """Raise `InUse` if a volume has links or snapshots, or a client reads its history.
+
+        It also does so for the volume of a strict keyspace, unless that is dropped too.
+        """
+        if KEYSPACE in info.params and not with_keyspace:
+            prefix = printable(info.params[KEYSPACE].decode(errors="backslashreplace"))
+            raise InUse(f"volume {info.name} stores keyspace {prefix}: run `dfs kv drop {prefix}`")
         _check_unlinked(info)
 
         def snapshots(txn: Txn) -> list[states.State]:

@@ -28,7 +28,7 @@ from dfs.client.states import State
 from dfs.errors import AlreadyExists, InvalidArgument, NotFound, UnknownMethod
 from dfs.volume import items
 from dfs.volume.lineage import RESTORED
-from dfs.volume.parameters import parse_params
+from dfs.volume.parameters import KEYSPACE, parse_params
 from dfs.volume.view import Txn
 
 T = TypeVar("T")
@@ -47,6 +47,7 @@ _NOT_CLONED = frozenset(
         RESTORED,
         "csi",
         "docker",
+        KEYSPACE,
         links.PARAMETER,
         links.COPY_OF,
     )

@@ -82,7 +82,8 @@ class KeyspaceWrite(NamedTuple):
             return DiskFull("the disk is nearly full, and this replica has no value to delete")
         return QuotaExceeded(
             f"the write would take keyspace {name} beyond its quota of {human_size(quota)}: delete"
-            f" keys, or ask an operator to run `dfs kv set {name} --quota SIZE`"
+            f" keys, or ask an operator to run `dfs kv set {name} --quota SIZE`; a deleted key's"
+            " tombstone counts for 28 hours or more"
         )
 
 

@@ -142,7 +142,8 @@ class KeyspaceAdmin:
         if old.type == STRICT and old.state != DROPPING:
             async with registry(self._cluster, timeout=self._timeout) as volumes:
                 with contextlib.suppress(VolumeNotFound):
-                    await volumes.check_deletable(await volumes.find_any_state(old.volume))
+                    info = await volumes.find_any_state(old.volume)
+                    await volumes.check_deletable(info, with_keyspace=True)
         closed = KeyspaceCatalog([old._replace(state=DROPPING)])
         what = f"the prefix {old.name} is closed but not yet free"
         await self._tell(closed, what)

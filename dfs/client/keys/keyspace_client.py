@@ -165,8 +165,11 @@ class KeyspaceClient(KV):
         if strict := [status.keyspace for status in found if status.keyspace.type == STRICT]:
             usage = await self._strict().usage(strict)
             for at, (keyspace, *_) in enumerate(found):
-                if keyspace.type == STRICT:
-                    found[at] = KeyspaceStatus(keyspace, *usage.get(keyspace.id, (None, None)))
+                if (used := usage.get(keyspace.id)) is not None:  # The volume's quota is in effect.
+                    current = keyspace._replace(quota=used.quota_bytes)
+                    found[at] = KeyspaceStatus(current, used.bytes, used.inodes - 1)
+                elif keyspace.type == STRICT:
+                    found[at] = KeyspaceStatus(keyspace, None, None)
         return found
 
     async def create_keyspace(

@@ -20,7 +20,7 @@ from dfs.client.diagnosis import reached
 from dfs.client.keys.conditions import WriteCondition
 from dfs.client.keys.keyspace_client import REDIRECTS, KeyspaceClient
 from dfs.client.kv import KV, Entry, KvCall, Options, as_bytes, checked_key, checked_value
-from dfs.client.kv_contexts import seal, unseal
+from dfs.client.kv_contexts import covers, seal, unseal
 from dfs.cluster.keyspaces import (
     ACTIVE,
     ADD,
@@ -293,13 +293,17 @@ class KeyStore(KeyspaceClient):
         key = checked_key(key, options)
         listed = tuple(as_bytes(member, "member") for member in members)
         check_members(listed)
-        if context is not None:
-            unseal(key, as_bytes(context, "context"))
+        earlier = b"" if context is None else unseal(key, as_bytes(context, "context"))
 
         async def write(keyspace: Keyspace | None) -> None:
             given = await self._writing(key, keyspace, operation, ttl, options)
             # Even with a context, the read brings the coordinator's copy up to date.
             _, seen, _ = await self._read(key, {**given, "eventual": True}, self._deadline())
+            if not covers(seen, earlier):
+                raise InvalidArgument(
+                    f"the context of {key!r:.60} covers writes that the replicas within reach"
+                    " lack: get the key again"
+                )
             used = seal(key, seen) if context is None else context
             await self._write(key, pack(listed), used, given)
 

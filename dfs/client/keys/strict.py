@@ -34,6 +34,8 @@ from dfs.volume.view import Txn
 XATTR = b"user.dfs.key"
 MAGIC = b"DFSKEY\x01"
 PAGE_BYTES = 4 << 20
+PAGE_TIME = 1.0  # seconds
+PAGE_STEP = 32  # keys that are looked up at once; each can need a tree node from the cluster
 RELEASE_TIMEOUT = 5.0  # seconds; a later scan for orphans finds what a release leaves behind
 _CURSOR_SIZE = 8
 _MODE, _OWNER = 0o600, Caller(0, 0)
@@ -162,18 +164,26 @@ class StrictKeys:
         return ino
 
     async def page(self, prefix: bytes, after: bytes, limit: int) -> tuple[list[Entry], bytes]:
-        """Return the entries with a prefix among the next `limit` keys, and the next cursor."""
-        buckets = await self._buckets(after, limit)
-        entries, size = [], 0
-        for cursor, records in buckets:
-            for record in records:
-                if record.key.startswith(prefix):
-                    entry = await self.get(record.key, refreshed=True)
-                    entries += [entry] if entry.values else []
-                    size += len(entry.value or b"")
-            if size >= PAGE_BYTES:
-                return entries, cursor
-        return entries, buckets[-1][0] if len(buckets) == limit else b""
+        """Return up to `limit` entries with a prefix, and the next cursor.
+
+        A page ends after `PAGE_TIME`, even if it is empty, so that a slow scan makes progress.
+        """
+        entries, size, until = list[Entry](), 0, trio.current_time() + PAGE_TIME
+        while buckets := await self._buckets(after, PAGE_STEP):
+            due = [r.key for _, records in buckets for r in records if self._has_expired(r)]
+            if self._writable and (due := [key for key in due if key.startswith(prefix)]):
+                await self._remove_if_expired(*due)
+            for after, records in buckets:
+                for record in records:
+                    if record.key.startswith(prefix):
+                        entry = await self.get(record.key, refreshed=True)
+                        entries += [entry] if entry.values else []
+                        size += len(entry.value or b"")
+                if len(entries) >= limit or size >= PAGE_BYTES or trio.current_time() >= until:
+                    return entries, after
+            if len(buckets) < PAGE_STEP:
+                break
+        return entries, b""
 
     async def remove_expired(self, after: bytes, limit: int) -> tuple[int, bytes]:
         """Remove the expired ones of the next `limit` keys. Return their number and the cursor."""

@@ -8,15 +8,14 @@ from functools import partial
 
 import trio
 
-from dfs.base.formatting import human_size
 from dfs.client.cache_budget import OpenVolumeBudget
 from dfs.client.connect import Cluster
 from dfs.client.keys.conditions import WriteCondition
-from dfs.client.keys.strict import StrictKeys
+from dfs.client.keys.strict import PAGE_STEP, StrictKeys
 from dfs.client.kv import Entry
 from dfs.client.opening import granted_volumes, list_volumes, open_volume
 from dfs.client.pool import IdlePool
-from dfs.client.usage import usages
+from dfs.client.usage import VolumeUsage, usages
 from dfs.cluster.keyspaces import Keyspace
 from dfs.errors import (
     DeadlineExceeded,
@@ -34,7 +33,6 @@ from dfs.errors import (
 )
 
 MAX_SESSIONS = 32
-EXPIRY_BATCH = 100  # keys in one transaction
 _UNCERTAIN = (NoQuorum, DeadlineExceeded, Unreachable, Fenced)
 
 
@@ -105,13 +103,13 @@ class StrictVolumes:
         while True:
             await refresh()
             async with self._use(keyspace) as keys:
-                removed, cursor = await keys.remove_expired(cursor, EXPIRY_BATCH)
+                removed, cursor = await keys.remove_expired(cursor, PAGE_STEP)
             total += removed
             if not cursor:
                 return total
 
-    async def usage(self, keyspaces: list[Keyspace]) -> dict[bytes, tuple[int, int]]:
-        """The bytes and the keys of each keyspace whose volume answers, by the keyspace's ID."""
+    async def usage(self, keyspaces: list[Keyspace]) -> dict[bytes, VolumeUsage]:
+        """The usage of each keyspace whose volume answers, by the keyspace's ID."""
         try:
             volumes = await list_volumes(self._cluster, timeout=self._timeout)
         except (NoQuorum, FsError):  # The other keyspaces can be listed without a quorum.
@@ -119,7 +117,7 @@ class StrictVolumes:
         ids = {info.name: info.volume_id for info in volumes}
         wanted = {ids[k.volume]: k.id for k in keyspaces if k.volume in ids}
         found = await usages(self._cluster, [*wanted], timeout=self._timeout)
-        return {wanted[volume]: (used.bytes, used.inodes - 1) for volume, used in found.items()}
+        return {wanted[volume]: used for volume, used in found.items()}
 
     @contextlib.asynccontextmanager
     async def _use(self, keyspace: Keyspace) -> AsyncIterator[StrictKeys]:
@@ -163,17 +161,17 @@ class StrictVolumes:
 
 def _needs_grant(keyspace: Keyspace) -> Forbidden:
     return Forbidden(
-        f"keyspace {keyspace.name} is strict, so this needs a grant for its volume: ask an operator"
-        f" to run `dfs user grant USER {keyspace.volume}:rw`, or use `dfs kv serve`"
+        f"keyspace {keyspace.name} is strict, so this needs a grant for its volume, which covers"
+        " all its keys: use `dfs kv serve`, or ask an operator to grant"
+        f" {keyspace.volume}:ro to read, or {keyspace.volume}:rw to write"
     )
 
 
 def _as_key_error(keyspace: Keyspace, error: FsError) -> DfsError:
     if error.errno == errno.EDQUOT:
         return QuotaExceeded(
-            f"the write would take keyspace {keyspace.name} beyond its quota of"
-            f" {human_size(keyspace.quota)}: delete keys, or ask an operator to run `dfs kv set"
-            f" {keyspace.name} --quota SIZE`"
+            f"the write would take keyspace {keyspace.name} beyond its quota: delete keys, or ask"
+            f" an operator to run `dfs kv set {keyspace.name} --quota SIZE`"
         )
     if error.errno == errno.EROFS:
         return _needs_grant(keyspace)

@@ -9,7 +9,7 @@ from dfs.client.geo.linking import become_site
 from dfs.client.keys.store import open_store
 from dfs.client.keys.strict import KeyRecord
 from dfs.client.opening import registry
-from dfs.errors import ConditionFailed, Corrupt, InvalidArgument, VolumeDeleted
+from dfs.errors import ConditionFailed, Corrupt, InUse, InvalidArgument, VolumeDeleted
 from tests.unit.client.keys.world import running
 
 full = pytest.mark.full
@@ -89,12 +89,31 @@ async def test_pages_have_each_key_once():
 
 
 @full
+async def test_a_slow_scan_makes_progress_within_each_timeout():
+    async with running("strict") as (_, keys):
+        for number in range(40):
+            await keys.put(b"strict/%d" % number, b"v", ttl=1 if number < 5 else None)
+        await trio.sleep(1)
+        volume = keys._strict()._pool.peek((await keys.keyspace_of(b"strict/")).id)
+        read = volume._value
+
+        async def slowly(ino):
+            await trio.sleep(0.5)
+            return await read(ino)
+
+        volume._value = slowly
+        assert len([entry async for entry in keys.scan(b"strict/")]) == 35
+
+
+@full
 async def test_the_volume_cannot_become_a_site_and_its_loss_is_named():
     async with running("strict") as (world, keys), registry(world.connect("operator")) as volumes:
         (info,) = await volumes.list()
         with pytest.raises(InvalidArgument, match="strict keyspace"):
             await become_site(volumes, info, "here")
-        await volumes.delete(info.name)
+        with pytest.raises(InUse, match="dfs kv drop strict/"):
+            await volumes.delete(info.name)
+        await volumes.delete(info.name, force=True)
         with pytest.raises(VolumeDeleted, match="dfs kv drop strict/"):
             await keys.get(b"strict/k")
         await keys.drop_keyspace(b"strict/")

@@ -93,6 +93,18 @@ async def test_an_increment_whose_reply_is_lost_counts_once_and_says_so():
 
 
 @full
+async def test_a_removal_with_the_context_of_a_dropped_keyspace_is_refused_at_once():
+    async with running("set") as (_, keys):
+        await keys.add(b"set/k", b"a")
+        old = await keys.get(b"set/k")
+        await keys.drop_keyspace(b"set/")
+        await keys.create_keyspace(b"set/", "set")
+        with pytest.raises(InvalidArgument, match="get the key again") as refused:
+            await keys.remove(b"set/k", b"a", context=old.context)
+        assert not refused.value.outcome_unknown
+
+
+@full
 async def test_a_full_set_refuses_only_new_members():
     async with running("set") as (_, keys):
         members = [b"%04d" % n for n in range(MAX_MEMBERS)]
