@@ -50,7 +50,7 @@ class KvCaller:
         """Audit a refusal, and raise it."""
         user, name = self.access_key.user, key.decode(errors="backslashreplace")
         if self.audit is not None:
-            what = {"refused": f"kv.{action}", "name": name, "access_key": self.access_key.id}
+            what = {"refused": f"kv-http.{action}", "name": name, "access_key": self.access_key.id}
             self.audit.write(f"user {user}", self.peer, what)
         raise KvHttpError("access_denied", f"User {user} may not {action} {name!r:.80}: {why}.")
 
@@ -97,7 +97,7 @@ class BasicAuthenticator:
         else:
             return KvCaller(key, grants, peer, self._audit)
         if self._audit is not None:
-            what = {"refused": "kv.authenticate", "access_key": key.id, "error": error.code}
+            what = {"refused": "kv-http.authenticate", "access_key": key.id, "error": error.code}
             self._audit.write("unauthenticated", peer, what)
         raise error
 

@@ -21,10 +21,10 @@ from dfs.cli.keys.arguments import chosen, quorum_options, with_store
 @quorum_options("n", "r", "pr")
 @click.argument("prefix", default="")
 def export(cluster_path: str | None, prefix: str, **options: Any) -> None:
-    """Write the keys that begin with PREFIX to standard output, as JSON lines.
+    """Write the keys with PREFIX to standard output.
 
-    The export has the settings of their keyspaces, all siblings and the expiries. It ends with a
-    count and a checksum. It reads by quorum, and is not a point in time.
+    The export is JSON lines with the settings of their keyspaces, all siblings and the expiries. It
+    ends with a count and a checksum. It reads by quorum, and is not a point in time.
 
     \b
     Example:

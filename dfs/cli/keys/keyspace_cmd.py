@@ -78,7 +78,7 @@ def create(
       siblings  keeps all concurrent values, for the application to merge
       lww       keeps the value of the last writer
       counter   adds all increments (`dfs kv increment`)
-      set       merges members, and an addition wins (`dfs kv add`, `dfs kv remove`)
+      set       merges members, and an addition wins (`dfs kv add`, `dfs kv discard`)
       strict    orders all writes and offers conditions, but needs a majority
 
     \b

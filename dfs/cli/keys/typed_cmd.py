@@ -92,7 +92,7 @@ def add(
 @hex_option
 @click.argument("key")
 @_members_argument
-def remove(
+def discard(
     cluster_path: str | None,
     as_json: bool,
     context: str | None,
@@ -118,4 +118,4 @@ def _print_done(members: int, *, as_json: bool) -> None:
         click.echo("ok")
 
 
-COMMANDS = (increment, add, remove)
+COMMANDS = (increment, add, discard)

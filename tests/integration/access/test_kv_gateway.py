@@ -66,7 +66,7 @@ def test_curl_over_tls_and_a_graceful_stop(cluster, tmp_path):
         (tmp_path / "large").write_text(large + "x")
         assert call("app/large", "-T", tmp_path / "large", "-H", "Expect:").endswith("413")
         assert call("other").endswith("403")
-        assert json.loads(audit.read_text())["refused"] == "kv.get"
+        assert json.loads(audit.read_text())["refused"] == "kv-http.get"
         metrics = curl(re.search(r"metrics are at (\S+)", gateway.log())[1])
         assert 'dfs_kv_http_requests_total{operation="put",status="413"} 1.0' in metrics
 

@@ -31,7 +31,7 @@ async def test_only_a_current_key_with_its_secret_is_accepted():
             await trio.sleep(10)
             assert (await site.key("GET", "k", key=alice)).error == error
         assert [(who, what["refused"], what["access_key"]) for who, what in site.audited] == [
-            ("unauthenticated", "kv.authenticate", alice[0])
+            ("unauthenticated", "kv-http.authenticate", alice[0])
         ] * 3
         site.world.network.isolate("gateway")
         unread = await site.key("PUT", "k")
@@ -50,7 +50,7 @@ async def test_a_user_reaches_only_the_granted_keys_and_keyspaces():
             assert (await site.key(method, "strict/a/1", key=alice)).error == DENIED
         assert site.audited[0] == (
             "user alice",
-            {"refused": "kv.put", "name": "strict/a/1", "access_key": alice[0]},
+            {"refused": "kv-http.put", "name": "strict/a/1", "access_key": alice[0]},
         )
         for target in ("/lww/b/1", "/set/k", "/none", "/lww/b/1?prefix=lww/a/", "", "?prefix=lww/"):
             reply = await site.call("GET", f"/v1/keys{target}", key=alice)
