@@ -12,7 +12,7 @@ from typing import Any
 import trio
 
 from dfs.auth.grants import status_for
-from dfs.base.disk_limits import DiskLimits, DiskWatch
+from dfs.base.disk_limits import DiskLevel, DiskLimits, DiskWatch
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon import credential_rollout
 from dfs.daemon.gc_cycle import GcCycleKeeper
@@ -164,6 +164,7 @@ class MetadataNode:
             digests=sync.digests, hints=sync.keeper, is_up=self.is_up,
             admit=self._admit, waiting=sync.pull_first.waiting, inflight=inflight,
             admit_user=self._admit_user,
+            is_nearly_full=lambda: self._disk_watch.level() >= DiskLevel.NEAR,
         )  # fmt: skip
         if self.serves_keyspaces:
             await kv.keyspaces.load(is_new=store.get(ACTORS_ROW) is None)
@@ -347,8 +348,7 @@ class MetadataNode:
     def _admit_user(self, size: int) -> None:
         """Like `_admit`, but leave room for volumes and for the cluster's own keys."""
         self._disk_watch.check_keys(size)
-        if size:
-            self._inflight.check(size)
+        self._inflight.check(size)
 
     def is_up(self, node: int) -> bool:
         """Whether metadata node `node` answers, as far as gossip knows."""

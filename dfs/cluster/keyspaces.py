@@ -93,6 +93,8 @@ class Keyspace(NamedTuple):
             )
         if self.level and self.type == STRICT:
             raise InvalidArgument("a strict keyspace is always linearizable: omit the level")
+        if self.volume and self.type != STRICT:
+            raise InvalidArgument("only a strict keyspace is stored in a volume")
         if self.ttl:
             check_ttl(self.ttl)
         if type(self.quota) is not int or not 0 <= self.quota < 1 << 63:

@@ -457,7 +457,8 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (_FROM, ("requests", many("requests"))),
             "(replies,)",
             'A request is ("g", row) to get, ("m", row, register) to merge, or ("h", row, register, target, written) '
-            'to store a hint. The reply to a refused request is ("!", code, text, details).',
+            'to store a hint. The reply to a refused request is ("!", code, text, details). A node whose disk is '
+            "nearly full appends True to the result, unless the batch has only gets and is not empty.",
         ),
         "reg.scan": RpcMethod(
             NODE,

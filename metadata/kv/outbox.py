@@ -48,8 +48,13 @@ class Outbox:
         on_reply: Callable[[float, Ticket, Any], None],
         observe: Callable[[int, float], None],
         inflight: WriteBudget | None = None,
+        on_written: Callable[[int, Any], None] = lambda node, answer: None,
     ) -> None:
-        """`observe(node, seconds)` receives the latency of each batch."""
+        """`observe(node, seconds)` receives the latency of each batch.
+
+        `on_written(node, answer)` receives the whole answer to each batch of writes.
+        """
+        self._on_written = on_written
         self.inflight = inflight or WriteBudget()
         self._held: dict[int, list[_Held]] = {}  # peer at its limit -> waiting requests
         self.inflight.on_ended(self._release)
@@ -167,6 +172,7 @@ class Outbox:
     ) -> None:
         if flight is not None:
             flight.ended(node)
+            self._on_written(node, answer)
         on_reply = self._on_reply
         now = self._clock.monotonic()
         self._observe(node, now - sent)

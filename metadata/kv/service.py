@@ -36,6 +36,7 @@ from dfs.metadata.kv.format_switch import RECEIPTS, RegisterFormatSwitch
 from dfs.metadata.kv.keeper import KeyspaceKeeper
 from dfs.metadata.kv.operation import Ticket
 from dfs.metadata.kv.outbox import ERROR, Outbox
+from dfs.metadata.kv.peer_space import PeerSpace
 from dfs.metadata.kv.quorum import QuorumOptions
 from dfs.metadata.kv.replica import (
     GET,
@@ -80,6 +81,7 @@ class KvService:
         waiting: Callable[[int], bool] = lambda partition: False,
         inflight: WriteBudget | None = None,
         admit_user: Callable[[int], None] | None = None,
+        is_nearly_full: Callable[[], bool] = lambda: False,
     ) -> None:
         """Serve the registers in `store`.
 
@@ -87,7 +89,7 @@ class KvService:
         liveness of nodes as gossip sees it; `admit(bytes)` raises `DiskFull` or `Busy` when values
         of that size are not taken now (deletes always are); `waiting` is for `KvReplica`.
         Copies on their way to other nodes are charged to `inflight`. `admit_user` replaces `admit`
-        for the keys of users, and raises `DiskFull` earlier.
+        for the keys of users, and raises `DiskFull` already if the disk `is_nearly_full`.
         """
         self._env = env
         self._number = number
@@ -95,6 +97,8 @@ class KvService:
         self._keeper = get_map if isinstance(get_map, MapKeeper) else None
         self._admit = admit
         self._admit_user = admit_user or admit
+        self._is_nearly_full = is_nearly_full
+        self._peer_space = PeerSpace(env, number, get_map)
         current = get_map()
         self.format = RegisterFormatSwitch(env.rpc, get_map, store)
         self.registers = KvReplica(
@@ -110,7 +114,7 @@ class KvService:
         self._router = KeyRouter(self.keyspaces, self._is_nearly_full)
         self._outbox = Outbox(
             env.rpc, env.clock, number, get_map, on_reply=self._on_reply,
-            observe=self.core.observe, inflight=inflight,
+            observe=self.core.observe, inflight=inflight, on_written=self._peer_space.note,
         )  # fmt: skip
         self._scanner = Scanner(env.rpc, number, self.core, get_map, self._offer, self._read)
         self._ticker: Task | None = None  # parked: nothing is under way
@@ -190,11 +194,11 @@ class KvService:
         if keyspace is not None:
             write = self._router.write(keyspace, value, given)
             if not write.removes:
-                self._admit_user(len(value))
+                self._admit_value(space, row, len(value))
             if write.operation == INCREMENT:  # Forwarding tries several nodes.
                 rest = [True]
         elif value is not None:
-            (self._admit_user if space == USER_SPACE else self._admit)(len(value))
+            self._admit_value(space, row, len(value))
         elif context == b"" and space == USER_SPACE and self._is_nearly_full():
             return (b"", 0, {"coordinator": self._number}), b""  # It would only add a tombstone.
         answer = Deferred()
@@ -209,12 +213,12 @@ class KvService:
         self._wake_ticker()
         return answer
 
-    def _is_nearly_full(self) -> bool:
-        try:
-            self._admit_user(0)
-        except DiskFull:
-            return True
-        return False
+    def _admit_value(self, space: int, row: bytes, size: int) -> None:
+        if space != USER_SPACE:
+            self._admit(size)
+            return
+        self._admit_user(size)
+        self._peer_space.check(int.from_bytes(row[1:3]))
 
     async def _late(
         self,
@@ -313,12 +317,15 @@ class KvService:
                 return self._late(self._batch, ctx, args)
             if keeper.forked and not reads:
                 raise Busy(keeper.alarm)
+        mark = (True,) if not (reads and requests) and self._is_nearly_full() else ()
         if reads:
             replies = self._read_now(epoch, requests)
             if replies is not None:
-                return (_encoded(replies),), b""
+                return (_encoded(replies), *mark), b""
         answer = Deferred()
-        self.replica.submit(epoch, requests, lambda found: answer.answer(((_encoded(found),), b"")))
+        self.replica.submit(
+            epoch, requests, lambda found: answer.answer(((_encoded(found), *mark), b""))
+        )
         return answer
 
     def _read_now(self, epoch: int, requests: tuple[Request, ...]) -> list[Any] | None:

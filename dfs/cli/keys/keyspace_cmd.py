@@ -60,6 +60,13 @@ _prefix_argument = click.argument("prefix", callback=lambda _c, _p, text: os.fse
 @_level_option
 @_ttl_option
 @_quota_option
+@click.option(
+    "--volume",
+    default="",
+    metavar="NAME",
+    help="For a strict keyspace, take over this restored, cloned or promoted volume with its keys. "
+    "`dfs kv drop` deletes it.",
+)
 @_prefix_argument
 def create(
     cluster_path: str | None,
@@ -67,6 +74,7 @@ def create(
     level: str | None,
     ttl: float | None,
     quota: int | None,
+    volume: str,
     prefix: bytes,
 ) -> JsonObject:
     """Create a keyspace for the keys that begin with PREFIX.
@@ -87,6 +95,7 @@ def create(
       dfs kv create locks/ --type strict
     """
     settings: dict[str, Any] = {"level": level or "", "ttl": ttl or 0, "quota": quota or 0}
+    settings["volume"] = volume
     new = with_store(cluster_path, lambda store: store.create_keyspace(prefix, kind, **settings))
     click.echo(f"created keyspace {new.name}" + (new.volume and f" in volume {new.volume}"))
     return _as_json(new)

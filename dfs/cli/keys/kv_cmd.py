@@ -315,7 +315,7 @@ def where(cluster_path: str | None, as_json: bool, key: str) -> None:
     async def work() -> dict[str, Any]:
         async with reached(cluster_file(cluster_path)) as cluster:
             newest = cluster.get_map()
-            partition = partition_of_key(key.encode())
+            partition = partition_of_key(argument_bytes(key, "the key", as_hex=False))
             replicas = newest.replicas(METADATA, partition)
             rest = [n for n in newest.preference(METADATA, partition) if n not in replicas]
             return {

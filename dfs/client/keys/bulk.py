@@ -14,7 +14,14 @@ from dfs.client.keys.definitions import BYTES_PER_KEY
 from dfs.client.keys.export_format import ExportEncoder, read_export
 from dfs.client.keys.store import KeyStore
 from dfs.client.kv import Entry, Options
-from dfs.cluster.keyspaces import ACTIVE, MAX_KEYSPACES, Keyspace, KeyspaceCatalog
+from dfs.cluster.keyspaces import (
+    ACTIVE,
+    MAX_KEYSPACES,
+    MAX_SUFFIX,
+    STRICT,
+    Keyspace,
+    KeyspaceCatalog,
+)
 from dfs.errors import ConditionFailed, DfsError, InvalidArgument, TooManySiblings
 
 T = TypeVar("T")
@@ -36,7 +43,7 @@ class ImportReport(NamedTuple):
 async def export_keys(store: KeyStore, prefix: bytes, sink: BinaryIO, options: Options) -> int:
     """See `KeyStore.export_keys`."""
     encoder, cursor = ExportEncoder(), b""
-    found = [k for k in await store.find_keyspaces(prefix) if k.state == ACTIVE]
+    found = [k for k, _, _ in await store.keyspaces(prefix) if k.state == ACTIVE]
     lines = [encoder.header(), *map(encoder.keyspace, found)]
     options = {"level": "quorum", **options}  # A weaker default level could leave keys out.
     while True:
@@ -98,6 +105,11 @@ def _check(file: BinaryIO, existing: list[Keyspace]) -> tuple[list[Keyspace], Co
         if isinstance(item, SavedEntry):
             target = catalog.find(item.key)
             item.check_fits(target.type if target else "")
+            if target and target.type != STRICT and len(item.key) > len(target.prefix) + MAX_SUFFIX:
+                raise InvalidArgument(
+                    f"the saved key {item.key!r:.60} is too long for keyspace {target.name}, which"
+                    f" allows {MAX_SUFFIX} bytes after its prefix"
+                )
             if (own := saved.find(item.key)) is not None:
                 sizes = (len(value) + _VALUE_OVERHEAD for value in item.values)
                 needs[own] += len(item.key) + BYTES_PER_KEY + sum(sizes)

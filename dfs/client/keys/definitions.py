@@ -12,9 +12,12 @@ from typing import Any
 import trio
 
 from dfs.base.backoff import backoff
+from dfs.base.ids import ROOT_INO
 from dfs.client.connect import Cluster
+from dfs.client.keys.strict import record_of
 from dfs.client.kv import KV
-from dfs.client.opening import registry
+from dfs.client.links import check_mode
+from dfs.client.opening import find_volume, open_volume, registry
 from dfs.client.usage import change_limits
 from dfs.cluster.keyspaces import (
     ACTIVE,
@@ -34,6 +37,7 @@ from dfs.errors import (
     DeadlineExceeded,
     DfsError,
     InUse,
+    InvalidArgument,
     NoQuorum,
     NotFound,
     UnknownMethod,
@@ -45,6 +49,7 @@ from dfs.volume.parameters import KEYSPACE
 
 NODE_TIMEOUT = 5.0  # seconds
 BYTES_PER_KEY = 512  # of a strict keyspace's quota, which also limits the number of its keys
+SAMPLED_FILES = 32  # of a volume that is taken over
 _NOTHING = KeyspaceCatalog()
 
 
@@ -74,11 +79,15 @@ class KeyspaceAdmin:
         await self._require_empty(new)  # first, because a reservation blocks the existing keys
         if has_new_volume := new.type == STRICT and not new.volume:
             new = new._replace(volume=_volume_name(new))
+        elif new.volume:
+            await self._check_volume(new, known)
         try:
             if has_new_volume:
                 await self._create_volume(new)
             await self._reserve(known, new)
             await self._require_empty(new)
+            if new.volume and not has_new_volume:
+                await self._take_over(new)
         except BaseException:
             # A node that misses this learns it from the others. `drop` repairs the remaining cases.
             with trio.CancelScope(shield=True), contextlib.suppress(DfsError):
@@ -160,6 +169,31 @@ class KeyspaceAdmin:
         params = {"quota_bytes": size, "quota_inodes": inodes, "history": "none"}
         async with registry(self._cluster, timeout=self._timeout) as volumes:
             await volumes.create(new.volume, {**params, KEYSPACE: new.prefix})
+
+    async def _check_volume(self, new: Keyspace, known: KeyspaceCatalog) -> None:
+        """Refuse a volume that has other uses, since dropping the keyspace deletes it."""
+        info, _ = await find_volume(self._cluster, new.volume, timeout=self._timeout)
+        check_mode(info.name, info.volume_id, info.params, "rwx")  # neither a mirror nor a site
+        for other in known.by_id.values():
+            if other.volume == new.volume:
+                raise InvalidArgument(f"volume {new.volume} already stores keyspace {other.name}")
+        opening = open_volume(self._cluster, new.volume, mode="ro", timeout=self._timeout)
+        async with opening as volume:
+            names = await volume.fs.list(ROOT_INO, limit=SAMPLED_FILES)
+            records = await volume.fs.session.read(
+                lambda txn: [record_of(txn, attr.ino) for _, _, attr in names]
+            )
+        if not all(record is not None and record.key.startswith(new.prefix) for record in records):
+            raise InvalidArgument(
+                f"volume {new.volume} has files that are no keys of a strict keyspace {new.name}:"
+                " name the prefix that it had, or another volume"
+            )
+
+    async def _take_over(self, new: Keyspace) -> None:
+        async with registry(self._cluster, timeout=self._timeout) as volumes:
+            await volumes.update_params(new.volume, {KEYSPACE: new.prefix})
+            if new.quota:
+                await change_limits(volumes, new.volume, *_volume_limits(new.quota))
 
     async def _delete_volume(self, keyspace: Keyspace) -> None:
         async with registry(self._cluster, timeout=self._timeout) as volumes:

@@ -180,16 +180,20 @@ class KeyspaceClient(KV):
         level: str = "",
         ttl: float = 0,
         quota: int = 0,
+        volume: str = "",
     ) -> Keyspace:
         """Create a keyspace. It needs operator access, and all metadata nodes must be running.
 
         `type` is "siblings", "lww", "counter", "set" or "strict". `level` and `ttl` (seconds) are
-        the defaults of its calls, and `quota` is in bytes. Raises `AlreadyExists` if the prefix has
-        keys or overlaps another keyspace, `NoQuorum`, `ConfigError` or `InvalidArgument`.
+        the defaults of its calls, and `quota` is in bytes. A strict keyspace can take over a
+        `volume` that has its keys, such as a promoted mirror.
+
+        Raises `AlreadyExists` if the prefix has keys or overlaps another keyspace, `NoQuorum`,
+        `ConfigError` or `InvalidArgument`.
         """
         from dfs.client.keys.definitions import KeyspaceAdmin  # slow to import
 
-        wanted = Keyspace(b"", 0, 0, as_bytes(prefix, "prefix"), type, level, ttl, quota)
+        wanted = Keyspace(b"", 0, 0, as_bytes(prefix, "prefix"), type, level, ttl, quota, volume)
         return await KeyspaceAdmin(self.cluster, self.timeout).create(wanted)
 
     async def change_keyspace(

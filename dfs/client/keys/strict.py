@@ -3,7 +3,10 @@
 The volume's leader validates what each transaction has read, and applies it exactly once. That
 makes conditions linearizable. A file is named by the key's hash, holds the value, and is replaced
 but never changed. Its attribute `user.dfs.key` is the magic `DFSKEY`, a version byte, and the
-`dfs.base.codec` tuple (key, version, expiry in microseconds or 0).
+`dfs.base.codec` tuple (key, version, expiry in microseconds or 0, hash of the value).
+
+A replaced file is deleted at once, because an orphan would count towards the quota until every
+other client has moved on. A reader that loses its file notices that by the hash, and reads again.
 
 Versions are random, so that none returns after a rollback. A client that finds an expired key
 removes it before it answers, so that a client with a slower clock cannot return it later.
@@ -40,8 +43,6 @@ RELEASE_TIMEOUT = 5.0  # seconds; a later scan for orphans finds what a release 
 _CURSOR_SIZE = 8
 _MODE, _OWNER = 0o600, Caller(0, 0)
 
-IsOpen = Callable[[int], bool]  # see `Namespace.unlink`
-
 
 class KeyRecord(NamedTuple):
     """The attribute of a key's file."""
@@ -49,6 +50,7 @@ class KeyRecord(NamedTuple):
     key: bytes
     version: str
     expires: int
+    checksum: bytes
 
     def encode(self) -> bytes:
         """The value of the attribute."""
@@ -59,7 +61,7 @@ class KeyRecord(NamedTuple):
         """Raises `Corrupt`."""
         with contextlib.suppress(RemoteProtocolError, TypeError, ValueError):
             record = cls(*unpack(data.removeprefix(MAGIC)))
-            if data.startswith(MAGIC) and [*map(type, record)] == [bytes, str, int]:
+            if data.startswith(MAGIC) and [*map(type, record)] == [bytes, str, int, bytes]:
                 return record
         raise Corrupt(f"the attribute {XATTR.decode()} is damaged, or has a newer format")
 
@@ -96,8 +98,17 @@ class StrictKeys:
                 found = None
             if found is None:
                 return _entry(key, (), None)
-            if (value := await self._value(found.ino)) is not None:
+            value = await self._value(found.ino)
+            if value is not None and _checksum(value) == found.record.checksum:
                 return _entry(key, (value,), found.record)
+            if (
+                value is not None
+                and await self.fs.session.read(partial(self._find, key=key)) == found
+            ):
+                raise Corrupt(
+                    f"the file {file_name(key).decode()} of the key {key!r:.60} was changed in the"
+                    " keyspace's volume: write the key again"
+                )
 
     async def _value(self, ino: int) -> bytes | None:
         """The content of a file, or None if it has been replaced."""
@@ -107,7 +118,7 @@ class StrictKeys:
             size = (await fs.getattr(ino)).size
             return bytes(await fs.read(handle, 0, size))
         except FsError as e:
-            if e.errno != errno.ESTALE:
+            if e.errno not in (errno.ESTALE, errno.ENOENT) or self.fs.session.over:
                 raise
             return None
         finally:
@@ -118,15 +129,17 @@ class StrictKeys:
     ) -> Entry:
         """Put a value, or delete the key. Raises `ConditionFailed` or the errors of a volume."""
         fs, name = self.fs, file_name(key)
-        record = KeyRecord(key, self._cluster.random.randbytes(12).hex(), expires)
+        record = KeyRecord(
+            key, self._cluster.random.randbytes(12).hex(), expires, _checksum(value or b"")
+        )
         ino, handle = 0, None
 
-        def op(txn: Txn, is_open: IsOpen) -> ConditionFailed | None:
+        def op(txn: Txn, _: object) -> ConditionFailed | None:
             now, old = self._cluster.clock.time_ns(), self._find(txn, key)
             version = "" if old is None or self._has_expired(old.record) else old.record.version
             failure = None if condition is None else condition.failure(key, version)
             if old is not None and not (failure and version):
-                fs.namespace.unlink(txn, ROOT_INO, name, now, is_open)
+                fs.namespace.unlink(txn, ROOT_INO, name, now, _never_open)
             if failure and handle is not None:
                 raise failure  # `publish` would take the unnamed file for linked.
             if value is not None and not failure:
@@ -202,7 +215,7 @@ class StrictKeys:
             found = []
             for item, value in txn.scan(group, after and group + after, limit):
                 entries = items.decode_entries(value)
-                records = ((name, _record(txn, ino)) for name, ino, _ in entries)
+                records = ((name, record_of(txn, ino)) for name, ino, _ in entries)
                 own = [r for name, r in records if r is not None and file_name(r.key) == name]
                 found.append((item[len(group) :], own))
             return found
@@ -211,11 +224,11 @@ class StrictKeys:
         return await self.fs.session.read(op)
 
     async def _remove_if_expired(self, *keys: bytes) -> int:
-        def op(txn: Txn, is_open: IsOpen) -> int:
+        def op(txn: Txn, _: object) -> int:
             now, removed = self._cluster.clock.time_ns(), 0
             for key in keys:
                 if (found := self._find(txn, key)) and self._has_expired(found.record):
-                    self.fs.namespace.unlink(txn, ROOT_INO, file_name(key), now, is_open)
+                    self.fs.namespace.unlink(txn, ROOT_INO, file_name(key), now, _never_open)
                     removed += 1
             return removed
 
@@ -228,7 +241,7 @@ class StrictKeys:
         entry = self.fs.namespace.find(txn, ROOT_INO, name := file_name(key))
         if entry is None:
             return None
-        record = _record(txn, entry[1])
+        record = record_of(txn, entry[1])
         if record is None or record.key != key:
             raise Corrupt(
                 f"the file {name.decode()} of the key {key!r:.60} lacks its attribute"
@@ -242,7 +255,16 @@ class StrictKeys:
                 await self.fs.release(handle)
 
 
-def _record(txn: Txn, ino: int) -> KeyRecord | None:
+def _never_open(_ino: int) -> bool:
+    return False
+
+
+def _checksum(value: bytes) -> bytes:
+    return digest(value)[:16]
+
+
+def record_of(txn: Txn, ino: int) -> KeyRecord | None:
+    """The record of a key's file, or None for any other file."""
     value = txn.get(items.xattr_key(ino, XATTR))
     return None if value is None else KeyRecord.decode(items.decode_xattr(value))
 

@@ -29,6 +29,7 @@ from dfs.errors import (
     Unreachable,
     VolumeDeleted,
     VolumeNotFound,
+    caused_by,
     leaves,
 )
 
@@ -144,7 +145,7 @@ class StrictVolumes:
         # Without a write lease, a killed client does not block the others.
         opening = open_volume(
             cluster, name, mode="rw" if writable else "ro", timeout=timeout, user="dfs kv",
-            watch=False, delegate=False,
+            delegate=False,
         )  # fmt: skip
         try:
             async with opening as volume:
@@ -154,8 +155,8 @@ class StrictVolumes:
             if granted is not None:
                 raise _needs_grant(keyspace) from e
             raise VolumeDeleted(
-                f"the volume {name} of keyspace {keyspace.name} does not exist: restore it from a"
-                f" backup, or run `dfs kv drop {keyspace.name}`"
+                f"the volume {name} of keyspace {keyspace.name} does not exist: restore it under"
+                f" that name, or run `dfs kv drop {keyspace.name}`"
             ) from e
 
 
@@ -173,6 +174,8 @@ def _as_key_error(keyspace: Keyspace, error: FsError) -> DfsError:
             f"the write would take keyspace {keyspace.name} beyond its quota: delete keys, or ask"
             f" an operator to run `dfs kv set {keyspace.name} --quota SIZE`"
         )
+    if caused_by(error, VolumeDeleted):
+        return VolumeDeleted(f"the volume of keyspace {keyspace.name} was deleted")
     if error.errno == errno.EROFS:
         return _needs_grant(keyspace)
     kind = DiskFull if error.errno == errno.ENOSPC else NoQuorum

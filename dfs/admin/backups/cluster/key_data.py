@@ -19,7 +19,7 @@ from dfs.client.keys.definitions import KeyspaceAdmin
 from dfs.client.keys.store import KeyStore, open_store
 from dfs.client.kv import KV
 from dfs.cluster.keyspaces import ACTIVE, STRICT, Keyspace
-from dfs.errors import AlreadyExists, InvalidArgument, TooManySiblings
+from dfs.errors import AlreadyExists, InvalidArgument, TooManySiblings, VolumeNotFound
 
 
 async def capture(cluster: Cluster, timeout: float, out: RecordWriter) -> None:
@@ -78,9 +78,19 @@ class KeyDataRestore:
             return
         errors = len(report.errors)
         for keyspace in self._keyspaces:
-            await self._create(keyspace)
+            if keyspace.type != STRICT:
+                await self._create(keyspace)
         if len(report.errors) > errors:  # Their keys would otherwise count as restored.
+            report.errors.append("the key-value data: it waits for these keyspaces")
             return
+        for keyspace in (keyspace for keyspace in self._keyspaces if keyspace.type == STRICT):
+            if keyspace.volume in (volume.name for volume in backup.volumes):
+                await self._create(keyspace)
+            else:
+                report.warnings.append(
+                    f"keyspace {keyspace.name} is not restored: the backup lacks its volume, which"
+                    " was created after the backup began or had been deleted"
+                )
         await self._data.find_keyspaces()  # for the time by which values expire
         async for part in reader:
             mark = whole + f"/{backup.id}/{reader.number}".encode()
@@ -111,13 +121,11 @@ class KeyDataRestore:
             if await restore_marks.is_done(self._marks, mark):  # It was dropped since.
                 self._skipped += (keyspace.prefix,)
                 return
-            wanted = keyspace if keyspace.type == STRICT else keyspace._replace(quota=0)
+            wanted = keyspace._replace(quota=0)  # A strict one has the quota of its volume.
             try:
                 await KeyspaceAdmin(data.cluster, data.timeout).create(wanted)
-            except AlreadyExists as e:
-                self._report.errors.append(
-                    f"the key-value data, because of keyspace {keyspace.name}: {e}"
-                )
+            except (AlreadyExists, InvalidArgument, VolumeNotFound) as e:
+                self._report.errors.append(f"keyspace {keyspace.name}: {e}")
                 return
         await restore_marks.mark_done(self._marks, mark)
 

@@ -5,10 +5,12 @@ import contextlib
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.geo.linking import become_site
 from dfs.client.keys.store import open_store
 from dfs.client.keys.strict import KeyRecord
 from dfs.client.opening import registry
+from dfs.client.snapshots import clone_volume
 from dfs.errors import ConditionFailed, Corrupt, InUse, InvalidArgument, VolumeDeleted
 from tests.unit.client.keys.world import running
 
@@ -89,6 +91,55 @@ async def test_pages_have_each_key_once():
 
 
 @full
+async def test_replaced_values_leave_the_quota_although_another_client_has_died():
+    async with running("strict", quota=30_000) as (world, keys):
+        async with open_store(world.connect("dead")) as dead:
+            await dead.get(b"strict/k")
+            world.network.isolate("dead")
+            for size in (10, 5000) * 40:
+                await keys.put(b"strict/k", bytes(size))
+            world.network.heal()
+        assert (await keys.keyspaces())[0][1:] == (5000, 1)
+
+
+@full
+async def test_a_reader_whose_file_is_replaced_returns_a_whole_value():
+    async with running("strict") as (world, keys), open_store(world.connect("writer")) as writer:
+        await keys.put(b"strict/k", b"1" * 9000)
+        fs = keys._strict()._pool.peek((await keys.keyspace_of(b"strict/")).id).fs
+        read = fs.read
+
+        async def late(*args):
+            fs.read = read
+            await writer.put(b"strict/k", b"2" * 8000)
+            await fs.session.refresh()
+            return await read(*args)
+
+        fs.read = late
+        assert (await keys.get(b"strict/k")).values == (b"2" * 8000,)
+        await writer.drop_keyspace(b"strict/")
+        assert (await keys.get(b"strict/k")).values == ()
+
+
+@full
+async def test_a_keyspace_takes_over_only_a_volume_with_its_own_keys():
+    async with running("strict") as (world, keys), registry(world.connect("operator")) as volumes:
+        version = (await keys.put(b"strict/k", b"v")).version
+        (info,) = await volumes.list()
+        await clone_volume(volumes, info.name, "clone")
+        await volumes.create("files")
+        async with world.filesystem(world.connect("mount"), "files") as fs:
+            await fs.mkdir(ROOT_INO, b"photos", 0o755)
+        for name in (info.name, "clone", "files"):
+            with pytest.raises(InvalidArgument, match=f"volume {name}"):
+                await keys.create_keyspace(b"other/", "strict", volume=name)
+        await keys.drop_keyspace(b"strict/")
+        await keys.create_keyspace(b"strict/", "strict", volume="clone", quota=9000)
+        await keys.put(b"strict/k", b"w", if_version=version)
+        assert (await keys.keyspaces())[0].keyspace.quota == 9000
+
+
+@full
 async def test_a_slow_scan_makes_progress_within_each_timeout():
     async with running("strict") as (_, keys):
         for number in range(40):
@@ -120,9 +171,9 @@ async def test_the_volume_cannot_become_a_site_and_its_loss_is_named():
 
 
 def test_the_stored_form_of_a_key():
-    stored = b"DFSKEY\x01\x93\xc4\x01k\xa2ab\x07"
-    assert KeyRecord(b"k", "ab", 7).encode() == stored
-    assert KeyRecord.decode(stored) == (b"k", "ab", 7)
+    stored = b"DFSKEY\x01\x94\xc4\x01k\xa2ab\x07\xc4\x01#"
+    assert KeyRecord(b"k", "ab", 7, b"#").encode() == stored
+    assert KeyRecord.decode(stored) == (b"k", "ab", 7, b"#")
     for damaged in (stored[:-1], stored.replace(b"Y\x01", b"Y\x02"), stored[7:]):
         with pytest.raises(Corrupt):
             KeyRecord.decode(damaged)

@@ -1,5 +1,6 @@
 """The rules of each type, expiry and quotas. The scenario `keyspaces` adds faults."""
 
+import contextlib
 import math
 
 import pytest
@@ -202,6 +203,28 @@ async def test_a_nearly_full_disk_is_kept_for_volumes_and_the_clusters_own_keys(
         await keys.delete(b"plain")
         await KV(world.connect("operator"), space=CLUSTER_SPACE).put(b"own", b"v")
         await world.create_volume("v")
+
+
+@full
+async def test_a_coordinator_with_room_does_not_fill_a_majority_of_the_replicas():
+    async with running("lww") as (world, keys):
+        watches = [node._disk_watch for node in world.nodes("metadata")]
+
+        async def accepted(*free):
+            for watch, gib in zip(watches, free, strict=True):
+                watch._usage = lambda gib=gib: (100 << 30, gib << 30)
+                watch.level()
+            count = 0
+            for number in range(10):
+                await trio.sleep(1)
+                with contextlib.suppress(DiskFull):
+                    await keys.put(b"lww/%d" % number, b"v")
+                    count += 1
+            return count
+
+        assert await accepted(14, 50, 50) == 10
+        assert await accepted(14, 14, 50) <= 1
+        assert await accepted(14, 50, 50) >= 7
 
 
 @full

@@ -1,0 +1,52 @@
+"""Tracks which peers' disks are nearly full, so that users' values cannot fill a majority.
+
+A replica never refuses a merge for this reason, because reads must be able to repair it. It marks
+its replies instead, and the coordinator refuses the next values.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from dfs.cluster.map import METADATA, ClusterMap
+from dfs.env import Env
+from dfs.errors import DfsError, DiskFull
+
+RECHECK = 2.0  # seconds after which a nearly full peer is asked again
+
+
+class PeerSpace:
+    """One coordinator's knowledge."""
+
+    def __init__(self, env: Env, number: int, get_map: Callable[[], ClusterMap]) -> None:
+        self._env = env
+        self._number = number
+        self._get_map = get_map
+        self._asked_at: dict[int, float] = {}  # by nearly full peer
+
+    def note(self, node: int, answer: tuple[Any, Any] | DfsError) -> None:
+        """Learn from a `reg.batch` with writes. A peer that does not answer takes no writes."""
+        if not isinstance(answer, DfsError) and answer[0][1:] == (True,):
+            self._asked_at[node] = self._env.clock.monotonic()
+        elif self._asked_at:
+            self._asked_at.pop(node, None)
+
+    def check(self, partition: int) -> None:
+        """Raise `DiskFull` unless a majority of a partition's replicas has room."""
+        if not self._asked_at:
+            return
+        cluster, now = self._get_map(), self._env.clock.monotonic()
+        replicas = cluster.replicas(METADATA, partition)
+        full = [node for node in replicas if node in self._asked_at]
+        for node in full:
+            if now >= self._asked_at[node] + RECHECK:
+                self._asked_at[node] = now
+                self._env.rpc.request(
+                    cluster.address(METADATA, node), "reg.batch", (self._number, ()),
+                    timeout=RECHECK, on_reply=partial(self.note, node), epoch=cluster.epoch,
+                )  # fmt: skip
+        if full and 2 * len(full) >= len(replicas):
+            raise DiskFull(
+                f"the disks of {', '.join(map(cluster.name_of, full))} are nearly full, and the"
+                " rest is kept for volumes; delete keys or add capacity"
+            )
