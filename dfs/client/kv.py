@@ -29,7 +29,7 @@ from dfs.base.hashing import digest, partition_of
 from dfs.base.ids import USER_SPACE
 from dfs.client.connect import Cluster
 from dfs.client.kv_contexts import seal, unseal
-from dfs.cluster.keyspaces import LEVELS
+from dfs.cluster.keyspaces import LEVELS, Keyspace
 from dfs.cluster.map import METADATA
 from dfs.errors import (
     Busy,
@@ -43,10 +43,12 @@ from dfs.errors import (
     QuotaExceeded,
     StaleEpoch,
     TooManySiblings,
+    UnknownMethod,
     Unreachable,
     WrongKeyspace,
 )
 from dfs.rpc.cluster_keys import ANY_REPLICA
+from dfs.rpc.transport import REFUSED
 from dfs.rpc.unresponsive import unresponsive_nodes_of
 from dfs.system.forkguard import ForkGuard
 
@@ -125,6 +127,7 @@ class KvCall:
     args: tuple[Any, ...]
     deadline: float  # monotonic seconds
     attempts: int = 0  # not counting those that a full coordinator has refused
+    unsent: int = 0  # attempts whose connection was refused
     skipped: int = 0  # coordinators to pass over at first
 
 
@@ -255,6 +258,14 @@ class KV:
             if not cursor:
                 return
 
+    async def list_keyspaces(self, prefix: bytes = b"") -> tuple[list[tuple[Keyspace, Any]], int]:
+        """The reply to `kv.keyspaces`. `KeyStore.keyspaces` is the method for programs."""
+        try:
+            listed, time = await self._call(KvCall("kv.keyspaces", (prefix,), self._deadline()))
+        except UnknownMethod:  # COMPAT(0.3): no keyspace can exist beside such a node
+            return [], 0
+        return [(Keyspace(*fields), usage) for fields, usage in listed], time
+
     async def _page(
         self, prefix: bytes, cursor: bytes, limit: int, options: Options
     ) -> tuple[list[Entry], bytes]:
@@ -284,7 +295,7 @@ class KV:
                 new, siblings, info = await self._call(call, key)
                 break
             except DfsError as e:
-                e.outcome_unknown = call.attempts > isinstance(e, _REFUSALS)
+                e.outcome_unknown = call.attempts - call.unsent > isinstance(e, _REFUSALS)
                 if context is not None or not isinstance(e, TooManySiblings):
                     raise
                 await self._pause(refusals, deadline)
@@ -354,11 +365,16 @@ class KV:
                 without.add(node)
                 # All nodes share a quota, but another one may have the value that a delete frees.
                 is_final = isinstance(e, QuotaExceeded) and call.args[2] is not None
+                if isinstance(error, DiskFull) and self._space == USER_SPACE:  # Spare the wait.
+                    is_final |= all(
+                        n in without or self._silence.avoids(METADATA, n) for n in order
+                    )
                 if is_final or without.issuperset(order):
                     raise
             except _ELSEWHERE as e:
                 error = error if isinstance(error, NoQuorum | DiskFull) else e
                 tried += 1
+                call.unsent += isinstance(e, Unreachable) and REFUSED in e.details
                 if isinstance(e, StaleEpoch):
                     await self._cluster.refresh_map(self._cluster.get_map().address(METADATA, node))
                 elif self._note_failure(node, e):

@@ -24,11 +24,12 @@ from typing import Any, NamedTuple, TypeVar
 
 import trio
 
-from dfs.base.formatting import count, printable
+from dfs.base.formatting import count
 from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME, scheme_in
 from dfs.client import states
 from dfs.client.connect import Cluster
 from dfs.client.data.replication import prepare_erasure, validate_copies
+from dfs.client.kv import KV
 from dfs.client.links import VolumeLinks
 from dfs.client.session.flushing import flush_sessions
 from dfs.client.session.naming import summarize_sessions
@@ -282,8 +283,9 @@ class Registry:
         It also does so for the volume of a strict keyspace, unless that is dropped too.
         """
         if KEYSPACE in info.params and not with_keyspace:
-            prefix = printable(info.params[KEYSPACE].decode(errors="backslashreplace"))
-            raise InUse(f"volume {info.name} stores keyspace {prefix}: run `dfs kv drop {prefix}`")
+            listed, _ = await KV(self.cluster, timeout=self.session.deadline).list_keyspaces()
+            for name in (k.name for k, _ in listed if k.id == info.params[KEYSPACE]):
+                raise InUse(f"volume {info.name} stores keyspace {name}: run `dfs kv drop {name}`")
         _check_unlinked(info)
 
         def snapshots(txn: Txn) -> list[states.State]:

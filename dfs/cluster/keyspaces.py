@@ -15,7 +15,7 @@ body. That is the `dfs.base.codec` tuple (keyspaces, dropped IDs), each in ascen
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from dfs.base.codec import pack, unpack
@@ -36,6 +36,7 @@ OPERATIONS = {
     SET: (ADD, REMOVE, DELETE),
     STRICT: (PUT, DELETE),
 }
+SETTINGS = ("level", "ttl", "quota")  # the fields that can change
 
 ID_SIZE = 8
 MAX_KEYSPACES = 1000
@@ -50,24 +51,24 @@ MERGED_ROOM = 4  # times its limit that an import accepts for a counter or a set
 
 
 class Keyspace(NamedTuple):
-    """The definition of a keyspace. Of two definitions with one ID, the greater one is newer.
+    """The definition of a keyspace.
 
-    - `revision`: counts the changes of the settings.
     - `level`: the default consistency level, or "" for that of the cluster.
     - `ttl`: the default time to live in seconds, or 0.
     - `quota`: the limit in bytes, or 0.
     - `volume`: the name of the volume that stores a strict keyspace.
+    - `revisions`: how often each of the `SETTINGS` has changed.
     """
 
     id: bytes
     state: int
-    revision: int
     prefix: bytes
     type: str
     level: str = ""
     ttl: float = 0.0
     quota: int = 0
     volume: str = ""
+    revisions: tuple[int, ...] = (0,) * len(SETTINGS)
 
     @property
     def name(self) -> str:
@@ -77,6 +78,23 @@ class Keyspace(NamedTuple):
     def overlaps(self, prefix: bytes) -> bool:
         """Whether some key belongs to this keyspace and begins with `prefix`."""
         return prefix.startswith(self.prefix) or self.prefix.startswith(prefix)
+
+    def changed(self, settings: Mapping[str, Any]) -> "Keyspace":
+        """A newer definition with these settings."""
+        counts = zip(SETTINGS, self.revisions, strict=True)
+        return self._replace(revisions=tuple(n + (s in settings) for s, n in counts), **settings)
+
+    def merge(self, other: "Keyspace") -> "Keyspace":
+        """The later state, and the newer value of each setting, of two definitions with one ID."""
+        newest = {
+            name: max((k.revisions[i], getattr(k, name)) for k in (self, other))
+            for i, name in enumerate(SETTINGS)
+        }
+        return self._replace(
+            state=max(self.state, other.state),
+            revisions=tuple(revision for revision, _ in newest.values()),
+            **{name: value for name, (_, value) in newest.items()},
+        )
 
     def check(self) -> None:
         """Raise `InvalidArgument` for an invalid setting."""
@@ -144,7 +162,10 @@ class KeyspaceCatalog:
 
     def __init__(self, keyspaces: Iterable[Keyspace] = (), dropped: Iterable[bytes] = ()) -> None:
         self.dropped = frozenset(dropped)
-        self.by_id = {k.id: k for k in sorted(keyspaces) if k.id not in self.dropped}
+        self.by_id: dict[bytes, Keyspace] = {}
+        for k in sorted(keyspaces):
+            if k.id not in self.dropped:
+                self.by_id[k.id] = k if self.by_id.get(k.id, k) == k else k.merge(self.by_id[k.id])
         self.discarded = self.dropped | {k.id for k in self.by_id.values() if k.state == DROPPING}
         # Prefixes overlap only until the loser of two concurrent creations is dropped.
         active_last = sorted(self.by_id.values(), key=lambda k: k.state == ACTIVE)

@@ -155,7 +155,7 @@ _BY_NAME = {
     for name in (row.key, row.flag, row.storage_class, row.docker)
     if name
 } | dict.fromkeys(("encrypted", "encryption"), PARAMETERS["encrypt"])
-KEYSPACE = "keyspace"  # the parameter with the prefix of the strict keyspace that a volume stores
+KEYSPACE = "keyspace"  # the parameter with the ID of the strict keyspace that owns a volume
 # The parameters that dfs itself records, with their types.
 _INTERNAL: dict[str, type] = {
     **dict.fromkeys(("salt", "secret", "root", "receiving", KEYSPACE), bytes),

@@ -421,7 +421,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (("prefix", BYTES),),
             "(((keyspace, (bytes, entries) or None), ...), time)",
             "Lists the keyspaces that can have keys with the prefix, with their estimated usage. `time` is the one by "
-            "which values expire, in microseconds. A user sees only the keyspaces that overlap the user's grants.",
+            "which values expire, in microseconds, or 0 if the list is empty. A user sees only the keyspaces that overlap the user's grants.",
         ),
         "kv.define": RpcMethod(
             OPERATOR,

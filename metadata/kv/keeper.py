@@ -133,7 +133,8 @@ class KeyspaceKeeper:
     def usage(self, keyspace_id: bytes) -> RowUsage | None:
         """Estimate one copy of a keyspace from the reachable nodes; None until one has counted.
 
-        Local changes since the last exchange stand for those of all nodes.
+        Local changes since the last exchange are added as they are. That is exact if the node has
+        all partitions, and otherwise too low, so that no write is refused early.
         """
         ledger, held = self.ledger, self._partitions()
         own = ledger.of(keyspace_id)
@@ -146,10 +147,10 @@ class KeyspaceKeeper:
             partitions += report.partitions
         if not partitions:
             return None
-        scale, own_scale = PARTITIONS / partitions, PARTITIONS / held if held else 0
+        scale = PARTITIONS / partitions
         return RowUsage(
-            max(0, round(size * scale + (own.size - then.size) * own_scale)),
-            max(0, round(rows * scale + (own.rows - then.rows) * own_scale)),
+            max(0, round(size * scale + own.size - then.size)),
+            max(0, round(rows * scale + own.rows - then.rows)),
         )
 
     def statistics(self) -> tuple[dict[str, Any], ...]:
@@ -277,4 +278,4 @@ class KeyspaceKeeper:
         if ctx.grants is not None:
             found = [k for k in found if any(map(k.overlaps, ctx.grants.readable_keys))]
         listed = tuple((tuple(k), (usage := self.usage(k.id)) and tuple(usage)) for k in found)
-        return (listed, self.now() if found else self.time.now()), b""
+        return (listed, self.now() if found else 0), b""

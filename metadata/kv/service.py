@@ -265,7 +265,8 @@ class KvService:
                 raise
             else:
                 return result, b""
-        raise error
+        # The details of a refused connection would say that no attempt was made.
+        raise Unreachable(str(error)) if isinstance(error, Unreachable) else error
 
     def _forward(
         self,

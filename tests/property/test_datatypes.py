@@ -65,7 +65,7 @@ class State(NamedTuple):
 
 class World:
     def __init__(self, kind):
-        self.keyspace = Keyspace(bytes(8), ACTIVE, 0, b"k/", kind)
+        self.keyspace = Keyspace(bytes(8), ACTIVE, b"k/", kind)
         self.kind = kind
         self.replicas = [State()] * REPLICAS
         self.history = [State()]

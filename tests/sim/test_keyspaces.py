@@ -26,7 +26,7 @@ def test_types_expiry_and_quotas_hold_under_faults(seed):
 
 def test_a_fast_client_clock_does_not_make_an_entry_look_recent():
     """Anti-entropy skips recent entries, so the replicas would differ for up to an hour."""
-    now, keyspace = 1_800_000_000_000_000, Keyspace(bytes(8), ACTIVE, 0, b"k/", LWW)
+    now, keyspace = 1_800_000_000_000_000, Keyspace(bytes(8), ACTIVE, b"k/", LWW)
     router = KeyRouter(SimpleNamespace(now=lambda: now), lambda: False)
     write = router.write(keyspace, b"value", {"write": (PUT, None, now + MAX_AHEAD)})
     register = datatypes.apply(write, versions.EMPTY, (), WriteOrigin(), b"a" * 8, lambda: now)
@@ -34,7 +34,7 @@ def test_a_fast_client_clock_does_not_make_an_entry_look_recent():
 
 
 async def test_a_write_beyond_the_quota_is_refused_while_a_node_is_down():
-    catalog = KeyspaceCatalog([Keyspace(bytes(8), ACTIVE, 0, b"k/", LWW, quota=100)]).encode()
+    catalog = KeyspaceCatalog([Keyspace(bytes(8), ACTIVE, b"k/", LWW, quota=100)]).encode()
     error = None
     async with SimNetwork(Random(0), SimClock()) as network, trio.open_nursery() as nursery:
         cluster = KeyspaceCluster(0, network, nursery, 3)

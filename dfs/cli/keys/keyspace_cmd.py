@@ -65,7 +65,7 @@ _prefix_argument = click.argument("prefix", callback=lambda _c, _p, text: os.fse
     default="",
     metavar="NAME",
     help="For a strict keyspace, take over this restored, cloned or promoted volume with its keys. "
-    "`dfs kv drop` deletes it.",
+    "From then on, `dfs kv drop` deletes it.",
 )
 @_prefix_argument
 def create(

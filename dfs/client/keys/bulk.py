@@ -22,7 +22,7 @@ from dfs.cluster.keyspaces import (
     Keyspace,
     KeyspaceCatalog,
 )
-from dfs.errors import ConditionFailed, DfsError, InvalidArgument, TooManySiblings
+from dfs.errors import Busy, ConditionFailed, DfsError, InvalidArgument, TooManySiblings
 
 T = TypeVar("T")
 PARALLEL = 32  # calls at once
@@ -43,12 +43,20 @@ class ImportReport(NamedTuple):
 async def export_keys(store: KeyStore, prefix: bytes, sink: BinaryIO, options: Options) -> int:
     """See `KeyStore.export_keys`."""
     encoder, cursor = ExportEncoder(), b""
-    found = [k for k, _, _ in await store.keyspaces(prefix) if k.state == ACTIVE]
-    lines = [encoder.header(), *map(encoder.keyspace, found)]
+    written = KeyspaceCatalog(k for k, _, _ in await store.keyspaces(prefix) if k.state == ACTIVE)
+    lines = [encoder.header(), *map(encoder.keyspace, written.overlapping(prefix))]
     options = {"level": "quorum", **options}  # A weaker default level could leave keys out.
     while True:
         entries, cursor = await store.page(prefix, cursor, **options)
-        lines += (encoder.entry(SavedEntry.of(entry)) for entry in entries)
+        for entry in entries:
+            keyspace = written.find(entry.key)
+            if keyspace is None and entry.type:  # It was created during the export.
+                for keyspace, _, _ in await store.keyspaces(entry.key):
+                    written = written.merge(KeyspaceCatalog([keyspace]))
+                    lines.append(encoder.keyspace(keyspace))
+            if (keyspace.type if keyspace else "") != entry.type:
+                raise Busy(f"the keyspace of {entry.key!r:.60} was dropped meanwhile: export again")
+            lines.append(encoder.entry(SavedEntry.of(entry)))
         if not cursor:
             lines.append(encoder.end())
         await trio.to_thread.run_sync(sink.writelines, lines)
@@ -79,6 +87,7 @@ async def import_keys(store: KeyStore, source: BinaryIO) -> ImportReport:
         for k in missing:
             quota = raised[k.prefix][0] if k.prefix in raised else k.quota
             await store.create_keyspace(k.prefix, k.type, level=k.level, ttl=k.ttl, quota=quota)
+        await store.find_keyspaces()  # for the time by which values expire
         copy.seek(0)
         await in_parallel(write, (x for x in read_export(copy) if isinstance(x, SavedEntry)))
     for k in await store.find_keyspaces():

@@ -18,6 +18,7 @@ from dfs.client.keys.strict import record_of
 from dfs.client.kv import KV
 from dfs.client.links import check_mode
 from dfs.client.opening import find_volume, open_volume, registry
+from dfs.client.registry import Registry, VolumeInfo
 from dfs.client.usage import change_limits
 from dfs.cluster.keyspaces import (
     ACTIVE,
@@ -63,7 +64,8 @@ class KeyspaceAdmin:
     async def create(self, wanted: Keyspace) -> Keyspace:
         """Create a keyspace with the prefix and the settings of `wanted`.
 
-        A strict one gets a new volume, unless `wanted` names an existing one.
+        A strict one gets a new volume, unless `wanted` names an existing one. That must have
+        keys or be empty, unless `wanted` has an ID, and so is known to have been stored there.
         """
         wanted.check()
         new = wanted._replace(
@@ -80,14 +82,12 @@ class KeyspaceAdmin:
         if has_new_volume := new.type == STRICT and not new.volume:
             new = new._replace(volume=_volume_name(new))
         elif new.volume:
-            await self._check_volume(new, known)
+            await self._check_volume(new, known, is_known=bool(wanted.id))
         try:
             if has_new_volume:
                 await self._create_volume(new)
             await self._reserve(known, new)
             await self._require_empty(new)
-            if new.volume and not has_new_volume:
-                await self._take_over(new)
         except BaseException:
             # A node that misses this learns it from the others. `drop` repairs the remaining cases.
             with trio.CancelScope(shield=True), contextlib.suppress(DfsError):
@@ -99,6 +99,8 @@ class KeyspaceAdmin:
         what = f"keyspace {new.name} may not be active (see `dfs kv list`)"
         if new.id in (await self._tell(KeyspaceCatalog([active]), what)).discarded:
             raise NotFound(f"keyspace {new.name} was dropped while it was being created")
+        if new.volume and not has_new_volume:  # Only now may dropping the keyspace delete it.
+            await self._take_over(new)
         return active
 
     async def _reserve(self, known: KeyspaceCatalog, new: Keyspace) -> None:
@@ -128,30 +130,26 @@ class KeyspaceAdmin:
                 )
 
     async def change(self, prefix: bytes, changes: Mapping[str, Any]) -> Keyspace:
-        """Change settings. Of two concurrent changes, the one that loses is applied again."""
-        what = "the keyspace is not changed"
-        while True:
-            old = _find(await self._tell(_NOTHING, what), prefix)
-            if old.state != ACTIVE:
-                raise InUse(f"keyspace {old.name} has the state {STATE_NAMES[old.state]}")
-            new = old._replace(revision=old.revision + 1, **changes)
-            new.check()
-            new = new._replace(ttl=float(new.ttl))
-            if new.type == STRICT and "quota" in changes:
-                async with registry(self._cluster, timeout=self._timeout) as volumes:
-                    await change_limits(volumes, new.volume, *_volume_limits(new.quota))
-            what = f"the change of keyspace {new.name} may not be in effect (see `dfs kv list`)"
-            if _find(await self._tell(KeyspaceCatalog([new]), what), prefix) == new:
-                return new
+        """Change settings. Of concurrent changes to one setting, the greater value wins."""
+        old = _find(await self._tell(_NOTHING, "the keyspace is not changed"), prefix)
+        if old.state != ACTIVE:
+            raise InUse(f"keyspace {old.name} has the state {STATE_NAMES[old.state]}")
+        new = old.changed(changes)
+        new.check()
+        new = new._replace(ttl=float(new.ttl))
+        if new.type == STRICT and "quota" in changes:
+            async with registry(self._cluster, timeout=self._timeout) as volumes:
+                await change_limits(volumes, new.volume, *_volume_limits(new.quota))
+        what = f"the change of keyspace {new.name} may not be in effect (see `dfs kv list`)"
+        return _find(await self._tell(KeyspaceCatalog([new]), what), prefix)
 
     async def drop(self, prefix: bytes) -> Keyspace:
         """Close a keyspace on all nodes, delete its data, and then free its prefix."""
         await self._cluster.refresh_map()
         old = _find(await self._tell(_NOTHING, "the keyspace is not dropped"), prefix)
-        if old.type == STRICT and old.state != DROPPING:
+        if old.type == STRICT:
             async with registry(self._cluster, timeout=self._timeout) as volumes:
-                with contextlib.suppress(VolumeNotFound):
-                    info = await volumes.find_any_state(old.volume)
+                if (info := await _own_volume(volumes, old)) is not None:
                     await volumes.check_deletable(info, with_keyspace=True)
         closed = KeyspaceCatalog([old._replace(state=DROPPING)])
         what = f"the prefix {old.name} is closed but not yet free"
@@ -168,9 +166,9 @@ class KeyspaceAdmin:
         size, inodes = _volume_limits(new.quota)
         params = {"quota_bytes": size, "quota_inodes": inodes, "history": "none"}
         async with registry(self._cluster, timeout=self._timeout) as volumes:
-            await volumes.create(new.volume, {**params, KEYSPACE: new.prefix})
+            await volumes.create(new.volume, {**params, KEYSPACE: new.id})
 
-    async def _check_volume(self, new: Keyspace, known: KeyspaceCatalog) -> None:
+    async def _check_volume(self, new: Keyspace, known: KeyspaceCatalog, is_known: bool) -> None:
         """Refuse a volume that has other uses, since dropping the keyspace deletes it."""
         info, _ = await find_volume(self._cluster, new.volume, timeout=self._timeout)
         check_mode(info.name, info.volume_id, info.params, "rwx")  # neither a mirror nor a site
@@ -183,22 +181,31 @@ class KeyspaceAdmin:
             records = await volume.fs.session.read(
                 lambda txn: [record_of(txn, attr.ino) for _, _, attr in names]
             )
-        if not all(record is not None and record.key.startswith(new.prefix) for record in records):
+        keys = [record.key for record in records if record is not None]
+        if (
+            alien := next((key for key in keys if not key.startswith(new.prefix)), None)
+        ) is not None:
             raise InvalidArgument(
-                f"volume {new.volume} has files that are no keys of a strict keyspace {new.name}:"
-                " name the prefix that it had, or another volume"
+                f"volume {new.volume} has the key {alien!r:.80}: name the prefix that it had"
+            )
+        if names and not keys and not is_known:
+            raise InvalidArgument(
+                f"volume {new.volume} has files such as {names[0][0]!r:.80}, but no keys: name the"
+                " volume of a strict keyspace"
             )
 
     async def _take_over(self, new: Keyspace) -> None:
         async with registry(self._cluster, timeout=self._timeout) as volumes:
-            await volumes.update_params(new.volume, {KEYSPACE: new.prefix})
+            await volumes.update_params(new.volume, {KEYSPACE: new.id})
             if new.quota:
                 await change_limits(volumes, new.volume, *_volume_limits(new.quota))
 
     async def _delete_volume(self, keyspace: Keyspace) -> None:
         async with registry(self._cluster, timeout=self._timeout) as volumes:
-            with contextlib.suppress(VolumeNotFound):
-                await volumes.delete(keyspace.volume, force=True, by="dfs kv drop")
+            if (info := await _own_volume(volumes, keyspace)) is not None:
+                await volumes.delete(
+                    info.name, force=True, by="dfs kv drop", volume_id=info.volume_id
+                )
 
     # -------------------------------------------------------------------------------------- nodes
 
@@ -251,6 +258,15 @@ class KeyspaceAdmin:
         if failures and (everyone or 2 * len(failures) >= len(answers)):
             raise _incomplete(what, failures)
         return merged
+
+
+async def _own_volume(volumes: Registry, keyspace: Keyspace) -> VolumeInfo | None:
+    """The keyspace's volume, unless a copy has its name or the take-over was interrupted."""
+    try:
+        info = await volumes.find_any_state(keyspace.volume)
+    except VolumeNotFound:
+        return None
+    return info if info.params.get(KEYSPACE) == keyspace.id else None
 
 
 def _incomplete(what: str, failures: Mapping[str, DfsError]) -> NoQuorum:

@@ -32,7 +32,7 @@ _MAX_TIME = 1 << 40  # seconds
 
 
 class ExportEncoder:
-    """Produces the lines of one file, in the order `header`, `keyspace`, `entry`, `end`."""
+    """Produces the lines of one file, from `header` to `end`. A keyspace precedes its keys."""
 
     def __init__(self) -> None:
         self._hash = blake3()
@@ -128,7 +128,7 @@ def _check_end(fields: dict[str, Any], count: int, checksum: str) -> None:
 
 def _keyspace(fields: dict[str, Any]) -> Keyspace:
     settings = fields.get("level", ""), fields.get("ttl") or 0.0, fields.get("quota", 0)
-    keyspace = Keyspace(b"", ACTIVE, 0, from_json(fields["keyspace"]), fields["type"], *settings)
+    keyspace = Keyspace(b"", ACTIVE, from_json(fields["keyspace"]), fields["type"], *settings)
     keyspace.check()
     return keyspace
 

@@ -12,7 +12,7 @@ import trio
 
 from dfs.client import kv
 from dfs.client.connect import Cluster
-from dfs.client.kv import KV, KvCall, Options, as_bytes
+from dfs.client.kv import KV, Options, as_bytes
 from dfs.cluster.keyspaces import (
     ACTIVE,
     DROPPING,
@@ -24,7 +24,6 @@ from dfs.cluster.keyspaces import (
 from dfs.errors import (
     Busy,
     InvalidArgument,
-    UnknownMethod,
     VolumeDeleted,
     WrongKeyspace,
 )
@@ -134,16 +133,14 @@ class KeyspaceClient(KV):
     # ---------------------------------------------------------------------------------- keyspaces
 
     def now(self) -> int:
-        """The time by which values expire, in microseconds, after any call that lists keyspaces."""
+        """The time by which values expire, in microseconds, once a call has listed a keyspace."""
         return self._time_offset + int(self.cluster.clock.monotonic() * 1e6)
 
     async def _list(self, prefix: bytes) -> list[KeyspaceStatus]:
-        try:
-            listed, time = await self._call(KvCall("kv.keyspaces", (prefix,), self._deadline()))
-        except UnknownMethod:  # COMPAT(0.3): no keyspace can exist beside such a node
-            listed, time = (), self.cluster.clock.time_ns() // 1000
-        self._time_offset = time - int(self.cluster.clock.monotonic() * 1e6)
-        found = [KeyspaceStatus(Keyspace(*row), *usage or (None, None)) for row, usage in listed]
+        listed, time = await self.list_keyspaces(prefix)
+        if time:
+            self._time_offset = time - int(self.cluster.clock.monotonic() * 1e6)
+        found = [KeyspaceStatus(keyspace, *usage or (None, None)) for keyspace, usage in listed]
         # Only a node that regards a keyspace as active may send a client to its volume.
         self._learn(prefix, [k for k, *_ in found if k.state == ACTIVE])
         return found
@@ -193,7 +190,7 @@ class KeyspaceClient(KV):
         """
         from dfs.client.keys.definitions import KeyspaceAdmin  # slow to import
 
-        wanted = Keyspace(b"", 0, 0, as_bytes(prefix, "prefix"), type, level, ttl, quota, volume)
+        wanted = Keyspace(b"", 0, as_bytes(prefix, "prefix"), type, level, ttl, quota, volume)
         return await KeyspaceAdmin(self.cluster, self.timeout).create(wanted)
 
     async def change_keyspace(

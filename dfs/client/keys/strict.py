@@ -138,11 +138,15 @@ class StrictKeys:
             now, old = self._cluster.clock.time_ns(), self._find(txn, key)
             version = "" if old is None or self._has_expired(old.record) else old.record.version
             failure = None if condition is None else condition.failure(key, version)
+            freed = 0
             if old is not None and not (failure and version):
+                freed = get_inode(txn, old.ino).size
                 fs.namespace.unlink(txn, ROOT_INO, name, now, _never_open)
             if failure and handle is not None:
                 raise failure  # `publish` would take the unnamed file for linked.
             if value is not None and not failure:
+                if handle is None and len(value) > freed and fs.quota.limited:
+                    fs.quota.admit(txn.get, len(value), 0)
                 set_xattr(txn, self._link(txn, name, ino, value, now), XATTR, record.encode(), now)
             return failure
 
@@ -170,8 +174,6 @@ class StrictKeys:
         ino = fs.session.mint_ino()
         fs.namespace.create(txn, ROOT_INO, name, items.REG, _MODE, ino, _OWNER, now)
         if value:
-            if fs.quota.limited:
-                fs.quota.admit(txn.get, len(value), 0)
             content = [extents.inline(0, value)]
             fs.files.contents.write(txn, ino, get_inode(txn, ino), content, now, scan=True)
         return ino

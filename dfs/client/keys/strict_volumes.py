@@ -18,6 +18,7 @@ from dfs.client.pool import IdlePool
 from dfs.client.usage import VolumeUsage, usages
 from dfs.cluster.keyspaces import Keyspace
 from dfs.errors import (
+    ConfigError,
     DeadlineExceeded,
     DfsError,
     DiskFull,
@@ -151,6 +152,10 @@ class StrictVolumes:
             async with opening as volume:
                 with self._budget.including(volume.fs):
                     yield StrictKeys(volume.fs, self._now, writable=writable)
+        except FsError as e:
+            if e.errno != errno.EROFS:
+                raise
+            raise ConfigError(f"keyspace {keyspace.name} cannot be used: {e}") from e  # a mirror
         except VolumeNotFound as e:
             if granted is not None:
                 raise _needs_grant(keyspace) from e

@@ -74,7 +74,7 @@ PROGRAMS = 4
 SPLIT_CALLS, CALLS = 3, 30  # of each program, in the first and in the second part
 DAYS = 3 * 86400.0
 WAIT_TIMEOUT = 300.0  # seconds for anything that is awaited
-LIMITED = Keyspace(b"limited!", ACTIVE, 0, b"limited/", SIBLINGS, ttl=15.0, quota=40_000)
+LIMITED = Keyspace(b"limited!", ACTIVE, b"limited/", SIBLINGS, ttl=15.0, quota=40_000)
 FILLER = bytes(4000)
 
 
@@ -212,7 +212,7 @@ class _Run:
         self.numbers = count()
         self.keyspaces = {
             kind: Keyspace(
-                random.randbytes(8), ACTIVE, 0, b"%b/" % kind.encode(), kind,
+                random.randbytes(8), ACTIVE, b"%b/" % kind.encode(), kind,
                 ttl=random.choice((0.0, 0.0, 25.0)), quota=random.choice((0, 0, 0, 0, 500)),
             )
             for kind in KINDS

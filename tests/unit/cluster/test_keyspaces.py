@@ -8,8 +8,8 @@ import pytest
 from dfs.cluster.keyspaces import ACTIVE, CREATING, DROPPING, Keyspace, KeyspaceCatalog
 from dfs.errors import Corrupt, WrongVersion
 
-CARTS = Keyspace(b"1" * 8, ACTIVE, 2, b"carts/", "set", "one", 1.5, 1000)
-LOCKS = Keyspace(b"2" * 8, CREATING, 0, b"l", "strict", volume="kv-l-32323232")
+CARTS = Keyspace(b"1" * 8, ACTIVE, b"carts/", "set", "one", 1.5, 1000)
+LOCKS = Keyspace(b"2" * 8, CREATING, b"l", "strict", volume="kv-l-32323232")
 CATALOG = KeyspaceCatalog([LOCKS, CARTS], [b"3" * 8])
 
 
@@ -32,7 +32,14 @@ def test_a_key_belongs_to_the_keyspace_of_its_prefix():
 
 
 def test_catalogs_merge_in_any_order_and_states_only_advance():
-    closing = CARTS._replace(state=DROPPING, revision=0)
+    closing = CARTS._replace(state=DROPPING)
     others = KeyspaceCatalog([closing]), KeyspaceCatalog([], [LOCKS.id])
     for a, b, c in permutations((CATALOG, *others)):
         assert a.merge(b).merge(c).overlapping(b"") == [closing]
+
+
+def test_concurrent_changes_of_different_settings_both_stay():
+    changes = CARTS.changed({"ttl": 0.0}), CARTS.changed({"quota": 7}), CARTS
+    for order in permutations(changes):
+        stored = KeyspaceCatalog.decode(KeyspaceCatalog(order).encode())
+        assert stored.find(b"carts/") == CARTS.changed({"ttl": 0.0, "quota": 7})

@@ -18,12 +18,12 @@ from dfs.client.links import COPY_OF
 from dfs.client.registry import CREATED, PENDING, RECEIVED, SEALED_KEY, Registry, VolumeInfo
 from dfs.cluster import settings
 from dfs.volume.entries import FOREIGN
-from dfs.volume.parameters import SENT_PARAMS
+from dfs.volume.parameters import KEYSPACE, SENT_PARAMS
 
 ORIGIN_KEY = b"backup-origin"
 # A volume's own stream carries these parameters, or they make sense only in this cluster.
 _OMITTED = {*SENT_PARAMS, "salt", "copies", SEALED_KEY, "n", "w", "name"}
-_OMITTED |= {FOREIGN, RECEIVED, PENDING, COPY_OF}
+_OMITTED |= {FOREIGN, RECEIVED, PENDING, COPY_OF, KEYSPACE}
 
 
 async def origin_id(volumes: Registry) -> str:

@@ -69,6 +69,9 @@ class KeyDataRestore:
     async def run(self, backup: StoredBackup, reader: RecordReader) -> None:
         """Restore each part once, so that keys that programs have deleted since stay deleted."""
         marks, whole, report = self._marks, self._whole, self._report
+        for keyspace in self._keyspaces:
+            if keyspace.type == STRICT:
+                await self._attach(keyspace, backup)
         if await restore_marks.is_done(marks, whole):
             if not await restore_marks.is_done(marks, whole + f"/{backup.id}/1".encode()):
                 report.warnings.append(
@@ -83,14 +86,6 @@ class KeyDataRestore:
         if len(report.errors) > errors:  # Their keys would otherwise count as restored.
             report.errors.append("the key-value data: it waits for these keyspaces")
             return
-        for keyspace in (keyspace for keyspace in self._keyspaces if keyspace.type == STRICT):
-            if keyspace.volume in (volume.name for volume in backup.volumes):
-                await self._create(keyspace)
-            else:
-                report.warnings.append(
-                    f"keyspace {keyspace.name} is not restored: the backup lacks its volume, which"
-                    " was created after the backup began or had been deleted"
-                )
         await self._data.find_keyspaces()  # for the time by which values expire
         async for part in reader:
             mark = whole + f"/{backup.id}/{reader.number}".encode()
@@ -109,25 +104,40 @@ class KeyDataRestore:
         if len(report.errors) == errors:
             await restore_marks.mark_done(marks, whole)
 
-    def _mark(self, step: str, keyspace: Keyspace) -> bytes:
-        return self._whole + f"/{step}/{keyspace.id.hex()}".encode()
-
     async def _create(self, keyspace: Keyspace) -> None:
         """Create a keyspace, but set its quota later: it may have been above it."""
-        data, mark = self._data, self._mark("keyspace", keyspace)
-        found = await data.keyspace_of(keyspace.prefix)
-        same = (ACTIVE, keyspace.prefix, keyspace.type, keyspace.volume)
-        if found is None or (found.state, found.prefix, found.type, found.volume) != same:
+        mark = self._whole + f"/keyspace/{keyspace.id.hex()}".encode()
+        if not await self._exists(keyspace):
             if await restore_marks.is_done(self._marks, mark):  # It was dropped since.
                 self._skipped += (keyspace.prefix,)
                 return
-            wanted = keyspace._replace(quota=0)  # A strict one has the quota of its volume.
-            try:
-                await KeyspaceAdmin(data.cluster, data.timeout).create(wanted)
-            except (AlreadyExists, InvalidArgument, VolumeNotFound) as e:
-                self._report.errors.append(f"keyspace {keyspace.name}: {e}")
+            if not await self._define(keyspace):
                 return
         await restore_marks.mark_done(self._marks, mark)
+
+    async def _attach(self, keyspace: Keyspace, backup: StoredBackup) -> None:
+        """Create a strict keyspace whenever its volume is restored, which also has its quota."""
+        if keyspace.volume not in (volume.name for volume in backup.volumes):
+            self._report.warnings.append(
+                f"keyspace {keyspace.name} is not restored: the backup lacks its volume, which was"
+                " created after the backup began or had been deleted"
+            )
+        elif not await self._exists(keyspace):
+            await self._define(keyspace)
+
+    async def _exists(self, keyspace: Keyspace) -> bool:
+        found = await self._data.keyspace_of(keyspace.prefix)
+        same = (ACTIVE, keyspace.prefix, keyspace.type, keyspace.volume)
+        return found is not None and (found.state, found.prefix, found.type, found.volume) == same
+
+    async def _define(self, keyspace: Keyspace) -> bool:
+        admin = KeyspaceAdmin(self._data.cluster, self._data.timeout)
+        try:
+            await admin.create(keyspace._replace(quota=0))
+        except (AlreadyExists, InvalidArgument, VolumeNotFound) as e:
+            self._report.errors.append(f"keyspace {keyspace.name}: {e}")
+            return False
+        return True
 
     async def _limit(self, keyspace: Keyspace) -> None:
         if keyspace.quota and keyspace.type != STRICT and keyspace.prefix not in self._skipped:

@@ -215,6 +215,9 @@ async def test_keyspaces_are_restored_with_their_types_expiries_and_quotas(targe
             assert (restored[key].type, restored[key].values) == (entry.type, entry.values)
             assert restored[key].expires == pytest.approx(entry.expires, abs=1)
         await keys.put(b"strict/k", b"w", if_version=version)
+        await keys.drop_keyspace(b"strict/")
+        assert (await new.restore()).errors == []
+        assert (await keys.get(b"strict/k")).version == version
 
 
 @full

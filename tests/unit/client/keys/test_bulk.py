@@ -17,7 +17,7 @@ from tests.unit.client.keys.world import running
 
 GOLDEN = (Path(__file__).parents[3] / "data" / "kv-export-1.jsonl").read_bytes()
 CONTENTS = [
-    Keyspace(b"", ACTIVE, 0, b"carts/", "set", "one", 60.0, 1000),
+    Keyspace(b"", ACTIVE, b"carts/", "set", "one", 60.0, 1000),
     SavedEntry(b"\xff", "", ("é\n".encode(), b"\x80"), (0, 0)),
     SavedEntry(b"carts/1", "set", (b"milk",), (1_900_000_000_000_001,)),
 ]
@@ -159,3 +159,19 @@ async def test_an_import_accepts_what_merges_and_an_exceeded_quota_have_left():
         assert (await keys.keyspace_of(b"s/")).quota == 1000
         with pytest.raises(InvalidArgument, match="must stay within"):
             await keys.increment(b"c/k")
+
+
+@pytest.mark.full
+async def test_an_export_has_the_keyspace_that_was_created_meanwhile():
+    async with running() as (_, keys):
+        page = keys.page
+
+        async def late(*args, **options):
+            keys.page = page
+            await keys.create_keyspace(b"new/", "counter")
+            await keys.increment(b"new/k")
+            return await page(*args, **options)
+
+        keys.page = late
+        keyspace, entry = read(await export(keys, b"new/"))
+        assert (keyspace.prefix, entry.values) == (b"new/", (b"1",))

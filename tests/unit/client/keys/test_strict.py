@@ -7,11 +7,21 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.geo.linking import become_site
+from dfs.client.keys.definitions import KeyspaceAdmin
 from dfs.client.keys.store import open_store
 from dfs.client.keys.strict import KeyRecord
 from dfs.client.opening import registry
 from dfs.client.snapshots import clone_volume
-from dfs.errors import ConditionFailed, Corrupt, InUse, InvalidArgument, VolumeDeleted
+from dfs.cluster.keyspaces import CREATING
+from dfs.errors import (
+    ConditionFailed,
+    Corrupt,
+    DfsError,
+    InUse,
+    InvalidArgument,
+    NoQuorum,
+    VolumeDeleted,
+)
 from tests.unit.client.keys.world import running
 
 full = pytest.mark.full
@@ -128,6 +138,8 @@ async def test_a_keyspace_takes_over_only_a_volume_with_its_own_keys():
         (info,) = await volumes.list()
         await clone_volume(volumes, info.name, "clone")
         await volumes.create("files")
+        async with world.filesystem(world.connect("mount"), "clone") as fs:
+            await fs.mkdir(ROOT_INO, b"stray", 0o755)
         async with world.filesystem(world.connect("mount"), "files") as fs:
             await fs.mkdir(ROOT_INO, b"photos", 0o755)
         for name in (info.name, "clone", "files"):
@@ -137,6 +149,48 @@ async def test_a_keyspace_takes_over_only_a_volume_with_its_own_keys():
         await keys.create_keyspace(b"strict/", "strict", volume="clone", quota=9000)
         await keys.put(b"strict/k", b"w", if_version=version)
         assert (await keys.keyspaces())[0].keyspace.quota == 9000
+
+
+@full
+async def test_a_drop_deletes_only_a_volume_that_the_keyspace_owns(monkeypatch):
+    async with running("strict") as (world, keys), registry(world.connect("operator")) as volumes:
+        await keys.put(b"strict/k", b"v")
+        (info,) = await volumes.list()
+        await clone_volume(volumes, info.name, "copy")
+        world.machines[2].crash()
+        with pytest.raises(NoQuorum):
+            await keys.drop_keyspace(b"strict/")
+        await world.machines[2].start()
+        await volumes.rename("copy", info.name, {})
+        await keys.drop_keyspace(b"strict/")
+
+        reserve = KeyspaceAdmin._reserve
+
+        async def then_lose_the_nodes(*args):
+            await reserve(*args)
+            world.network.isolate("client")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(KeyspaceAdmin, "_reserve", then_lose_the_nodes)
+            with pytest.raises(DfsError):
+                await keys.create_keyspace(b"strict/", "strict", volume=info.name)
+        world.network.heal()
+        assert (await keys.drop_keyspace(b"strict/")).state == CREATING
+        await keys.create_keyspace(b"strict/", "strict", volume=info.name)
+        assert (await keys.get(b"strict/k")).values == (b"v",)
+        await keys.drop_keyspace(b"strict/")
+        assert await volumes.list() == []
+
+
+@full
+async def test_a_list_without_keyspaces_does_not_set_the_time(monkeypatch):
+    async with running("strict") as (world, keys):
+        await keys.put(b"strict/lock", b"held", ttl=600)
+        for node in world.nodes("metadata"):  # as on a node that has yet to compare its clock
+            monkeypatch.setattr(node.kv.keyspaces.time, "now", lambda: keys.now() + 10**10)
+        await keys.find_keyspaces(b"plain/")
+        with pytest.raises(ConditionFailed):
+            await keys.put(b"strict/lock", b"taken", if_absent=True)
 
 
 @full

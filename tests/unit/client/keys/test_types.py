@@ -164,12 +164,18 @@ async def test_a_keyspace_at_its_quota_refuses_growth_but_not_deletes_or_volumes
         before = stored(world)
         await keys.delete(names[9])
         assert stored(world) == before
-        if kind != "strict":
-            await keys.put(names[2], bytes(10_899))
+        await keys.put(names[2], bytes(10_899 if kind != "strict" else 1))
         await keys.delete(names[0])
         await keys.put(names[1], b"smaller")
         await trio.sleep(3)
         await keys.put(names[9], bytes(10_900))
+
+
+@full
+async def test_a_node_with_few_partitions_does_not_overestimate_a_large_value():
+    async with running("lww", machines=9, quota=1 << 20) as (_, keys):
+        await keys.put(b"lww/k", bytes(400_000))
+        await keys.put(b"lww/k", bytes(400_010))
 
 
 @full
@@ -225,6 +231,10 @@ async def test_a_coordinator_with_room_does_not_fill_a_majority_of_the_replicas(
         assert await accepted(14, 50, 50) == 10
         assert await accepted(14, 14, 50) <= 1
         assert await accepted(14, 50, 50) >= 7
+        world.machines[2].crash()
+        began = trio.current_time()
+        assert await accepted(14, 14, 50) == 0
+        assert trio.current_time() - began < 15
 
 
 @full
