@@ -19,13 +19,16 @@ optional keys are restored only for the values of release 0.2.
     {{- end -}}
   {{- end -}}
 {{- end -}}
-{{- /* COMPAT(0.3): its defaults lack these priorities and `backup`, and have requests for which an upgrade would preempt pods. */ -}}
+{{- /* COMPAT(0.3): its defaults lack these priorities, `backup` and `kv`, and have requests for which an upgrade would preempt pods. */ -}}
 {{- if kindIs "bool" .Values.hasDefaults -}}
   {{- range list "metadata" "chunkserver" "setup" "csiController" -}}
     {{- $given := get $.Values . -}}
     {{- $_ := dig "priorityClassName" (get $defaults .).priorityClassName $given | set $given "priorityClassName" -}}
   {{- end -}}
-  {{- $_ := dig "resources" $defaults.backup.resources .Values.backup | set .Values.backup "resources" -}}
+  {{- range list "backup" "kv" -}}
+    {{- $given := get $.Values . -}}
+    {{- $_ := dig "resources" (get $defaults .).resources $given | set $given "resources" -}}
+  {{- end -}}
   {{- range $key, $old := dict "mounts" "100m 256Mi" "setup" "10m 64Mi" "csiController" "20m 64Mi" "csiNode" "20m 64Mi" "sidecars" "20m 64Mi" "dashboard" "20m 128Mi" "s3" "100m 256Mi" -}}
     {{- $requests := ((get $.Values $key).resources).requests | default dict -}}
     {{- if eq $old (cat $requests.cpu $requests.memory) }}{{ $_ := mergeOverwrite $requests (get $defaults $key).resources.requests }}{{ end -}}
