@@ -183,9 +183,11 @@ async def obey(line, leader, mounted, other):
     elif command == "fence":
         leader.fence(VOLUME, mounted.session.sid)
     elif command == "fill":
-        async with trio.open_nursery() as nursery:
-            for n in range(int(args[1])):
-                nursery.start_soon(other.mknod, 1, b"%s%d" % (names[0], n), 0o100640)
+        count = int(args[1])
+        for first in range(0, count, 100):  # Each call's deadline includes those ahead of it.
+            async with trio.open_nursery() as nursery:
+                for n in range(first, min(first + 100, count)):
+                    nursery.start_soon(other.mknod, 1, b"%s%d" % (names[0], n), 0o100640)
     elif command == "empty":
         for n in range(int(args[1])):
             await other.unlink(1, b"%s%d" % (names[0], n))

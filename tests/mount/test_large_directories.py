@@ -18,7 +18,7 @@ WANTED = {f"f{n}" for n in range(COUNT)}
 def large(mount):
     """A mount with 3000 uncached entries in a directory, where 100 entries count as large."""
     m = mount("large")
-    m.other("fill", "f", str(COUNT))
+    m.other("fill", "f", str(COUNT), timeout=120)
     wait_until(lambda: len(os.listdir(m.path)) == COUNT, 10, "all of another client's names")
     return m
 
