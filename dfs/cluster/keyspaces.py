@@ -57,7 +57,7 @@ class Keyspace(NamedTuple):
     - `ttl`: the default time to live in seconds, or 0.
     - `quota`: the limit in bytes, or 0.
     - `volume`: the name of the volume that stores a strict keyspace.
-    - `revisions`: how often each of the `SETTINGS` has changed.
+    - `revisions`: when each of the `SETTINGS` last changed, in microseconds.
     """
 
     id: bytes
@@ -79,10 +79,13 @@ class Keyspace(NamedTuple):
         """Whether some key belongs to this keyspace and begins with `prefix`."""
         return prefix.startswith(self.prefix) or self.prefix.startswith(prefix)
 
-    def changed(self, settings: Mapping[str, Any]) -> "Keyspace":
-        """A newer definition with these settings."""
-        counts = zip(SETTINGS, self.revisions, strict=True)
-        return self._replace(revisions=tuple(n + (s in settings) for s, n in counts), **settings)
+    def changed(self, settings: Mapping[str, Any], now: int) -> "Keyspace":
+        """A newer definition. The time makes it outrank an earlier change that few nodes got."""
+        revisions = tuple(
+            max(revision + 1, now) if name in settings else revision
+            for name, revision in zip(SETTINGS, self.revisions, strict=True)
+        )
+        return self._replace(revisions=revisions, **settings)
 
     def merge(self, other: "Keyspace") -> "Keyspace":
         """The later state, and the newer value of each setting, of two definitions with one ID."""

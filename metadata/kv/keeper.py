@@ -70,6 +70,7 @@ class KeyspaceKeeper:
         self._encoded = self.ledger.catalog.encode()
         self._lock = trio.Lock()
         self._changed = trio.Event()
+        self._peer_differs = False  # A node that has lost its file learns of keyspaces only so.
         self._reports: dict[int, _Report] = {}  # of the peers that answered the last exchange
         self._own_then: dict[bytes, RowUsage] = {}  # the local usage at that exchange
         self._held = (0, 0)  # a map epoch, and the number of local partitions in it
@@ -178,10 +179,11 @@ class KeyspaceKeeper:
     async def run(self) -> None:
         """Exchange with all peers until cancelled."""
         while True:
-            while self.complete and not self.ledger.catalog:
+            while self.complete and not self.ledger.catalog and not self._peer_differs:
                 self.time = ClusterTime(self._env.clock)  # Samples would grow stale meanwhile.
                 self._changed = trio.Event()
                 await self._changed.wait()
+            self._peer_differs = False
             try:
                 await self._exchange()
             except DfsError as e:
@@ -245,6 +247,9 @@ class KeyspaceKeeper:
             await self._get_map.catch_up(ctx.epoch)
         data = b"" if args[0] == digest(self._encoded) else self._encoded
         ledger = self.ledger
+        if data and not ledger.catalog:
+            self._peer_differs = True
+            self._changed.set()
         usage = tuple((key, *ledger.of(key)) for key in ledger.catalog.by_id)
         time = self._env.clock.time_ns() // 1000
         partitions = self._partitions() if ledger.counted else 0
@@ -275,7 +280,8 @@ class KeyspaceKeeper:
     def on_list(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         """Handle `kv.keyspaces`."""
         found = self.catalog().overlapping(args[0])
-        if ctx.grants is not None:
-            found = [k for k in found if any(map(k.overlaps, ctx.grants.readable_keys))]
-        listed = tuple((tuple(k), (usage := self.usage(k.id)) and tuple(usage)) for k in found)
+        readable = (b"",) if ctx.grants is None else tuple(ctx.grants.readable_keys)
+        found = [k for k in found if any(map(k.overlaps, readable))]
+        usages = (self.usage(k.id) if k.prefix.startswith(readable) else None for k in found)
+        listed = tuple((tuple(k), u and tuple(u)) for k, u in zip(found, usages, strict=True))
         return (listed, self.now() if found else 0), b""

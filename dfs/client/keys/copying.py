@@ -69,8 +69,9 @@ async def write_saved(store: KeyStore, saved: SavedEntry, *, replace: bool) -> s
     wanted = {value: expires for value, expires in oldest_first if not 0 < expires <= now}
     if not wanted:
         return EXPIRED
-    # A weaker default level could miss what an earlier attempt has written.
-    entry = await store.get(saved.key, level="quorum")
+    # A weaker default level could miss what an earlier attempt has written. A counter would count
+    # twice even if that failed, and only one replica has it.
+    entry = await store.get(saved.key, level="all" if saved.type == COUNTER else "quorum")
     saved.check_fits(entry.type)
     present = dict(zip(entry.values, SavedEntry.of(entry).expires, strict=True))
     extra = [value for value in present if value not in wanted]

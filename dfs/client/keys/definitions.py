@@ -100,7 +100,7 @@ class KeyspaceAdmin:
         if new.id in (await self._tell(KeyspaceCatalog([active]), what)).discarded:
             raise NotFound(f"keyspace {new.name} was dropped while it was being created")
         if new.volume and not has_new_volume:  # Only now may dropping the keyspace delete it.
-            await self._take_over(new)
+            await self.take_over(new)
         return active
 
     async def _reserve(self, known: KeyspaceCatalog, new: Keyspace) -> None:
@@ -130,11 +130,11 @@ class KeyspaceAdmin:
                 )
 
     async def change(self, prefix: bytes, changes: Mapping[str, Any]) -> Keyspace:
-        """Change settings. Of concurrent changes to one setting, the greater value wins."""
+        """Change settings. Of concurrent changes to one setting, the later one wins."""
         old = _find(await self._tell(_NOTHING, "the keyspace is not changed"), prefix)
         if old.state != ACTIVE:
             raise InUse(f"keyspace {old.name} has the state {STATE_NAMES[old.state]}")
-        new = old.changed(changes)
+        new = old.changed(changes, self._cluster.clock.time_ns() // 1000)
         new.check()
         new = new._replace(ttl=float(new.ttl))
         if new.type == STRICT and "quota" in changes:
@@ -175,6 +175,8 @@ class KeyspaceAdmin:
         for other in known.by_id.values():
             if other.volume == new.volume:
                 raise InvalidArgument(f"volume {new.volume} already stores keyspace {other.name}")
+        if is_known:  # An encrypted volume would not open without its key.
+            return
         opening = open_volume(self._cluster, new.volume, mode="ro", timeout=self._timeout)
         async with opening as volume:
             names = await volume.fs.list(ROOT_INO, limit=SAMPLED_FILES)
@@ -188,13 +190,14 @@ class KeyspaceAdmin:
             raise InvalidArgument(
                 f"volume {new.volume} has the key {alien!r:.80}: name the prefix that it had"
             )
-        if names and not keys and not is_known:
+        if names and not keys:
             raise InvalidArgument(
                 f"volume {new.volume} has files such as {names[0][0]!r:.80}, but no keys: name the"
                 " volume of a strict keyspace"
             )
 
-    async def _take_over(self, new: Keyspace) -> None:
+    async def take_over(self, new: Keyspace) -> None:
+        """Mark the volume of an active strict keyspace as its own. This can be repeated."""
         async with registry(self._cluster, timeout=self._timeout) as volumes:
             await volumes.update_params(new.volume, {KEYSPACE: new.id})
             if new.quota:

@@ -3,10 +3,11 @@
 The volume's leader validates what each transaction has read, and applies it exactly once. That
 makes conditions linearizable. A file is named by the key's hash, holds the value, and is replaced
 but never changed. Its attribute `user.dfs.key` is the magic `DFSKEY`, a version byte, and the
-`dfs.base.codec` tuple (key, version, expiry in microseconds or 0, hash of the value).
+`dfs.base.codec` tuple (key, version, expiry in microseconds or 0, hash of the value). In an
+encrypted volume the hash is empty, because it would confirm a guess of the value.
 
 A replaced file is deleted at once, because an orphan would count towards the quota until every
-other client has moved on. A reader that loses its file notices that by the hash, and reads again.
+other client has moved on. A reader that loses its file notices that, and reads again.
 
 Versions are random, so that none returns after a rollback. A client that finds an expired key
 removes it before it answers, so that a client with a slower clock cannot return it later.
@@ -99,12 +100,13 @@ class StrictKeys:
             if found is None:
                 return _entry(key, (), None)
             value = await self._value(found.ino)
-            if value is not None and _checksum(value) == found.record.checksum:
+            if value is None:
+                continue
+            if _checksum(value) == found.record.checksum:
                 return _entry(key, (value,), found.record)
-            if (
-                value is not None
-                and await self.fs.session.read(partial(self._find, key=key)) == found
-            ):
+            if await self.fs.session.read(partial(self._find, key=key)) == found:
+                if not found.record.checksum:
+                    return _entry(key, (value,), found.record)
                 raise Corrupt(
                     f"the file {file_name(key).decode()} of the key {key!r:.60} was changed in the"
                     " keyspace's volume: write the key again"
@@ -129,9 +131,8 @@ class StrictKeys:
     ) -> Entry:
         """Put a value, or delete the key. Raises `ConditionFailed` or the errors of a volume."""
         fs, name = self.fs, file_name(key)
-        record = KeyRecord(
-            key, self._cluster.random.randbytes(12).hex(), expires, _checksum(value or b"")
-        )
+        checksum = _checksum(value or b"") if fs.stores_inline else b""
+        record = KeyRecord(key, self._cluster.random.randbytes(12).hex(), expires, checksum)
         ino, handle = 0, None
 
         def op(txn: Txn, _: object) -> ConditionFailed | None:

@@ -155,13 +155,14 @@ class StrictVolumes:
         except FsError as e:
             if e.errno != errno.EROFS:
                 raise
-            raise ConfigError(f"keyspace {keyspace.name} cannot be used: {e}") from e  # a mirror
+            # Even reads are refused, because a mirror lags behind its source.
+            raise ConfigError(f"keyspace {keyspace.name} cannot be used: {e}") from e
         except VolumeNotFound as e:
             if granted is not None:
                 raise _needs_grant(keyspace) from e
             raise VolumeDeleted(
-                f"the volume {name} of keyspace {keyspace.name} does not exist: restore it under"
-                f" that name, or run `dfs kv drop {keyspace.name}`"
+                f"the volume {name} of keyspace {keyspace.name} does not exist: run `dfs kv drop"
+                f" {keyspace.name}`; `dfs kv create --volume` then takes over a restored volume"
             ) from e
 
 

@@ -39,7 +39,14 @@ def test_catalogs_merge_in_any_order_and_states_only_advance():
 
 
 def test_concurrent_changes_of_different_settings_both_stay():
-    changes = CARTS.changed({"ttl": 0.0}), CARTS.changed({"quota": 7}), CARTS
+    changes = CARTS.changed({"ttl": 0.0}, 5), CARTS.changed({"quota": 7}, 5), CARTS
     for order in permutations(changes):
         stored = KeyspaceCatalog.decode(KeyspaceCatalog(order).encode())
-        assert stored.find(b"carts/") == CARTS.changed({"ttl": 0.0, "quota": 7})
+        assert stored.find(b"carts/") == CARTS.changed({"ttl": 0.0, "quota": 7}, 5)
+
+
+def test_the_later_change_of_a_setting_wins_unless_it_is_known_to_be_older():
+    killed, later = CARTS.changed({"ttl": 60.0}, 5), CARTS.changed({"ttl": 0.0}, 6)
+    assert killed.merge(later) == later.merge(killed) == later
+    with_slow_clock = later.changed({"ttl": 9.0}, 1)
+    assert later.merge(with_slow_clock).ttl == 9.0

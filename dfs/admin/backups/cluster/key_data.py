@@ -58,6 +58,7 @@ class KeyDataRestore:
         self, data: KeyStore, marks: KV, index: RecordIndex, report: ClusterRestoreReport
     ) -> None:
         self._data = data
+        self._admin = KeyspaceAdmin(data.cluster, data.timeout)
         self._marks = marks
         self._report = report
         (origin,) = index[records.ORIGIN]
@@ -71,7 +72,7 @@ class KeyDataRestore:
         marks, whole, report = self._marks, self._whole, self._report
         for keyspace in self._keyspaces:
             if keyspace.type == STRICT:
-                await self._attach(keyspace, backup)
+                await self._attach(keyspace)
         if await restore_marks.is_done(marks, whole):
             if not await restore_marks.is_done(marks, whole + f"/{backup.id}/1".encode()):
                 report.warnings.append(
@@ -107,7 +108,7 @@ class KeyDataRestore:
     async def _create(self, keyspace: Keyspace) -> None:
         """Create a keyspace, but set its quota later: it may have been above it."""
         mark = self._whole + f"/keyspace/{keyspace.id.hex()}".encode()
-        if not await self._exists(keyspace):
+        if not await self._existing(keyspace):
             if await restore_marks.is_done(self._marks, mark):  # It was dropped since.
                 self._skipped += (keyspace.prefix,)
                 return
@@ -115,25 +116,28 @@ class KeyDataRestore:
                 return
         await restore_marks.mark_done(self._marks, mark)
 
-    async def _attach(self, keyspace: Keyspace, backup: StoredBackup) -> None:
+    async def _attach(self, keyspace: Keyspace) -> None:
         """Create a strict keyspace whenever its volume is restored, which also has its quota."""
-        if keyspace.volume not in (volume.name for volume in backup.volumes):
+        if keyspace.volume not in self._report.volumes:
             self._report.warnings.append(
-                f"keyspace {keyspace.name} is not restored: the backup lacks its volume, which was"
-                " created after the backup began or had been deleted"
+                f"keyspace {keyspace.name} is not restored, because its volume {keyspace.volume}"
+                " is missing from the backup or could not be restored"
             )
-        elif not await self._exists(keyspace):
+        elif found := await self._existing(keyspace):
+            await self._admin.take_over(found._replace(quota=0))  # An attempt may have died here.
+        else:
             await self._define(keyspace)
 
-    async def _exists(self, keyspace: Keyspace) -> bool:
+    async def _existing(self, keyspace: Keyspace) -> Keyspace | None:
         found = await self._data.keyspace_of(keyspace.prefix)
         same = (ACTIVE, keyspace.prefix, keyspace.type, keyspace.volume)
-        return found is not None and (found.state, found.prefix, found.type, found.volume) == same
+        if found is not None and (found.state, found.prefix, found.type, found.volume) == same:
+            return found
+        return None
 
     async def _define(self, keyspace: Keyspace) -> bool:
-        admin = KeyspaceAdmin(self._data.cluster, self._data.timeout)
         try:
-            await admin.create(keyspace._replace(quota=0))
+            await self._admin.create(keyspace._replace(quota=0))
         except (AlreadyExists, InvalidArgument, VolumeNotFound) as e:
             self._report.errors.append(f"keyspace {keyspace.name}: {e}")
             return False

@@ -27,14 +27,17 @@ from dfs.admin.backups.runner import BackupRunner
 from dfs.admin.users import UserAdmin
 from dfs.auth.grants import Grants
 from dfs.base.ids import CLUSTER_SPACE, ROOT_INO
+from dfs.client.keys.definitions import KeyspaceAdmin
 from dfs.client.keys.store import open_store
+from dfs.client.keys.strict import file_name, record_of
 from dfs.client.kv import BLIND, KV
+from dfs.client.opening import open_volume
 from dfs.client.snapshots import clone_volume, list_snapshots, mark_now
 from dfs.cluster import settings
 from dfs.cluster.keyspaces import TYPES
 from dfs.csi.claims import persistent_volumes
 from dfs.csi.volumes import find, lasting_snapshots
-from dfs.errors import Corrupt, DiskFull, Forbidden, NotFound, VolumeNotFound, WrongCluster
+from dfs.errors import Corrupt, DiskFull, Forbidden, InUse, NotFound, VolumeNotFound, WrongCluster
 from dfs.testing.clusters.chunk_cluster import inline
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.support.plugins.tiers import tiered
@@ -198,7 +201,7 @@ async def test_keyspaces_are_restored_with_their_types_expiries_and_quotas(targe
         saved = {entry.key: entry async for entry in keys.scan()}
         await keys.add(b"set/gone", b"x", ttl=60)
         assert (await old.back_up()).result == "cluster"
-        defined = [keyspace[3:] for keyspace in await keys.find_keyspaces()]
+        defined = [keyspace[2:-1] for keyspace in await keys.find_keyspaces()]
     await trio.sleep(60)
     async with cluster(target, 2, keyspaces=True) as new, open_store(new.volumes.cluster) as keys:
         await keys.put(b"set/plain", b"is in the way")
@@ -208,7 +211,7 @@ async def test_keyspaces_are_restored_with_their_types_expiries_and_quotas(targe
         del saved[b"counter/k"], defined[0]
         report = await new.restore()
         assert (report.errors, report.warnings) == ([], [])
-        assert [keyspace[3:] for keyspace in await keys.find_keyspaces()] == defined
+        assert [keyspace[2:-1] for keyspace in await keys.find_keyspaces()] == defined
         restored = {entry.key: entry async for entry in keys.scan()}
         assert restored.keys() == saved.keys()
         for key, entry in saved.items():
@@ -514,3 +517,48 @@ async def test_a_second_restore_names_the_policies_and_settings_that_differ(targ
         assert report.warnings[2].startswith("policy all differs")
         report = await new.restore(at=0)
         assert (report.policies, report.warnings) == (["all"], [])
+
+
+@pytest.mark.full
+async def test_an_encrypted_keyspace_hides_its_values_and_is_restored_without_its_key(
+    target, tmp_path, monkeypatch
+):
+    (key := tmp_path / "vault.key").write_text("correct horse battery staple 1234567890")
+    key.chmod(0o600)
+    monkeypatch.setenv("DFS_KEY_FILE", str(key))
+    async with cluster(target, 1, keyspaces=True) as old, open_store(old.volumes.cluster) as keys:
+        await old.add_policy()
+        await old.volumes.create("vault", {"encrypt": True})
+        await keys.create_keyspace(b"pins/", "strict", volume="vault")
+        await keys.put(b"pins/a", b"4711")
+        async with open_volume(old.volumes.cluster, "vault", mode="ro") as volume:
+            ino = (await volume.fs.lookup(ROOT_INO, file_name(b"pins/a"))).ino
+            assert (await volume.fs.session.read(partial(record_of, ino=ino))).checksum == b""
+        await old.back_up()
+    monkeypatch.delenv("DFS_KEY_FILE")
+    async with cluster(target, 2, keyspaces=True) as new, open_store(new.volumes.cluster) as keys:
+        assert not (await new.restore()).errors
+        monkeypatch.setenv("DFS_KEY_FILE", str(key))
+        assert (await keys.get(b"pins/a")).value == b"4711"
+
+
+@pytest.mark.full
+async def test_a_restored_keyspace_owns_its_restored_volume_and_no_other(target, monkeypatch):
+    async def die(*_):
+        raise DiskFull("the attempt ends here")
+
+    async with cluster(target, 1, keyspaces=True) as old, open_store(old.volumes.cluster) as keys:
+        await old.add_policy()
+        name = (await keys.create_keyspace(b"names/", "strict")).volume
+        await old.back_up()
+    async with cluster(target, 2, keyspaces=True) as new, open_store(new.volumes.cluster) as keys:
+        await new.volumes.create(name)
+        assert (await new.restore()).errors
+        assert not await keys.find_keyspaces()
+        await new.volumes.delete(name)
+        with monkeypatch.context() as patch:
+            patch.setattr(KeyspaceAdmin, "take_over", die)
+            assert (await new.restore()).errors
+        assert not (await new.restore()).errors
+        with pytest.raises(InUse, match="stores keyspace names/"):
+            await new.volumes.delete(name)

@@ -11,7 +11,7 @@ from dfs.client.keys.copying import SavedEntry
 from dfs.client.keys.export_format import ExportEncoder, read_export
 from dfs.client.kv import BLIND
 from dfs.cluster.keyspaces import ACTIVE, TYPES, Keyspace
-from dfs.errors import Corrupt, InvalidArgument, WrongVersion
+from dfs.errors import Corrupt, InvalidArgument, NoQuorum, WrongVersion
 from dfs.testing.clusters.chunk_cluster import inline
 from tests.unit.client.keys.world import running
 
@@ -175,3 +175,14 @@ async def test_an_export_has_the_keyspace_that_was_created_meanwhile():
         keys.page = late
         keyspace, entry = read(await export(keys, b"new/"))
         assert (keyspace.prefix, entry.values) == (b"new/", (b"1",))
+
+
+async def test_a_counter_is_not_imported_while_a_replica_may_have_an_earlier_attempt():
+    async with running("counter") as (world, keys):
+        await keys.increment(b"counter/stock", 100)
+        await keys.export_keys(b"", saved := io.BytesIO())
+        await keys.increment(b"counter/stock", 1)
+        world.machines[0].crash()
+        with pytest.raises(NoQuorum):
+            await keys.import_keys(io.BytesIO(saved.getvalue()))
+        assert (await keys.get(b"counter/stock")).values == (b"101",)

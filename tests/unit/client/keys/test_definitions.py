@@ -1,5 +1,7 @@
 """Creating, changing and dropping keyspaces."""
 
+from random import Random
+
 import pytest
 import trio
 
@@ -8,8 +10,10 @@ from dfs.client.keys.store import open_store
 from dfs.client.kv import KV
 from dfs.client.registry import list_volumes
 from dfs.cluster.keyspaces import ACTIVE, DROPPING
+from dfs.cluster.map import METADATA
 from dfs.errors import AlreadyExists, Busy, InvalidArgument, NoQuorum, NotFound, WrongKeyspace
 from dfs.metadata.kv.keeper import FILE
+from dfs.testing.simulator.disk import SimDisk
 from tests.unit.client.keys.world import running, stored
 
 pytestmark = pytest.mark.full
@@ -126,3 +130,13 @@ async def test_a_damaged_catalog_is_fetched_again_before_keys_are_served():
         await trio.sleep(1)
         world.machines[1].crash()
         assert (await keys.get(b"counter/k", level="one")).values == (b"4",)
+
+
+async def test_a_node_with_an_empty_disk_learns_the_keyspaces():
+    async with running("lww") as (world, _):
+        machine = world.machines[0]
+        machine.crash()
+        machine.disks[METADATA] = SimDisk(Random(5))
+        await machine.start()
+        await trio.sleep(10)
+        assert machine.services[METADATA].kv.keyspaces.catalog().find(b"lww/k")
