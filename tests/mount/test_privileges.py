@@ -97,8 +97,9 @@ def test_a_write_clears_privileges_that_another_mount_gave_to_an_open_file(sides
     here, there = sides.mount("xattrs", which=1), sides.mount("xattrs", "--xattrs")
     create(here / "source", b"source")
     source = os.open(here / "source", os.O_RDONLY)
-    for how, change in CHANGES.items():
-        name = f"given-{how}"
+    # In the second round, the mounts have shared leases on the directory.
+    for number, (how, change) in itertools.product((1, 2), CHANGES.items()):
+        name = f"given-{how}-{number}"
         create(here / name, b"content", 0o777)
         fd = os.open(here / name, os.O_WRONLY)
         os.write(fd, b"c")

@@ -1,6 +1,7 @@
 """Transactions in shared directories: rules 1 and 2 of `metadata/leader/CLAIMS.md`."""
 
 from collections.abc import Collection
+from stat import S_ISGID, S_ISUID
 
 from dfs.base.ids import Ino
 from dfs.client.session.claim_client import ClaimClient
@@ -57,7 +58,7 @@ class SharedChanges:
         directories = found.directories | (inodes_in(touched) & self._table.shared.keys())
         if not (state.claims.holds(keys, now) and all(map(self._subtrees.shares, directories))):
             return False
-        if (sums := self._sums(txn, written)) is None:
+        if _gives_privileges(txn, written) or (sums := self._sums(txn, written)) is None:
             return False
         self._note_use(found.directories)
         if written:
@@ -178,6 +179,29 @@ class SharedChanges:
             if len(self._contested) >= MAX_DIRECTORIES:
                 self._contested.clear()
             self._contested[ino] = count, now
+
+
+def _gives_privileges(txn: TrackedTxn, written: list[bytes]) -> bool:
+    """Whether an existing file gets set-ID bits or capabilities, which must reach the journal.
+
+    A mount that has the file open must clear them with its next write, and asks nobody first.
+    """
+    for key in written:
+        if (after := txn.changes.get(key)) is None:
+            continue
+        if key[8] == items.XATTR:
+            if key == items.xattr_key(int.from_bytes(key[:8]), b"security.capability"):
+                return True
+        elif key[8] == items.INODE and (bits := _set_id_bits(after)):
+            before = txn.view.get(key)
+            if before is not None and bits & ~_set_id_bits(before):
+                return True
+    return False
+
+
+def _set_id_bits(inode: bytes) -> int:
+    mode: int = items.decode(inode, items.INODE_FIELDS)[items.F_MODE]
+    return mode & (S_ISUID | S_ISGID)
 
 
 def _with_changed_names(txn: Txn) -> set[Ino]:
