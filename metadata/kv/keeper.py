@@ -8,6 +8,7 @@ A cluster without keyspaces exchanges nothing, since a creation reaches every no
 """
 
 import logging
+import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -70,7 +71,7 @@ class KeyspaceKeeper:
         self._encoded = self.ledger.catalog.encode()
         self._lock = trio.Lock()
         self._changed = trio.Event()
-        self._peer_differs = False  # A node that has lost its file learns of keyspaces only so.
+        self._unknown_since = math.inf  # when a peer first had keyspaces while this node had none
         self._reports: dict[int, _Report] = {}  # of the peers that answered the last exchange
         self._own_then: dict[bytes, RowUsage] = {}  # the local usage at that exchange
         self._held = (0, 0)  # a map epoch, and the number of local partitions in it
@@ -179,17 +180,21 @@ class KeyspaceKeeper:
     async def run(self) -> None:
         """Exchange with all peers until cancelled."""
         while True:
-            while self.complete and not self.ledger.catalog and not self._peer_differs:
+            while self.complete and not self.ledger.catalog and not self._has_missed_keyspaces():
                 self.time = ClusterTime(self._env.clock)  # Samples would grow stale meanwhile.
                 self._changed = trio.Event()
                 await self._changed.wait()
-            self._peer_differs = False
+            self._unknown_since = math.inf
             try:
                 await self._exchange()
             except DfsError as e:
                 log.warning("cannot update the list of keyspaces, and will try again: %s", e)
             waiting = not self.complete or not self.knows_time()
             await trio.sleep(RETRY_DELAY if waiting else INTERVAL)
+
+    def _has_missed_keyspaces(self) -> bool:
+        """Whether the file was lost: a creation in progress would have reached this node by now."""
+        return self._env.clock.monotonic() > self._unknown_since + 2 * INTERVAL
 
     def _peers(self) -> list[ClusterNode]:
         nodes = self._get_map().nodes
@@ -248,8 +253,9 @@ class KeyspaceKeeper:
         data = b"" if args[0] == digest(self._encoded) else self._encoded
         ledger = self.ledger
         if data and not ledger.catalog:
-            self._peer_differs = True
-            self._changed.set()
+            self._unknown_since = min(self._unknown_since, self._env.clock.monotonic())
+            if self._has_missed_keyspaces():
+                self._changed.set()
         usage = tuple((key, *ledger.of(key)) for key in ledger.catalog.by_id)
         time = self._env.clock.time_ns() // 1000
         partitions = self._partitions() if ledger.counted else 0

@@ -138,5 +138,5 @@ async def test_a_node_with_an_empty_disk_learns_the_keyspaces():
         machine.crash()
         machine.disks[METADATA] = SimDisk(Random(5))
         await machine.start()
-        await trio.sleep(10)
+        await trio.sleep(15)
         assert machine.services[METADATA].kv.keyspaces.catalog().find(b"lww/k")
