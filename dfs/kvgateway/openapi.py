@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from dfs.client.keys.store import MAX_PAGE
+from dfs.client.keys.operations import MAX_PAGE
 from dfs.client.kv import MAX_KEY
 from dfs.cluster.keyspaces import (
     ADD,

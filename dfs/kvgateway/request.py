@@ -14,7 +14,7 @@ import h11
 from dfs.base import durations
 from dfs.base.json_bytes import from_json
 from dfs.client.keys.conditions import ANY_VERSION
-from dfs.client.keys.store import MAX_PAGE
+from dfs.client.keys.operations import MAX_PAGE
 from dfs.client.kv import BLIND, MAX_KEY, Options
 from dfs.client.kv_contexts import from_text
 from dfs.cluster.keyspaces import (

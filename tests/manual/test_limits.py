@@ -63,7 +63,7 @@ CONSTANTS = {
     ("Key-value gateway", "Body of a request"): "dfs.kvgateway.http:MAX_BODY",
     ("Key-value gateway", "Wait for a whole body"): "dfs.kvgateway.http:BODY_TIMEOUT",
     ("Key-value gateway", "Bodies of all requests and responses in memory"): "dfs.kvgateway.memory:MAX_BUFFERED",
-    ("Key-value gateway", "Keys in a page of a scan"): "dfs.client.keys.store:MAX_PAGE",
+    ("Key-value gateway", "Keys in a page of a scan"): "dfs.client.keys.operations:MAX_PAGE",
     ("Key-value gateway", "Pages that are read at once"): "dfs.kvgateway.operations:MAX_SCANS",
     ("Backups", "Parts of one backup"): "dfs.admin.backups.catalog:MAX_PARTS",
     ("Dashboard", "Events"): "dfs.monitor.poller:MAX_EVENTS",

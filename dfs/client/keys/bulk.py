@@ -12,7 +12,7 @@ import trio
 from dfs.client.keys.copying import EXPIRED, UNCHANGED, WRITTEN, SavedEntry, write_saved
 from dfs.client.keys.definitions import BYTES_PER_KEY
 from dfs.client.keys.export_format import ExportEncoder, read_export
-from dfs.client.keys.store import KeyStore
+from dfs.client.keys.operations import TypedKeyClient
 from dfs.client.kv import Entry, Options
 from dfs.cluster.keyspaces import (
     ACTIVE,
@@ -40,7 +40,9 @@ class ImportReport(NamedTuple):
     expired: int
 
 
-async def export_keys(store: KeyStore, prefix: bytes, sink: BinaryIO, options: Options) -> int:
+async def export_keys(
+    store: TypedKeyClient, prefix: bytes, sink: BinaryIO, options: Options
+) -> int:
     """See `KeyStore.export_keys`."""
     encoder, cursor = ExportEncoder(), b""
     written = KeyspaceCatalog(k for k, _, _ in await store.keyspaces(prefix) if k.state == ACTIVE)
@@ -65,7 +67,7 @@ async def export_keys(store: KeyStore, prefix: bytes, sink: BinaryIO, options: O
         lines = []
 
 
-async def import_keys(store: KeyStore, source: BinaryIO) -> ImportReport:
+async def import_keys(store: TypedKeyClient, source: BinaryIO) -> ImportReport:
     """See `KeyStore.import_keys`."""
     outcomes, refusals = Counter[str](), list[str]()
 
@@ -133,7 +135,7 @@ def _check(file: BinaryIO, existing: list[Keyspace]) -> tuple[list[Keyspace], Co
     return missing, needs
 
 
-async def delete_prefix(store: KeyStore, prefix: bytes, options: Options) -> int:
+async def delete_prefix(store: TypedKeyClient, prefix: bytes, options: Options) -> int:
     """See `KeyStore.delete_prefix`."""
     deleted, cursor = 0, b""
 

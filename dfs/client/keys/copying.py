@@ -7,7 +7,7 @@ import math
 from collections import defaultdict
 from typing import Any, NamedTuple
 
-from dfs.client.keys.store import KeyStore
+from dfs.client.keys.operations import TypedKeyClient
 from dfs.client.kv import BLIND, MAX_VALUE, Entry
 from dfs.cluster.keyspaces import (
     COUNTER,
@@ -58,7 +58,7 @@ class SavedEntry(NamedTuple):
         raise InvalidArgument(f"the saved key {self.key!r:.60} {why}, but here it is in {where}")
 
 
-async def write_saved(store: KeyStore, saved: SavedEntry, *, replace: bool) -> str:
+async def write_saved(store: TypedKeyClient, saved: SavedEntry, *, replace: bool) -> str:
     """Give a key its saved values, and return `WRITTEN`, `UNCHANGED`, `KEPT` or `EXPIRED`.
 
     Without `replace`, a key that has other values is `KEPT`. If anything expires, the store must
@@ -103,7 +103,7 @@ async def write_saved(store: KeyStore, saved: SavedEntry, *, replace: bool) -> s
 class _EntryWriter:
     """The writes that turn the `present` state of a key into the saved one."""
 
-    def __init__(self, store: KeyStore, saved: SavedEntry, present: Entry) -> None:
+    def __init__(self, store: TypedKeyClient, saved: SavedEntry, present: Entry) -> None:
         self._store = store
         self._saved = saved
         self._present = present

@@ -6,326 +6,29 @@ async with dfs.connect("cluster.json") as keys:
 """
 
 import contextlib
-import math
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable
-from typing import TYPE_CHECKING, BinaryIO, NamedTuple, Unpack, cast
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING, BinaryIO, Unpack
 
 import trio
 
-from dfs.base.codec import pack, unpack
-from dfs.base.ids import USER_SPACE
 from dfs.client import kv
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reached
-from dfs.client.keys.conditions import WriteCondition
-from dfs.client.keys.keyspace_client import REDIRECTS, KeyspaceClient
-from dfs.client.kv import KV, Entry, KvCall, Options, as_bytes, checked_key, checked_value
-from dfs.client.kv_contexts import covers, seal, unseal
-from dfs.cluster.keyspaces import (
-    ACTIVE,
-    ADD,
-    DELETE,
-    DROPPING,
-    INCREMENT,
-    OPERATIONS,
-    PUT,
-    REMOVE,
-    STRICT,
-    Keyspace,
-    check_increment,
-    check_members,
-)
-from dfs.errors import (
-    Busy,
-    DfsError,
-    DiskFull,
-    Forbidden,
-    InvalidArgument,
-    NotHome,
-    RemoteProtocolError,
-    StaleEpoch,
-    VolumeDeleted,
-    WrongKeyspace,
-)
+from dfs.client.keys.operations import TypedKeyClient
+from dfs.client.kv import Options
 from dfs.system.contexts import ClusterChoice, find_cluster
 
 if TYPE_CHECKING:
     from dfs.client.keys.bulk import ImportReport
 
-MAX_PAGE = 1000  # entries
 CLOSE_TIMEOUT = 5.0  # seconds for the sessions of strict keyspaces
-_NOT_APPLIED = (Busy, NotHome, StaleEpoch)  # errors that a coordinator raises only before a write
 
 
-class KeyPage(NamedTuple):
-    """A part of a scan. `cursor` continues it, and is b"" at the end. A page can be empty."""
-
-    entries: list[Entry]
-    cursor: bytes
-
-
-class KeyStore(KeyspaceClient):
+class KeyStore(TypedKeyClient):
     """A `KV` for all keys, inside and outside keyspaces. `connect` creates it.
 
     A write that fails has the attribute `outcome_unknown` set if it may still take effect.
     """
-
-    # -------------------------------------------------------------------------------------- reads
-
-    async def get(self, key: bytes, **options: Unpack[Options]) -> Entry:
-        """Read a key. A counter has one value, in decimal, and a set has its sorted members.
-
-        Raises `NoQuorum`, `Unreachable`, `Forbidden` or `InvalidArgument`.
-        """
-        key = checked_key(key, options)
-
-        async def read(keyspace: Keyspace | None) -> Entry:
-            if keyspace is not None and keyspace.type == STRICT:
-                keyspace = await self._current(keyspace, options)
-                return await self._strict().get(keyspace, key)
-            entry = await KV.get(self, key, **_naming(keyspace, options))
-            if keyspace is not None:
-                entry.info["type"] = keyspace.type
-            return entry
-
-        return await self._routed(key, read)
-
-    async def scan(
-        self, prefix: bytes = b"", **options: Unpack[Options]
-    ) -> AsyncGenerator[Entry, None]:
-        """Yield the entries whose keys start with `prefix`, in hash order and not in key order.
-
-        A key that exists during the whole scan is returned exactly once.
-        """
-        cursor = b""
-        while True:
-            entries, cursor = await self.page(prefix, cursor, **options)
-            for entry in entries:
-                yield entry
-            if not cursor:
-                return
-
-    async def page(
-        self,
-        prefix: bytes = b"",
-        cursor: bytes = b"",
-        limit: int = kv.PAGE,
-        **options: Unpack[Options],
-    ) -> KeyPage:
-        """Return up to `limit` entries of a `scan`, after the `cursor` of the previous page."""
-        prefix = as_bytes(prefix, "prefix")
-        if type(limit) is not int or not 0 < limit <= MAX_PAGE:
-            raise InvalidArgument(f"a page must have 1 to {MAX_PAGE} keys, not {limit!r:.60}")
-        if len(prefix) > kv.MAX_KEY:
-            raise InvalidArgument(f"a prefix must be at most {kv.MAX_KEY} bytes, not {len(prefix)}")
-        kv.check_level(options)
-        for _ in range(REDIRECTS):
-            with contextlib.suppress(WrongKeyspace, VolumeDeleted):  # a keyspace has come or gone
-                return await self._page_of_part(prefix, cursor, limit, options)
-        return await self._page_of_part(prefix, cursor, limit, options)
-
-    async def _page_of_part(
-        self, prefix: bytes, cursor: bytes, limit: int, options: Options
-    ) -> KeyPage:
-        """A scan visits the plain keys, and then each keyspace. The cursor names the part."""
-        start, after = _parse_cursor(cursor)
-        found = [k for k in await self.find_keyspaces(prefix) if k.state != DROPPING]
-        parts: dict[bytes, Keyspace | None] = {keyspace.prefix: keyspace for keyspace in found}
-        if not any(prefix.startswith(k.prefix) and k.state == ACTIVE for k in found):
-            parts[b""] = None
-        left = sorted(name for name in parts if name >= start)
-        if not left:
-            return KeyPage([], b"")
-        keyspace, after = parts[left[0]], after if left[0] == start else b""
-        prefix = max(prefix, left[0], key=len)
-        if keyspace is not None and keyspace.type == STRICT:
-            entries, after = await self._strict().page(keyspace, prefix, after, limit)
-        else:
-            entries, after = await self._page(prefix, after, limit, _naming(keyspace, options))
-            for entry in entries if keyspace else ():
-                entry.info["type"] = cast("Keyspace", keyspace).type
-        if after:
-            return KeyPage(entries, pack((left[0], after)))
-        return KeyPage(entries, pack((left[1], b"")) if left[1:] else b"")
-
-    # ------------------------------------------------------------------------------------- writes
-
-    async def put(
-        self,
-        key: bytes,
-        value: bytes,
-        *,
-        context: bytes | None = None,
-        ttl: float | None = None,
-        if_version: str | None = None,
-        if_absent: bool = False,
-        **options: Unpack[Options],
-    ) -> Entry:
-        """Write a value; see `KV.put`. The further arguments need a keyspace.
-
-        - `ttl`: the seconds until the value expires. `math.inf` overrides the keyspace's default.
-        - `if_version`, `if_absent`: conditions, which only strict keyspaces accept. The version "*"
-          matches any value. There, a `context` is a condition too: the key must be unchanged.
-
-        Also raises `QuotaExceeded` or `ConditionFailed`.
-        """
-        condition = WriteCondition.of(if_version, if_absent=if_absent)
-        return await self._put(key, checked_value(key, value), context, ttl, condition, options)
-
-    async def delete(
-        self,
-        key: bytes,
-        *,
-        context: bytes | None = None,
-        if_version: str | None = None,
-        **options: Unpack[Options],
-    ) -> Entry:
-        """Delete the values that `context` covers (default: those that a read returns now).
-
-        It works for every type. `if_version`, the result and the errors are those of `put`.
-        """
-        return await self._put(key, None, context, None, WriteCondition.of(if_version), options)
-
-    async def _put(
-        self,
-        key: bytes,
-        value: bytes | None,
-        context: bytes | None,
-        ttl: float | None,
-        condition: WriteCondition | None,
-        options: Options,
-    ) -> Entry:
-        key = checked_key(key, options)
-        operation = DELETE if value is None else PUT
-
-        async def write(keyspace: Keyspace | None) -> Entry:
-            if keyspace is not None and keyspace.type == STRICT:
-                keyspace = await self._current(keyspace, options)
-                wanted = WriteCondition.with_context(condition, key, context)
-                return await self._strict().write(keyspace, key, value, ttl, wanted)
-            if condition is not None:
-                await self._refuse(key, keyspace, "a condition needs a strict keyspace")
-            if keyspace is None:
-                if ttl not in (None, math.inf):
-                    await self._refuse(key, None, "only the keys of a keyspace can expire")
-                return await self._write(key, value, context, options)
-            entry = await self._write(
-                key, value, context, await self._writing(key, keyspace, operation, ttl, options)
-            )
-            entry.info["type"] = keyspace.type
-            return entry
-
-        return await self._routed(key, write)
-
-    async def increment(
-        self, key: bytes, amount: int = 1, *, ttl: float | None = None, **options: Unpack[Options]
-    ) -> int:
-        """Add to a counter, and return the sum that the coordinator knows afterwards.
-
-        Concurrent calls can return the same sum. `ttl` applies only if the call creates the
-        counter. The call is applied at most once: after an error with `outcome_unknown`, repeating
-        it can count twice. Raises the errors of `put`.
-        """
-        key = checked_key(key, options)
-        check_increment(amount)
-
-        async def write(keyspace: Keyspace | None) -> int:
-            given = await self._writing(key, keyspace, INCREMENT, ttl, options)
-            return await self._increment(key, amount, given)
-
-        return await self._routed(key, write)
-
-    async def _increment(self, key: bytes, amount: int, options: Options) -> int:
-        """The read finds a live coordinator, and shows it the deletes that it has missed."""
-        deadline, clock, full = self._deadline(), self.cluster.clock, set[int]()
-        failures = 0
-        while True:
-            read = KvCall("kv.get", (USER_SPACE, key, {**options, "eventual": True}), deadline)
-            read.skipped = failures
-            _, seen, info = await self._call(read, key)
-            node, request = info["coordinator"], self.cluster.random.randbytes(16)
-            args = (USER_SPACE, key, pack(amount), seen, {**options, "request": request})
-            try:
-                left = max(deadline - clock.monotonic(), 0.001)
-                return int((await self._attempt(node, "kv.put", args, left))[0])
-            except DfsError as e:
-                refused = isinstance(e, DiskFull) and not e.details
-                if not refused and not isinstance(e, _NOT_APPLIED):
-                    e.outcome_unknown = not isinstance(
-                        e, InvalidArgument | Forbidden | WrongKeyspace
-                    )
-                    self._note_failure(node, e)
-                    raise
-                if refused and node in full:
-                    raise
-                full |= {node} if refused else set()
-                await self._pause(failures := failures + 1, deadline)
-                if clock.monotonic() >= deadline:
-                    raise
-
-    async def add(
-        self, key: bytes, *members: bytes, ttl: float | None = None, **options: Unpack[Options]
-    ) -> None:
-        """Add members to a set. Each expires after `ttl`. Raises the errors of `put`.
-
-        An addition wins over a concurrent removal of the same member.
-        """
-        await self._change_set(key, ADD, members, None, ttl, options)
-
-    async def remove(
-        self, key: bytes, *members: bytes, context: bytes | None = None, **options: Unpack[Options]
-    ) -> None:
-        """Remove members from a set. Raises the errors of `put`.
-
-        With the `context` of an earlier `get`, a member stays if it was added again since.
-        """
-        await self._change_set(key, REMOVE, members, context, None, options)
-
-    async def _change_set(
-        self,
-        key: bytes,
-        operation: str,
-        members: Iterable[bytes],
-        context: bytes | None,
-        ttl: float | None,
-        options: Options,
-    ) -> None:
-        key = checked_key(key, options)
-        listed = tuple(as_bytes(member, "member") for member in members)
-        check_members(listed)
-        earlier = b"" if context is None else unseal(key, as_bytes(context, "context"))
-
-        async def write(keyspace: Keyspace | None) -> None:
-            given = await self._writing(key, keyspace, operation, ttl, options)
-            # Even with a context, the read brings the coordinator's copy up to date.
-            _, seen, _ = await self._read(key, {**given, "eventual": True}, self._deadline())
-            if not covers(seen, earlier):
-                raise InvalidArgument(
-                    f"the context of {key!r:.60} covers writes that the replicas within reach"
-                    " lack: get the key again"
-                )
-            used = seal(key, seen) if context is None else context
-            await self._write(key, pack(listed), used, given)
-
-        await self._routed(key, write)
-
-    async def _writing(
-        self,
-        key: bytes,
-        keyspace: Keyspace | None,
-        operation: str,
-        ttl: float | None,
-        options: Options,
-    ) -> Options:
-        """Check a write to a leaderless keyspace, and return the options of all its attempts."""
-        if keyspace is None or operation not in OPERATIONS[keyspace.type]:
-            kinds = [kind for kind, names in OPERATIONS.items() if operation in names]
-            await self._refuse(key, keyspace, f"{operation} needs the type {' or '.join(kinds)}")
-        cast("Keyspace", keyspace).lifetime(ttl)
-        write = operation, ttl, self.cluster.clock.time_ns() // 1000
-        return cast("Options", {**_naming(keyspace, options), "write": write})
-
-    # ---------------------------------------------------------------------------------- many keys
 
     async def delete_prefix(self, prefix: bytes, **options: Unpack[Options]) -> int:
         """Delete what a `scan` of the prefix finds, and return the number of keys."""
@@ -351,18 +54,6 @@ class KeyStore(KeyspaceClient):
         from dfs.client.keys.bulk import import_keys
 
         return await import_keys(self, source)
-
-
-def _naming(keyspace: Keyspace | None, options: Options) -> Options:
-    return options if keyspace is None else cast("Options", {**options, "keyspace": keyspace.id})
-
-
-def _parse_cursor(cursor: bytes) -> tuple[bytes, bytes]:
-    with contextlib.suppress(RemoteProtocolError, TypeError, ValueError):
-        start, after = unpack(cursor) if cursor else (b"", b"")
-        if type(start) is type(after) is bytes:
-            return start, after
-    raise InvalidArgument("not a cursor: pass the cursor that the previous page returned")
 
 
 @contextlib.asynccontextmanager

@@ -3,7 +3,7 @@
 from typing import Any
 
 from dfs.client.keys.definitions import KeyspaceAdmin
-from dfs.client.keys.store import KeyStore
+from dfs.client.keys.operations import TypedKeyClient
 from dfs.cluster.keyspaces import REMOVE
 from dfs.errors import DfsError
 from dfs.metadata.kv import datatypes
@@ -51,11 +51,11 @@ async def _scan_once(real: Any, admin: KeyspaceAdmin, new: Any) -> None:
 BROKEN: dict[str, tuple[str, Wrapper]] = {
     "resent_increment": (
         "the client repeats an increment whose outcome is unknown",
-        (KeyStore, "_increment", _resend),
+        (TypedKeyClient, "_increment", _resend),
     ),
     "certain_failure": (
         "the client reports every failed increment as not applied",
-        (KeyStore, "_increment", _deny),
+        (TypedKeyClient, "_increment", _deny),
     ),
     "removal_wins": (
         "a removal also removes the additions that its caller has not seen",

@@ -184,6 +184,7 @@ def sections():
     yield "## `dfs.client.posix.attributes`"
     yield from described(public(parse("dfs.client.posix.attributes"))["Attr"])
     yield from module_section("dfs.client.keys.store", omit=["connect"])
+    yield from module_section("dfs.client.keys.operations")
     yield from module_section("dfs.client.keys.keyspace_client")
     yield from module_section(
         "dfs.client.kv", omit=["KvCall", "as_bytes", "check_level", "checked_key", "checked_value"]
