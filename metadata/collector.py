@@ -29,6 +29,7 @@ NEED = (
 )  # the same by the level of the fullest disk (`dfs.base.disk_limits.DiskLevel`)
 FOLLOW = 15.0  # seconds between checks whether this node must take over the GC
 POLL_INTERVAL, POLL_TIMEOUT = 5.0, 1.0  # seconds between polls of all disks; timeout of one poll
+URGENT_RETRY = 2.0  # seconds; a requested cycle that fails is repeated after 2, 4, ... times this
 URGENT_CYCLES = 4  # cycles after which all current garbage is deleted
 JOB = "dfs.metadata.gc.job"
 
@@ -75,6 +76,7 @@ class Collector(Worker):
         self._collect = collect
         self._urgent_left = 0  # remaining urgent cycles
         self._dry = False
+        self._retry = URGENT_RETRY
         self._ended = -inf
         self._begun = 0  # cycles begun on this node
         self._in_vain = 0  # the last of them if it found nothing to free, otherwise 0
@@ -85,6 +87,7 @@ class Collector(Worker):
         """Delete all garbage now, or only measure it (`dry`). A paused worker ignores this."""
         if self.state != PAUSED:
             self._urgent_left, self._dry = 1 if dry else URGENT_CYCLES, dry
+            self._retry = URGENT_RETRY
             self.wake()
 
     def request_space(self) -> None:
@@ -110,7 +113,13 @@ class Collector(Worker):
         dry, self._dry = self._dry, False
         self._begun += 1
         holds = self._holds()
-        report = await self._collect(urgent, dry or bool(holds))
+        try:
+            report = await self._collect(urgent, dry or bool(holds))
+        except DfsError:
+            self._dry |= dry and self._urgent_left == 1  # The repetition must not delete either.
+            if urgent:
+                self._interval = self._retry = min(self._usual, 2 * self._retry)
+            raise
         self.report = report = {**report, "held_up": [*holds, *report["held_up"]]}
         self._in_vain = 0 if _may_free_space(report) else self._begun
         self._ended = self._env.clock.monotonic()

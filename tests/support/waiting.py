@@ -4,6 +4,9 @@ import time
 
 import trio
 
+# Seconds to wait for GC cycles. They run at a low priority, which a busy machine slows down most.
+GC_TIMEOUT = 300
+
 
 def wait_until(condition, timeout=30, what="condition", *, interval=None):
     """Poll until `condition()` is true, and return the elapsed seconds.

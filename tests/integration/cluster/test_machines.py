@@ -16,7 +16,7 @@ import pytest
 
 from tests.support.clusters.localcluster import LocalCluster
 from tests.support.clusters.netcluster import Network, within
-from tests.support.waiting import wait_until
+from tests.support.waiting import GC_TIMEOUT, wait_until
 from tests.support.workloads.syncedwriter import Writer
 
 pytestmark = pytest.mark.mount
@@ -230,12 +230,11 @@ def test_a_user_can_do_only_what_was_granted(machines):
     assert "Disk quota exceeded" in message("put", "/dev/zero", "v:/endless")
     first.dfs("gc", "run")
 
-    def closed():
-        """Volumes that users may not write to any more; None before the first round has ended."""
-        return json.loads(first.dfs("gc", "status", "--json").stdout)["round"].get("closed")
+    def gc_status():
+        return json.loads(first.dfs("gc", "status", "--json").stdout)
 
-    wait_until(lambda: closed() is not None, 60, "a round has ended")
-    assert not closed(), "the user must not exceed the grant"
+    wait_until(lambda: gc_status()["round"], GC_TIMEOUT, lambda: f"a GC cycle ends: {gc_status()}")
+    assert not gc_status()["round"]["closed"], "the user must not exceed the grant"
     shutil.copy(laptop.dir.parent / "new", where / "newer")
     assert first.dfs("user", "list").stdout == "alice  v:rw keys alice/*\n"
     first.dfs("user", "revoke", "alice")

@@ -19,7 +19,7 @@ import pytest
 from dfs.admin.mounts import servers_of
 from tests.support.clusters.localcluster import wait_gone
 from tests.support.clusters.mixedversions import ROOT, Versions
-from tests.support.waiting import wait_until
+from tests.support.waiting import GC_TIMEOUT, wait_until
 
 pytestmark = pytest.mark.mount
 
@@ -48,6 +48,10 @@ class LineAppender(threading.Thread):
         assert self.failure is None
         assert self.synced > 10
         assert self.path.read_bytes() == b"".join(b"line %d\n" % i for i in range(self.synced))
+
+
+def last_cycle(cluster):
+    return json.loads(cluster.dfs("gc", "status", "--json").stdout)["round"].get("round", 0)
 
 
 def fill(place, original):
@@ -99,7 +103,7 @@ def create_and_delete_volume(cluster):
     def forgotten():
         return [len(s["volumes"]) for s in cluster.node_status().values()] == [2] * 3
 
-    wait_until(forgotten, 60, "journals of the system volume and of v only")
+    wait_until(forgotten, GC_TIMEOUT, "journals of the system volume and of v only")
 
 
 @pytest.mark.full
@@ -149,12 +153,8 @@ def test_a_released_cluster_is_upgraded_and_downgraded_under_load(released, tmp_
             cluster.dfs("put", original, f"v:/put-{there.name}")
             cluster.dfs("fsck", "--all-copies", "v")
             if there == ROOT:  # a downgrade must also work after garbage collection
-                for _ in range(20):
-                    cluster.dfs("gc", "run")
-                    round_ = json.loads(cluster.dfs("gc", "status", "--json").stdout)["round"]
-                    if round_.get("round", 0) > 3:
-                        break
-                assert round_["round"] > 3
+                cluster.dfs("gc", "run")
+                wait_until(lambda: last_cycle(cluster) > 3, GC_TIMEOUT, "four GC cycles")
     finally:
         cluster.destroy()
 
@@ -188,12 +188,12 @@ def test_space_of_data_deleted_by_the_released_version_is_reclaimed(released, tm
             if name.startswith(".dfs-put-"):  # it references data written a second before the kill
                 cluster.dfs("rm", f"v:/{name}")
         cluster.dfs("volume", "set", "--history", "none", "v")
-        for _ in range(60):  # the killed program's session expires after 15 s
-            cluster.dfs("gc", "run")
-            time.sleep(1)
-            if stored(cluster) < 3.1 * kept.stat().st_size:
-                break
-        assert stored(cluster) < 3.1 * kept.stat().st_size, cluster.dfs("gc", "status").stdout
+
+        def reclaimed():
+            cluster.dfs("gc", "run")  # repeatedly: the killed program's session expires after 15 s
+            return stored(cluster) < 3.1 * kept.stat().st_size
+
+        wait_until(reclaimed, GC_TIMEOUT, lambda: cluster.dfs("gc", "status").stdout, interval=1)
         cluster.dfs("get", "v:/kept", tmp_path / "copy")
         assert filecmp.cmp(kept, tmp_path / "copy", shallow=False)
         cluster.dfs("fsck", "--all-copies", "v")

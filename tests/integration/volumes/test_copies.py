@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.clusters.localcluster import LocalCluster
 from tests.support.plugins.tiers import tiered
-from tests.support.waiting import wait_until
+from tests.support.waiting import GC_TIMEOUT, wait_until
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +64,9 @@ def test_the_replication_factor_changes_while_the_volume_is_mounted(cluster, tmp
     wait_until(lambda: whole(cluster, "v"), what="every chunk has its copies")
     for _ in range(2):
         cluster.dfs("gc", "run")
-    wait_until(lambda: chunks(cluster) == before - 30 + 2, 60, "the old copies are collected")
+    wait_until(
+        lambda: chunks(cluster) == before - 30 + 2, GC_TIMEOUT, "the old copies are collected"
+    )
     sizes = sum(v["bytes"] for v in json.loads(cluster.dfs("volume", "list", "--json").stdout))
     assert json.loads(cluster.dfs("gc", "status", "--json").stdout)["live_bytes"] == sizes > 900_000
     for path in (tmp_path / "in").iterdir():
@@ -90,7 +92,7 @@ def test_a_limit_on_deletions_applies_from_the_next_gc_cycle(cluster):
     assert cluster.dfs("gc", "rate").stdout == "unlimited\n"
     assert cluster.dfs("gc", "rate", "0.5").stdout == "at most 0.5 deletions per second\n"
     cluster.dfs("gc", "run")
-    wait_until(lambda: rate() == 0.5, 60, "a round knows the limit")
+    wait_until(lambda: rate() == 0.5, GC_TIMEOUT, "a round knows the limit")
     assert "rate      at most 0.5 deletions per second" in cluster.dfs("gc", "status").stdout
     assert json.loads(cluster.dfs("gc", "rate", "--json").stdout) == {"rate": 0.5}
     assert cluster.dfs("gc", "rate", "unlimited").stdout == "unlimited\n"

@@ -8,6 +8,7 @@ import trio
 
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.registry import create_volume
+from dfs.errors import NoQuorum
 from dfs.metadata.gc.report import GcReport
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 
@@ -105,6 +106,26 @@ async def test_a_client_that_waits_for_space_starts_the_next_cycle_after_a_pause
                 await trio.sleep(seconds)
                 assert collector.searched == (rounds, rounds)
             nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("dry", [False, True])
+async def test_a_requested_cycle_that_fails_is_soon_repeated_in_the_same_mode(dry):
+    async with make_whole_cluster(Random(3)) as world:
+        await create_volume(world.connect("operator"), "v")
+        collector, calls = world.machines[0].services["metadata"].collector, []
+        await collector._volumes.find(SYSTEM_VOLUME).take_over()
+
+        async def collect(*mode):
+            calls.append(mode)
+            if len(calls) == 1:
+                raise NoQuorum("the system volume does not answer")
+            return GcReport(swept=True, totals={"waiting": 0}).as_dict()
+
+        collector._collect = collect
+        collector.run_urgently(dry=dry)
+        with trio.move_on_after(10):
+            await collector.run()
+        assert calls[:2] == [(True, dry), (True, dry)]
 
 
 async def answer(report, _urgent, _dry):
