@@ -215,6 +215,7 @@ async def mounted(
     )
     if isinstance(fs, BrowsingFileSystem):
         fs.numbers.held = cache.inodes.__contains__
+        fs.mount_root = root
     try:
         if recovery is not None and recovery.device >= 0:
             where = recovery.adopt(operations, options.mountpoint)

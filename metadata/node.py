@@ -57,6 +57,7 @@ from dfs.metadata.sync.steps import Steps, WriteLocal
 from dfs.metadata.sync.synchronise import Synchroniser
 from dfs.metadata.sync.workers import AntiEntropyWorker
 from dfs.metadata.sync.workers import workers as sync_workers
+from dfs.metadata.user_history import UserHistoryService
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.budget import WriteBudget
 from dfs.rpc.endpoint import RpcEndpoint
@@ -199,6 +200,7 @@ class MetadataNode:
             **blobs.handlers(),
             **journals.handlers(),
             **homes.handlers(),
+            **UserHistoryService(env, homes, client).handlers(),
             **witness.handlers(),
             **collector.handlers(),
             **self.geo.handlers(),

@@ -60,11 +60,16 @@ class UserAdmin:
         admin: bool,
         until: int,
         read_keys: tuple[str, ...] = (),
+        history: frozenset[str] = frozenset(),
     ) -> bytes:
-        """Add a user and return the credential file. `volumes` maps a name to write permission."""
+        """Add a user and return the credential file.
+
+        `volumes` maps a name to write permission. `history` names those of them with `+history`.
+        """
         _key(name)
         granted = await self._volumes(volumes)
-        new = _with_keys(Grants(secrets.token_bytes(_ID), admin, until, granted), keys, read_keys)
+        new = Grants(secrets.token_bytes(_ID), admin, until, granted, history=history)
+        new = _with_keys(new, keys, read_keys)
 
         def begin(there: Grants | None) -> Grants:
             if there is not None and there.credential != new.credential:
@@ -121,6 +126,7 @@ class UserAdmin:
         keys: tuple[str, ...],
         until: int | None = None,
         read_keys: tuple[str, ...] = (),
+        history: frozenset[str] = frozenset(),
     ) -> Grants:
         """Add or change grants of volumes and keys, or the expiry. Return all the user's grants."""
         _key(name)
@@ -130,9 +136,11 @@ class UserAdmin:
             old = _existing(name, there)
             # A grant of the same name and another id is for a volume that was deleted.
             others = {v: given for v, given in old.volumes.items() if given[0] not in volumes}
+            kept = (given[0] for v, given in others.items() if v not in granted)
             return replace(
                 _with_keys(old, keys, read_keys),
                 volumes={**others, **granted},
+                history=old.history.intersection(kept) | history,
                 until=old.until if until is None else until,
             )
 
@@ -164,7 +172,8 @@ class UserAdmin:
             begun = True
             left = {v: given for v, given in old.volumes.items() if given[0] not in volumes}
             writable, readable = _without(old.keys, gone), _without(old.read_keys, gone)
-            return replace(old, volumes=left, keys=writable, read_keys=readable)
+            history = old.history.difference(volumes)
+            return replace(old, volumes=left, keys=writable, read_keys=readable, history=history)
 
         await self._change(name, change)
 

@@ -62,6 +62,8 @@ _READS = _OPENS | {
 _CHANGES = frozenset(
     ("vol.commit", "vol.delegate", "vol.return", "vol.lead", "intent.open", "intent.log")
 )
+_HISTORY = frozenset(("vol.history", "vol.pin", "vol.mark", "vol.wrote"))
+_NO_GC_CYCLE = (0, -3)  # `entries.SAME` and `entries.JOURNALED`
 _WRITE_LEASES = (2, 4)  # `LeaseStep.WRITE` and `LeaseStep.SHARED`
 _KEYS = frozenset(("kv.get", "kv.put", "kv.scan"))
 _USER_STATUS_FIELDS = frozenset(
@@ -100,16 +102,23 @@ class Grants:
     keys: tuple[bytes, ...] = ()  # prefixes
     user: str = field(default="", compare=False)  # the user's name, if known
     read_keys: tuple[bytes, ...] = ()  # prefixes that the user may only read
+    history: frozenset[str] = frozenset()  # names in `volumes` whose restore points are granted
 
     @property
     def readable_keys(self) -> tuple[bytes, ...]:
         """All granted prefixes."""
         return self.keys + self.read_keys
 
+    def has_history(self, volume: bytes) -> bool:
+        """Whether the user may read the restore points of a volume."""
+        return volume in self.volumes and self.volumes[volume][0] in self.history
+
     def encode(self) -> bytes:
         """Encode the value of the KV entry."""
         volumes = tuple((name, volume, rw) for volume, (name, rw) in sorted(self.volumes.items()))
         fields = FORMAT, self.credential, self.admin, self.until, volumes, self.keys
+        if self.history:
+            return pack((*fields, self.read_keys, tuple(sorted(self.history))))
         return pack((*fields, self.read_keys) if self.read_keys else fields)
 
     @classmethod
@@ -120,7 +129,8 @@ class Grants:
             if form != FORMAT:
                 raise Corrupt(f"a user's record has format {form}: upgrade this node")
             granted = {volume: (name, writes) for name, volume, writes in volumes}
-            return cls(credential, admin, until, granted, keys, read_keys=newer[0] if newer else ())
+            read_keys, history = [*newer, (), ()][:2]
+            return cls(credential, admin, until, granted, keys, "", read_keys, frozenset(history))
         except (TypeError, ValueError, RemoteProtocolError) as e:
             raise Corrupt(f"a user's record is damaged: {e}") from e
 
@@ -135,6 +145,8 @@ class Grants:
         if method == "vol.usages":
             refusals = (self.refuses("vol.usage", (volume,)) for volume in args[0])
             return next(filter(None, refusals), "")
+        if method in _HISTORY:
+            return self._refuses_history(method, args)
         if method in _READS or method in _CHANGES:
             if args[0] == SYSTEM_VOLUME:
                 return "the volume registry and its history require operator access"
@@ -152,6 +164,17 @@ class Grants:
         if method in _KEYS and args[0] == USER_SPACE:
             return self.refuses_key(args[1], write=method == "kv.put")
         return FOR_OPERATORS
+
+    def _refuses_history(self, method: str, args: tuple[Any, ...]) -> str:
+        if method == "vol.mark" and args[1] not in _NO_GC_CYCLE:
+            return FOR_OPERATORS
+        if (why := self.refuses("vol.usage", args[:1])) or self.has_history(args[0]):
+            return why
+        name, writes = self.volumes[args[0]]
+        return (
+            f"the user's grant does not include the history of volume {name}: ask an operator for"
+            f" it (`dfs user grant USER {name}:{'rw' if writes else 'ro'}+history`)"
+        )
 
     def refuses_key(self, key: bytes, *, write: bool) -> str:
         """Return why a restricted user may not use a key, or all keys with this prefix, or ""."""
@@ -195,6 +218,11 @@ def merge_siblings(values: tuple[bytes, ...]) -> Grants | None:
         shared,
         keys,
         read_keys=tuple(key for key in readable if key not in keys),
+        history=frozenset(
+            name
+            for volume, (name, _) in shared.items()
+            if all(g.has_history(volume) for g in found)
+        ),
     )
 
 

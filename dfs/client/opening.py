@@ -13,7 +13,7 @@ from dfs.client.connect import Cluster
 from dfs.client.data.replication import ReplicationFactor
 from dfs.client.diagnosis import answered, explain_silence, reached, silent_volume
 from dfs.client.filesystem import FileSystem
-from dfs.client.history.restore_points import When, read_restore_points
+from dfs.client.history.restore_points import RestorePoints, When, read_restore_points
 from dfs.client.lifetime import filesystem_of, open_filesystem
 from dfs.client.links import check_mode
 from dfs.client.pins import reading
@@ -21,11 +21,13 @@ from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo, check
 from dfs.client.session.fixed import FixedSession
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.recovery import SessionRecovery
-from dfs.client.session.session import Session
+from dfs.client.session.session import Session, open_session
 from dfs.client.states import State
+from dfs.client.user_access import TIMEOUT as TIMEOUT
+from dfs.client.user_access import granted_history
+from dfs.client.user_access import granted_volumes as granted_volumes
 from dfs.client.volume import Volume
 from dfs.errors import DfsError, Forbidden, VolumeNotFound
-from dfs.rpc.hedging import first_answer
 from dfs.system.contexts import ClusterChoice, find_cluster
 from dfs.system.usertext import switched_on
 from dfs.volume import items
@@ -33,7 +35,6 @@ from dfs.volume import items
 if TYPE_CHECKING:
     from dfs.client.encryption import KeyCache
 
-TIMEOUT = 20.0  # seconds; a killed client can block others for 15
 REQUIRE_ENCRYPTION = "DFS_REQUIRE_ENCRYPTION"
 
 
@@ -85,50 +86,43 @@ async def find_volume(
 
     A user with grants cannot open the registry, so the name is looked up in the grants.
     """
+    if at is not None:
+        info, past = await find_history(cluster, volume, timeout=timeout)
+        return info, past.find(at, cluster.clock.time_ns())
+    granted = await granted_volumes(cluster, timeout=timeout)
+    if granted is not None:
+        return _among_granted(volume, granted), None
+    async with registry(cluster, mode="ro", timeout=timeout) as volumes:
+        return await volumes.find(volume), None
+
+
+async def find_history(
+    cluster: Cluster, volume: str, *, timeout: float = TIMEOUT
+) -> tuple[VolumeInfo, RestorePoints]:
+    """Return the volume with this name, and its restore points.
+
+    Raises `Forbidden` for a user whose grant lacks `+history`.
+    """
     granted = await granted_volumes(cluster, timeout=timeout)
     if granted is None:
         async with registry(cluster, mode="ro", timeout=timeout) as volumes:
             info = await volumes.find(volume)
-            if at is None:
-                return info, None
-            past = await volumes.read(partial(read_restore_points, info=info))
-            return info, past.find(at, cluster.clock.time_ns())
+            return info, await volumes.read(partial(read_restore_points, info=info))
+    info = _among_granted(volume, granted)
+    past = RestorePoints(volume, *await granted_history(cluster, info.volume_id, timeout=timeout))
+    # Reading a tree needs the volume's salt, which only a session reveals to a user.
+    async with open_session(cluster, info.volume_id, mode="ro", deadline=timeout) as session:
+        return info._replace(params=dict(session.params)), past
+
+
+def _among_granted(volume: str, granted: dict[str, bytes]) -> VolumeInfo:
     check_name(volume)
     if volume not in granted:
         names = ", ".join(sorted(granted)) or "none"
         raise VolumeNotFound(
             f"this user has no grant for a volume named {volume!r}; granted volumes: {names}"
         )
-    if at is not None:
-        raise Forbidden(
-            f"only operators can read the history of volume {volume}: ask an operator to restore"
-            " the data"
-        )
-    return VolumeInfo(volume, granted[volume], CREATED, {}), None
-
-
-async def granted_volumes(
-    cluster: Cluster, *, timeout: float = TIMEOUT, writable: bool = False
-) -> dict[str, bytes] | None:
-    """The volumes that this client's user was granted, name -> id; None if it is not restricted.
-
-    With `writable`, read-only grants are left out.
-    Ask this before opening the registry: servers log and audit a refused attempt.
-    """
-    credential = getattr(cluster.rpc, "credential", None)
-    if credential is None or not credential.is_user:
-        return None
-    failures: dict[str, DfsError] = {}
-
-    async def ask(address: str) -> Any:
-        (volumes,), _ = await cluster.rpc.call(address, "auth.volumes", timeout=timeout / 3)
-        return volumes
-
-    addresses = [node.metadata_addr for node in cluster.get_map().nodes if node.metadata_addr]
-    found = await first_answer(addresses, ask, failures)
-    if found is None or found[1] is None:
-        return None
-    return {name: volume for name, volume, writes in found[1] if writes or not writable}
+    return VolumeInfo(volume, granted[volume], CREATED, {})
 
 
 @contextlib.asynccontextmanager

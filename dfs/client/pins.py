@@ -6,12 +6,15 @@ expired pins.
 
 A reader also keeps the system volume open, and renews its pin whenever that volume's sessions are
 asked to flush. `dfs volume delete` thus finds the live readers without relying on clocks.
+
+A restricted user cannot write to the system volume, so a node makes the pin (`vol.pin`). Such a pin
+does not prevent the deletion of the volume.
 """
 
 import contextlib
 import logging
 from collections.abc import AsyncIterator
-from datetime import UTC, datetime
+from functools import partial
 
 import trio
 
@@ -19,7 +22,8 @@ from dfs.client import states
 from dfs.client.connect import Cluster
 from dfs.client.registry import Registry, VolumeInfo, open_registry
 from dfs.client.snapshots import create_snapshot
-from dfs.client.states import PIN_TIME, READING, State, until
+from dfs.client.states import READING, State, until
+from dfs.client.user_access import granted_volumes, request_pin
 from dfs.errors import DfsError, NotFound
 from dfs.volume.view import Txn
 
@@ -91,8 +95,7 @@ async def pin(
 
 
 def _name(volumes: Registry, now: int, use: str) -> str:
-    end = datetime.fromtimestamp((now + LIFETIME) // 10**9, UTC).strftime(PIN_TIME)
-    return f"{use}-until-{end}-{volumes.cluster.random.randbytes(4).hex()}"
+    return states.pin_name(use, now + LIFETIME, volumes.cluster.random.randbytes(4).hex())
 
 
 @contextlib.asynccontextmanager
@@ -134,6 +137,8 @@ async def _keep(
     while True:
         await trio.sleep(pause)
         try:
+            if await granted_volumes(cluster) is not None:
+                await _keep_as_user(cluster, info, state, by)
             async with open_registry(cluster) as volumes:
                 if held:
                     mine = Pin(volumes, info, held[0])
@@ -147,6 +152,29 @@ async def _keep(
         except DfsError as e:
             log.info("cannot pin a restore point of volume %s: %s", info.name, e)
             pause = RETRY_INTERVAL
+
+
+async def _keep_as_user(cluster: Cluster, info: VolumeInfo, state: State, by: str) -> None:
+    """Have a node pin a restore point and renew the pin, until cancelled."""
+    request = partial(request_pin, cluster, info.volume_id, cluster.random.randbytes(4))
+    try:
+        while True:
+            pause = RENEW / 10**9
+            try:
+                await request(state.root, by)
+            except NotFound as e:
+                log.warning("%s: the data being read may be garbage-collected", e)
+                await trio.sleep_forever()  # An earlier pin lasts until it expires.
+            except DfsError as e:
+                log.warning("cannot pin a restore point of volume %s: %s", info.name, e)
+                pause = RETRY_INTERVAL
+            await trio.sleep(pause)
+    finally:
+        with trio.move_on_after(CLEANUP_TIMEOUT, shield=True):
+            try:
+                await request(None)
+            except DfsError as e:
+                log.info("a pin of volume %s stays until it expires: %s", info.name, e)
 
 
 async def _renew(volumes: Registry, mine: Pin, held: list[State]) -> None:

@@ -43,6 +43,11 @@ def until(name: str) -> int | None:
     return int(end.timestamp()) * 10**9
 
 
+def pin_name(use: str, end: int, suffix: str) -> str:
+    """The name of a pin that expires at the time `end` (ns). `suffix` is hexadecimal."""
+    return f"{use}-until-{datetime.fromtimestamp(end // 10**9, UTC).strftime(PIN_TIME)}-{suffix}"
+
+
 def is_readers(name: str) -> bool:
     """Whether a snapshot name is that of a reader's pin."""
     return name.startswith(f"{READING}-") and until(name) is not None

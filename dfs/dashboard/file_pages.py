@@ -45,7 +45,7 @@ async def download(visit: PageVisit) -> ASGIApp:
 
 async def snapshots(visit: PageVisit) -> Response:
     """The snapshots, and then the automatic restore points, each newest first."""
-    volume, path = await _locate(visit)
+    volume, path = await _locate(visit, history=True)
     points = [state for state in volume.points.by_time() if until(state.name) is None]
     points.sort(key=lambda state: (not state.name, -state.time))
     return _render(visit, "snapshots", volume, path, page=visit.paginate(points))
@@ -53,7 +53,7 @@ async def snapshots(visit: PageVisit) -> Response:
 
 async def versions(visit: PageVisit) -> Response:
     """The versions of a file or directory, which may have been deleted."""
-    volume, path = await _locate(visit)
+    volume, path = await _locate(visit, history=True)
     history, current, encrypted = await volume.history(path)
     return _render(
         visit,
@@ -70,7 +70,8 @@ async def versions(visit: PageVisit) -> Response:
 
 async def confirm_restore(visit: PageVisit) -> Response:
     """Show what a restore would do, and ask what happens to the current version."""
-    volume, path = await _locate(visit)
+    volume, path = await _locate(visit, history=True)
+    volume.require_restore_right()
     copy = _copy_name(path, _restore_point(volume, path))
     async with volume.open() as past:
         await volume.refuse_encrypted(past, "restore")
@@ -85,7 +86,7 @@ async def restore(visit: PageVisit) -> Response:
     mode = (await visit.form()).get("mode")
     if mode not in _RESTORE_MODES:
         raise InvalidArgument(f"the mode must be one of {', '.join(_RESTORE_MODES)}")
-    volume, path = await _locate(visit)
+    volume, path = await _locate(visit, history=True)
     state = _restore_point(volume, path)
     parent, name = posixpath.split(path)
     name = _copy_name(path, state) if mode == "copy" else name
@@ -100,9 +101,10 @@ async def restore(visit: PageVisit) -> Response:
     return _render(visit, "restored", volume, target, done=done, other_copies=other_copies)
 
 
-async def _locate(visit: PageVisit) -> tuple[BrowsedVolume, bytes]:
+async def _locate(visit: PageVisit, *, history: bool = False) -> tuple[BrowsedVolume, bytes]:
     name, path = visit.request.path_params["volume"], decode_path(visit.text("path"))
-    return await BrowsedVolume.find(visit.cluster, visit.user(), name, visit.text("at")), path
+    user, at = visit.user(), visit.text("at")
+    return await BrowsedVolume.find(visit.cluster, user, name, at, history=history), path
 
 
 def _restore_point(volume: BrowsedVolume, path: bytes) -> State:
@@ -129,6 +131,8 @@ def _render(
         template,
         name=volume.info.name,
         state=volume.state,
+        may_read_history=volume.user.may_read_history(volume.info.volume_id),
+        may_restore=volume.user.may_restore(volume.info.volume_id),
         at=reference(volume.state) if volume.state else "",
         path=path,
         names=split(path),

@@ -50,6 +50,13 @@ def no_such_volume(name: str) -> VolumeNotFound:
     return VolumeNotFound(f"there is no volume {name}, or you have no grant for it")
 
 
+def _no_history(name: str) -> Forbidden:
+    return Forbidden(
+        f"your grant does not include the snapshots and history of volume {name}: ask an operator"
+        " for the right +history"
+    )
+
+
 class DirectoryPart(NamedTuple):
     """Names of a directory, sorted with directories first."""
 
@@ -72,18 +79,21 @@ class BrowsedVolume:
     cluster: Cluster
     user: DashboardUser
     info: VolumeInfo
-    points: RestorePoints  # empty for a restricted user
+    points: RestorePoints  # empty without the right to read them
     state: State | None
 
     @classmethod
     async def find(
-        cls, cluster: Cluster, user: DashboardUser, name: str, at: str
+        cls, cluster: Cluster, user: DashboardUser, name: str, at: str, *, history: bool = False
     ) -> "BrowsedVolume":
-        """Look up a volume, and the restore point `at` unless it is "". Raises `DfsError`."""
+        """Look up a volume, and the restore point `at` unless it is "". Raises `DfsError`.
+
+        With `history` or `at`, the user needs the right to read the restore points.
+        """
         if user.grants and name not in (granted for granted, _ in user.grants.volumes.values()):
             raise no_such_volume(name)
-        if at:
-            user.require_operator("read snapshots and history")
+        if user.grants and (at or history) and name not in user.grants.history:
+            raise _no_history(name)
         # The closed sessions of earlier requests are reference cycles that hold large caches.
         # Python counts objects and not bytes, so it would collect them far too late.
         gc.collect()
@@ -95,10 +105,12 @@ class BrowsedVolume:
                 if user.is_operator:
                     raise
                 raise no_such_volume(name) from None  # the message may name other volumes
-            if user.is_operator:
+            if user.may_read_history(info.volume_id):
                 points = await volumes.read(partial(read_restore_points, info=info))
         if not user.may_read(info.volume_id):
             raise no_such_volume(name)
+        if (at or history) and not user.may_read_history(info.volume_id):
+            raise _no_history(name)
         state = points.find(at, cluster.clock.time_ns()) if at else None
         return cls(cluster, user, info, points, state)
 
@@ -145,6 +157,14 @@ class BrowsedVolume:
                 f" `dfs {command}` on a machine that has the key"
             )
 
+    def require_restore_right(self) -> None:
+        """Raise `Forbidden` unless the user may restore files."""
+        if not self.user.may_restore(self.info.volume_id):
+            raise Forbidden(
+                f"restoring files needs the grant {self.info.name}:rw+history: ask an operator for"
+                " it, or download the file"
+            )
+
     async def history(self, path: bytes) -> tuple[PathHistory, State, bool]:
         """The versions of a path, the current state, and whether the volume is encrypted."""
         now = await current_state(self.cluster, self.info.volume_id, deadline=TIMEOUT)
@@ -161,6 +181,7 @@ class BrowsedVolume:
 
         Returns the totals, and whether the volume's replication factor has changed since.
         """
+        self.require_restore_right()
         done, name = RestoreProgress(), self.info.name
 
         def unreadable(below: bytes, error: FsError) -> None:

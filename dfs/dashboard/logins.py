@@ -37,10 +37,14 @@ class DashboardUser(NamedTuple):
         """Whether the user may read the current files of a volume."""
         return self.grants is None or volume_id in self.grants.volumes
 
-    def require_operator(self, action: str) -> None:
-        """Raise `Forbidden` unless the user has operator access."""
-        if not self.is_operator:
-            raise Forbidden(f"only operators can {action}: ask an operator of this cluster")
+    def may_read_history(self, volume_id: bytes) -> bool:
+        """Whether the user may read the restore points of a volume."""
+        return self.grants is None or self.grants.has_history(volume_id)
+
+    def may_restore(self, volume_id: bytes) -> bool:
+        """Whether the user may restore files in a volume."""
+        grants = self.grants
+        return grants is None or (grants.has_history(volume_id) and grants.volumes[volume_id][1])
 
 
 async def request_ticket(cluster: Cluster) -> bytes:

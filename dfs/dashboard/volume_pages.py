@@ -76,5 +76,8 @@ async def summary(visit: PageVisit) -> Response:
     for volume in _visible(visit):
         if volume.name == name:
             page = visit.paginate(volume.clients)
-            return visit.render("volume", name=name, volume=volume, page=page)
+            history = visit.user().may_read_history(bytes.fromhex(volume.id))
+            return visit.render(
+                "volume", name=name, volume=volume, page=page, may_read_history=history
+            )
     raise no_such_volume(name)

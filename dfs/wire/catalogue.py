@@ -779,6 +779,21 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "entries, then since the last one. The lists can be incomplete after a failover.",
             needed=1,
         ),
+        "vol.history": RpcMethod(
+            ANYBODY,
+            (_VOLUME,),
+            '(((seq, time, root, snapshot name or "", (made_by, ...)), ...),)',
+            "Returns the restore points of a volume, without pins. It is sent to a replica of the system volume. A "
+            "user needs the right `+history`, as for `vol.pin`, `vol.wrote` and a `vol.mark` that starts no GC cycle.",
+        ),
+        "vol.pin": RpcMethod(
+            ANYBODY,
+            (_VOLUME, ("token", blob(4)), ("root", or_none(BYTES)), ("by", text(256))),
+            "()",
+            "Makes or renews the caller's pin `token`, which retains the tree `root` for a day. None removes the pin. "
+            "It is sent to a replica of the system volume. Errors: NotFound if `vol.history` does not list the tree, "
+            "InvalidArgument if the user has too many pins in this volume.",
+        ),
         "vol.flush": RpcMethod(
             OPERATOR,
             (_VOLUME, ("call", COUNT), _HOPS),

@@ -15,6 +15,7 @@ CONSTANTS = {
     ("Files", "Chunk size"): "dfs.chunks.format:MAX_CHUNK",
     ("Files", "File data stored as metadata"): "dfs.client.data.contents:INLINE",
     ("Volumes", "Snapshots of a volume"): "dfs.client.snapshots:MAX_SNAPSHOTS",
+    ("Volumes", "Pins of one user in a volume"): "dfs.metadata.user_history:MAX_PINS",
     ("Volumes", "Sessions (mounts and programs) on a volume"): "dfs.metadata.leader.control:MAX_SESSIONS",
     ("Volumes", "Replication factor of a volume"): "dfs.base.ids:MAX_COPIES",
     ("Volumes", "Data fragments of a chunk"): "dfs.base.ids:MAX_DATA",

@@ -177,3 +177,19 @@ def test_mounts_show_history_in_a_hidden_directory(photos, tmp_path):
         assert os.path.realpath(past / "release/docs/..") == str(past / "release")
     finally:
         cluster.umount(where)
+
+
+def test_a_subdirectory_mount_shows_only_its_own_history(photos, tmp_path):
+    cluster, _ = photos
+    with dfs.blocking.open_volume(cluster.dir / "cluster.json", "photos") as volume:
+        volume.mkdir("team")
+        volume.write_text("team/plan", "old")
+        cluster.ask(lambda c: keep(c, "photos", "planned"))
+        volume.remove("team/plan")
+    where = cluster.mount("photos:/team", tmp_path / "team")
+    try:
+        assert os.listdir(where / ".snapshots") == ["planned"]
+        assert os.listdir(where / ".snapshots/planned") == ["plan"]
+        assert (where / ".snapshots/planned/plan").read_text() == "old"
+    finally:
+        cluster.umount(where)

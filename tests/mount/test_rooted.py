@@ -29,7 +29,6 @@ def test_a_folder_is_a_file_system_of_its_own(mount):
         ["ls", "-ai", m.path], capture_output=True, text=True, check=True
     ).stdout
     assert "1 ." in listing.replace("  ", " ")
-    raises(errno.ENOENT, os.stat, m.path / ".snapshots")
     assert mounts_at(str(m.path))[-1].source == "dfs:fake:/team/a%20b%2Cc"
     os.unlink(m.path / "link")
     raises(errno.ENOTEMPTY, os.rmdir, m.path / "sub")

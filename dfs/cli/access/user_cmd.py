@@ -4,7 +4,7 @@ import tempfile
 import time
 from collections.abc import Container
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -29,6 +29,8 @@ from dfs.errors import DfsError
 if TYPE_CHECKING:
     from dfs.auth.grants import Grants
 
+HISTORY = "+history"
+
 
 @click.group(cls=CommandGroup)
 def user() -> None:
@@ -43,17 +45,25 @@ def user() -> None:
 user.add_command(access_key_cmd.key)
 
 
-def _volumes(
-    _ctx: click.Context, _param: click.Parameter, value: tuple[str, ...]
-) -> dict[str, bool]:
-    """`VOLUME:ro` or `VOLUME:rw`."""
-    found = {}
+class _VolumeRights(NamedTuple):
+    writes: dict[str, bool]  # by volume name
+    history: frozenset[str]
+
+
+def _volumes(_ctx: click.Context, _param: click.Parameter, value: tuple[str, ...]) -> _VolumeRights:
+    """`VOLUME:ro` or `VOLUME:rw`, optionally followed by `+history`."""
+    modes = {}
     for text in value:
         name, _, mode = text.rpartition(":")
-        if not name or mode not in ("ro", "rw"):
-            raise click.BadParameter(f"{text!r} is not VOLUME:ro or VOLUME:rw")
-        found[name] = mode == "rw"
-    return found
+        if not name or mode.removesuffix(HISTORY) not in ("ro", "rw"):
+            raise click.BadParameter(
+                f"{text!r} is not VOLUME:ro or VOLUME:rw, optionally followed by {HISTORY}"
+            )
+        modes[name] = mode
+    return _VolumeRights(
+        {name: mode.startswith("rw") for name, mode in modes.items()},
+        frozenset(name for name, mode in modes.items() if mode.endswith(HISTORY)),
+    )
 
 
 _KEYS = click.option(
@@ -130,7 +140,8 @@ def _modes(grants: "Grants", ids: Container[bytes]) -> dict[str, str]:
 
 
 def _line(name: str, grants: "Grants", deleted: set[bytes]) -> str:
-    parts = [f"{v}:{mode}" for v, mode in _modes(grants, grants.volumes.keys() - deleted).items()]
+    modes = _modes(grants, grants.volumes.keys() - deleted)
+    parts = [f"{v}:{mode}{HISTORY if v in grants.history else ''}" for v, mode in modes.items()]
     parts += [f"keys {key.decode(errors='replace')}*" for key in grants.keys]
     parts += [f"read-keys {key.decode(errors='replace')}*" for key in grants.read_keys]
     parts = ["everything"] if grants.admin else parts or ["nothing"]
@@ -152,8 +163,9 @@ def _line(name: str, grants: "Grants", deleted: set[bytes]) -> str:
     "volumes",
     multiple=True,
     callback=_volumes,
-    metavar="VOLUME:ro|rw",
-    help="Grant read-only or read-write access to a volume. May be repeated.",
+    metavar="VOLUME:ro|rw[+history]",
+    help="Grant read-only or read-write access to a volume, and with +history also to its"
+    " snapshots and history. May be repeated.",
     shell_complete=volume_grants,
 )
 @_KEYS
@@ -169,7 +181,7 @@ def _line(name: str, grants: "Grants", deleted: set[bytes]) -> str:
 @click.argument("name")
 def add(
     cluster_path: str | None,
-    volumes: dict[str, bool],
+    volumes: _VolumeRights,
     keys: tuple[str, ...],
     read_keys: tuple[str, ...],
     admin: bool,
@@ -194,10 +206,18 @@ def add(
     _check_writable(path)
     until = _expiry(expires)
     made = _admin(
-        cluster_path, "add", name, volumes, keys=keys, read_keys=read_keys, admin=admin, until=until
+        cluster_path,
+        "add",
+        name,
+        volumes.writes,
+        keys=keys,
+        read_keys=read_keys,
+        admin=admin,
+        until=until,
+        history=volumes.history,
     )
     _write(path, made)
-    for volume, writes in volumes.items():
+    for volume, writes in volumes.writes.items():
         option = "" if writes else "--read-only "
         click.echo(f"on any machine: dfs --cluster {path.name} mount {option}{volume} DIR")
         break
@@ -235,6 +255,9 @@ def _as_json(name: str, grants: "Grants", deleted: set[bytes]) -> dict[str, Any]
         "admin": grants.admin,
         "until": grants.until,
         "volumes": _modes(grants, grants.volumes.keys() - deleted),
+        "history": [
+            v for v in _modes(grants, grants.volumes.keys() - deleted) if v in grants.history
+        ],
         "deleted_volumes": _modes(grants, deleted),
         "keys": [key.decode(errors="replace") for key in grants.keys],
         "read_keys": [key.decode(errors="replace") for key in grants.read_keys],
@@ -257,7 +280,7 @@ def _as_json(name: str, grants: "Grants", deleted: set[bytes]) -> dict[str, Any]
     "volumes",
     nargs=-1,
     callback=_volumes,
-    metavar="[VOLUME:ro|rw]...",
+    metavar="[VOLUME:ro|rw[+history]]...",
     shell_complete=volume_grants,
 )
 def grant(
@@ -266,25 +289,29 @@ def grant(
     read_keys: tuple[str, ...],
     expires: float | None,
     name: str,
-    volumes: dict[str, bool],
+    volumes: _VolumeRights,
 ) -> JsonObject:
     """Add or change grants of a user, or change their expiry.
 
     The command prints the resulting grants. They apply at once to new connections, and within
-    10 seconds to existing mounts.
+    10 seconds to existing mounts. A grant replaces the earlier one for its volume. With +history,
+    the user can also read the volume's snapshots and history, and restore files from them.
 
     \b
     Examples:
       dfs user grant alice music:rw
+      dfs user grant alice photos:rw+history
       dfs user grant alice --expires 30d
     """
-    if not (volumes or keys or read_keys) and expires is None:
+    if not (volumes.writes or keys or read_keys) and expires is None:
         raise click.UsageError(
             "nothing to grant: give VOLUME:ro, VOLUME:rw, --keys PREFIX, --read-keys PREFIX or"
             " --expires TIME"
         )
     until = None if expires is None else _expiry(expires)
-    grants = _admin(cluster_path, "grant", name, volumes, keys, until, read_keys)
+    grants = _admin(
+        cluster_path, "grant", name, volumes.writes, keys, until, read_keys, volumes.history
+    )
     deleted = _deleted(cluster_path, grants)
     click.echo(_line(name, grants, deleted))
     return _as_json(name, grants, deleted)

@@ -8,7 +8,6 @@ import contextlib
 import io
 import os
 from collections.abc import Awaitable, Callable
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -179,12 +178,11 @@ def restore_point_names(ctx: click.Context, volume: str, incomplete: str) -> "It
         return []
 
     async def ask(file: Path) -> list[str]:
+        from dfs.client.diagnosis import reached
+        from dfs.client.opening import find_history
 
-        from dfs.cli.common.client import connect_registry
-        from dfs.client.history.restore_points import read_restore_points
-
-        async with connect_registry(file, mode="ro") as found:
-            past = await found.read(partial(read_restore_points, info=await found.find(volume)))
+        async with reached(file) as cluster:
+            _, past = await find_history(cluster, volume, timeout=COMPLETION_TIMEOUT)
         times = [local_time(state.time).replace(" ", "T") for state in past.history]
         return [*(state.name for state in past.snapshots), *times]
 

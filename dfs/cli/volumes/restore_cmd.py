@@ -1,7 +1,6 @@
 """`dfs log`, `dfs diff` and `dfs restore`, which inspect and restore earlier versions of files."""
 
 import os
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -40,13 +39,10 @@ if TYPE_CHECKING:
 
 async def open_history(cluster: "Cluster", volume: str) -> "tuple[RestorePoints, FixedSession]":
     """Return the restore points of a volume, and a session that can read any of them."""
-    from dfs.cli.common.client import registry
-    from dfs.client.history.restore_points import read_restore_points
+    from dfs.client.opening import find_history
     from dfs.client.session.fixed import FixedSession
 
-    async with registry(cluster, mode="ro") as volumes:
-        info = await volumes.find(volume)
-        past = await volumes.read(partial(read_restore_points, info=info))
+    info, past = await find_history(cluster, volume, timeout=quorum_timeout())
     session = FixedSession(cluster, info.volume_id, info.params, b"", 0, deadline=quorum_timeout())
     return past, session
 

@@ -10,10 +10,13 @@ from dfs.cli.common.at import time_option
 from dfs.cli.common.completion import snapshot_names, volume_names
 from dfs.cli.common.invocation import (
     JsonObject,
+    cluster_file,
     cluster_option,
     echo_json,
     json_option,
     print_result,
+    quorum_timeout,
+    run_async,
     warn,
 )
 from dfs.cli.common.registry import with_registry
@@ -107,9 +110,15 @@ def create(
 @click.argument("volume", shell_complete=volume_names)
 def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
     """List the snapshots of VOLUME, oldest first."""
-    from dfs.client.snapshots import list_snapshots
+    from dfs.client.diagnosis import reached
+    from dfs.client.opening import find_history
 
-    found = with_registry(cluster_path, lambda v: list_snapshots(v, volume), mode="ro")
+    async def work() -> "list[State]":
+        async with reached(cluster_file(cluster_path)) as cluster:
+            _, past = await find_history(cluster, volume, timeout=quorum_timeout())
+        return sorted(past.snapshots, key=lambda state: (state.time, state.seq))
+
+    found = run_async(work)
     if as_json:
         echo_json([as_dict(volume, state) for state in found])
     elif found:

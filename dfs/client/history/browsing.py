@@ -3,12 +3,15 @@
 It lists snapshots by name and other restore points by time. The root's listing omits it, so
 programs that walk the tree do not enter it. A real entry of that name takes precedence.
 
+On a subdirectory mount, each entry shows only that directory, which is identified by its inode.
+Restore points that lack the directory are omitted.
+
 Inode numbers and handles from `HISTORY_INO` upwards belong to restore points. `FileSystem` handles
 all others, and refuses changes to these.
 """
 
 import errno
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any, TypeVar
 
 import trio
@@ -22,12 +25,12 @@ from dfs.client.data.openfile import OpenFile
 from dfs.client.filesystem import SCAN, FileSystem
 from dfs.client.history.inode_numbers import HistoryInode, HistoryInodeNumbers
 from dfs.client.history.pool import OpenRestorePoint, RestorePointPool
-from dfs.client.posix.attributes import Attr, fs_error, get_attr
+from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.listing import Entry, Name
 from dfs.client.session.session import Session
 from dfs.client.states import State
 from dfs.errors import FsError
-from dfs.volume.items import DIR, Inode
+from dfs.volume.items import DIR, Inode, inode_key
 from dfs.volume.locks import RangeLock
 
 T = TypeVar("T")
@@ -53,6 +56,7 @@ class BrowsingFileSystem(FileSystem):
 
     def __init__(self, session: Session, chunks: ChunkStore, **options: Any) -> None:
         super().__init__(session, chunks, **options)
+        self.mount_root = ROOT_INO  # the directory that has `.snapshots`, and that it shows
         self.numbers = HistoryInodeNumbers(self.namespace.salt, errno.ESTALE)
         self.restore_points = RestorePointPool(session, chunks)
         self._past_handles: dict[int, _Handle] = {}
@@ -97,11 +101,13 @@ class BrowsingFileSystem(FileSystem):
         """See `FileSystem.find`."""
         if parent < HISTORY_INO:
             attr = await super().find(parent, name)
-            return self._top() if attr is None and (parent, name) == (ROOT_INO, NAME) else attr
+            return (
+                self._top() if attr is None and (parent, name) == (self.mount_root, NAME) else attr
+            )
         if parent == TOP:
             return await self._find_state(name)
         place = self.numbers.resolve(parent)
-        if name == b".." and place.ino == ROOT_INO:
+        if name == b".." and place.ino == self.mount_root:
             return self._top()
         attr = await self._at(parent, lambda fs, ino: fs.find(ino, name))
         self.numbers.prune()
@@ -111,16 +117,18 @@ class BrowsingFileSystem(FileSystem):
         if name == b".":
             return self._top()
         if name == b"..":
-            return await super().getattr(ROOT_INO)
+            return await super().getattr(self.mount_root)
         state = (await self.restore_points.states(name)).get(name)
-        if state is None:
+        if state is None or (attr := await self._root_of(state)) is None:
             return None
-        attr = await self._root_of(state)
         self.numbers.prune()
-        return self._renumbered(attr, HistoryInode(name, state, ROOT_INO))
+        return self._renumbered(attr, HistoryInode(name, state, attr.ino))
 
-    async def _root_of(self, state: State) -> Attr:
-        return await self.restore_points.session(state).read(lambda txn: get_attr(txn, ROOT_INO))
+    async def _root_of(self, state: State) -> Attr | None:
+        """Return the mount's root directory as it was in a restore point, if it existed."""
+        key = inode_key(self.mount_root)
+        value = await self.restore_points.session(state).read(lambda txn: txn.get(key))
+        return None if value is None else Attr.decode(self.mount_root, value)
 
     async def find_held(self, parent: int, name: bytes) -> tuple[Attr | None, OpenFile | None]:
         """See `FileSystem.find_held`. A file in a restore point is never removed."""
@@ -130,7 +138,7 @@ class BrowsingFileSystem(FileSystem):
 
     async def _refuse_snapshots_dir(self, parent: int, name: bytes) -> None:
         """Raise EROFS for `.snapshots`, unless the root has a real entry of that name."""
-        if (parent, name) == (ROOT_INO, NAME) and await super().find(parent, name) is None:
+        if (parent, name) == (self.mount_root, NAME) and await super().find(parent, name) is None:
             raise fs_error(errno.EROFS)
 
     async def rmdir(self, parent: int, name: bytes) -> Attr:
@@ -377,16 +385,25 @@ class BrowsingFileSystem(FileSystem):
         return [(name, at, self._renumbered(attr, place)) for name, at, attr in entries]
 
     async def _list_states(self, cookie: int, limit: int) -> list[Entry]:
-        """List the restore points after a cookie, omitting those that have expired meanwhile."""
+        """List the restore points after a cookie, omitting those that have nothing to show."""
         known = await self.restore_points.states()
         order = self.namespace.cookie
-        names = sorted((at, name) for name in known if (at := order(name)) > cookie)[:limit]
+        names = sorted((at, name) for name in known if (at := order(name)) > cookie)
+        for start in range(0, len(names), limit):  # An empty page would end the listing.
+            if page := await self._describe_states(known, names[start : start + limit]):
+                return page
+        return []
+
+    async def _describe_states(
+        self, known: dict[bytes, State], names: Sequence[tuple[int, bytes]]
+    ) -> list[Entry]:
         found: dict[bytes, Attr] = {}
         failed: list[FsError] = []
 
         async def look(name: bytes) -> None:
             try:
-                found[name] = await self._root_of(known[name])
+                if (attr := await self._root_of(known[name])) is not None:
+                    found[name] = attr
             except FsError as e:
                 if e.errno != errno.ESTALE:
                     failed.append(e)
@@ -397,8 +414,9 @@ class BrowsingFileSystem(FileSystem):
         if failed:
             raise failed[0]
         self.numbers.prune()
+        root = self.mount_root
         return [
-            (name, at, self._renumbered(found[name], HistoryInode(name, known[name], ROOT_INO)))
+            (name, at, self._renumbered(found[name], HistoryInode(name, known[name], root)))
             for at, name in names
             if name in found
         ]

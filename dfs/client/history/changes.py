@@ -29,9 +29,11 @@ from dfs.client.history.versions import (
     compare_replacement,
 )
 from dfs.client.pins import pin, reading
-from dfs.client.registry import open_registry, open_volume_by_name
+from dfs.client.registry import CREATED as EXISTS
+from dfs.client.registry import VolumeInfo, open_registry
 from dfs.client.session.fixed import FixedSession
 from dfs.client.states import READING, State
+from dfs.client.user_access import granted_volumes
 from dfs.errors import Corrupt, DfsError, FsError
 from dfs.system.pacing import Paced
 from dfs.system.scratch import Scratch, ScratchSet, ScratchSorter
@@ -66,7 +68,7 @@ async def pinned_changes(
 ) -> Sequence[PathChange]:
     """Return `path_changes` up to `new` or the current state, however long that takes."""
     cluster, by = session.cluster, "dfs diff"
-    info = await open_volume_by_name(cluster, volume)
+    info = VolumeInfo(volume, session.volume, EXISTS, session.params)
     async with reading(cluster, info, old, by=by):
         live = new is None
         if new is None:
@@ -76,6 +78,12 @@ async def pinned_changes(
             except FsError as e:
                 if e.errno != errno.ESTALE:
                     raise
+                if await granted_volumes(cluster) is not None:
+                    raise FsError(
+                        f"volume {volume} changed during the comparison, and only operators can"
+                        " pin its current state: compare with a restore point by using --to",
+                        errno.ESTALE,
+                    ) from e
                 try:
                     async with open_registry(cluster, deadline=session.deadline) as volumes:
                         new = (await pin(volumes, info, None, by=by, use=READING)).state

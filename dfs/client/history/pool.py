@@ -9,6 +9,7 @@ Each restore point is read through its own `FileSystem`. Recently used ones stay
 """
 
 import contextlib
+import errno
 from collections.abc import AsyncIterator
 from math import inf
 
@@ -25,9 +26,9 @@ from dfs.client.session.fixed import FixedSession
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.session import Session, open_session
 from dfs.client.states import State, until
-from dfs.errors import DfsError
+from dfs.client.user_access import granted_history, granted_volumes
+from dfs.errors import DfsError, Forbidden, FsError
 from dfs.volume.nodecache import NodeCache
-from dfs.volume.view import Txn
 
 LIST_TTL = 5.0  # seconds for which the list is cached
 LIST_TIMEOUT = 3.0  # seconds after which the previous list is used
@@ -113,19 +114,17 @@ class RestorePointPool:
         known = self._listed_at > -inf and (wanted is None or wanted in self._states)
         with trio.CancelScope(deadline=request.until if known else inf):
             await request.done.wait()
-            if request.error is not None and not known:
+            if request.error is not None and (not known or self._listed_at == -inf):
                 raise request.error
         return self._states
 
     async def _ask(self, request: _ListRequest) -> None:
-        session = self._session
         try:
-            async with open_session(
-                session.cluster, SYSTEM_VOLUME, mode="ro", deadline=session.deadline
-            ) as system:
-                await system.refresh()
-                self._states = await system.read(self._list)
+            self._states = self._by_name(*await self._read_list())
             self._listed_at = self._clock.monotonic()
+        except Forbidden as e:  # The right may have been revoked, so the old list is discarded.
+            self._states, self._listed_at = {}, -inf
+            request.error = FsError(str(e), errno.EACCES)
         except DfsError as e:
             request.error = e
         self._request = None
@@ -137,11 +136,22 @@ class RestorePointPool:
             raise RuntimeError("Shelf.run is not running")
         return self._nursery
 
-    def _list(self, txn: Txn) -> dict[bytes, State]:
-        volume = self._session.volume
+    async def _read_list(self) -> tuple[list[State], list[State]]:
+        """Return the history and the snapshots."""
+        session = self._session
+        cluster, volume, deadline = session.cluster, session.volume, session.deadline
+        if await granted_volumes(cluster) is not None:
+            return await granted_history(cluster, volume, timeout=deadline)
+        async with open_session(cluster, SYSTEM_VOLUME, mode="ro", deadline=deadline) as system:
+            await system.refresh()
+            return await system.read(
+                lambda txn: (states.history(txn, volume), states.snapshots(txn, volume))
+            )
+
+    def _by_name(self, history: list[State], snapshots: list[State]) -> dict[bytes, State]:
         read = [state for state in self._opened if not state.name]  # open, but perhaps expired
-        found = {utc_name(s.time): s for s in (*read, *states.history(txn, volume))}
-        found |= {s.name: s for s in states.snapshots(txn, volume) if until(s.name) is None}
+        found = {utc_name(s.time): s for s in (*read, *history)}
+        found |= {s.name: s for s in snapshots if until(s.name) is None}
         # `made_by` changes when the preceding restore point expires, and must not affect identity.
         return {name.encode(): state._replace(made_by=()) for name, state in found.items()}
 

@@ -9,6 +9,7 @@ from tests.combined.peers import peers_of
 from tests.combined.rig import S3_USER
 
 NAMES = ("alice", "bob")
+WITH_HISTORY = "alice"
 
 
 def users(model, step=None):
@@ -27,6 +28,9 @@ def expect_access(rig, volume, user):
     """Nodes learn of a change within 10 seconds."""
     who, mode = {"key": volume.settings["key"], "user": user}, grants(volume).get(user)
     eventually(lambda: rig.dfs("ls", f"{volume.name}:/", status=0 if mode else 1, **who))
+    for snapshot in [*volume.snapshots][-1:] if mode else ():
+        at = "--at", f"snapshot:{rig.real_name(snapshot)}"
+        rig.dfs("ls", *at, f"{volume.name}:/", status=0 if user == WITH_HISTORY else 1, **who)
 
 
 class Grant(Action):
@@ -43,7 +47,7 @@ class Grant(Action):
         return not mounted and grants(volume).get(self.user) != self.mode
 
     def perform(self, rig, model):
-        grant = f"{self.volume}:{self.mode}"
+        grant = f"{self.volume}:{self.mode}{'+history' if self.user == WITH_HISTORY else ''}"
         if self.mode is None:
             rig.dfs("user", "revoke", self.user, self.volume)
         elif self.user in users(model):

@@ -166,6 +166,19 @@ def test_a_user_has_only_the_granted_rights_until_they_are_revoked(cluster, serv
 
 
 @full
+def test_users_with_the_history_right_read_and_restore_versions(cluster, server):
+    reader = add_user(server, "dora", "--grant", "photos:ro+history")
+    writer = add_user(server, "emil", "--grant", "photos:rw+history")
+    for user in (reader, writer):
+        assert user.get(volume_url("photos", "download", ODD, "first")).content == b"odd"
+        assert "first" in user.get(volume_url("photos", "snapshots")).text
+        assert user.get(volume_url("photos", "versions", ODD)).status_code == 200
+    restore = volume_url("photos", "restore", b"/empty", "first")
+    assert reader.post(restore, data={"mode": "replace"}).status_code == 403
+    assert writer.post(restore, data={"mode": "replace"}).status_code == 200
+
+
+@full
 def test_an_encrypted_volume_shows_names_but_no_content(cluster, server):
     cluster.dfs("volume", "create", "--encrypt", "vault")
     cluster.dfs("put", cluster.dir / "key", "vault:/note")
@@ -176,6 +189,30 @@ def test_an_encrypted_volume_shows_names_but_no_content(cluster, server):
         server.http.post(volume_url("vault", "restore", b"/note", "first"), data={"mode": "copy"}),
     ):
         assert (response.status_code, "vault is encrypted" in response.text) == (403, True)
+
+
+@full
+def test_a_user_restores_a_file_of_an_encrypted_volume_with_commands(cluster):
+    """It is here because it needs only this module's cluster."""
+    credential = cluster.dir / "fay.dfs"
+
+    def fay(*args):
+        return cluster.dfs("--cluster", credential, *args).stdout
+
+    cluster.dfs("volume", "create", "--encrypt", "diary")
+    cluster.dfs("user", "add", "fay", "--grant", "diary:rw+history", "-o", credential)
+    fay("put", cluster.dir / "key", "diary:/note")
+    cluster.dfs("snapshot", "create", "diary", "first")
+    fay("rm", "diary:/note")
+    assert "removed" in fay("log", "diary:/note")
+    assert fay("diff", "diary", "--from", "first").split() == ["removed", "/note"]
+    fay("restore", "diary:/note", "--at", "first")
+    assert fay("cat", "diary:/note") == TOKEN
+    granted = cluster.dfs("user", "grant", "fay", "photos:ro").stdout
+    assert granted == "fay  diary:rw+history photos:ro\n"
+    refusal = cluster.refused("--cluster", credential, "snapshot", "list", "photos")
+    assert "dfs user grant USER photos:ro+history" in refusal
+    assert "+history" not in cluster.dfs("user", "grant", "fay", "diary:rw").stdout
 
 
 @full

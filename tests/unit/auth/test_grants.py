@@ -1,5 +1,7 @@
 """The requests that grants allow."""
 
+from dataclasses import replace
+
 import pytest
 
 from dfs.auth.grants import Grants, merge_siblings, status_for
@@ -37,6 +39,19 @@ def test_grants_limit_volume_requests():
     assert "dfs mount" not in refusal  # the server does not know which command asks
     assert "no grant for this volume" in ALICE.refuses("vol.open", (OTHER, "ro", b"", ""))
     assert "operator access" in ALICE.refuses("vol.open", (SYSTEM_VOLUME, "ro", b"", ""))
+
+
+def test_history_is_a_separate_right_for_one_volume():
+    both = replace(ALICE, history=frozenset({"read"}))
+    for method, *args in (("vol.history",), ("vol.pin",), ("vol.wrote",), ("vol.mark", 0)):
+        assert may(both, method, READ, *args)
+        assert not any(may(both, method, v, *args) for v in (WRITE, OTHER, SYSTEM_VOLUME))
+        assert not may(ALICE, method, READ, *args)
+    assert not any(may(both, "vol.mark", READ, cycle) for cycle in (-2, -1, 7))
+    assert not may(both, "vol.rollback", READ, 1, b"", False)
+    assert Grants.decode(both.encode()) == both
+    assert merge_siblings((both.encode(), both.encode())) == both
+    assert merge_siblings((both.encode(), ALICE.encode())) == ALICE
 
 
 def test_writers_may_put_chunks_and_only_servers_may_copy_them():

@@ -66,6 +66,29 @@ async def test_states_are_found_by_name_and_by_time():
         assert (await fs.lookup(TOP, b"..")).ino == ROOT_INO
 
 
+async def test_a_subdirectory_mount_shows_the_past_of_its_own_directory():
+    async with past() as p, p.open(make=BrowsingFileSystem) as v:
+        await v.mkdir("team")  # another directory with the same path
+        await v.write_bytes("team/secret", b"1")
+        for n in range(3):
+            await p.keep(f"before{n}")
+        await v.rename("team", "other")
+        await v.mkdir("draft")
+        await v.write_bytes("draft/f", b"old")
+        await p.keep("s")
+        await v.rename("draft", "team")
+        await v.remove("team/f")
+        fs = v.fs
+        fs.mount_root = (await v.stat("team")).ino
+        assert [name for name, *_ in await fs.list(TOP, limit=1)] == [b"s"]
+        assert await v.list("team/.snapshots") == ["s"]
+        assert not await v.exists("team/.snapshots/before0")
+        assert await v.list("team/.snapshots/s") == ["f"]
+        assert await v.read_bytes("team/.snapshots/s/f") == b"old"
+        assert (await fs.lookup((await v.stat("team/.snapshots/s")).ino, b"..")).ino == TOP
+        assert (await fs.lookup(TOP, b"..")).ino == fs.mount_root
+
+
 async def test_the_snapshots_directory_is_read_only():
     async with past() as p, p.open(make=BrowsingFileSystem) as v:
         await v.write_bytes("f", b"1")

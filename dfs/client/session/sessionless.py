@@ -1,0 +1,39 @@
+"""Idempotent requests about a volume that need no session, repeated through failovers."""
+
+import logging
+from typing import Any
+
+import trio
+
+from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
+from dfs.errors import DfsError, Forbidden, InvalidArgument, NotFound, UnknownMethod
+
+log = logging.getLogger(__name__)
+
+
+async def ask_until_answered(
+    router: VolumeRouter, method: str, args: tuple[Any, ...], *, deadline: float, waits: float
+) -> Any:
+    """Return the reply, or raise a refusal. Raises `FsError` EIO after `deadline` seconds.
+
+    `waits` is the time that a healthy node may take before another one is asked too.
+    """
+    give_up, attempt, outdated = trio.current_time() + deadline, 0, 0
+    while True:
+        try:
+            return await router.ask_any(method, args, timeout=waits + ATTEMPT_TIMEOUT, waits=waits)
+        except (NotFound, InvalidArgument):
+            raise
+        except UnknownMethod as e:
+            if (outdated := outdated + 1) >= len(router.replicas()):
+                raise UnknownMethod(
+                    f"the metadata nodes run a release without {method}: upgrade all of them"
+                ) from e
+        except DfsError as e:
+            if isinstance(e, Forbidden) and router.access_denied:
+                raise
+            if trio.current_time() > give_up:
+                raise router.no_quorum(deadline, e) from e
+            log.info("%s will be sent again: %s", method, e)
+        attempt += 1
+        await router.back_off(attempt)

@@ -1,0 +1,150 @@
+"""Serves the restore points of a volume to users, who may not open the system volume.
+
+A replica of the system volume opens a session on it for one request, and reads or changes only the
+rows of the volume that the request names. `dfs.auth.grants` has checked the right to that volume.
+
+A user's pin has the form of `dfs.client.pins`, so the collector removes it when it has expired. It
+can be made or extended only while history or a snapshot retains its tree. A user can therefore keep
+deleted data for `PIN_LIFETIME` at most.
+"""
+
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeVar
+
+import trio
+
+from dfs.base.hashing import digest
+from dfs.base.ids import SYSTEM_VOLUME
+from dfs.client import states
+from dfs.env import Deferred, Env, Handler, Reply, RequestContext
+from dfs.errors import Busy, DfsError, InvalidArgument, NotFound
+from dfs.metadata.leader.routing import VolumeDispatcher
+from dfs.rpc.blobs import BlobClient
+from dfs.system.future import ResultWaiter
+from dfs.volume import entries
+from dfs.volume.view import Missing, NodeCache, Txn, View
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+MAX_PINS = 16  # of one user in one volume
+PIN_LIFETIME = 24 * 3600  # seconds
+MAX_RUNNING = 4  # requests at a time, each of which has a session and a cache
+TIMEOUT = 10.0  # seconds to fetch tree nodes, and to close a session
+
+
+class UserHistoryService:
+    """The handlers of `vol.history` and `vol.pin`."""
+
+    def __init__(self, env: Env, volumes: VolumeDispatcher, blobs: BlobClient) -> None:
+        self._env = env
+        self._volumes = volumes.handlers()
+        self._blobs = blobs
+        self._running = trio.Semaphore(MAX_RUNNING)
+
+    def handlers(self) -> dict[str, Handler]:
+        """The handlers by RPC name."""
+        return {"vol.history": self._history, "vol.pin": self._pin}
+
+    async def _history(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        found = await self._transact(ctx, "ro", partial(_lasting, volume=args[0]))
+        return (tuple(map(tuple, found)),), b""
+
+    async def _pin(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, token, root, by = args
+        user = "" if ctx.grants is None else ctx.grants.user
+        owner, now = digest(user.encode())[:8].hex(), self._env.clock.time_ns()
+
+        def op(txn: Txn) -> None:
+            others = 0
+            for state in states.snapshots(txn, volume):
+                suffix = state.name.rpartition("-")[2] if states.is_readers(state.name) else ""
+                if suffix == owner + token.hex():
+                    states.drop_snapshot(txn, volume, state.name)
+                elif suffix.startswith(owner):
+                    others += 1
+            if root is None:
+                return
+            kept = next((state for state in _lasting(txn, volume) if state.root == root), None)
+            if kept is None:
+                raise NotFound("the restore point has expired, so it cannot be pinned any longer")
+            if others >= MAX_PINS:
+                raise InvalidArgument(
+                    f"user {user} has {MAX_PINS} pins in this volume, which is the limit: stop"
+                    " other readers of its history"
+                )
+            name = states.pin_name(states.READING, now + PIN_LIFETIME * 10**9, owner + token.hex())
+            pinned = kept._replace(name=name, made_by=(f"user {user}: {by}",))
+            states.put_snapshot(txn, volume, pinned)
+
+        await self._transact(ctx, "rw", op)
+        return (), b""
+
+    async def _transact(self, ctx: RequestContext, mode: str, op: Callable[[Txn], T]) -> T:
+        """Run one transaction on the system volume, with the rights of this node."""
+        ctx = replace(ctx, grants=None, identity="")
+        nonce = entries.REPORTS_GC_CYCLE
+        nonce += self._env.random.randbytes(16 - len(nonce))
+        async with self._running:
+            try:
+                return await self._run_in_session(ctx, mode, nonce, op)
+            finally:
+                closing = replace(ctx, deadline=self._env.clock.monotonic() + TIMEOUT)
+                with trio.move_on_after(TIMEOUT, shield=True):
+                    try:
+                        await self._ask(closing, "vol.withdraw", nonce)
+                    except DfsError as e:
+                        log.debug("a session on the system volume may stay open: %s", e)
+
+    async def _run_in_session(
+        self, ctx: RequestContext, mode: str, nonce: bytes, op: Callable[[Txn], T]
+    ) -> T:
+        opened = await self._ask(ctx, "vol.open", mode, nonce, "history for a user")
+        sid, seq, base, root, received, _, params = opened
+        view = View(NodeCache(), root, base, params["salt"])
+        while True:
+            for number, entry in received:
+                await self._fetching(view, partial(view.apply_entry, number, entry))
+            if view.seq >= seq:
+                break
+            _, received, reset, *_ = await self._ask(ctx, "vol.watch", sid, view.seq, 0.0)
+            if reset is not None:
+                view.reset(reset[1], reset[0])
+
+        def attempt() -> tuple[T, Txn]:
+            txn = view.begin()
+            return op(txn), txn
+
+        result, txn = await self._fetching(view, attempt)
+        if txn.effects:
+            sent = ((tuple(txn.keys), tuple(txn.groups), tuple(txn.effects)),)
+            reply = await self._ask(ctx, "vol.commit", sid, 1, txn.base, view.seq, sent, 0, 0)
+            if reply[2] != (True,):
+                raise Busy("the list of restore points has just changed: try again")
+        return result
+
+    async def _fetching(self, view: View, step: Callable[[], T]) -> T:
+        while True:
+            try:
+                return step()
+            except Missing as e:
+                view.nodes.add(await self._blobs.get_many(e.hashes, timeout=TIMEOUT))
+
+    async def _ask(self, ctx: RequestContext, method: str, *args: Any) -> Any:
+        reply = self._volumes[method](ctx, (SYSTEM_VOLUME, *args), memoryview(b""))
+        if isinstance(reply, Deferred):
+            waiter = ResultWaiter()
+            reply.bind(waiter.set)
+            return (await waiter.wait())[0]
+        return (reply if isinstance(reply, tuple) else await reply)[0]
+
+
+def _lasting(txn: Txn, volume: bytes) -> list[states.State]:
+    """The history and the snapshots of a volume, without pins."""
+    named = (state for state in states.snapshots(txn, volume) if states.until(state.name) is None)
+    return [*states.history(txn, volume), *named]
