@@ -213,9 +213,22 @@ class KvReplica:
 
         Raises `StaleEpoch`, `Corrupt`.  Ask `unstored` first.
         """
+        self.check_readable(epoch, partition)
+        return self._table.scan(prefix, after, limit, max_bytes=max_bytes)
+
+    def check_readable(self, epoch: int, partition: int) -> None:
+        """Raise `StaleEpoch` or `Busy` unless this replica may answer for the partition."""
         self._fence(epoch, partition)
         self._check_shown(partition)
-        return self._table.scan(prefix, after, limit, max_bytes=max_bytes)
+
+    def first_occupied(self, first: int, last: int) -> int:
+        """The lowest partition of `first` to `last` that may have rows, or else `last` + 1."""
+        start, end = PREFIX + pack(">H", first), PREFIX + pack(">H", last + 1)
+        try:
+            found = self._table.scan(PREFIX, start, 1, end=end)
+        except Corrupt:
+            return first  # The scan of each partition finds out whether the damage concerns it.
+        return int(unpack_from(">H", found[0][0], 1)[0]) if found else last + 1
 
     def _check_shown(self, partition: int) -> None:
         """Raise `Busy` until the partition has been compared with its other replicas."""

@@ -25,7 +25,7 @@ from dfs.env import Rpc
 from dfs.errors import DfsError, InvalidArgument, NoQuorum, StaleEpoch
 from dfs.metadata.kv import datatypes, ledger, versions
 from dfs.metadata.kv.coordinator import KvCoordinator
-from dfs.metadata.kv.quorum import QuorumOptions
+from dfs.metadata.kv.quorum import QuorumOptions, Requirement
 from dfs.metadata.kv.replica import HEAD, MAX_KEY, PREFIX, KvReplica
 
 WINDOW = 256  # partitions asked for at first
@@ -232,21 +232,31 @@ class Scanner:
     ) -> dict[int, list[int]]:
         core = self._core
         wanted: dict[int, list[int]] = {}
+        chosen: dict[tuple[Requirement, ...], list[int]] = {}  # many partitions share replicas
         for partition in range(first, last):
-            asked: dict[int, None] = {}
-            for members, total, _ in core.plan(partition, options).reads:
-                able = [node for node in core.order(members) if node not in failed]
-                if len(able) < total:
-                    raise NoQuorum(
-                        f"{total} of {len(members)} needed to scan partition {partition}: "
-                        f"{self._reasons(failed)}",
-                        f"{total} of {len(members)}",
-                        {node: str(error) for node, error in failed.items()},
-                    )
-                asked.update(dict.fromkeys(able[:total]))
+            reads = core.plan(partition, options).reads
+            if (asked := chosen.get(reads)) is None:
+                asked = chosen[reads] = self._readers(partition, reads, failed)
             for node in asked:
                 wanted.setdefault(node, []).append(partition)
         return wanted
+
+    def _readers(
+        self, partition: int, reads: tuple[Requirement, ...], failed: dict[int, DfsError]
+    ) -> list[int]:
+        """The preferred nodes that together meet the requirements; raises `NoQuorum`."""
+        asked: dict[int, None] = {}
+        for members, total, _ in reads:
+            able = [node for node in self._core.order(members) if node not in failed]
+            if len(able) < total:
+                raise NoQuorum(
+                    f"{total} of {len(members)} needed to scan partition {partition}: "
+                    f"{self._reasons(failed)}",
+                    f"{total} of {len(members)}",
+                    {node: str(error) for node, error in failed.items()},
+                )
+            asked.update(dict.fromkeys(able[:total]))
+        return list(asked)
 
     async def _ask(
         self,
@@ -306,9 +316,16 @@ async def scan_rows(
     rows: list[tuple[bytes, bytes]] = []
     size = 0
     partitions = sorted(unpack(f">{len(packed) // 2}H", packed))
+    occupied = 0
     for i, partition in enumerate(partitions):
         if i % _YIELD == _YIELD - 1:
             await trio.lowlevel.checkpoint()
+        if i % _YIELD == _YIELD - 1 or (i == 0 and len(partitions) > 1):
+            # Most stores have few keys. One look then saves a scan of each empty partition.
+            occupied = registers.first_occupied(partition, partitions[i : i + _YIELD][-1])
+        if partition < occupied:
+            registers.check_readable(epoch, partition)
+            continue
         head = PREFIX + pack(">H", partition) + bytes((space,)) + prefix
         found = registers.scan(epoch, partition, head, after, limit - len(rows), PAGE_BYTES)
         for row, register in found:

@@ -74,6 +74,18 @@ async def test_scan_reads_no_more_values_than_its_reply_holds(pages, monkeypatch
     assert (len(rows), cursor, pages) == (3, b"r\0\0\0" + b"2", [(b"", 3)])
 
 
+@pytest.mark.parametrize("occupied", [(), (0, 62, 63, 64, 127, 2000, 4095), range(0, 4096, 3)])
+async def test_scan_skips_empty_partitions_and_misses_no_row(occupied, monkeypatch):
+    stored = {b"r" + partition.to_bytes(2) + b"\0key": b"value" for partition in occupied}
+    node, scans, real = started(Rows(stored)), [], Rows.scan
+    monkeypatch.setattr(Rows, "scan", lambda *a, **k: scans.append(a) or real(*a, **k))
+    wanted = b"".join(partition.to_bytes(2) for partition in range(4096))
+    rows, cursor = await scan.scan_rows(node, node.map.epoch, 0, b"", (wanted, b""), 1000)
+    assert list(rows) == sorted(stored.items())[:1000]
+    assert bool(cursor) == (len(stored) > 1000)
+    assert len(scans) <= 65 + 64 * len(occupied)
+
+
 @pytest.mark.parametrize("limit", [("CLEARED_AT_ONCE", 3), ("CLEARED_BYTES", 300)])
 def test_regained_partition_is_cleared_in_batches_and_closed_until_the_last(limit, monkeypatch):
     monkeypatch.setattr(replica, *limit)
