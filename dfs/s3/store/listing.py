@@ -9,9 +9,10 @@ from typing import NamedTuple, TypeVar
 import trio
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.posix.attributes import Attr
 from dfs.s3.store.keys import BEYOND, MAX_KEY, STAGING, common_prefix, is_utf8, possible_path
 from dfs.s3.store.name_index import NameIndex, NameIndexes
-from dfs.s3.store.objects import ObjectInfo
+from dfs.s3.store.records import etag_of
 from dfs.s3.store.tree import ObjectTree
 from dfs.volume.node import Missing
 from dfs.volume.view import Txn
@@ -22,20 +23,32 @@ T = TypeVar("T")
 BATCH = 256  # names that are looked up together
 
 
+class ListedObject(NamedTuple):
+    """The fields of an `ObjectInfo` that a listing shows."""
+
+    key: bytes
+    size: int
+    mtime: int
+    etag: str
+
+
 class ObjectPage(NamedTuple):
     """A page of a listing. `next_after` continues the listing, and is None on its last page."""
 
-    objects: list[ObjectInfo]
+    objects: list[ListedObject]
     prefixes: list[bytes]
     next_after: bytes | None
 
 
-class _Listed(NamedTuple):
-    """A file or directory. A directory that is not an object has no `info`."""
+class _ListedDirectory(NamedTuple):
+    """A directory, which has an `info` only if it is an object."""
 
     key: bytes
     ino: int
-    info: ObjectInfo | None
+    info: ListedObject | None
+
+
+_Listed = ListedObject | _ListedDirectory
 
 
 @dataclass(slots=True)
@@ -62,7 +75,7 @@ class PageWalk:
         self._after = after
         self._lowest = max(prefix, after + b"\0")  # smaller keys are not wanted
         self._stack: list[_OpenDirectory] = []
-        self._found: list[tuple[bytes, ObjectInfo | None]] = []  # None marks a common prefix
+        self._found: list[tuple[bytes, ListedObject | None]] = []  # None marks a common prefix
 
     async def run(self, limit: int) -> ObjectPage:
         """Return up to `limit` objects and common prefixes."""
@@ -76,7 +89,8 @@ class PageWalk:
             ):
                 stack.pop()
             elif directory.pending:
-                await self._visit(directory.pending.popleft())
+                if subdirectory := self._take_files(directory.pending, limit):
+                    await self._visit(subdirectory)
             else:
                 look_up = partial(self._look_up, directory, min(BATCH, limit + 1 - len(found)))
                 directory.pending, directory.next_name = await self._tree.fs.session.read(look_up)
@@ -87,30 +101,52 @@ class PageWalk:
             found[limit - 1][0] if len(found) > limit else None,
         )
 
-    def _find_top(self, txn: Txn) -> _Listed | None:
+    def _find_top(self, txn: Txn) -> _ListedDirectory | None:
         """Find the deepest directory that contains all keys with the prefix."""
         key = self._prefix[: self._prefix.rfind(b"/") + 1]
         if not key:
-            return _Listed(key, ROOT_INO, None)
+            return _ListedDirectory(key, ROOT_INO, None)
         path = possible_path(key)
         attr = self._tree.find(txn, path) if path else None
-        return _Listed(key, attr.ino, self._tree.info(txn, key, attr)) if attr else None
+        return self._directory(txn, key, attr) if attr else None
+
+    def _directory(self, txn: Txn, key: bytes, attr: Attr) -> _ListedDirectory:
+        info = self._tree.info(txn, key, attr)
+        return _ListedDirectory(
+            key, attr.ino, ListedObject(key, info.size, info.mtime, info.etag) if info else None
+        )
 
     def _is_wanted(self, key: bytes) -> bool:
-        return key >= self._lowest or (_is_directory(key) and self._lowest.startswith(key))
+        """Whether a directory can contain keys of the page."""
+        return key >= self._lowest or self._lowest.startswith(key)
 
-    async def _visit(self, entry: _Listed) -> None:
-        key = entry.key
-        if not self._is_wanted(key) or len(key) > MAX_KEY or not is_utf8(key):
-            return
-        if group := common_prefix(key, self._prefix, self._delimiter):
+    def _take_files(self, pending: deque[_Listed], limit: int) -> _ListedDirectory | None:
+        """Add files until the page is full or a directory comes, and return that directory."""
+        found = self._found
+        while pending and len(found) <= limit:
+            entry = pending.popleft()
+            if isinstance(entry, _ListedDirectory):
+                return entry
+            if entry.key >= self._lowest:
+                self._add(entry.key, entry)
+        return None
+
+    def _add(self, key: bytes, info: ListedObject | None) -> bool:
+        """Add an object or its common prefix, and return whether keys below it may be listed."""
+        if len(key) > MAX_KEY or not is_utf8(key):
+            return False
+        if self._delimiter and (group := common_prefix(key, self._prefix, self._delimiter)):
             if group > self._after:
                 self._found.append((group, None))
             self._lowest = max(self._lowest, group + BEYOND)
-            return
-        if entry.info is not None and key >= self._lowest:
-            self._found.append((key, entry.info))
-        if _is_directory(key):
+            return False
+        if info is not None and key >= self._lowest:
+            self._found.append((key, info))
+        return True
+
+    async def _visit(self, entry: _ListedDirectory) -> None:
+        key = entry.key
+        if self._is_wanted(key) and self._add(key, entry.info):
             self._stack.append(_OpenDirectory(key, entry.ino, await self._indexes.get(entry.ino)))
 
     def _look_up(
@@ -126,18 +162,17 @@ class PageWalk:
 
         def look_up(name: bytes) -> _Listed | None:
             key = directory.key + name
-            attr = tree.child(txn, directory.ino, name.rstrip(b"/"), is_dir=_is_directory(name))
-            if attr is None or key.rstrip(b"/") == STAGING:
+            if name[-1:] == b"/":
+                attr = tree.child(txn, directory.ino, name[:-1], is_dir=True)
+                return self._directory(txn, key, attr) if attr and key[:-1] != STAGING else None
+            attr = tree.child(txn, directory.ino, name)
+            if attr is None or key == STAGING:
                 return None
-            return _Listed(key, attr.ino, tree.info(txn, key, attr))
+            return ListedObject(key, attr.size, attr.mtime, etag_of(txn, attr))
 
         found = read_each(look_up, names)
         directory.index.discard([n for n, entry in zip(names, found, strict=True) if not entry])
         return deque(filter(None, found)), names[-1] + b"\0" if len(names) == count else BEYOND
-
-
-def _is_directory(key: bytes) -> bool:
-    return key[-1:] in (b"/", b"")
 
 
 def read_each(read: Callable[[A], T], arguments: Iterable[A]) -> list[T]:

@@ -35,6 +35,7 @@ MAX_HEADERS = 16 << 10  # encoded bytes
 MAX_PARTS = 10_000
 MAX_RUNS = 4000  # more sizes of parts do not fit into an extended attribute
 EMPTY_MD5 = "d41d8cd98f00b204e9800998ecf8427e"
+_OBJECT_FIELDS = 6
 _ETAG = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
 _CONTROL = re.compile(r"[\0\r\n]")
 
@@ -120,6 +121,18 @@ def describe(txn: Txn, key: bytes, attr: Attr) -> ObjectInfo:
     if stored != version and not (copied and is_marked(txn, attr.ino)):
         record = ObjectRecord(opaque_etag(attr), record.headers if touched or copied else {}, {})
     return ObjectInfo(key, attr.size, attr.mtime, *record)
+
+
+def etag_of(txn: Txn, attr: Attr) -> str:
+    """Return a file's ETag. Unlike `describe`, this skips the rest of a record that is current."""
+    record = _read(txn, attr.ino, OBJECT_XATTR, OBJECT_MAGIC)
+    if record is None:
+        return opaque_etag(attr)
+    if type(record) is tuple and len(record) == _OBJECT_FIELDS and record[0] == version_of(attr):
+        etag = record[1]
+        if type(etag) is str and _ETAG.fullmatch(etag):
+            return etag
+    return describe(txn, b"", attr).etag
 
 
 def _read_object(txn: Txn, ino: int) -> tuple[tuple[int, ...], ObjectRecord]:
