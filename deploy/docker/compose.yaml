@@ -143,7 +143,11 @@ services:
     networks: [storage, s3]
     ports: ["127.0.0.1:9000:9000"]
     volumes: ["cluster:/cluster:ro", "scratch:/var/tmp"]
-    command: [dfs, s3, serve, --listen, "0.0.0.0:9000", --behind-proxy, --metrics, "0.0.0.0:9100"]
+    environment: {DFS_CLUSTER: /cluster/cluster.json, DFS_S3_OPTIONS: "${DFS_S3_OPTIONS:-}"}  # further flags
+    command:
+      - sh
+      - -fc
+      - exec dfs s3 serve --listen 0.0.0.0:9000 --behind-proxy --domain localhost --metrics 0.0.0.0:9100 $$DFS_S3_OPTIONS
 
   # Serves the key-value store at http://127.0.0.1:9010 of the host, also without TLS.
   #   docker compose -f deploy/docker/compose.yaml --profile kv up -d kv

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 
 import trio
 
+from dfs.base.allowance import UNLIMITED
 from dfs.client.filesystem import FileSystem
 from dfs.system.cgroup import MemoryCgroup, machine_memory
 
@@ -18,8 +19,18 @@ WEIGHT = 6
 class OpenVolumeBudget:
     """Divides half of the limit equally.  The other half is for the program and its requests."""
 
-    def __init__(self, limit: Callable[[], int | None] | None = None) -> None:
-        """`limit` returns the current limit in bytes, by default that of the cgroup."""
+    def __init__(
+        self,
+        limit: Callable[[], int | None] | None = None,
+        most: int = UNLIMITED,
+        processes: int = 1,
+    ) -> None:
+        """`limit` returns the current limit in bytes, by default that of the cgroup.
+
+        The caches get no more than `most` bytes, which a number of `processes` share equally.
+        """
+        self._most = most
+        self._processes = processes
         self._limit = limit or MemoryCgroup().limit
         self._open: list[FileSystem] = []
 
@@ -42,7 +53,7 @@ class OpenVolumeBudget:
                 self._divide()
 
     def _divide(self) -> None:
-        budget = (self._limit() or machine_memory()) // 2
+        budget = min(self._most, (self._limit() or machine_memory()) // 2) // self._processes
         size = max(FLOOR, budget // len(self._open) // WEIGHT)
         for fs in self._open:
             for pool in (fs.files.dirty, fs.files.cache, fs.session.nodes):

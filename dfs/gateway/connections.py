@@ -13,6 +13,7 @@ from typing import Generic, TypeVar
 import h11
 import trio
 
+from dfs.gateway.workers import WorkerGroup
 from dfs.system.http_connection import ClientGone, HttpConnection
 
 log = logging.getLogger(__name__)
@@ -27,7 +28,11 @@ RequestHandler = Callable[[C, h11.Request], Awaitable[None]]
 class GatewayConnections(abc.ABC, Generic[C]):
     """Serves connections within the limits. A subclass gives refusals its protocol's form."""
 
-    def __init__(self, tls: ssl.SSLContext | None, max_requests: int) -> None:
+    def __init__(
+        self, tls: ssl.SSLContext | None, max_requests: int, workers: WorkerGroup | None = None
+    ) -> None:
+        """`max_requests` applies to all `workers` together."""
+        self._workers = workers or WorkerGroup()
         self._tls = tls
         self._max_requests = max_requests
         self.waiting: dict[C, None] = {}  # the oldest first
@@ -35,12 +40,13 @@ class GatewayConnections(abc.ABC, Generic[C]):
 
     def admit(self, connection: C) -> None:
         """Protect a connection until its request ends. Raises `_overloaded` at the limit."""
-        if len(self.admitted) >= self._max_requests:
+        if self._workers.total_requests() >= self._max_requests:
             raise self._overloaded(
                 f"The gateway is at its limit of {self._max_requests} concurrent requests: retry."
             )
         self.waiting.pop(connection, None)
         self.admitted.add(connection)
+        self._workers.report_requests(len(self.admitted))
 
     def drain(self) -> None:
         """Close the waiting connections now, and the others after their current request."""
@@ -84,7 +90,7 @@ class GatewayConnections(abc.ABC, Generic[C]):
             request = await self._next_request(connection)
             if request is None:
                 return
-            if request.target == HEALTH_PATH and request.method in (b"GET", b"HEAD"):
+            if self._is_probe(request):
                 await connection.respond(200, {"Content-Type": "text/plain"}, b"ok\n")
             else:
                 await handler(connection, request)
@@ -92,6 +98,10 @@ class GatewayConnections(abc.ABC, Generic[C]):
     def _forget(self, connection: C) -> None:
         self.waiting.pop(connection, None)
         self.admitted.discard(connection)
+        self._workers.report_requests(len(self.admitted))
+
+    def _is_probe(self, request: h11.Request) -> bool:
+        return request.target == HEALTH_PATH and request.method in (b"GET", b"HEAD")
 
     @abc.abstractmethod
     def _connection(self, stream: trio.abc.Stream, peer: str) -> C:

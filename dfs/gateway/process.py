@@ -16,7 +16,9 @@ from dfs.daemon.listening import listen
 from dfs.daemon.metrics import MetricsPage, MetricsServer
 from dfs.errors import Forbidden
 from dfs.gateway.connections import C, GatewayConnections, RequestHandler
+from dfs.gateway.metrics import SummedMetrics
 from dfs.gateway.settings import ListenSettings
+from dfs.gateway.workers import WorkerGroup
 from dfs.system import allocator, python_gc, systemd
 from dfs.system.shutdown_phase import ShutdownPhase, current_phase
 
@@ -50,24 +52,32 @@ async def accepting_requests(
     handler: RequestHandler[C],
     fill_metrics: Callable[[MetricsPage], None],
     *background: Callable[[], Awaitable[object]],
+    workers: WorkerGroup | None = None,
 ) -> AsyncIterator[str]:
-    """Serve during the block, which gets the URL. Leaving it lets running requests finish."""
-    listeners = await listen(title, settings.host, settings.port)
+    """Serve during the block, which gets the URL. Leaving it lets running requests finish.
+
+    The block is cancelled if another of the `workers` ends.
+    """
+    workers = workers or WorkerGroup()
+    metrics = SummedMetrics(fill_metrics, workers)
+    listeners = await workers.share_listeners(partial(listen, title, settings.host, settings.port))
     port = listeners[0].socket.getsockname()[1]
-    async with trio.open_nursery() as requests:
+    async with workers.cooperating(), trio.open_nursery() as requests:
         async with trio.open_nursery() as accepting:
-            if settings.metrics:
-                exporter = MetricsServer(fill_metrics, health=lambda: "")
+            if settings.metrics and workers.is_main:
+                exporter = MetricsServer(metrics.fill, health=lambda: "")
                 address = await accepting.start(exporter.run, *settings.metrics)
                 log.info("metrics are at http://%s/metrics", address)
             accept = partial(trio.serve_listeners, handler_nursery=requests)
             accepting.start_soon(accept, partial(connections.serve, handler), listeners)
             for task in background:
                 accepting.start_soon(task)
+            workers.watch(accepting)
             systemd.notify(systemd.READY)
             yield f"{'https' if settings.tls else 'http'}://{settings.host}:{port}"
             accepting.cancel_scope.cancel()
         systemd.notify(systemd.STOPPING)
+        workers.stop_others()
         log.info("stopping; requests in progress: %d", len(connections.admitted))
         connections.drain()
         at_shutdown = current_phase() == ShutdownPhase.DONE

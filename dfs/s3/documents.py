@@ -20,6 +20,12 @@ _SPECIAL = re.compile(r'[&<>"\x00-\x1f\ufffe\uffff]')
 _ENTITIES = {"&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;"}
 
 
+class XmlText(str):
+    """Finished XML, which a document includes without escaping it."""
+
+    __slots__ = ()
+
+
 def document(root: str, content: Mapping[str, Any] | str) -> bytes:
     """A response. A mapping gives child elements, a list repeats one, and None omits it."""
     return f'{_DECLARATION}<{root} xmlns="{_NAMESPACE}">{_render(content)}</{root}>'.encode()
@@ -36,11 +42,27 @@ def moment(ns: int) -> dt.datetime:
     return dt.datetime.fromtimestamp(ns // 10**9, dt.UTC)
 
 
+def escape(text: str) -> str:
+    """Text as the content of an element.
+
+    Like Amazon S3, this writes references to control characters, which only XML 1.1 allows.
+    Clients avoid them with `encoding-type=url`.
+    """
+    return _SPECIAL.sub(_reference, text)
+
+
+def elements(content: Mapping[str, Any]) -> XmlText:
+    """The child elements that `document` would make of a mapping."""
+    return XmlText(_render(content))
+
+
+def _reference(found: re.Match[str]) -> str:
+    return _ENTITIES.get(found[0]) or f"&#{ord(found[0])};"
+
+
 def _render(value: Any) -> str:
     if isinstance(value, str):
-        # Like Amazon S3, this writes references to control characters, which only XML 1.1 allows.
-        # Clients avoid them with `encoding-type=url`.
-        return _SPECIAL.sub(lambda c: _ENTITIES.get(c[0]) or f"&#{ord(c[0])};", value)
+        return value if isinstance(value, XmlText) else escape(value)
     if isinstance(value, bytes):
         return _render(value.decode(errors="replace"))
     if isinstance(value, int):
@@ -58,12 +80,12 @@ def _render(value: Any) -> str:
 def parse(data: bytes, root: str, *children: str) -> Element:
     """Parse a request with this root and these possible children, and drop the namespaces."""
     builder, parser = TreeBuilder(), expat.ParserCreate(namespace_separator=" ")
-    elements = 0
+    count = 0
 
     def start(name: str, _attributes: object) -> None:
-        nonlocal elements
-        elements += 1
-        if elements > MAX_ELEMENTS:
+        nonlocal count
+        count += 1
+        if count > MAX_ELEMENTS:
             raise S3Error("MalformedXML", f"The document has more than {MAX_ELEMENTS} elements.")
         builder.start(name.rpartition(" ")[2], {})
 

@@ -10,15 +10,19 @@ import trio
 
 from dfs.base.formatting import printable
 from dfs.errors import leaves
+from dfs.s3 import cors
+from dfs.s3.access_log import AccessLog, RequestRecord
 from dfs.s3.auth.gate import Gatekeeper
 from dfs.s3.auth.request import RequestHead
 from dfs.s3.documents import XML_TYPE, error_document
 from dfs.s3.failures import as_s3_error
+from dfs.s3.form import is_form, read_form
 from dfs.s3.http import ConnectionTable, S3Connection
 from dfs.s3.metrics import GatewayMetrics
-from dfs.s3.operations.call import S3Call
+from dfs.s3.operations.call import S3Call, S3Response
 from dfs.s3.operations.table import route
 from dfs.s3.request import S3Request
+from dfs.s3.settings import GatewaySettings
 from dfs.s3.volumes import GatewayVolumes
 from dfs.system.http_connection import ClientGone
 
@@ -33,40 +37,72 @@ class S3Gateway:
     volumes: GatewayVolumes
     connections: ConnectionTable
     metrics: GatewayMetrics
-    region: str
+    settings: GatewaySettings
+    access_log: AccessLog | None = None
 
     async def handle(self, connection: S3Connection, http: h11.Request) -> None:
         """Answer one request. A failure after the status was sent truncates the response."""
         method, fields = http.method.decode(), list(http.headers)
-        began, request_id = trio.current_time(), secrets.token_hex(8)
-        headers = {"x-amz-request-id": request_id, "X-Content-Type-Options": "nosniff"}
-        name, user, problem, level = "Unknown", "-", "", logging.DEBUG
+        began, record = trio.current_time(), RequestRecord(secrets.token_hex(8), method)
+        headers = {"x-amz-request-id": record.id, "X-Content-Type-Options": "nosniff"}
+        problem, level = "", logging.DEBUG
         try:
-            request = S3Request.parse(method, http.target, fields)
+            request = S3Request.parse(method, http.target, fields, self.settings)
+            record.bucket, record.key = request.bucket, request.key
+            headers |= cors.response_headers(self.settings.cors_origins, request.headers)
             head = RequestHead(method, http.target, fields, connection.peer)
-            caller = await self.gate.authenticate(head)
-            user = caller.user
-            operation = route(request)
-            name = operation.name
-            self.connections.admit(connection)
             async with contextlib.AsyncExitStack() as stack:
-                body = await stack.enter_async_context(contextlib.aclosing(connection.body()))
-                call = S3Call(name, request, caller, body, self.volumes, self.region, stack)
-                await call.authorize(operation.grant)
-                response = await operation.run(call)
+                response = await self._run(connection, head, request, record, stack)
                 await connection.respond(response.status, headers | response.headers, response.body)
         except Exception as e:
             if any(isinstance(cause, ClientGone) for cause in leaves(e)):
+                record.error = "ClientGone"
                 raise
             error = as_s3_error(e)
-            problem = printable(str(error))
+            problem, record.error = printable(str(error)), error.code
             if connection.status or error.status in (500, 503, 507):
                 level = logging.WARNING
             if not connection.status:
                 headers |= XML_TYPE | error.headers
-                await connection.respond(error.status, headers, error_document(error, request_id))
+                await connection.respond(error.status, headers, error_document(error, record.id))
         finally:
-            self.metrics.observe(name, connection, trio.current_time() - began)
+            seconds = trio.current_time() - began
+            self.metrics.observe(record.operation, connection, seconds)
+            if self.access_log is not None:
+                self.access_log.write(record, connection, seconds)
             path = http.target.partition(b"?")[0].decode()  # the query may contain a signature
-            line = request_id, connection.peer, user, name, path, connection.status, problem
+            who = record.id, connection.peer, record.user or "-"
+            line = *who, record.operation, path, connection.status, problem
             log.log(level, "%s %s %s %s %s %d %s", *line)
+
+    async def _run(
+        self,
+        connection: S3Connection,
+        head: RequestHead,
+        request: S3Request,
+        record: RequestRecord,
+        stack: contextlib.AsyncExitStack,
+    ) -> S3Response:
+        """Compute the response, which may read from resources on `stack`."""
+        if request.method == "OPTIONS":  # browsers never sign it
+            record.operation = "Preflight"
+            return S3Response(
+                200, cors.preflight_headers(self.settings.cors_origins, request.headers)
+            )
+        received = await stack.enter_async_context(contextlib.aclosing(connection.body()))
+        if is_form(request):
+            form = await read_form(request, received)
+            caller = await self.gate.authenticate_form(form.fields, connection.peer)
+            request, body = form.as_request(request), form.file
+        else:
+            caller, body = await self.gate.authenticate(head), received
+        record.user, record.key = caller.user, request.key
+        operation = route(request)
+        record.operation = operation.name
+        self.connections.admit(connection)
+        call = S3Call(operation.name, request, caller, body, self.volumes, self.settings, stack)
+        await call.authorize(operation.grant)
+        encryption = call.encryption_headers()
+        response = await operation.run(call)
+        response.headers.update(encryption)
+        return response

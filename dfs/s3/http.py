@@ -33,5 +33,9 @@ class ConnectionTable(GatewayConnections[S3Connection]):
             await connection.respond(e.status, XML_TYPE, error_document(e))
             return None
 
+    def _is_probe(self, request: h11.Request) -> bool:
+        # With the bucket in the host name, the path of the health check is a possible key.
+        return super()._is_probe(request) and b"x-amz-content-sha256" not in dict(request.headers)
+
     def _overloaded(self, message: str) -> Exception:
         return S3Error("SlowDown", message, {"Retry-After": "1"})

@@ -1,33 +1,40 @@
-"""A path-style S3 request, decoded from HTTP."""
+"""An S3 request, decoded from HTTP."""
 
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
-from urllib.parse import parse_qsl, unquote_to_bytes
+from urllib.parse import parse_qsl, quote_from_bytes, unquote_to_bytes
 
 from dfs.s3.errors import S3Error
+from dfs.s3.settings import GatewaySettings
 
 MAX_PARAMETERS = 100
 HEADER_NAME = re.compile(r"[-!#$%&'*+.^_`|~0-9a-z]+")
 HEADER_VALUE = re.compile(r"[\t\x20-\x7e\x80-\xff]*")
 _SIGNATURE = re.compile("x-amz-(algorithm|credential|date|expires|signature|signedheaders)")
-# A presigned URL may carry headers as parameters. Checksums are verified only as real headers.
-_HEADER_IN_QUERY = re.compile("x-amz-(?!checksum-(?!mode)|trailer).+")
+# A presigned URL may carry headers as parameters. The body's framing must be in real headers.
+_HEADER_IN_QUERY = re.compile("x-amz-(?!trailer).+")
 
 
 @dataclass(frozen=True, slots=True)
 class S3Request:
-    """The head of a request. `bucket` and `key` are empty if the path lacks them."""
+    """The head of a request. `bucket` and `key` are empty if the URL lacks them."""
 
     method: str
     bucket: str
     key: bytes
     query: dict[str, str]
     headers: dict[str, str]  # lower-case names, Latin-1 values
+    bucket_url: str = ""  # as the client addresses the bucket
+    form: bool = False  # whether the key, the query and the headers are the fields of a form
 
     @classmethod
     def parse(
-        cls, method: str, target: bytes, fields: Iterable[tuple[bytes, bytes]]
+        cls,
+        method: str,
+        target: bytes,
+        fields: Iterable[tuple[bytes, bytes]],
+        settings: GatewaySettings | None = None,
     ) -> "S3Request":
         """Decode a request line and its headers. Raises `S3Error`."""
         path, _, query_string = target.partition(b"?")
@@ -55,7 +62,17 @@ class S3Request:
             if not (HEADER_NAME.fullmatch(name) and HEADER_VALUE.fullmatch(value)):
                 raise S3Error("InvalidArgument", f"The header {name!r} has an invalid character.")
             headers[name] = f"{headers[name]},{value}" if name in headers else value
-        return cls(method, *_split(path), query, headers)
+        host = headers.get("host", "")
+        url = f"{_scheme(headers, settings)}://{host}"
+        if bucket := _bucket_in_host(host, settings.domains if settings else ()):
+            return cls(method, bucket, _decode(path[1:]).encode(), query, headers, url)
+        bucket, key = _split(path)
+        return cls(method, bucket, key, query, headers, f"{url}/{bucket}")
+
+    @property
+    def object_url(self) -> str:
+        """The URL of the object, in the style of this request."""
+        return f"{self.bucket_url}/{quote_from_bytes(self.key)}"
 
     def number(self, name: str, default: int) -> int:
         """A parameter that is a non-negative integer."""
@@ -70,7 +87,7 @@ class S3Request:
         path, _, version = self.headers["x-amz-copy-source"].partition("?")
         if version not in ("", "versionId=null"):
             raise S3Error("NotImplemented", "Object versions are not supported.")
-        bucket, key = _split(path.encode("latin-1"))
+        bucket, key = _split(path.encode("latin-1").replace(b"+", b" "))  # as Amazon S3 reads it
         if not key:
             raise S3Error("InvalidArgument", "x-amz-copy-source must have the form BUCKET/KEY.")
         return bucket, key
@@ -91,9 +108,25 @@ def header_value(name: str, text: str) -> str:
     return value
 
 
+def _scheme(headers: dict[str, str], settings: GatewaySettings | None) -> str:
+    forwarded = settings and settings.behind_proxy and headers.get("x-forwarded-proto") == "https"
+    return "https" if forwarded or (settings and settings.tls) else "http"
+
+
+def _bucket_in_host(host: str, domains: tuple[str, ...]) -> str:
+    """The part of a host name before the longest of the domains, or "" for a path-style request."""
+    name = "." + host.partition(":")[0].lower().removesuffix(".")
+    found = [name.removesuffix(f".{domain}") for domain in domains if name.endswith(f".{domain}")]
+    return min(found, key=len, default="")[1:]
+
+
 def _split(path: bytes) -> tuple[str, bytes]:
+    bucket, _, key = _decode(path).removeprefix("/").partition("/")
+    return bucket, key.encode()
+
+
+def _decode(path: bytes) -> str:
     try:
-        bucket, _, key = unquote_to_bytes(path).decode().removeprefix("/").partition("/")
+        return unquote_to_bytes(path).decode()
     except UnicodeDecodeError as e:
         raise S3Error("InvalidURI", "The bucket and the key must be UTF-8.") from e
-    return bucket, key.encode()

@@ -8,6 +8,8 @@ import trio
 
 from dfs.auth.audit import AuditLog
 from dfs.gateway.process import accepting_requests, operator_access
+from dfs.gateway.workers import WorkerGroup
+from dfs.s3.access_log import AccessLog
 from dfs.s3.auth.gate import Gatekeeper
 from dfs.s3.gateway import S3Gateway
 from dfs.s3.http import ConnectionTable
@@ -20,20 +22,38 @@ CLOSE_TIMEOUT = 5.0  # seconds for the sessions
 
 
 @contextlib.asynccontextmanager
-async def serving(file: Path, settings: GatewaySettings) -> AsyncIterator[str]:
+async def serving(
+    file: Path, settings: GatewaySettings, workers: WorkerGroup | None = None
+) -> AsyncIterator[str]:
     """Serve during the block, which gets the URL. Leaving it lets running requests finish."""
+    workers = workers or WorkerGroup()
+    access_log = AccessLog(settings.access_log) if settings.access_log else None
     async with (
         operator_access(TITLE, file, CLIENT_NAME) as cluster,
         trio.open_nursery() as sessions,
     ):
         audit = AuditLog(settings.audit_log, cluster.clock) if settings.audit_log else None
-        volumes = GatewayVolumes(cluster, sessions, settings.timeout)
-        connections = ConnectionTable(settings.tls, settings.max_requests)
+        volumes = GatewayVolumes(
+            cluster,
+            sessions,
+            settings.timeout,
+            owner=settings.owner,
+            umask=settings.umask,
+            cache_size=settings.cache_size,
+            workers=workers,
+        )
+        connections = ConnectionTable(settings.tls, settings.max_requests, workers)
         metrics = GatewayMetrics(connections, volumes)
         gate = Gatekeeper(cluster, audit)
-        gateway = S3Gateway(gate, volumes, connections, metrics, settings.region)
+        gateway = S3Gateway(gate, volumes, connections, metrics, settings, access_log)
         async with accepting_requests(
-            TITLE, settings, connections, gateway.handle, metrics.fill, volumes.budget.run
+            TITLE,
+            settings,
+            connections,
+            gateway.handle,
+            metrics.fill,
+            volumes.budget.run,
+            workers=workers,
         ) as url:
             yield url
         volumes.close()

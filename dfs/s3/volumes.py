@@ -8,12 +8,14 @@ from typing import NamedTuple
 
 import trio
 
+from dfs.base.allowance import UNLIMITED
 from dfs.client.cache_budget import OpenVolumeBudget
 from dfs.client.connect import Cluster
-from dfs.client.filesystem import FileSystem
+from dfs.client.filesystem import ROOT, FileSystem
 from dfs.client.links import check_mode
 from dfs.client.opening import open_volume, registry
 from dfs.client.pool import IdlePool, T
+from dfs.client.posix.namespace import Caller
 from dfs.client.registry import CREATED, Registry, VolumeInfo, check_name
 from dfs.client.session.session import Session, open_session
 from dfs.errors import (
@@ -24,11 +26,13 @@ from dfs.errors import (
     InvalidArgument,
     VolumeNotFound,
 )
+from dfs.gateway.workers import WorkerGroup
 from dfs.s3.deadline import answer_within
 from dfs.s3.errors import S3Error
 from dfs.s3.failures import as_s3_error
 from dfs.s3.store.bucket import Bucket
 from dfs.s3.store.keys import shown
+from dfs.s3.store.tree import UMASK
 
 log = logging.getLogger(__name__)
 
@@ -60,11 +64,24 @@ class GatewayVolumes:
     never reaches a later volume of the same name.
     """
 
-    def __init__(self, cluster: Cluster, nursery: trio.Nursery, timeout: float) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        nursery: trio.Nursery,
+        timeout: float,
+        *,
+        owner: Caller = ROOT,
+        umask: int = UMASK,
+        cache_size: int = UNLIMITED,
+        workers: WorkerGroup | None = None,
+    ) -> None:
         """`nursery` runs the sessions. `timeout` is the seconds to wait for a quorum."""
+        self._owner, self._umask = owner, umask
+        self._workers = workers or WorkerGroup()
+        self._workers.handlers["release"] = self._release
         self._cluster = cluster
         self._timeout = timeout
-        self.budget = OpenVolumeBudget()  # the owner runs it
+        self.budget = OpenVolumeBudget(None, cache_size, self._workers.size)  # the caller runs it
         self._registries = GatewayPool[Registry](nursery, 1)
         self._sessions = GatewayPool[_OpenBucket](nursery, MAX_SESSIONS)
         self._names: dict[str, VolumeInfo] = {}
@@ -133,7 +150,8 @@ class GatewayVolumes:
         async with registry(self._cluster, timeout=self._timeout) as volumes:
             await volumes.check_deletable(info)
             with trio.move_on_after(UPLOAD_WAIT):  # after that, the session counts as a writer
-                await self._sessions.close((volume_id, "rw"))
+                await self._release(volume_id)
+                await self._workers.ask_others("release", volume_id)
             # The exclusive session keeps the volume empty until the forced deletion ends it.
             async with open_session(
                 self._cluster, volume_id, mode="rwx", name=CLIENT_NAME, deadline=self._timeout
@@ -142,6 +160,10 @@ class GatewayVolumes:
                 self._sessions.retire((volume_id, "ro"))
                 await volumes.check_deletable(await volumes.find(name))
                 await volumes.delete(name, force=True, by=CLIENT_NAME, volume_id=volume_id)
+
+    async def _release(self, volume_id: bytes) -> None:
+        """Close this process's writable session, which would prevent the volume's deletion."""
+        await self._sessions.close((volume_id, "rw"))
 
     async def _require_empty(self, info: VolumeInfo) -> None:
         async with self.use(info, write=False) as bucket:
@@ -166,7 +188,7 @@ class GatewayVolumes:
     @contextlib.asynccontextmanager
     async def _serve(self, info: VolumeInfo, mode: str) -> AsyncIterator[_OpenBucket]:
         async with self._open(info, mode) as fs, trio.open_nursery() as nursery:
-            opened = _OpenBucket(Bucket(fs), fs.session)
+            opened = _OpenBucket(Bucket(fs, self._owner, self._umask), fs.session)
             if mode == "rw":
                 nursery.start_soon(_clean_up, opened.bucket, info.name)
             yield opened

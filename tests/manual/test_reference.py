@@ -29,4 +29,4 @@ def test_every_module_that_defines_metrics_is_read():
     found = git_grep(
         "-lE", r"page\.(gauge|counter|summary|histogram|table)\(", "--", "*.py", ":!tests"
     )
-    assert set(found) == set(metrics.SOURCES)
+    assert set(found) == {*metrics.SOURCES, metrics.SHARED}

@@ -127,6 +127,13 @@ s3:
   tlsSecret: ''
   clientNamespaces: []
   keySecret: ''
+  workers: 1
+  cacheSize: ''
+  domains: []
+  corsOrigins: []
+  owner: ''
+  umask: ''
+  accessLog: false
   extraArgs: []
   resources:
     requests:

@@ -88,6 +88,13 @@ s3:  # the S3 gateway; see docs/s3.md
   tlsSecret: ""  # a Secret with tls.crt and tls.key; without one, the gateway speaks plain HTTP
   clientNamespaces: []  # the namespaces that may connect; if empty, all clients with TLS and none without
   keySecret: ""  # a Secret whose entry `key` opens encrypted volumes
+  workers: 1  # processes in each pod
+  cacheSize: ""  # for all buckets and workers of a pod; 384MiB if empty
+  domains: []  # a host name BUCKET.DOMAIN names a bucket
+  corsOrigins: []  # the origins of the web pages that may send requests
+  owner: ""  # "UID:GID" of new files; root if empty
+  umask: ""  # of new files, in quotes; "022" if empty
+  accessLog: false  # log each request to the pod's standard output
   extraArgs: []  # further flags of `dfs s3 serve`
   resources: {requests: {cpu: "0", memory: "0"}, limits: {memory: 2Gi}}
 kv:  # the key-value gateway; see docs/kv-http.md. Its values mean the same as those of `s3`.

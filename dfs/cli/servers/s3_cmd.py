@@ -1,10 +1,13 @@
 """`dfs s3 serve`, the S3 gateway."""
 
 import importlib.util
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import click
 
+from dfs.base.sizes import MAX_LIMIT, parse_bytes
 from dfs.cli.common.invocation import cluster_file, cluster_option
 from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.servers.gateway_options import gateway_options, run_gateway, settings_fields
@@ -27,7 +30,62 @@ def s3() -> None:
     metavar="NAME",
     help="The region that buckets report.",
 )
-def serve(cluster_path: str | None, region: str, **options: Any) -> None:
+@click.option(
+    "--domain",
+    "domains",
+    multiple=True,
+    metavar="NAME",
+    help="Accept buckets in host names of the form BUCKET.NAME. Can be repeated.  "
+    "[default: localhost, unless --behind-proxy is given]",
+)
+@click.option(
+    "--cors-origin",
+    "origins",
+    multiple=True,
+    metavar="ORIGIN",
+    help="Let web pages from this origin, or from all with *, send requests. Can be repeated.",
+)
+@click.option(
+    "--owner",
+    default="0:0",
+    show_default=True,
+    metavar="UID:GID",
+    help="The owner of new files and directories.",
+)
+@click.option(
+    "--umask",
+    default="022",
+    show_default=True,
+    metavar="MASK",
+    help="The permissions that new files and directories do not get.",
+)
+@click.option(
+    "--access-log",
+    type=click.Path(dir_okay=False, allow_dash=True, path_type=Path),
+    help="Append a JSON line for each request to this file, or to standard output with -.",
+)
+@click.option(
+    "--cache-size",
+    default="384MiB",
+    show_default=True,
+    metavar="SIZE",
+    help="The memory for the caches of all buckets and workers together.",
+)
+@click.option(
+    "--workers",
+    type=click.IntRange(1, 64),
+    default=1,
+    show_default=True,
+    metavar="N",
+    help="The number of processes that serve requests. Each can use about one core.",
+)
+def serve(
+    cluster_path: str | None,
+    domains: tuple[str, ...],
+    origins: tuple[str, ...],
+    workers: int,
+    **options: Any,
+) -> None:
     """Run an S3 gateway.
 
     A bucket is a volume, and a key is a path in it. Clients sign their requests with keys from
@@ -41,8 +99,21 @@ def serve(cluster_path: str | None, region: str, **options: Any) -> None:
     """
     if importlib.util.find_spec("awscrt") is None:
         raise ConfigError(f"the S3 gateway needs awscrt: {extra_advice('s3')}")
+    from dfs.gateway.workers import forked_workers
+    from dfs.s3.cors import parse_origin
     from dfs.s3.server import serving
-    from dfs.s3.settings import GatewaySettings
+    from dfs.s3.settings import GatewaySettings, parse_owner, parse_umask
 
-    settings = GatewaySettings(region=region, **settings_fields(**options))
-    run_gateway("The S3 gateway", serving(cluster_file(cluster_path), settings))
+    if not domains and not options["behind_proxy"]:  # a proxy may itself be called s3.localhost
+        domains = ("localhost",)
+    settings = GatewaySettings(
+        domains=tuple(name.lower().removesuffix(".") for name in domains),
+        cors_origins=tuple(map(parse_origin, origins)),
+        owner=parse_owner(options.pop("owner")),
+        umask=parse_umask(options.pop("umask")),
+        cache_size=parse_bytes(options.pop("cache_size")) or MAX_LIMIT,
+        **settings_fields(**options),
+    )
+    serving_in = partial(serving, cluster_file(cluster_path), settings)
+    with forked_workers(workers, serving_in) as group:
+        run_gateway("The S3 gateway", serving_in(group))

@@ -3,7 +3,8 @@
 The gateway has operator access to the cluster, so no daemon repeats these checks.
 """
 
-from collections.abc import AsyncIterable
+from collections.abc import AsyncIterable, Callable, Mapping
+from functools import partial
 from typing import NoReturn
 
 from dfs.admin.access_keys import AccessKeyStore
@@ -14,9 +15,13 @@ from dfs.client.connect import Cluster
 from dfs.s3.auth import sigv4
 from dfs.s3.auth.body import VerifiedBody
 from dfs.s3.auth.checksums import HEADER_PREFIX
+from dfs.s3.auth.form_policy import SizedBlocks, SizeRange, check_policy
 from dfs.s3.auth.key_cache import AccessKeyCache
 from dfs.s3.auth.request import RequestHead
 from dfs.s3.errors import S3Error
+
+# By default, the JavaScript SDK puts this CRC32 of no data into every URL for an upload.
+_PLACEHOLDER = (f"{HEADER_PREFIX}crc32", "AAAAAA==")
 
 
 class S3Caller:
@@ -32,6 +37,7 @@ class S3Caller:
     ) -> None:
         self.user = key.user
         self.admin = grants.admin
+        self.sizes: SizeRange | None = None  # the limits that the policy of a form sets
         self._head = head
         self._chain = chain
         self._key_id = key.id
@@ -68,6 +74,8 @@ class S3Caller:
     def body(self, source: AsyncIterable[bytes], *, checksums: bool = True) -> VerifiedBody:
         """Wrap the request's HTTP body; see `VerifiedBody`."""
         headers = self._head.headers | _checksums_in_url(self._head)
+        if self.sizes is not None:
+            source = SizedBlocks(source, self.sizes)
         return VerifiedBody(source, headers, self._chain, checksums=checksums)
 
     def _refuse(self, action: str, bucket: str, why: str) -> NoReturn:
@@ -90,15 +98,33 @@ class Gatekeeper:
         self._audit = audit
 
     async def authenticate(self, head: RequestHead) -> S3Caller:
-        """Return the sender of a request; raises `S3Error`.
+        """Return the sender of a request; raises `S3Error`."""
+        claim = sigv4.parse(head, self._clock.time_ns() / 1e9)
+        return await self._identify(head, claim, partial(sigv4.verify, head))
 
-        Failures are audited only for existing keys, so that port scanners cannot fill the log.
-        """
+    async def authenticate_form(self, fields: Mapping[str, str], peer: str) -> S3Caller:
+        """Return the signer of a form whose policy allows these fields; raises `S3Error`."""
+        digests = [
+            (name.encode(), value.encode())
+            for name, value in fields.items()
+            if name == "content-md5" or name.startswith(HEADER_PREFIX)
+        ]
+        head, claim = RequestHead("POST", b"", digests, peer), sigv4.parse_form(fields)
+        caller = await self._identify(head, claim, partial(sigv4.verify_form, fields))
+        caller.sizes = check_policy(fields, self._clock.time_ns() / 1e9)
+        return caller
+
+    async def _identify(
+        self,
+        head: RequestHead,
+        claim: sigv4.SignatureClaim,
+        verify: Callable[[sigv4.SignatureClaim, str], sigv4.SignatureChain],
+    ) -> S3Caller:
+        """Failures are audited only for existing keys, so port scanners cannot fill the log."""
         now = self._clock.time_ns()
-        claim = sigv4.parse(head, now / 1e9)
         key, grants = await self._keys.find(claim.key_id)
         try:
-            chain = sigv4.verify(head, claim, key.secret)
+            chain = verify(claim, key.secret)
             return S3Caller(head, chain, key, _current(key, grants, now), self._audit)
         except S3Error as e:
             if self._audit is not None:
@@ -109,7 +135,8 @@ class Gatekeeper:
 
 def _checksums_in_url(head: RequestHead) -> dict[str, str]:
     """Return the checksum headers that a presigner has moved into the query."""
-    return {k.lower(): v for k, v in head.query if k.lower().startswith(HEADER_PREFIX)}
+    pairs = ((name.lower(), value) for name, value in head.query)
+    return {k: v for k, v in pairs if k.startswith(HEADER_PREFIX) and (k, v) != _PLACEHOLDER}
 
 
 def _current(key: AccessKey, grants: Grants | None, now: int) -> Grants:

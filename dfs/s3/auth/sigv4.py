@@ -1,4 +1,4 @@
-"""AWS Signature Version 4, in the Authorization header or in a presigned URL. Does no IO.
+"""AWS Signature Version 4, in the Authorization header, a presigned URL or a form. Does no IO.
 
 `parse` checks everything that needs no secret, and `verify` then checks the signature itself.
 """
@@ -7,6 +7,7 @@ import datetime as dt
 import hashlib
 import hmac
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 from urllib.parse import quote, unquote
@@ -55,6 +56,11 @@ class SignatureChain:
         """Whether the claimed signature is that of this canonical request."""
         digest = hashlib.sha256(canonical.encode(WIRE)).hexdigest()
         return self._matches(self._claim.signature, ALGORITHM, digest)
+
+    def signs_policy(self, policy: str) -> bool:
+        """Whether the claimed signature is that of a form's policy."""
+        expected = hmac.digest(self._key, policy.encode(), "sha256").hex()
+        return hmac.compare_digest(expected.encode(), self._claim.signature.encode())
 
     def verify_chunk(self, signature: str, sha256: str) -> None:
         """Check the signature of the next chunk, given the chunk's digest; raises `S3Error`."""
@@ -127,6 +133,36 @@ def verify(head: RequestHead, claim: SignatureClaim, secret: str) -> SignatureCh
         "The signature does not match the request. Check the secret access key, and that no proxy"
         " changes the Host header or the path.",
     )
+
+
+def parse_form(fields: Mapping[str, str]) -> SignatureClaim:
+    """Return the claim of a form, whose policy says how long it is valid; raises `S3Error`."""
+    if "policy" not in fields:
+        raise S3Error("AccessDenied", "The form is not signed: it needs the field `policy`.")
+    _check_algorithm(fields.get("x-amz-algorithm", ""))
+    if fields.get("x-amz-security-token"):
+        raise S3Error("InvalidToken", "Session tokens are not supported. Unset AWS_SESSION_TOKEN.")
+    text = fields.get("x-amz-credential", "")
+    credential = _CREDENTIAL.fullmatch(text) if text.isascii() else None
+    if credential is None or "x-amz-signature" not in fields:
+        raise S3Error(
+            "InvalidArgument",
+            "The form needs x-amz-signature, and x-amz-credential with the value"
+            " KEY_ID/DATE/REGION/s3/aws4_request.",
+        )
+    stamp, signature = fields.get("x-amz-date", ""), fields["x-amz-signature"]
+    return SignatureClaim(credential[1], credential[2], stamp, (), signature, UNSIGNED_PAYLOAD)
+
+
+def verify_form(fields: Mapping[str, str], claim: SignatureClaim, secret: str) -> SignatureChain:
+    """Check the signature of a form's policy; raises `S3Error`."""
+    chain = SignatureChain(claim, secret)
+    if not chain.signs_policy(fields["policy"]):
+        raise S3Error(
+            "SignatureDoesNotMatch",
+            "The signature does not match the policy of the form. Check the secret access key.",
+        )
+    return chain
 
 
 def _from_header(head: RequestHead, now: float) -> SignatureClaim:

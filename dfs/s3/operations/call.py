@@ -7,16 +7,20 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dfs.base.codec import Buffer
-from dfs.client.registry import VolumeInfo
+from dfs.client.registry import SEALED_KEY, VolumeInfo
 from dfs.s3.auth.body import VerifiedBody
 from dfs.s3.auth.gate import S3Caller
 from dfs.s3.documents import MAX_DOCUMENT, XML_TYPE, document
 from dfs.s3.errors import S3Error
 from dfs.s3.operations.conditions import check_copy_source
 from dfs.s3.request import S3Request
+from dfs.s3.settings import GatewaySettings
 from dfs.s3.store.bucket import Bucket
 from dfs.s3.store.reading import OpenObject
 from dfs.s3.volumes import GatewayVolumes
+
+ENCRYPTION = "x-amz-server-side-encryption"
+ENCRYPTION_METHOD = "aws:kms"  # the method for which clients know that an ETag is not an MD5 digest
 
 
 class RequiredGrant(enum.Enum):
@@ -52,10 +56,34 @@ class S3Call:
     caller: S3Caller
     _body: AsyncIterator[bytes]
     volumes: GatewayVolumes
-    region: str
+    settings: GatewaySettings
     resources: contextlib.AsyncExitStack  # released after the response was sent
     volume: VolumeInfo | None = None  # set by `authorize`
     _write: bool = False
+
+    @property
+    def region(self) -> str:
+        """The region that buckets report."""
+        return self.settings.region
+
+    @property
+    def encrypted(self) -> bool:
+        """Whether the request's volume is encrypted."""
+        return bool(self.existing_volume().params.get(SEALED_KEY))
+
+    def encryption_headers(self) -> dict[str, str]:
+        """The headers that declare encryption. Raises `S3Error` if a request for it is not met."""
+        encrypted = bool(self.request.key) and self.encrypted
+        wanted = self.request.headers.get(ENCRYPTION)
+        if wanted not in (None, "AES256", ENCRYPTION_METHOD):
+            raise S3Error("NotImplemented", f"{ENCRYPTION} must be AES256 or {ENCRYPTION_METHOD}.")
+        if wanted and not encrypted:
+            raise S3Error(
+                "NotImplemented",
+                f"The request asks for encryption, but volume {self.request.bucket} is not"
+                " encrypted. Use a volume from `dfs volume create --encrypt`.",
+            )
+        return {ENCRYPTION: ENCRYPTION_METHOD} if encrypted else {}
 
     async def authorize(self, grant: RequiredGrant) -> None:
         """Raise `S3Error` unless the user has this grant for the request's bucket."""
@@ -88,7 +116,8 @@ class S3Call:
 
     def data(self) -> VerifiedBody:
         """The body of an operation that stores it."""
-        if not self.request.headers.keys() & {"content-length", "transfer-encoding"}:
+        framing = self.request.headers.keys() & {"content-length", "transfer-encoding"}
+        if not (framing or self.request.form):
             raise S3Error("MissingContentLength", "An upload needs a Content-Length header.")
         return self.caller.body(self._body)
 

@@ -1,21 +1,24 @@
 """Operations that list buckets, objects, uploads and parts, one page at a time."""
 
 import base64
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 from urllib.parse import quote_from_bytes
 
-from dfs.s3.documents import NOT_IN_XML, moment
+from dfs.s3.documents import NOT_IN_XML, XmlText, elements, escape, moment
 from dfs.s3.errors import S3Error
 from dfs.s3.operations.call import S3Call, S3Response, xml_response
 from dfs.s3.operations.conditions import quoted
 from dfs.s3.operations.metadata import CHECKSUM_ELEMENTS, to_fields
 from dfs.s3.request import S3Request
+from dfs.s3.store.listing import ListedObject
 
 MAX_PAGE = 1000
 MAX_BUCKETS = 10_000
-_OWNER = {"ID": "dfs", "DisplayName": "dfs"}  # objects do not belong to users
-_UPLOAD = {"Initiator": _OWNER, "Owner": _OWNER, "StorageClass": "STANDARD"}
+OWNER = {"ID": "dfs", "DisplayName": "dfs"}  # objects do not belong to users
+_UPLOAD = {"Initiator": OWNER, "Owner": OWNER, "StorageClass": "STANDARD"}
+_OWNED = elements({"Owner": OWNER})
+_ONLY_VERSION = elements({"VersionId": "null", "IsLatest": True, "Owner": OWNER})
 
 
 async def list_buckets(call: S3Call) -> S3Response:
@@ -31,7 +34,7 @@ async def list_buckets(call: S3Call) -> S3Response:
         and info.name > query.get("continuation-token", "")
     ]
     fields = {
-        "Owner": _OWNER,
+        "Owner": OWNER,
         "Buckets": {"Bucket": found[:limit]},
         "Prefix": query.get("prefix"),
         "ContinuationToken": found[limit - 1]["Name"] if len(found) > limit else None,
@@ -42,7 +45,7 @@ async def list_buckets(call: S3Call) -> S3Response:
 async def list_objects(call: S3Call) -> S3Response:
     """List objects after a marker."""
     marker, encode = call.request.key_parameter("marker"), _key_encoder(call.request)
-    fields, last = await _object_page(call, marker, owners=True)
+    fields, last = await _object_page(call, marker, _OWNED)
     fields |= {"Marker": encode(marker), "NextMarker": last and encode(last)}
     prefix = call.request.query.get("prefix", "")
     if not NOT_IN_XML.search(prefix):
@@ -60,7 +63,7 @@ async def list_objects_v2(call: S3Call) -> S3Response:
         after = base64.b64decode(token, b"-_", validate=True) if token else start
     except ValueError as e:
         raise S3Error("InvalidArgument", "The continuation token is not from a listing.") from e
-    fields, last = await _object_page(call, after, owners=query.get("fetch-owner") == "true")
+    fields, last = await _object_page(call, after, _OWNED * (query.get("fetch-owner") == "true"))
     fields |= {
         "KeyCount": len(fields["Contents"]) + len(fields["CommonPrefixes"]),
         "StartAfter": _key_encoder(call.request)(start) or None,
@@ -70,10 +73,30 @@ async def list_objects_v2(call: S3Call) -> S3Response:
     return xml_response("ListBucketResult", fields)
 
 
+async def list_versions(call: S3Call) -> S3Response:
+    """List each object as its only version, `null`, as S3 does for a bucket without versioning."""
+    marker, encode = call.request.key_parameter("key-marker"), _key_encoder(call.request)
+    version = call.request.query.get("version-id-marker", "")
+    if version not in ("", "null"):
+        raise S3Error("InvalidArgument", "version-id-marker must be null, the only version.")
+    fields, last = await _object_page(call, marker, _ONLY_VERSION)
+    fields |= {
+        "Version": fields.pop("Contents"),
+        "KeyMarker": encode(marker),
+        "VersionIdMarker": version,
+        "NextKeyMarker": last and encode(last),
+        "NextVersionIdMarker": last and "null",
+    }
+    return xml_response("ListVersionsResult", fields)
+
+
 async def _object_page(
-    call: S3Call, after: bytes, *, owners: bool
+    call: S3Call, after: bytes, extra: str
 ) -> tuple[dict[str, Any], bytes | None]:
-    """The fields that both versions share, and the key after which the next page starts."""
+    """The fields that all listings of objects share, and the key before the next page.
+
+    `extra` is XML that is added to each object.
+    """
     request, encode = call.request, _key_encoder(call.request)
     prefix, delimiter = request.key_parameter("prefix"), request.key_parameter("delimiter")
     limit = _page_size(request, "max-keys")
@@ -82,19 +105,28 @@ async def _object_page(
         "Name": request.bucket,
         "MaxKeys": limit,
         "IsTruncated": page.next_after is not None,
-        "Contents": [
-            {
-                "Key": encode(info.key),
-                "LastModified": moment(info.mtime),
-                "ETag": quoted(info.etag),
-                "Size": info.size,
-                "StorageClass": "STANDARD",
-                "Owner": _OWNER if owners else None,
-            }
-            for info in page.objects
-        ],
+        "Contents": _object_rows(page.objects, encode, extra),
     }
     return fields | _prefix_fields(request, page.prefixes), page.next_after
+
+
+def _object_rows(
+    objects: Iterable[ListedObject], encode: Callable[[bytes], str], extra: str
+) -> list[XmlText]:
+    """Format each row at once, which is far cheaper than a mapping. ETags need no escaping."""
+    times: dict[int, str] = {}  # by second, which neighbouring objects often share
+    rows = []
+    for info in objects:
+        if (modified := times.get(second := info.mtime // 10**9)) is None:
+            modified = times[second] = elements({"LastModified": moment(info.mtime)})
+        rows.append(
+            XmlText(
+                f"<Key>{escape(encode(info.key))}</Key>{modified}"
+                f"<ETag>&quot;{info.etag}&quot;</ETag><Size>{info.size}</Size>"
+                f"<StorageClass>STANDARD</StorageClass>{extra}"
+            )
+        )
+    return rows
 
 
 async def list_uploads(call: S3Call) -> S3Response:
@@ -164,8 +196,8 @@ def _prefix_fields(request: S3Request, prefixes: list[bytes]) -> dict[str, Any]:
     }
 
 
-def _key_encoder(request: S3Request) -> Callable[[bytes], str | bytes]:
+def _key_encoder(request: S3Request) -> Callable[[bytes], str]:
     encoding = request.query.get("encoding-type")
     if encoding not in (None, "url"):
         raise S3Error("InvalidArgument", "encoding-type must be url.")
-    return quote_from_bytes if encoding else bytes
+    return quote_from_bytes if encoding else bytes.decode

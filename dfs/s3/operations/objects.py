@@ -2,11 +2,13 @@
 
 import contextlib
 from email.utils import format_datetime
+from urllib.parse import quote, urlencode
 
-from dfs.s3.documents import fields_of, moment, parse
+from dfs.s3.documents import XML_TYPE, document, fields_of, moment, parse
 from dfs.s3.errors import S3Error
 from dfs.s3.operations.call import S3Call, S3Response, xml_response
 from dfs.s3.operations.conditions import is_modified, quoted, read_range, unquoted, write_condition
+from dfs.s3.operations.media_types import guessed_headers
 from dfs.s3.operations.metadata import (
     CHECKSUM_ELEMENTS,
     CHECKSUM_HEADERS,
@@ -39,10 +41,12 @@ async def get_object(call: S3Call) -> S3Response:
 
 def _plan_read(request: S3Request, info: ObjectInfo) -> tuple[int, dict[str, str], tuple[int, int]]:
     """The status, the headers and the range of bytes that answer a read."""
-    stored = {"content-type": "application/octet-stream", **object_headers(info.headers)}
+    stored = object_headers(info.headers)
     for name in STANDARD_HEADERS:
         if (override := request.query.get(f"response-{name}")) is not None:
             stored[name] = header_value(f"response-{name}", override)
+    if "content-type" not in stored:
+        stored |= guessed_headers(info.key)
     modified = format_datetime(moment(info.mtime), usegmt=True)
     headers = {"ETag": quoted(info.etag), "Last-Modified": modified}
     if not is_modified(request.headers, info):
@@ -90,6 +94,25 @@ async def put_object(call: S3Call) -> S3Response:
     bucket = await call.bucket()
     info = await bucket.put(request.key, body, object_headers(request.headers), condition)
     return S3Response(200, {"ETag": quoted(info.etag), **_checksum_headers(info)})
+
+
+async def post_object(call: S3Call) -> S3Response:
+    """Store the file of a form, and answer in the way that its fields choose."""
+    request, bucket = call.request, await call.bucket()
+    info = await bucket.put(request.key, call.data(), object_headers(request.headers))
+    etag, url = quoted(info.etag), request.object_url
+    headers = {"ETag": etag, "Location": url, **_checksum_headers(info)}
+    target = request.query.get("success_action_redirect") or request.query.get("redirect", "")
+    if target.startswith(("http://", "https://")):
+        page, mark, fragment = quote(target, safe="%/:?#[]@!$&'()*+,;=").partition("#")
+        result = urlencode({"bucket": request.bucket, "key": request.key, "etag": etag})
+        headers["Location"] = f"{page}{'&' if '?' in page else '?'}{result}{mark}{fragment}"
+        return S3Response(303, headers)
+    status = request.query.get("success_action_status")
+    if status == "201":
+        fields = {"Location": url, "Bucket": request.bucket, "Key": request.key, "ETag": etag}
+        return S3Response(201, headers | XML_TYPE, document("PostResponse", fields))
+    return S3Response(200 if status == "200" else 204, headers)
 
 
 async def copy_object(call: S3Call) -> S3Response:

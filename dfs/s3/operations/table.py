@@ -2,14 +2,17 @@
 
 The options are an allowlist. An unknown parameter may select another operation, so that ignoring
 it would turn `PUT /bucket/key?acl` into an overwrite. An unknown header may ask for a guarantee.
+An option that is known to promise nothing is accepted everywhere.
 """
 
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from dfs.s3.errors import S3Error
-from dfs.s3.operations import buckets, listings, objects, uploads
-from dfs.s3.operations.call import RequiredGrant, S3Call, S3Response
+from dfs.s3.form import RESULT_FIELDS
+from dfs.s3.operations import buckets, configuration, listings, objects, uploads
+from dfs.s3.operations.call import ENCRYPTION, RequiredGrant, S3Call, S3Response
+from dfs.s3.operations.configuration import absent
 from dfs.s3.operations.metadata import CHECKSUM_HEADERS, STANDARD_HEADERS, USER_PREFIX
 from dfs.s3.request import S3Request
 
@@ -18,7 +21,7 @@ class S3Operation(NamedTuple):
     """One row of the table."""
 
     name: str
-    route: str  # method, path, the parameter that selects it, and "copy" for x-amz-copy-source
+    route: str  # method, path, the selecting parameter, and "copy" (x-amz-copy-source) or "form"
     grant: RequiredGrant  # the source of a copy needs READ as well
     run: Callable[[S3Call], Awaitable[S3Response]]
     parameters: tuple[str, ...] = ()
@@ -32,7 +35,7 @@ _LISTING = ("prefix", "delimiter", "encoding-type")
 _READ_PARAMETERS = ("partNumber", *(f"response-{name}" for name in STANDARD_HEADERS))
 _IF_ETAG = ("if-match", "if-none-match")
 _IF = (*_IF_ETAG, "if-modified-since", "if-unmodified-since")
-_READ_HEADERS = (*_IF, "range", "if-range", "x-amz-checksum-mode")
+_READ_HEADERS = (*_IF, "range", "if-range")
 _SOURCE = ("x-amz-copy-source", *(f"x-amz-copy-source-{name}" for name in _IF))
 _ALGORITHM, _TYPE = "x-amz-checksum-algorithm", "x-amz-checksum-type"
 _BODY = ("x-amz-decoded-content-length", "x-amz-trailer", "x-amz-sdk-checksum-algorithm")
@@ -47,6 +50,19 @@ OPERATIONS = (
     S3Operation("HeadBucket", "HEAD /bucket", READ, buckets.head_bucket),
     S3Operation("GetBucketLocation", "GET /bucket?location", READ, buckets.get_location),
     S3Operation("GetBucketVersioning", "GET /bucket?versioning", READ, buckets.get_versioning),
+    S3Operation("GetBucketAcl", "GET /bucket?acl", READ, configuration.get_acl),
+    S3Operation("GetBucketCors", "GET /bucket?cors", READ, configuration.get_cors),
+    S3Operation("GetBucketEncryption", "GET /bucket?encryption", READ,
+                configuration.get_encryption),
+    S3Operation("GetBucketLifecycleConfiguration", "GET /bucket?lifecycle", READ,
+                absent("NoSuchLifecycleConfiguration", "lifecycle rules")),
+    S3Operation("GetBucketPolicy", "GET /bucket?policy", READ,
+                absent("NoSuchBucketPolicy", "policy")),
+    S3Operation("GetBucketTagging", "GET /bucket?tagging", READ, absent("NoSuchTagSet", "tags")),
+    S3Operation("GetObjectLockConfiguration", "GET /bucket?object-lock", READ,
+                absent("ObjectLockConfigurationNotFoundError", "object lock")),
+    S3Operation("ListObjectVersions", "GET /bucket?versions", READ, listings.list_versions,
+                (*_LISTING, "max-keys", "key-marker", "version-id-marker")),
     S3Operation("ListObjects", "GET /bucket", READ, listings.list_objects,
                 (*_LISTING, "max-keys", "marker")),
     S3Operation("ListObjectsV2", "GET /bucket?list-type", READ, listings.list_objects_v2,
@@ -56,22 +72,26 @@ OPERATIONS = (
     S3Operation("GetObject", "GET /bucket/key", READ, objects.get_object,
                 _READ_PARAMETERS, _READ_HEADERS),
     S3Operation("GetObjectTagging", "GET /bucket/key?tagging", READ, objects.get_tagging),
+    S3Operation("GetObjectAcl", "GET /bucket/key?acl", READ, configuration.get_acl),
     S3Operation("PutObject", "PUT /bucket/key", WRITE, objects.put_object,
-                (), (*_CHECKED, *_IF_ETAG, USER_PREFIX)),
+                (), (*_CHECKED, *_IF_ETAG, ENCRYPTION)),
+    S3Operation("PostObject", "POST /bucket/key form", WRITE, objects.post_object,
+                RESULT_FIELDS, (*CHECKSUM_HEADERS.values(), _ALGORITHM, ENCRYPTION)),
     S3Operation("CopyObject", "PUT /bucket/key copy", WRITE, objects.copy_object,
-                (), (*_SOURCE, *_IF_ETAG, USER_PREFIX, _ALGORITHM, "x-amz-metadata-directive")),
+                (), (*_SOURCE, *_IF_ETAG, _ALGORITHM, ENCRYPTION)),
     S3Operation("DeleteObject", "DELETE /bucket/key", WRITE, objects.delete_object,
                 (), ("if-match",)),
     S3Operation("DeleteObjects", "POST /bucket?delete", WRITE, objects.delete_objects,
                 (), _CHECKED),
     S3Operation("CreateMultipartUpload", "POST /bucket/key?uploads", WRITE, uploads.create_upload,
-                (), (USER_PREFIX, _ALGORITHM, _TYPE)),
+                (), (_ALGORITHM, _TYPE, ENCRYPTION)),
     S3Operation("UploadPart", "PUT /bucket/key?uploadId", WRITE, uploads.upload_part,
-                ("partNumber",), _CHECKED),
+                ("partNumber",), (*_CHECKED, _ALGORITHM, _TYPE, ENCRYPTION)),
     S3Operation("UploadPartCopy", "PUT /bucket/key?uploadId copy", WRITE, uploads.copy_part,
-                ("partNumber",), (*_SOURCE, "x-amz-copy-source-range")),
+                ("partNumber",), (*_SOURCE, "x-amz-copy-source-range", ENCRYPTION)),
     S3Operation("CompleteMultipartUpload", "POST /bucket/key?uploadId", WRITE,
-                uploads.complete_upload, (), (*_CHECKED, *_IF_ETAG, _TYPE, "x-amz-mp-object-size")),
+                uploads.complete_upload, (),
+                (*_CHECKED, *_IF_ETAG, _ALGORITHM, _TYPE, ENCRYPTION, "x-amz-mp-object-size")),
     S3Operation("AbortMultipartUpload", "DELETE /bucket/key?uploadId", WRITE, uploads.abort_upload),
     S3Operation("ListParts", "GET /bucket/key?uploadId", READ, listings.list_parts,
                 ("max-parts", "part-number-marker")),
@@ -85,18 +105,35 @@ _SELECTORS = {text.split()[1].partition("?")[2] for text in _ROUTES} - {""}
 # The headers that change the meaning of a request. Proxies and libraries add many others.
 _SIGNIFICANT = ("x-amz-", "if-", "range", "content-range")
 _ALWAYS = ("x-amz-date", "x-amz-content-sha256", "x-amz-user-agent", "x-amz-api-version")
+# Options that ask for optional extras, or that matter only to the operations that use them.
+_HINTS = (
+    "allow-unordered",  # Ceph's permission to list in any order
+    "fetch-owner",
+    "metadata",  # MinIO's extra fields in listings
+    "x-amz-bypass-governance-retention",  # no object is locked
+    "x-amz-checksum-mode",
+    "x-amz-metadata-directive",
+    "x-amz-optional-object-attributes",
+    "x-amz-request-payer",
+    "x-amz-server-side-encryption-bucket-key-enabled",  # a way to save calls to a key service
+    "x-amz-tagging-directive",  # no object has tags
+)
 # Options of unsupported features, with the values that ask for what the gateway does anyway.
 _NEUTRAL = {
     "versionId": ("null",),
-    "x-amz-acl": ("", "private", "bucket-owner-full-control"),
+    "x-amz-acl": ("", "private", "bucket-owner-read", "bucket-owner-full-control"),
     "x-amz-bucket-object-lock-enabled": ("false",),
     "x-amz-object-annotation-directive": ("copy", "exclude"),  # no object has annotations
+    "x-amz-object-lock-legal-hold": ("off",),
     "x-amz-object-ownership": ("bucketownerenforced",),
-    "x-amz-storage-class": ("standard",),
+    "x-amz-security-token": ("",),
+    # These classes differ from STANDARD only in price, or by promising less.
+    "x-amz-storage-class": (
+        "", "standard", "standard_ia", "onezone_ia", "intelligent_tiering", "reduced_redundancy",
+    ),
     "x-amz-tagging": ("",),
-    "x-amz-tagging-directive": ("copy", "replace"),
     "x-amz-te": ("append-md5",),  # an offer of the Java SDK, which a server may decline
-}
+}  # fmt: skip
 
 
 def route(request: S3Request) -> S3Operation:
@@ -104,21 +141,22 @@ def route(request: S3Request) -> S3Operation:
     path = "/bucket/key" if request.key else "/bucket" if request.bucket else "/"
     selectors = "".join(f"?{name}" for name in request.query if name in _SELECTORS)
     copy = " copy" if "x-amz-copy-source" in request.headers else ""
-    wanted = f"{request.method} {path}{selectors}{copy}"
+    wanted = f"{request.method} {path}{selectors}{copy}{' form' * request.form}"
     if (operation := _ROUTES.get(wanted)) is None:
         raise S3Error("NotImplemented", f"The gateway does not support {wanted}.")
     for name, value in request.query.items():
-        if name not in (*_SELECTORS, *operation.parameters, "x-id"):  # SDKs add x-id as a label
+        label = name.startswith("x-") and not name.startswith("x-amz-")  # such as the SDKs' x-id
+        if not (label or name in _SELECTORS or name in operation.parameters):
             _require_neutral("parameter", name, value, wanted)
     for name, value in request.headers.items():
-        listed = USER_PREFIX if name.startswith(USER_PREFIX) else name
-        if name.startswith(_SIGNIFICANT) and listed not in (*_ALWAYS, *operation.headers):
+        significant = name.startswith(_SIGNIFICANT) and not name.startswith(USER_PREFIX)
+        if significant and name not in _ALWAYS and name not in operation.headers:
             _require_neutral("header", name, value, operation.name)
     return operation
 
 
 def _require_neutral(kind: str, name: str, value: str, operation: str) -> None:
-    if value.lower() not in _NEUTRAL.get(name, ()):
+    if name not in _HINTS and value.lower() not in _NEUTRAL.get(name, ()):
         what = f"this value of the {kind}" if name in _NEUTRAL else f"the {kind}"
         raise S3Error(
             "NotImplemented", f"The gateway does not support {what} {name!r} in {operation}."

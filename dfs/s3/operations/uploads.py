@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping
 from functools import partial
-from urllib.parse import quote_from_bytes
 from xml.etree.ElementTree import Element
 
 from dfs.s3.auth import checksums
@@ -74,7 +73,7 @@ async def complete_upload(call: S3Call) -> S3Response:
     uploads, verify = (await call.bucket()).uploads, partial(_verify_object, request.headers)
     info = await uploads.complete(request.key, request.query["uploadId"], parts, condition, verify)
     fields = {
-        "Location": f"/{request.bucket}/{quote_from_bytes(request.key)}",
+        "Location": request.object_url,
         "Bucket": request.bucket,
         "Key": request.key,
         "ETag": quoted(info.etag),

@@ -15,7 +15,7 @@ from dfs.s3.store.name_index import NameIndexes
 from dfs.s3.store.objects import ALWAYS, Body, Condition, ObjectInfo
 from dfs.s3.store.reading import OpenObject, find_object, open_object
 from dfs.s3.store.records import ObjectRecord, check_headers
-from dfs.s3.store.tree import IsOpen, ObjectTree
+from dfs.s3.store.tree import UMASK, IsOpen, ObjectTree
 from dfs.s3.store.writing import open_draft
 from dfs.volume.view import Txn
 
@@ -29,11 +29,11 @@ class Bucket:
     nothing. After `FsError` EIO or a cancellation, the change may or may not have happened.
     """
 
-    def __init__(self, fs: FileSystem, owner: Caller = ROOT) -> None:
+    def __init__(self, fs: FileSystem, owner: Caller = ROOT, umask: int = UMASK) -> None:
         """`fs` must be read-only or opened with `delegate=False`. `owner` owns new files."""
         if not fs.read_only and (fs.session.delegates or fs.session.exclusive):
             raise ValueError("a bucket needs a session without write leases: use delegate=False")
-        self._tree = ObjectTree(fs, owner)
+        self._tree = ObjectTree(fs, owner, umask)
         self._indexes = NameIndexes(fs.session)
         self.uploads = MultipartUploads(self._tree, self._indexes)
 

@@ -174,7 +174,8 @@ class NameIndexes:
         """Drop unused indexes. The largest is exempt, or each of its pages could sort it again."""
         sizes = {group: index.size for group, index in self._cached.items()}
         sizes.pop(max(sizes, key=sizes.__getitem__, default=b""), None)
-        excess = sum(min(size, MAX_MEMORY) for size in sizes.values()) - BUDGET
+        budget = min(BUDGET, self._session.nodes.allowance.limit)  # the volume's share of memory
+        excess = sum(min(size, MAX_MEMORY) for size in sizes.values()) - budget
         for group in list(self._cached)[:-1]:
             if excess > 0 and group in sizes:
                 excess -= min(self._cached.pop(group).size, MAX_MEMORY)

@@ -37,9 +37,10 @@ class _Refusal(DfsError):
 class ObjectTree:
     """The directory tree of a volume, addressed by `KeyPath`. It follows no symbolic links."""
 
-    def __init__(self, fs: FileSystem, owner: Caller) -> None:
+    def __init__(self, fs: FileSystem, owner: Caller, umask: int = UMASK) -> None:
         self.fs = fs
         self.owner = owner
+        self.umask = umask
         self.now = fs.session.cluster.clock.time_ns
         self._namespace = fs.namespace
 
@@ -133,7 +134,7 @@ class ObjectTree:
         """Create an empty file or directory, and return its inode."""
         ino = self.fs.session.mint_ino()
         self._namespace.create(
-            txn, parent, name, kind, mode, ino, self.owner, self.now(), umask=UMASK
+            txn, parent, name, kind, mode, ino, self.owner, self.now(), umask=self.umask
         )
         return ino
 

@@ -20,7 +20,7 @@ from dfs.s3.store.objects import ALWAYS, Condition, ObjectInfo
 from dfs.s3.store.reading import OpenObject, release
 from dfs.s3.store.records import ObjectRecord
 from dfs.s3.store.sharing import SourceRange, can_share, share
-from dfs.s3.store.tree import UMASK, IsOpen, ObjectTree
+from dfs.s3.store.tree import IsOpen, ObjectTree
 from dfs.volume import extents
 from dfs.volume.items import REG
 from dfs.volume.view import Txn
@@ -103,7 +103,7 @@ class ObjectDraft:
             try:
                 with answer_within(fs.session.deadline + UNDO_TIMEOUT, "the bucket"):
                     attr, self._handle = await fs.create_unnamed(
-                        parent, 0o666, tree.owner, umask=UMASK
+                        parent, 0o666, tree.owner, umask=tree.umask
                     )
             except FsError as e:
                 parent_was_deleted = e.errno == errno.ENOENT and parent != ROOT_INO

@@ -3,6 +3,8 @@
 import contextlib
 import json
 
+import httpx
+
 from dfs.s3.server import serving
 from dfs.s3.settings import GatewaySettings
 from dfs.system.trio_thread import TrioThread
@@ -12,6 +14,7 @@ from tests.combined.features.files import Put, volume_for_commands
 from tests.combined.model import DIRECTORY, PATHS, File
 from tests.combined.rig import QUORUM_TIMEOUT, S3_USER
 from tests.support.services.s3gateway import REGION, s3_client
+from tests.support.services.servingcommand import TIMEOUT
 
 
 @contextlib.contextmanager
@@ -43,7 +46,7 @@ def gateway(rig, volume):
 
 
 class PutObject(Put):
-    """A conditional write, in one request or as a multipart upload."""
+    """A conditional write, in one request or as a multipart upload, or an upload from a form."""
 
     path = Pick(PATHS)
     multipart = Pick([False, True])
@@ -59,6 +62,10 @@ class PutObject(Put):
                 etag = s3.upload_part(**place, PartNumber=1, Body=data)["ETag"]
                 parts = {"Parts": [{"PartNumber": 1, "ETag": etag}]}
                 s3.complete_multipart_upload(**place, **condition, MultipartUpload=parts)
+            elif self.number % 3 == 0:
+                form = s3.generate_presigned_post(self.volume, self.path)
+                body = {"data": form["fields"], "files": {"file": data}}
+                httpx.post(form["url"], **body, trust_env=False, timeout=TIMEOUT).raise_for_status()
             else:
                 s3.put_object(**place, **condition, Body=data)
         rig.visibility.changed_names(None, volume)
@@ -111,8 +118,9 @@ def objects(rig, model, volume):
     with gateway(rig, volume) as s3:
         listed = s3.list_objects_v2(Bucket=volume.name).get("Contents", [])
         expect(f"keys of {volume.name}", [each["Key"] for each in listed], sorted(expected))
-        for key, data in expected.items():
+        for (key, data), entry in zip(sorted(expected.items()), listed, strict=True):
             found = s3.get_object(Bucket=volume.name, Key=key)
+            expect(f"listed size of {key}", entry["Size"], len(data))
             expect(f"object {key}", found["Body"].read(), data)
             expect(
                 f"content with the ETag of {key}", data, rig.etags.setdefault(found["ETag"], data)

@@ -7,15 +7,20 @@ import hashlib
 import http.client
 import itertools
 import json
+import os
 import random
 import re
+import signal
 import zlib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from urllib.parse import urlsplit
+from urllib.parse import urlencode, urlsplit
 
 import httpx
 import pytest
+from botocore.auth import S3SigV4Auth, S3SigV4QueryAuth
+from botocore.awsrequest import AWSRequest
+from botocore.credentials import Credentials
 from botocore.exceptions import BotoCoreError, ClientError
 
 from dfs.s3.operations.table import OPERATIONS
@@ -24,8 +29,16 @@ from tests.support.services.s3gateway import GatewayProcess, add_user, refused
 from tests.support.waiting import wait_until
 
 MIB = 1 << 20
+ORIGIN = "https://app.example"
 full = pytest.mark.full
 _numbers = itertools.count()
+ABSENT = {
+    "get_bucket_encryption": "ServerSideEncryptionConfigurationNotFoundError",
+    "get_bucket_lifecycle_configuration": "NoSuchLifecycleConfiguration",
+    "get_bucket_policy": "NoSuchBucketPolicy",
+    "get_bucket_tagging": "NoSuchTagSet",
+    "get_object_lock_configuration": "ObjectLockConfigurationNotFoundError",
+}
 
 
 @pytest.fixture(scope="module")
@@ -36,6 +49,7 @@ def admin(seoul):
 @pytest.fixture(scope="module")
 def gateway(seoul):
     options = "--metrics", 0, "--audit-log", seoul.dir / "s3.audit"
+    options += "--cors-origin", ORIGIN, "--access-log", seoul.dir / "s3.access"
     with GatewayProcess(seoul, *options, env={"DFS_LOG": "debug"}) as running:
         yield running
 
@@ -59,6 +73,10 @@ def at(bucket):
 
 def read(s3, **arguments):
     return s3.get_object(**arguments)["Body"].read()
+
+
+def send(method, url, **options):
+    return httpx.request(method, url, trust_env=False, timeout=GEO_TIMEOUT, **options)
 
 
 def succeeds(call, **arguments):
@@ -135,6 +153,8 @@ def test_keys_stay_text_in_listings_headers_and_logs(s3, bucket, gateway):
     keys = sorted(["a b+c%20", "<Key>&amp;]]>", "한글/é", "x\r\nforged", " q?a=#", "d/", "d/e"])
     for key in keys:
         s3.put_object(Bucket=bucket, Key=key)
+    pages = s3.get_paginator("list_object_versions").paginate(Bucket=bucket, MaxKeys=2)
+    assert list(pages.search("Versions[].[Key, VersionId]")) == [[key, "null"] for key in keys]
     for version in ("list_objects", "list_objects_v2"):
         pages = s3.get_paginator(version).paginate(Bucket=bucket, MaxKeys=2)
         assert list(pages.search("Contents[].Key")) == keys
@@ -169,7 +189,8 @@ def test_multipart_with_a_checksum_of_the_whole_object(s3, at):
     (pending,) = s3.list_multipart_uploads(Bucket=at["Bucket"])["Uploads"]
     assert pending["UploadId"] == upload["UploadId"]
     crc = base64.b64encode(zlib.crc32(b"".join(blocks)).to_bytes(4)).decode()
-    s3.complete_multipart_upload(**upload, MultipartUpload=parts, ChecksumCRC32=crc)
+    done = s3.complete_multipart_upload(**upload, MultipartUpload=parts, ChecksumCRC32=crc)
+    assert done["Location"] == f"{s3.meta.endpoint_url}/{at['Bucket']}/{at['Key']}"
     assert s3.head_object(**at, ChecksumMode="ENABLED")["ChecksumCRC32"] == crc
     assert [read(s3, **at, PartNumber=number) for number in (1, 2)] == blocks
 
@@ -193,6 +214,84 @@ def test_unsupported_options_change_nothing(s3, at):
                 Bucket=at["Bucket"], Delete={"Objects": [{"Key": at["Key"], **option}]}
             )
     assert read(s3, **at) == b"old"
+
+
+def test_a_checksum_in_a_url_is_verified_unless_it_is_the_placeholder(s3, gateway, admin, at):
+    def status(checksum):
+        url = f"{gateway.url}/{at['Bucket']}/k?{urlencode({'x-amz-checksum-crc32': checksum})}"
+        request = AWSRequest("PUT", url)
+        S3SigV4QueryAuth(Credentials(*admin), "s3", "any").add_auth(request)
+        return send("PUT", request.url, content=b"hello").status_code
+
+    right = base64.b64encode(zlib.crc32(b"hello").to_bytes(4)).decode()
+    assert [*map(status, (right, "AAAAAA==", "AAAAAQ=="))] == [200, 200, 400]
+
+
+def test_a_bucket_in_the_host_name_makes_the_whole_path_a_key(s3, gateway, admin, bucket):
+    def send_signed(method, data=b""):
+        host = {"Host": f"{bucket}.localhost"}
+        request = AWSRequest(method, f"{gateway.url}/-/healthz", host, data)
+        S3SigV4Auth(Credentials(*admin), "s3", "any").add_auth(request)
+        return send(method, request.url, headers=dict(request.headers), content=data)
+
+    assert send_signed("PUT", b"data").status_code == 200
+    assert send_signed("GET").content == read(s3, Bucket=bucket, Key="-/healthz") == b"data"
+
+
+def test_only_pages_from_a_listed_origin_can_read_responses(s3, at):
+    url = s3.generate_presigned_url("get_object", at)
+    asking = {"Access-Control-Request-Method": "PUT", "Access-Control-Request-Headers": "x-a"}
+    allowed = send("OPTIONS", url, headers={"Origin": ORIGIN, **asking})
+    assert (allowed.status_code, allowed.headers["Access-Control-Allow-Headers"]) == (200, "x-a")
+    assert send("OPTIONS", url, headers={"Origin": f"{ORIGIN}.org", **asking}).status_code == 403
+    for origin, expected in {ORIGIN: ORIGIN, f"{ORIGIN}.org": None}.items():
+        missing = send("GET", url, headers={"Origin": origin})
+        assert (missing.status_code, missing.headers["Vary"]) == (404, "Origin")
+        assert missing.headers.get("Access-Control-Allow-Origin") == expected
+
+
+def test_a_form_uploads_only_what_its_policy_allows(s3, bucket):
+    def post(data, **changes):
+        fields, file = form["fields"] | changes, {"file": ("a b.txt", data)}
+        return send("POST", form["url"], data=fields, files=file)
+
+    given = {"Content-Type": "a/b", "success_action_redirect": f"{ORIGIN}/done?a=1"}
+    conditions = [["content-length-range", 1, 2 * MIB], *({k: v} for k, v in given.items())]
+    form = s3.generate_presigned_post(bucket, "in/${filename}", given, conditions)
+    data = random.Random(4).randbytes(2 * MIB)
+    assert post(data).headers["Location"].startswith(f"{ORIGIN}/done?a=1&bucket={bucket}&key=in")
+    assert "EntityTooLarge" in post(data + b"x").text
+    assert "EntityTooSmall" in post(b"").text
+    assert "AccessDenied" in post(b"x", key="out").text
+    assert "SignatureDoesNotMatch" in post(b"x", policy="e30=").text
+    found = s3.get_object(Bucket=bucket, Key="in/a b.txt")
+    assert (found["Body"].read(), found["ContentType"]) == (data, "a/b")
+
+
+def test_a_file_without_a_content_type_gets_one_that_cannot_run_scripts(s3, seoul, bucket):
+    expected = {
+        "a.CSS": ("text/css", None),
+        "a.svg": ("image/svg+xml", "sandbox"),
+        "a.html": ("text/html", "sandbox"),
+        "a.html.gz": ("application/octet-stream", None),
+    }
+    with seoul.open(bucket) as volume:
+        for name in expected:
+            volume.write_bytes(name, b"data")
+    s3.put_object(Bucket=bucket, Key="chosen.css", ContentType="text/html")
+    for name, wanted in (expected | {"chosen.css": ("text/html", None)}).items():
+        headers = s3.head_object(Bucket=bucket, Key=name)["ResponseMetadata"]["HTTPHeaders"]
+        assert (headers["content-type"], headers.get("content-security-policy")) == wanted
+
+
+def test_the_access_log_has_each_request_without_its_signature(s3, seoul, at):
+    answer = send("GET", s3.generate_presigned_url("get_object", at))
+    path, request_id = seoul.dir / "s3.access", answer.headers["x-amz-request-id"]
+    wait_until(lambda: request_id in path.read_text(), GEO_TIMEOUT)
+    (line,) = (line for line in path.read_text().splitlines() if request_id in line)
+    expected = {"user": "admin", "operation": "GetObject", "key": at["Key"], "error": "NoSuchKey"}
+    assert json.loads(line).items() >= (expected | {"sent": len(answer.content)}).items()
+    assert "Signature" not in line
 
 
 def test_a_truncated_or_damaged_body_leaves_the_old_object(s3, at):
@@ -229,6 +328,11 @@ def test_every_operation_needs_its_grant(s3, gateway, seoul, bucket, at):
         (reader, "head_bucket", whole),
         (reader, "get_bucket_location", whole),
         (reader, "get_bucket_versioning", whole),
+        (reader, "get_bucket_acl", whole),
+        (reader, "get_bucket_cors", whole),
+        (reader, "get_object_acl", at),
+        *((reader, method, whole) for method in ABSENT),
+        (reader, "list_object_versions", whole),
         (reader, "list_objects", whole),
         (reader, "list_objects_v2", whole),
         (reader, "list_multipart_uploads", whole),
@@ -253,18 +357,23 @@ def test_every_operation_needs_its_grant(s3, gateway, seoul, bucket, at):
         (s3, "list_objects", whole),  # grants do not pass to a new volume of the same name
     ]
     names = {s3.meta.method_to_api_mapping[method] for _, method, _ in cases}
-    assert names | {"ListBuckets"} == {operation.name for operation in OPERATIONS}
+    assert names | {"ListBuckets", "PostObject"} == {operation.name for operation in OPERATIONS}
     assert [found["Name"] for found in stranger.list_buckets()["Buckets"]] == ["own"]
     clients = [gateway.client(("unknown", "key")), stranger, reader, writer, s3]
     for allowed, method, arguments in cases:
         for client in clients[: clients.index(allowed)]:
             with refused(403):
                 getattr(client, method)(**arguments)
-        if body := getattr(allowed, method)(**arguments).get("Body"):
+        if method in ABSENT:
+            with refused(404, ABSENT[method]):
+                getattr(allowed, method)(**arguments)
+        elif body := getattr(allowed, method)(**arguments).get("Body"):
             assert body.read() == b"data"
+    form = stranger.generate_presigned_post(bucket, "k")
+    assert send("POST", form["url"], data=form["fields"], files={"file": b""}).status_code == 403
     audit = map(json.loads, (seoul.dir / "s3.audit").read_text().splitlines())
     refusals = {line["refused"] for line in audit if line["who"] == "user stranger"}
-    assert refusals == {f"s3.{name}" for name in names}
+    assert refusals == {f"s3.{name}" for name in (*names, "PostObject")}
 
 
 @full
@@ -343,7 +452,11 @@ def test_an_encrypted_volume_needs_its_key_in_the_gateway(s3, seoul, admin, tmp_
         with refused(403, "AccessDenied", "not the volume's key.*DFS_KEY_FILE"):
             client.list_objects_v2(Bucket="vault")
         (tmp_path / "new").replace(tmp_path / "key")
-        client.put_object(Bucket="vault", Key="file", Body=b"data")
+        file = {"Bucket": "vault", "Key": "file"}
+        stored = client.put_object(**file, Body=b"data", ServerSideEncryption="AES256")
+        for answer in (stored, client.head_object(**file)):
+            assert answer["ServerSideEncryption"] == "aws:kms"
+        assert "aws:kms" in str(client.get_bucket_encryption(Bucket="vault"))
     assert seoul.dfs("cat", "vault:/file").stdout == "data"
     with refused(403, "AccessDenied", "DFS_KEY_FILE"):
         s3.get_object(Bucket="vault", Key="file")
@@ -438,6 +551,77 @@ def test_a_running_upload_counts_towards_the_limit_and_outlasts_sigterm(s3, seou
                 assert (response.status, response.headers["Connection"]) == (200, "close")
         assert small.process.wait(GEO_TIMEOUT) == 0
     assert read(s3, **at) == b"data"
+
+
+def forked_worker(gateway):
+    pid = gateway.process.pid
+    return int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
+
+
+@contextlib.contextmanager
+def paused(pid):
+    """New connections in the block go to the other worker."""
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        wait_until(lambda: "T (stopped)" in Path(f"/proc/{pid}/status").read_text(), GEO_TIMEOUT)
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+@full
+def test_workers_act_as_one_gateway(s3, seoul, admin, at):
+    options = "--workers", 2, "--metrics", 0, "--owner", "1000:50", "--umask", "007"
+    with (
+        GatewayProcess(seoul, *options, "--max-requests", 2) as group,
+        contextlib.ExitStack() as stack,
+    ):
+        first, second, pids = group.client(admin), group.client(admin), [group.process.pid]
+        pids.append(forked_worker(group))
+        for client, other in ((first, pids[1]), (second, pids[0])):
+            with paused(other):
+                client.list_buckets()  # the client keeps this connection
+        metrics = send("GET", re.search(r"metrics are at (\S+)", group.log())[1]).text
+        assert 'dfs_s3_requests_total{operation="ListBuckets",status="200"} 2.0' in metrics
+
+        shared = {"Bucket": "shared-by-workers", "Key": "dir/k"}
+        first.create_bucket(Bucket=shared["Bucket"])
+        upload = shared | {"UploadId": first.create_multipart_upload(**shared)["UploadId"]}
+        parts = [
+            {"PartNumber": 1, "ETag": second.upload_part(**upload, PartNumber=1, Body=b"1")["ETag"]}
+        ]
+        first.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+        with refused(412):
+            second.put_object(**shared, IfNoneMatch="*")
+        with seoul.open(shared["Bucket"], mode="ro") as volume:
+            found = [(a.uid, a.gid, a.mode) for a in map(volume.stat, ("dir", "dir/k"))]
+        assert found == [(1000, 50, 0o770), (1000, 50, 0o660)]
+        second.delete_object(**shared)
+        first.delete_bucket(Bucket=shared["Bucket"])  # although the other worker has just written
+
+        running = []
+        for other in pids:
+            with paused(other):
+                running.append(stack.enter_context(uploading(first, at, 4)))
+        with refused(503, "SlowDown"):
+            first.list_buckets()
+        for pid in pids:  # as systemd does
+            os.kill(pid, signal.SIGTERM)
+        wait_until(lambda: group.log().count("requests in progress: 1") == 2, GEO_TIMEOUT)
+        for connection in reversed(running):
+            connection.send(b"data")
+            assert connection.getresponse().status == 200
+        assert group.process.wait(GEO_TIMEOUT) == 0
+    assert read(s3, **at) == b"data"
+
+
+@full
+def test_a_gateway_stops_with_an_error_when_a_worker_dies(seoul):
+    with GatewayProcess(seoul, "--workers", 2) as group:
+        group.STATUSES = (1,)
+        os.kill(forked_worker(group), signal.SIGKILL)
+        group.process.wait(GEO_TIMEOUT)
+        assert "was killed by signal 9" in group.log()
 
 
 @pytest.mark.parametrize(

@@ -55,7 +55,10 @@ class Compose:
         return Container(
             command,
             [self._volume(v) for v in service.get("volumes", [])],
-            service.get("environment", {}),
+            {
+                variable: re.sub(r"\$\{\w+:-(.*)\}", r"\1", value)  # as if the host does not set it
+                for variable, value in service.get("environment", {}).items()
+            },
             uid=int(service.get("user", str(UID)).split(":")[0]),
             read_only=service.get("read_only", False),
             privileged="SYS_ADMIN" in service.get("cap_add", []) or not service.get("cap_drop"),

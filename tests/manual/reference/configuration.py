@@ -113,7 +113,7 @@ VARIABLES = """
 |---|---|---|
 | `DFS_DAEMON_OPTIONS` | `/etc/dfs/dfs.env` | Additional flags for both daemons. |
 | `DFS_METADATA_OPTIONS`, `DFS_CHUNKSERVER_OPTIONS` | `/etc/dfs/dfs.env` | Additional flags for one daemon. |
-| `DFS_S3_OPTIONS` | `/etc/dfs/dfs.env` | Additional flags for `dfs s3 serve`. |
+| `DFS_S3_OPTIONS` | `/etc/dfs/dfs.env`, Compose | Additional flags for `dfs s3 serve`. |
 | `DFS_KV_OPTIONS` | `/etc/dfs/dfs.env` | Additional flags for `dfs kv serve`. |
 | `DFS_DASHBOARD_OPTIONS` | `/etc/dfs/dfs.env` | Additional flags for `dfs dashboard`. |
 | `DFS_MOUNT_OPTIONS` | `/etc/dfs/mount-VOLUME.env` | Additional flags for `dfs mount`. |

@@ -20,6 +20,8 @@ SOURCES = {
     "dfs/s3/metrics.py": "S3 gateways",
     "dfs/kvgateway/metrics.py": "Key-value gateways",
 }
+PREFIXES = {"dfs/s3/metrics.py": "s3", "dfs/kvgateway/metrics.py": "kv_http"}
+SHARED = "dfs/gateway/metrics.py"  # the metrics of both gateways, whose names begin with a prefix
 INTRODUCTION = """
 # Metrics
 
@@ -35,7 +37,10 @@ not running. Every process also exports the standard `process_*` metrics for CPU
 
 def defined_in(source):
     """(name, type, labels, help) of each `MetricSpec(...)` and each call that adds a metric to a page."""
-    nodes = ast.walk(ast.parse((ROOT / source).read_text()))
+    code = (ROOT / source).read_text()
+    if source in PREFIXES:
+        code += (ROOT / SHARED).read_text().replace('f"{prefix}', f'"{PREFIXES[source]}')
+    nodes = ast.walk(ast.parse(code))
     nodes = sorted(
         (n for n in nodes if isinstance(n, ast.Assign | ast.Call)), key=lambda n: n.lineno
     )

@@ -18,6 +18,13 @@ async def read_all(fs):
     return fs.files.cache.used
 
 
+async def test_the_workers_of_a_server_share_a_fixed_size():
+    budget = OpenVolumeBudget(lambda: 1 << 40, most=2 * WEIGHT * len(DATA), processes=2)
+    async with filesystem(new_leader()) as fs:
+        with budget.including(fs):
+            assert fs.files.cache.allowance.limit == len(DATA)
+
+
 async def test_caches_follow_the_number_of_volumes_and_the_limit():
     leader, limit = new_leader(), 2 * WEIGHT * len(DATA)
     budget = OpenVolumeBudget(lambda: limit)

@@ -230,6 +230,17 @@ def test_a_gateway_is_open_to_all_clients_only_with_tls(name, tls, clients):
         assert mounted[os.path.dirname(container["env"][-1]["value"])] == "vault"
 
 
+def test_the_values_of_the_s3_gateway_become_its_options():
+    values = {"workers": 2, "cacheSize": "1GiB", "owner": "1:2", "umask": "002", "accessLog": True}
+    values |= {"enabled": True, "domains": ["a.example", "b.example"], "corsOrigins": ["*"]}
+    (container,) = pods(render({"s3": values}))["Deployment/s3"]["containers"]
+    options = s3_cmd.serve.make_context("serve", container["args"][3:]).params
+    expected = {"workers": 2, "cache_size": "1GiB", "owner": "1:2", "umask": "002"}
+    expected |= {"domains": ("a.example", "b.example"), "origins": ("*",)}
+    assert options.items() >= expected.items()
+    assert str(options["access_log"]) == "-"
+
+
 def test_storage_classes_need_no_root_and_no_right_to_create_volumes():
     own = {"name": "own", "default": True, "parameters": {"files": 10**7, "compress": False}}
     objects = render({role: {"storageClass": "ssd"} for role in PORTS} | {"storageClasses": [own]})

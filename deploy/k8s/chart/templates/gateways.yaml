@@ -74,6 +74,22 @@ spec:
             {{- else }}
             - --behind-proxy
             {{- end }}
+            {{- if gt (int $gateway.workers) 1 }}
+            - --workers={{ $gateway.workers }}
+            {{- end }}
+            {{- range $flag, $value := dict "cache-size" $gateway.cacheSize "owner" $gateway.owner "umask" $gateway.umask }}
+            {{- if $value }}
+            - {{ printf "--%s=%s" $flag $value | quote }}
+            {{- end }}
+            {{- end }}
+            {{- range $flag, $values := dict "domain" $gateway.domains "cors-origin" $gateway.corsOrigins }}
+            {{- range $values }}
+            - {{ printf "--%s=%s" $flag . | quote }}
+            {{- end }}
+            {{- end }}
+            {{- if $gateway.accessLog }}
+            - --access-log=-
+            {{- end }}
             {{- range $gateway.extraArgs }}
             - {{ quote . }}
             {{- end }}

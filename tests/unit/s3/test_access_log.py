@@ -1,0 +1,28 @@
+"""The access log's file: rotation, clients' text, and failures."""
+
+import json
+from pathlib import Path
+
+import pytest
+import trio.testing
+
+from dfs.errors import ConfigError
+from dfs.s3.access_log import AccessLog, RequestRecord
+from dfs.s3.http import S3Connection
+
+
+def test_the_log_follows_a_rotation_and_outlasts_a_full_disk(tmp_path, caplog):
+    path, connection = tmp_path / "log", S3Connection(trio.testing.memory_stream_pair()[0], "peer")
+    record = RequestRecord("id", "GET", key='"\n\x1b\u2028'.encode())
+    log = AccessLog(path)
+    path.rename(tmp_path / "old")
+    log.write(record, connection, 0.5)
+    (line,) = path.read_text().splitlines()
+    assert line.isprintable()
+    assert json.loads(line)["key"].encode() == record.key
+    path.unlink()
+    path.symlink_to(Path("/dev/full"))
+    log.write(record, connection, 0.5)
+    assert "No space left" in caplog.text
+    with pytest.raises(ConfigError, match="cannot be written"):
+        AccessLog(tmp_path / "missing/log")
