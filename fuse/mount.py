@@ -201,6 +201,8 @@ async def mounted(
     if options.transport == KERNEL and not fs.session.exclusive:
         barrier = LockBarrier(fs, invalidator, cache.sizes, cache.inodes, prober)
         locks = MountLocks(fs, barrier) if recovery is None else recovery.locks(fs, barrier)
+    else:
+        fs.session.lock_survey.gap = "its kernel keeps the locks: run `lslocks` on its host"
     operations = _handler_factory(options, root)(
         fs,
         cache,
@@ -354,7 +356,7 @@ async def serve(
             on_unmounted()
             nursery.cancel_scope.cancel()
         if options.exclusive and fs.session.over and not fs.session.gave_up:
-            raise FsError(_LOST, errno.EIO)
+            raise FsError(str(fs.session.eviction or _LOST), errno.EIO) from fs.session.eviction
         with trio.move_on_after(FLUSH_TIMEOUT) as limit:
             await _commit_last_writes(fs, give_up)
         if limit.cancelled_caught:
@@ -444,7 +446,7 @@ async def _until_lost(fs: FileSystem, transport: FuseTransport) -> None:
     if not fs.session.over:
         await lost.wait()
     if not fs.session.gave_up:
-        log.error("unmounting: %s", _LOST)
+        log.error("unmounting: %s", fs.session.eviction or _LOST)
     transport.stop()
 
 

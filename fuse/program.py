@@ -32,7 +32,7 @@ from dfs.fuse.session_files import session_files
 from dfs.fuse.survive.key_log import LoggedKey
 from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.survive.spares import SupervisorHandoff, wait_until_called
-from dfs.fuse.survive.supervisor import UNAVAILABLE
+from dfs.fuse.survive.supervisor import EVICTED, UNAVAILABLE
 from dfs.fuse.survive.takeover import check_volume, request_release
 from dfs.fuse.transport import KERNEL, default_transport
 from dfs.system import timeslice
@@ -43,6 +43,7 @@ from dfs.system.logs import start_logging
 from dfs.system.poller import current_poller
 from dfs.system.systemd import READY, notify, status
 from dfs.system.usertext import trim_environment
+from dfs.volume.evictions import eviction_behind
 
 log = logging.getLogger("fuse")
 
@@ -266,6 +267,7 @@ def _detach() -> ReadyNotifier:
 def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None) -> int:
     """Exit status 0 after a clean unmount, 1 after an error, 2 for a wrong command line.
 
+    An evicted mount exits with 77.
     A supervisor passes `handoff` to a process that it forks, and `--held` to one that it executes.
     """
     trim_environment()
@@ -305,6 +307,8 @@ def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None
         ready.report(f"error {to_wire(causes[0])[0]}: {message}")
         sys.stderr.write(f"error: {message}\n")
         outcome.set(message)
+        if any(map(eviction_behind, causes)):
+            return EVICTED
         is_successor = handoff is not None and handoff.device >= 0
         unavailable = all(isinstance(cause, OUTAGE_ERRORS) for cause in causes)
         return UNAVAILABLE if arguments.hard and is_successor and unavailable else 1

@@ -47,6 +47,7 @@ _CHANGES: dict[str, Callable[[tuple[Any, ...]], AuditFields]] = {
     "jrnl.genesis": _created,
     "vol.delete": _volume,
     "vol.take": _volume,
+    "vol.evict": lambda args: {**_volume(args), "client": args[1].hex()},
     "vol.rollback": _volume,
     "kv.put": lambda args: {"key": args[1].decode(errors="replace")},
     "kv.upgrade": _nothing,

@@ -57,6 +57,9 @@ _READS = _OPENS | {
     "vol.flushed",
     "vol.lock",
     "vol.granted",
+    "vol.clients",
+    "vol.locks",
+    "vol.surveyed",
     "geo.status",
 }
 _CHANGES = frozenset(

@@ -37,6 +37,8 @@ SECTIONS = {
     "Monitoring commands": {
         "health": ("monitoring.health_cmd", "Check the health of the cluster, or mute a check."),
         "top": ("monitoring.top_cmd", "Show which volumes and clients cause the load."),
+        "client": ("volumes.client_cmd", "List or evict the mounts and programs that use volumes."),
+        "locks": ("volumes.client_cmd", "Show which processes hold or wait for file locks."),
     },
     "Volume commands": {
         "volume": ("volumes.volume_cmd", "Create, clone, configure, list and delete volumes."),

@@ -19,7 +19,6 @@ from dfs.client.links import check_mode
 from dfs.client.pins import reading
 from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo, check_name, open_registry
 from dfs.client.session.fixed import FixedSession
-from dfs.client.session.naming import make_session_name
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import Session, open_session
 from dfs.client.states import State
@@ -194,7 +193,8 @@ async def open_volume(
             clients.append(client)
             return client
 
-        name = make_session_name(user or "a program", cluster.clock.time_ns())
+        naming = succession or SessionRecovery()
+        name = naming.session_name(user or "a program", cluster.clock.time_ns())
         if state is not None:
             await stack.enter_async_context(reading(cluster, info, state, by=name))
             version = info.volume_id, info.params, state.root, state.seq

@@ -12,6 +12,8 @@ acceptors, the log files and the clients. It is a tuple that starts with
                 (..., (sid,), -2, successor)       a session ends, and a successor replaces it
     MARK        (..., (), cycle)                   a restore point; a new GC cycle begins here
     FLUSH       (..., (), -1)                      sessions must commit their buffered changes
+    EVICTION    (..., (), -3, (client, (sid, ...)))   a client is evicted (`dfs.volume.evictions`)
+    SURVEY      (..., (), -4)                      sessions must describe their locks
     GENESIS     (..., params, version, members)    entry 1 of every journal; params: str -> value
     CHECKPOINT  (..., covered_seq, root, control)  the tree `root` holds all up to covered_seq;
                 control: the leader's control state, so that a failover reads no tree. If its
@@ -21,9 +23,9 @@ acceptors, the log files and the clients. It is a tuple that starts with
                 (..., epoch, 0, closed or 0, (sid, step, roots))   subtree leases of sid change
                 (`dfs.volume.leases`); closed: the predecessor whose leases sid inherits
 
-MARK, FLUSH and succession are encoded as CLOSE, so that older releases can read them. The lease
-epoch grows with each grant, return, revocation and close of a holder. `stamp_ns` is the leader's
-wall clock, adjusted to increase strictly along the journal.
+MARK, FLUSH, EVICTION, SURVEY and succession are encoded as CLOSE, so that older releases can read
+them. The lease epoch grows with each grant, return, revocation and close of a holder. `stamp_ns` is
+the leader's wall clock, adjusted to increase strictly along the journal.
 """
 
 from typing import Any, NamedTuple
@@ -47,6 +49,8 @@ DATA, CONFIG, SESSION, CLOSE, GENESIS, CHECKPOINT, DELEGATION = range(7)
 MARK = FLUSH = CLOSE
 FLUSH_BODY = ((), -1)
 SUCCEEDED = -2  # marks a succession, in the position of a MARK's GC cycle
+EVICTED = -3  # likewise marks an eviction
+SURVEY_BODY = ((), -4)
 # Placeholders for a GC cycle in a request: the current cycle, the next cycle, and the current cycle
 # with a new entry in any case.
 SAME, NEXT, BARRIER = 0, -1, -2
@@ -89,6 +93,11 @@ def marked(entry: JournalEntry) -> int:
 def flushes(entry: JournalEntry) -> bool:
     """Whether the entry asks sessions to commit their buffered changes."""
     return entry.kind == FLUSH and entry.body == FLUSH_BODY
+
+
+def surveys(entry: JournalEntry) -> bool:
+    """Whether the entry asks sessions to describe their locks."""
+    return entry.kind == CLOSE and entry.body == SURVEY_BODY
 
 
 def rolls_back(entry: JournalEntry, seq: int) -> bool:

@@ -34,6 +34,15 @@ OTHER_SESSION = -1  # the reported owner of another session's lock
 LockRequestTuple = tuple[int, int, int, bool, int, int, int, int]
 LockResult = int | tuple[int, int, int, int]
 
+SURVEY_WAIT = 3.0  # seconds that the leader waits for the sessions to describe their locks
+MAX_SURVEYED = 10_000  # locks in one session's answer
+SurveyedLock = tuple[int, ...]  # (ino, flock, kind, start, end, waiting, process ID or 0)
+
+
+def surveyed(place: LockTarget, lock: RangeLock, *, waiting: bool, pid: int = 0) -> SurveyedLock:
+    """Describe a lock for `dfs locks`."""
+    return place.ino, int(place.flock), lock.kind, lock.start, lock.end, int(waiting), pid
+
 
 def make_request(what: int, ticket: int, place: LockTarget, lock: RangeLock) -> LockRequestTuple:
     """Build a request; the sending session is the session of the lock's owner."""

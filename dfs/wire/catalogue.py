@@ -810,6 +810,38 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "A session confirms a flush.",
             needed=3,
         ),
+        "vol.clients": RpcMethod(
+            PROGRAM,
+            (_VOLUME, _HOPS),
+            "(((sid, name, user or None, mode, idle seconds or None, ((root, write, shared), ...), evicted), ...),)",
+            "Lists the open sessions with their leases. A majority confirms the reply.",
+            needed=1,
+        ),
+        "vol.evict": RpcMethod(
+            OPERATOR,
+            (_VOLUME, ("client", blob(6)), _HOPS),
+            "(number of the client's sessions that are still open,)",
+            "Evicts a client (`dfs.volume.evictions`). The caller repeats the request until no session is left. The "
+            'client\'s opens then fail with Forbidden, and its other requests with Fenced, both with the detail '
+            '"evicted". Errors: NotFound, InvalidArgument (the name of the sessions identifies no process).',
+            needed=2,
+        ),
+        "vol.locks": RpcMethod(
+            PROGRAM,
+            (_VOLUME, _HOPS),
+            "(((name, locks, gap), ...),)",
+            "Asks all sessions for their locks with a journal entry, and waits up to 3 s for `vol.surveyed`. For a "
+            "session that does not answer, the reply has the locks in the leader's table.",
+            needed=1,
+        ),
+        "vol.surveyed": RpcMethod(
+            PROGRAM,
+            (_VOLUME, _SID, ("seq", COUNT), ("locks", many("locks", counts(7))), ("gap", text(256)), _HOPS),
+            "()",
+            "A session answers the entry `seq` of `vol.locks`. A lock is (ino, flock, kind, start, end, waiting, "
+            'process ID or 0). `gap` says why the list may be incomplete, or is "".',
+            needed=5,
+        ),
         "vol.take": RpcMethod(
             OPERATOR,
             (_VOLUME, ("nonce", ID), ("name", text(256)), _HOPS),

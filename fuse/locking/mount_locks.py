@@ -40,6 +40,7 @@ class MountLocks:
         self._fs = fs
         self._barrier = barrier
         self._pids: dict[int, int] = {}  # by owner
+        fs.session.lock_survey.pids = self._pids
 
     async def test(
         self, _ino: int, handle: int, owner: int, wanted: KernelLock
@@ -67,11 +68,11 @@ class MountLocks:
             with trio.CancelScope(shield=True):
                 await self._fs.unlock(handle, claim)
             return
-        await self._fs.lock(handle, claim, shared=lock.kind == fcntl.F_RDLCK, wait=wait)
         self._pids.pop(owner, None)
-        self._pids[owner] = lock.pid
+        self._pids[owner] = lock.pid  # before the wait, because `dfs locks` shows waiters too
         if len(self._pids) > MAX_PIDS:
             del self._pids[next(iter(self._pids))]
+        await self._fs.lock(handle, claim, shared=lock.kind == fcntl.F_RDLCK, wait=wait)
         if self._barrier.is_clear(ino):
             return
         with trio.CancelScope(shield=True):

@@ -35,6 +35,7 @@ class RecordKind(IntEnum):
     # session_log
     SESSION_NONCE = 13  # a session that a process has opened, or was about to open
     OWNING_SESSION = 17  # the session whose commits the other records refer to
+    SESSION_NAME = 35  # shared by all processes, so that an eviction covers them all
     # recovery
     MOUNT_DEVICE = 14  # as /proc/self/mountinfo shows it
     PROCESS_COUNT = 15  # how many processes have used the log

@@ -82,7 +82,7 @@ class MountRecovery:
             path, descriptor = other_mounts.own_file  # its lock must outlive this process
             self.log.put(RecordKind.SESSION_FILE_PATH, 0, os.fsencode(path))
             socket.send_fds(self._socket, [SESSION_FILE], [descriptor])
-        self._sessions = LoggedSessions(self.log, other_mounts)
+        self._sessions = LoggedSessions(self.log, other_mounts, self._supervisor.supervisor)
         return self._sessions
 
     def wrap_factory(self, make: Callable[..., FileSystem]) -> Callable[..., FileSystem]:

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from dfs.client.session.naming import make_session_name
 from dfs.client.session.recovery import LastCommit, SessionRecovery
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.record_kinds import RecordKind
@@ -13,10 +14,13 @@ MAX_PREDECESSORS = 16
 class LoggedSessions(SessionRecovery):
     """Makes the leader end the sessions of dead processes, and learns what they committed."""
 
-    def __init__(self, handoff: HandoffLog, other_mounts: SessionRecovery) -> None:
+    def __init__(
+        self, handoff: HandoffLog, other_mounts: SessionRecovery, supervisor: int = 0
+    ) -> None:
         """`other_mounts` adds the sessions of earlier mounts of the volume that have crashed."""
         self._handoff = handoff
         self._other_mounts = other_mounts
+        self._supervisor = supervisor
         self._opened = max(handoff.numbers(RecordKind.SESSION_NONCE), default=0)
         self._owner = handoff.first(RecordKind.OWNING_SESSION) or b""
         # The newest session comes first, because it knows what became of the older ones.
@@ -28,6 +32,14 @@ class LoggedSessions(SessionRecovery):
         self._nonce = b""
         self.redone = self.recovered = not self._owner
         self.last_commit: LastCommit = ()  # of the session that made the changes in the log
+
+    def session_name(self, what: str, now: int) -> str:
+        """The name that the first process chose. It has the supervisor's process ID."""
+        if recorded := self._handoff.first(RecordKind.SESSION_NAME):
+            return recorded.decode()
+        name = make_session_name(what, now, self._supervisor)
+        self._handoff.put(RecordKind.SESSION_NAME, 0, name.encode())
+        return name
 
     def before_open(self, nonce: bytes) -> None:
         """Record the nonce before the leader can know it."""

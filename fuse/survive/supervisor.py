@@ -36,6 +36,7 @@ POLL_INTERVAL = 1.0  # seconds; no signal reports a dead main thread while other
 RESTART_PAUSE = 0.3  # seconds before a process that never served is replaced
 UNAVAILABLE = os.EX_TEMPFAIL  # the exit status of a hard mount's process that met an outage
 OUTAGE_PAUSE = 1.0  # further seconds before such a process is replaced
+EVICTED = os.EX_NOPERM  # the exit status of an evicted mount, which must not be restarted
 STABLE = 1.0  # seconds; a process that served for less may have died of a request
 CRASH_LOOP = 10  # from this many such processes in a row, they no longer count as serving
 SPARE_DELAY = 60.0  # seconds after which a dead spare is replaced
@@ -153,6 +154,8 @@ class MountSupervisor:
                 if self._waits_for_cluster():
                     time.sleep(OUTAGE_PAUSE)
                     self._down_since = time.monotonic()
+            if status == EVICTED:
+                break
             if self._given_up or self._timed_out(RESTART_TIMEOUT) or self._device < 0:
                 break
             if status >= 0 and self._uptime() >= 0:  # an orderly exit
@@ -167,7 +170,7 @@ class MountSupervisor:
         still_mounted = status != 0 and self._unmount()  # with status 0, it has unmounted
         if status < 0:
             status = 0 if self._stop_requested and self._device < 0 else 1
-        if still_mounted and not self._stop_requested:
+        if still_mounted and not self._stop_requested and status != EVICTED:
             cause = "no mount process started in time"
             if self._short_runs >= CRASH_LOOP and self._timed_out(RESTART_TIMEOUT):
                 cause = f"{self._short_runs} mount processes in a row crashed within {STABLE:g} s"

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from dfs.base.ids import SessionId
 from dfs.errors import Busy, Fenced, InvalidArgument, Outdated
+from dfs.metadata.leader import eviction
 from dfs.metadata.leader.batches import Answer
 from dfs.metadata.leader.core_view import CoreView
 from dfs.metadata.leader.deletion import client_sessions, deleted, session_ended
@@ -19,6 +20,7 @@ from dfs.metadata.leader.requests import (
     Close,
     Configure,
     Delete,
+    Evict,
     Flush,
     GrantLease,
     GrantSubtree,
@@ -29,11 +31,13 @@ from dfs.metadata.leader.requests import (
     Request,
     Rollback,
     Succeed,
+    Survey,
 )
 from dfs.metadata.leader.session_recovery import hand_over, predecessor_outcome, replaces
-from dfs.metadata.leader.sessions import DELETED, EXCLUSIVE
+from dfs.metadata.leader.sessions import DELETED, EXCLUSIVE, name_in
 from dfs.metadata.leader.write_lease import lease_busy, lease_entry
 from dfs.volume import entries
+from dfs.volume.evictions import refusal_of_open
 
 MAX_SESSIONS = 4096
 
@@ -85,6 +89,12 @@ def plan(core: CoreView, request: Request) -> ControlPlan | None:
         return ControlPlan((), entries.CHECKPOINT, (request.covered, request.root, control))
     if isinstance(request, Flush):
         return ControlPlan(core.seq + 1, entries.FLUSH, entries.FLUSH_BODY)
+    if isinstance(request, Survey):
+        return ControlPlan(core.seq + 1, entries.CLOSE, entries.SURVEY_BODY)
+    if isinstance(request, Evict):
+        sids = eviction.sessions_to_record(core, request.client)
+        body = (), entries.EVICTED, (request.client, sids)
+        return ControlPlan((), entries.CLOSE, body) if sids else None
     if isinstance(request, Replay):  # `IntentGenerations` has held it back if a replay was needed
         return ControlPlan(())
     if isinstance(request, Rollback):
@@ -109,6 +119,8 @@ def plan(core: CoreView, request: Request) -> ControlPlan | None:
 def _plan_open(core: CoreView, request: Open) -> ControlPlan | None:
     if core.deletion is not None:  # a deletion is final and needs no confirmation
         return ControlPlan(deleted(core.params, core.deletion))
+    if refused := refusal_of_open(core.params, name_in(request.name)):  # so is an eviction
+        return ControlPlan(refused)
     sid = core.nonces.get(request.nonce)
     short = entries.knows_claims(request.nonce)  # Such a nonce has only 40 random bits.
     if short and sid is not None and not core.sessions[sid].has_label(request.name):
@@ -172,6 +184,10 @@ def confirmed_answer(core: CoreView, request: Request) -> Answer:
         return Busy(_NOT_NOW) if isinstance(request, GrantLease) else core.leases.epoch
     if isinstance(request, Close):
         return None if _closing(core, request) else ()
+    if isinstance(request, Evict):
+        if eviction.sessions_to_record(core, request.client):
+            return None
+        return eviction.refusal(core, request.client) or ()
     if isinstance(request, Rollback):
         if request.sid not in core.sessions:
             return session_ended(request.sid, core.params, core.deletion)

@@ -61,7 +61,7 @@ from dfs.metadata.leader.requests import (
 )
 from dfs.metadata.leader.sessions import DELETED, ControlState, SessionRecord
 from dfs.metadata.leader.write_lease import lease_rejection
-from dfs.volume import entries, leases
+from dfs.volume import entries, evictions, leases
 from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.effects import settle
 from dfs.volume.leases import LeaseTable
@@ -100,6 +100,7 @@ class LeaderCore:
         self.leases = LeaseTable()
         self.sums = DirectorySums(self.leases)
         self.deletion: SessionRecord | None = None  # the marker session of a deleted volume
+        self.evicted: frozenset[SessionId] = frozenset()  # an index of `params`
         self.batches_proposed = 0
         self.batches_chosen = 0  # number of the last proposed batch that was chosen
         self.nonces: dict[bytes, SessionId] = {}  # identifies resent opens
@@ -178,7 +179,10 @@ class LeaderCore:
 
     def _apply_control(self, seq: int, kind: int, body: tuple[Any, ...]) -> None:
         self.leases.apply(seq, kind, body)
-        if kind == entries.CLOSE:
+        if kind == entries.CLOSE and body[1:2] == (entries.EVICTED,):
+            self.params = evictions.with_eviction(self.params, *body[2])
+            self.evicted = evictions.evicted_sessions(self.params)
+        elif kind == entries.CLOSE:
             self._close_sessions(body[0], *body[2:])
         elif kind == entries.DELEGATION:
             self._close_sessions(body[2:3], body[3][0] if len(body) > 3 else body[1])
@@ -207,6 +211,7 @@ class LeaderCore:
             self.leases.restore(self.seq, state.params, state.epoch, state.holder)
             params = {k: v for k, v in state.params.items() if k != leases.PARAMETER}
             self._set_gc_cycle(params.get("round", 0), params)
+            self.evicted = evictions.evicted_sessions(params)
             for session in state.sessions:
                 self._add(session)
             self.complete = True

@@ -15,6 +15,7 @@ from typing import Any
 from dfs.base.ids import SessionId
 from dfs.errors import Fenced, InUse, VolumeDeleted
 from dfs.metadata.leader.sessions import DELETED, SessionRecord
+from dfs.volume.evictions import refusal_of_session
 
 # For a deleted volume, `_OF_SESSIONS` fail with `Fenced` and `_DONE` succeed.
 _OF_SESSIONS = frozenset(
@@ -36,7 +37,7 @@ _OF_SESSIONS = frozenset(
         "vol.rollback",
     ]
 )
-_DONE = frozenset(("vol.delete", "vol.close", "vol.withdraw", "vol.flushed"))
+_DONE = frozenset(("vol.delete", "vol.close", "vol.withdraw", "vol.flushed", "vol.surveyed"))
 
 NAMED = 5  # sessions that an error names; the others are only counted
 
@@ -74,7 +75,8 @@ def session_ended(sid: SessionId, params: dict[str, Any], end: SessionRecord | N
     """The error for a session that is not open; `end` is the deletion's marker, if any."""
     if end is not None:
         return Fenced(f"session {sid} has ended: {deleted(params, end)}")
-    return Fenced(f"session {sid} has ended or never existed: open the volume again")
+    unknown = f"session {sid} has ended or never existed: open the volume again"
+    return refusal_of_session(params, sid) or Fenced(unknown)
 
 
 def answer_for_deleted(method: str, volume: bytes, own: tuple[Any, ...]) -> tuple[Any, ...]:

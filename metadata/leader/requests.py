@@ -169,6 +169,19 @@ class Flush(Request):
     __slots__ = ()
 
 
+class Survey(Request):
+    """Asks all sessions to describe their locks: `vol.locks`."""
+
+    __slots__ = ()
+
+
+@dataclass(slots=True, eq=False)
+class Evict(Request):
+    """Records that a client is evicted, but closes none of its sessions yet: `vol.evict`."""
+
+    client: bytes
+
+
 class Replay(Request):
     """Moves the lease holders' intents from the witnesses into the journal: `vol.replay`."""
 

@@ -67,6 +67,7 @@ from dfs.rpc.blobs import BlobClient
 from dfs.rpc.latency import MARGIN, Latency, latencies_of
 from dfs.rpc.unresponsive import unresponsive_nodes_of
 from dfs.volume.leases import LeaseStep
+from dfs.volume.lock_requests import SURVEY_WAIT
 from dfs.wire.catalogue import CHECKS
 
 log = logging.getLogger(__name__)
@@ -226,6 +227,10 @@ class VolumeDispatcher:
             "vol.wrote": self._wrote,
             "vol.flush": self._flush,
             "vol.flushed": self._flushed,
+            "vol.clients": self._clients,
+            "vol.evict": self._evict,
+            "vol.locks": self._locks,
+            "vol.surveyed": self._surveyed,
             "vol.take": self._take,
             "vol.rollback": self._rollback,
             "vol.ended": self._ended,
@@ -381,7 +386,7 @@ class VolumeDispatcher:
             return None
         user, core = user_of(ctx, volume), service.replica.current_term().core
         admitted = user is None or session_owners.owns_open_session(user, core, sid)
-        return service if admitted else None
+        return service if admitted and sid not in core.evicted else None
 
     async def _omit(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 1)
@@ -548,6 +553,32 @@ class VolumeDispatcher:
         volume, own, hops = _parse(args, 2)
         return await self._serve(ctx, "vol.flushed", volume, own, hops, lambda s: s.flushed(*own))
 
+    async def _clients(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        volume, own, hops = _parse(args, 0)
+        return await self._serve(
+            ctx, "vol.clients", volume, own, hops, lambda s: s.clients.sessions()
+        )
+
+    async def _evict(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 1)
+        return await self._serve(ctx, "vol.evict", volume, own, hops, lambda s: s.evict(*own))
+
+    async def _locks(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 0)
+        return await self._serve(
+            ctx, "vol.locks", volume, own, hops, lambda s: s.clients.survey(), waits=SURVEY_WAIT
+        )
+
+    async def _surveyed(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        volume, own, hops = _parse(args, 4)
+        return await self._serve(
+            ctx, "vol.surveyed", volume, own, hops, lambda s: s.clients.note_answer(*own)
+        )
+
     async def _take(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, (nonce, name), hops = _parse(args, 2)
         own = nonce, label_for(ctx, volume, name, hops)
@@ -709,6 +740,7 @@ class VolumeDispatcher:
                     runs = user is None or await session_owners.admit(
                         user, replica.current_term(), method, own
                     )
+                    session_owners.refuse_evicted(replica.current_term().core, method, own)
                     return await local(service) if runs else (), b""
                 target = self._target(replica, hops, hint, started)
                 if target is None:

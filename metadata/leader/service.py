@@ -16,9 +16,10 @@ import trio
 from dfs.base.clock import Clock
 from dfs.base.ids import SYSTEM_VOLUME, SessionId
 from dfs.errors import Busy, Corrupt, DfsError, Fenced
-from dfs.metadata.leader import deletion
+from dfs.metadata.leader import deletion, eviction
 from dfs.metadata.leader.batches import Answer, CommitResults
 from dfs.metadata.leader.checkpointer import Checkpointer
+from dfs.metadata.leader.client_service import ClientService
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.exclusion import YIELDING_SESSION, Excluded, in_use
 from dfs.metadata.leader.lease_service import LeaseService
@@ -30,6 +31,7 @@ from dfs.metadata.leader.requests import (
     Close,
     Commit,
     Delete,
+    Evict,
     Flush,
     Mark,
     Open,
@@ -77,6 +79,7 @@ class VolumeService:
         self.watches = WatchService(replica, clock)
         self.leases = LeaseService(replica, clock)
         self.locks = LockService(replica, clock, self._close_for)
+        self.clients = ClientService(replica, clock)
         # A resent open that arrives after the close would create a session without a client.
         self._closed_nonces: deque[bytes] = deque(maxlen=CLOSED_NONCES)
         self._expiry_check_at = 0.0  # when to check for expired sessions
@@ -417,6 +420,14 @@ class VolumeService:
         await term.execute(Close(sids))
         return ()
 
+    async def evict(self, client: bytes) -> tuple[Any, ...]:
+        """Serve `vol.evict`: take the steps of `eviction.py` that are due."""
+        term = self.replica.current_term()
+        await term.execute(Evict(client))
+        if not term.ended:
+            await self._close_for(term, _evicted(term, self._clock.monotonic()), "an eviction")
+        return (len(eviction.sessions_of(term.core, client)),)
+
     async def withdraw(self, nonce: bytes) -> tuple[Any, ...]:
         """Serve `vol.withdraw`: close the session, if any, of an open that its client abandoned."""
         term = self.replica.current_term()
@@ -474,7 +485,15 @@ def _expired(term: LeaderTerm, now: float) -> tuple[SessionId, ...]:
     core = term.core
     if core.deletion is not None:
         return tuple(session.sid for session in deletion.client_sessions(core.sessions.values()))
-    return term.recall.timers.expired(core.sessions, SESSION_TTL, now)
+    expired = term.recall.timers.expired(core.sessions, SESSION_TTL, now)
+    return expired or tuple(session.sid for session in _evicted(term, now))
+
+
+def _evicted(term: LeaderTerm, now: float) -> tuple[SessionRecord, ...]:
+    """The open sessions of evicted clients that can no longer rely on any reply."""
+    core, timers = term.core, term.recall.timers
+    found = (core.sessions[sid] for sid in sorted(core.evicted) if sid in core.sessions)
+    return tuple(s for s in found if timers.idle_time(s.sid, now) > SESSION_TIMEOUT)
 
 
 def _reply_access(request: Commit) -> Access:

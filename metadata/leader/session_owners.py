@@ -96,9 +96,16 @@ async def admit(user: RestrictedUser, term: LeaderTerm, method: str, own: tuple[
         return True
     if kind == "epoch":
         raise Busy(f"the volume has no write lease in epoch {value}")
-    if method in ("vol.close", "vol.flushed"):
+    if method in ("vol.close", "vol.flushed", "vol.surveyed"):
         return False
     raise session_ended(value, core.params, core.deletion)
+
+
+def refuse_evicted(core: LeaderCore, method: str, own: tuple[Any, ...]) -> None:
+    """Raise `Fenced` for a request of an evicted session, before it counts as a heartbeat."""
+    kind, position = SESSION_ARGUMENTS.get(method, ("", 0))
+    if kind == "sid" and own[position] in core.evicted and method != "vol.close":
+        raise session_ended(own[position], core.params, core.deletion)
 
 
 def own_predecessors(

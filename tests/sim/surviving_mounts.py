@@ -32,12 +32,14 @@ class SimulatedMount:
         subtrees(self.fs)._ask = False
 
     async def _run(self, task_status):
+        succession = self._recovery.succession(SessionRecovery())
         with trio.CancelScope() as self._process:
             async with self._world.filesystem(
                 self._world.connect(self._name),
                 "v",
                 delegate=False,
-                succession=self._recovery.succession(SessionRecovery()),
+                name=succession.session_name("mount", self._world.clock.time_ns()),
+                succession=succession,
                 make=self._recovery.wrap_factory(FileSystem),
             ) as fs:
                 task_status.started(fs)

@@ -214,6 +214,9 @@ class JournalFollower:
         if entries.flushes(entry) and state.mode == "rw":
             for flush in hooks.flush_requested:
                 flush(state.view.seq)
+        if entries.surveys(entry):
+            for answer in hooks.locks_surveyed:
+                answer(state.view.seq)
         state.open_sessions.note(entry)
         if entry.kind == entries.SESSION and entry.body[0] == state.sid:
             state.planner.forget_foreign()

@@ -19,6 +19,7 @@ class SessionHooks:
         self.leases_changed: list[Callable[[], None]] = []  # SubtreeLeases
         self.write_lease_stopped: list[Callable[[], None]] = []  # LockClient
         self.flush_requested: list[Callable[[int], None]] = []  # FlushResponder
+        self.locks_surveyed: list[Callable[[int], None]] = []  # Session.run
         self.fenced: list[OnFenced] = []  # the parts of a session, and Session.on_fenced
         self.changed: list[OnChange] = []  # Session.on_change
         self.committed: list[OnChange] = []  # Session.on_own_commit

@@ -14,7 +14,7 @@ subtree leases that commit may be local, so the request task first waits for the
 import errno
 import logging
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum, auto
 
 import trio
@@ -38,6 +38,7 @@ from dfs.volume.lock_requests import (
     MAX_REQUESTS,
     QUEUED,
     TEST,
+    WAIT,
     LockResult,
     make_request,
     parts,
@@ -154,6 +155,15 @@ class LockClient:
         """All `fcntl` and `flock` locks of this session on a file."""
         targets = LockTarget(ino, False), LockTarget(ino, True)
         return [(target, lock) for target in targets for lock in self._local.table.at(target)]
+
+    def held_and_awaited(self) -> Iterator[tuple[LockTarget, RangeLock, bool]]:
+        """All locks of this session, each with whether its owner is still waiting for it."""
+        table = self._local.table
+        yield from ((target, lock, False) for target, lock in table.held())
+        yield from ((target, lock, True) for _, target, lock in table.waiting())
+        for pending in (*self._blocked.values(), *self._in_flight, *self._unsent):
+            if pending.request[0] == WAIT and not pending.abandoned:
+                yield *parts(0, pending.request), True
 
     def adopt(self, held: Sequence[tuple[LockTarget, RangeLock]]) -> None:
         """Take over the locks of the predecessor session."""

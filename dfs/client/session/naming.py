@@ -4,21 +4,32 @@ import os
 import re
 from collections.abc import Sequence
 from datetime import UTC, datetime
+from typing import NamedTuple
 
 from dfs.client.locality import machine_name
 
 _SINCE = "%Y-%m-%d %H:%M:%S UTC"
 _PROCESS = re.compile(r" \(process \d+, since ([^)]*)\)$")
+_WHOLE = re.compile(r"(.*) on (.*) \(process (\d+), since [^)]*\)", re.DOTALL)
 LISTED = 3  # sessions named in a summary
 MAX_DESCRIPTION = 120  # characters; a whole session name has at most 256
 
 
-def make_session_name(what: str, now: int) -> str:
+class SessionNameParts(NamedTuple):
+    """What `make_session_name` has joined. Any other name is all `program`."""
+
+    program: str
+    host: str | None = None
+    pid: int | None = None
+    since_ns: int | None = None
+
+
+def make_session_name(what: str, now: int, pid: int = 0) -> str:
     """Name a session after a command or mount, its host, its process and the time `now` (ns)."""
     if len(what) > MAX_DESCRIPTION:
         what = f"{what[: MAX_DESCRIPTION // 2]}...{what[-MAX_DESCRIPTION // 2 :]}"
     since = datetime.fromtimestamp(now / 1e9, UTC).strftime(_SINCE)
-    return f"{what} on {machine_name()[:64]} (process {os.getpid()}, since {since})"
+    return f"{what} on {machine_name()[:64]} (process {pid or os.getpid()}, since {since})"
 
 
 def session_start_time(name: str) -> int:
@@ -29,6 +40,14 @@ def session_start_time(name: str) -> int:
     except ValueError:  # A program may choose any name.
         return 0
     return int(since.timestamp()) * 10**9
+
+
+def parse_session_name(name: str) -> SessionNameParts:
+    """Split a session's name."""
+    match, since = _WHOLE.fullmatch(name), session_start_time(name)
+    if match is None or not since:
+        return SessionNameParts(name)
+    return SessionNameParts(match[1], match[2], int(match[3]), since)
 
 
 def summarize_sessions(names: Sequence[str]) -> str:

@@ -7,6 +7,8 @@ their nonces, and the leader ends them at once (`metadata/leader/README.md`).
 from collections.abc import Sequence
 from typing import Any
 
+from dfs.client.session.naming import make_session_name
+
 # A session's last commit in the journal: (request number, seq, results), or () if it is unknown.
 LastCommit = tuple[Any, ...]
 
@@ -18,6 +20,10 @@ class SessionRecovery:
     last_commits: Sequence[LastCommit] = ()  # of those sessions, known after the open
     redone = True  # False until the operations under inherited leases are in the journal, or lost
     recovered = True  # False until this client knows its predecessors' open files and locks
+
+    def session_name(self, what: str, now: int) -> str:
+        """The name of the client's sessions; see `make_session_name`."""
+        return make_session_name(what, now)
 
     def before_open(self, nonce: bytes) -> None:
         """Called before an open request with this nonce is sent."""

@@ -54,7 +54,11 @@ class VolumeRouter:
     timeouts that callers pass suit an idle cluster, and grow as `dfs.rpc.latency` describes.
     """
 
-    def __init__(self, cluster: Cluster, volume: bytes) -> None:
+    def __init__(
+        self, cluster: Cluster, volume: bytes, on_error: Callable[[DfsError], None] | None = None
+    ) -> None:
+        """`on_error` sees each failure of a request before its caller does."""
+        self._on_error = on_error
         self._cluster = cluster
         self._volume = volume
         self._unresponsive = unresponsive_nodes_of(cluster.rpc, cluster.clock)
@@ -250,6 +254,8 @@ class VolumeRouter:
 
         For a while, all routers of the process ask an unresponsive node last.
         """
+        if self._on_error is not None:
+            self._on_error(error)
         if isinstance(error, Fenced | InUse | InvalidArgument):
             return
         if isinstance(error, Forbidden):

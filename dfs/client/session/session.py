@@ -28,6 +28,7 @@ from dfs.client.session.inode_allocator import InodeAllocator, InodeNumbersPendi
 from dfs.client.session.lease_guard import LeaseGuard
 from dfs.client.session.lease_holder import LeaseHolder
 from dfs.client.session.lock_client import LockClient
+from dfs.client.session.lock_survey import LockSurvey
 from dfs.client.session.old_names import OldSessionNames
 from dfs.client.session.open_orphans import OpenOrphans, query_open_orphans
 from dfs.client.session.recovery import SessionRecovery
@@ -56,7 +57,7 @@ class Session(OldSessionNames):
     A lost session is replaced automatically, unless it is *exclusive*. An exclusive session is the
     only writer, so its user may buffer writes without the session's knowledge. Committing them in
     a new session could undo the changes of other clients. All operations therefore fail after the
-    loss, as they do in any session after the volume was deleted.
+    loss, as they do in any session after the volume was deleted or the client was evicted.
     """
 
     def __init__(
@@ -89,6 +90,7 @@ class Session(OldSessionNames):
         self.claims = self._guard.claims
         self._committer = Committer(state, self._follower, self._holder)
         self.locks = LockClient(state, self._follower, self._holder, self._guard, self._committer)
+        self.lock_survey = LockSurvey(state, self.locks)
         self._transactions = TransactionRunner(
             state, self._follower, self._holder, self._guard, self._committer
         )
@@ -129,6 +131,12 @@ class Session(OldSessionNames):
             nursery.start_soon(self.locks.send_requests)
             nursery.start_soon(self.locks.poll_grants)
 
+            def answer_survey(number: int) -> None:
+                if nursery.child_tasks:  # Another task may apply entries after the nursery's end.
+                    nursery.start_soon(self.lock_survey.answer, number)
+
+            self._state.hooks.locks_surveyed.append(answer_survey)
+
     async def close(self) -> None:
         """Ask the leader to end the session. If that fails, the session expires later.
 
@@ -157,6 +165,11 @@ class Session(OldSessionNames):
     def gave_up(self) -> bool:
         """Whether `give_up` was called."""
         return self._state.gave_up
+
+    @property
+    def eviction(self) -> DfsError | None:
+        """The leader's refusal, if an operator has evicted this client."""
+        return self._state.eviction
 
     @property
     def in_outage(self) -> bool:

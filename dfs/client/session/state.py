@@ -18,8 +18,9 @@ from dfs.client.session.own_claims import OwnClaims
 from dfs.client.session.recovery import LastCommit, SessionRecovery
 from dfs.client.session.router import VolumeRouter
 from dfs.client.session.write_lease import WriteLease
-from dfs.errors import FsError, VolumeDeleted
+from dfs.errors import DfsError, FsError, VolumeDeleted
 from dfs.volume import entries
+from dfs.volume.evictions import eviction_behind
 from dfs.volume.leases import LeaseTable
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ class SessionPhase(Enum):
     | CLOSED  | `begin`          | CLOSING: an open request that was in flight succeeded   |
     | any     | `give_up`        | ENDED                                                   |
     | any     | `volume_deleted` | ENDED                                                   |
+    | any     | `end_if_evicted` | ENDED                                                   |
     """
 
     OPENING = auto()  # There is no session at the leader, and the `Watcher` is opening one.
@@ -70,7 +72,7 @@ class SessionState:
         self.hard = deadline == inf
         self.retrier = OutageRetrier(hard=self.hard, check=self.check_may_wait)
         self.recovery = recovery
-        self.router = VolumeRouter(cluster, volume)
+        self.router = VolumeRouter(cluster, volume, self.end_if_evicted)
         self.freshness = Freshness(cluster.clock)
         self.lease = WriteLease()
         self.claims = OwnClaims(self.lease)
@@ -85,6 +87,7 @@ class SessionState:
         self.single_use = False  # see `Session.end_on_loss`
         self.stranded: StrandedChanges | None = None  # in OPENING, until `reintegrate` returns
         self.incomplete_reintegrations = 0
+        self.eviction: DfsError | None = None
         self._deletion: VolumeDeleted | None = None
         self._gc_cycle = 0  # the newest one known to have begun in the volume
         # Written when the `Watcher` opens a session.
@@ -143,17 +146,17 @@ class SessionState:
         log.warning("session %x on volume %s has ended: %s", self.sid, self.volume.hex(), why)
         self._enter(SessionPhase.OPENING)
         self.freshness.invalidate()
-        if self.exclusive:
+        if self.eviction is not None:
+            self._end(why)
+        elif self.exclusive:
             self._end("the exclusive session has ended: mount again")
         elif self.single_use:
             self._end(f"the session has ended: {why}")
         self.freshness.limit = FRESH_SECONDS
         self.router.leader = None
         discard = self.lease.epoch > 0 or self.exclusive
-        error = FsError(
-            "the session was lost, together with changes that were not yet on stable storage",
-            errno.EIO,
-        )
+        lost = "the session was lost, together with changes that were not yet on stable storage"
+        error = FsError(lost if self.eviction is None else why, errno.EIO)
         if discard and self.hooks.reintegrate and self.recovery.redone and not self.end_reason:
             self.stranded = self.lease.strand(self.sid, self.view)
         self.hooks.notify_fenced(discard, self.lease.lose(None if self.stranded else error))
@@ -180,7 +183,18 @@ class SessionState:
 
     def give_up(self, why: str) -> None:
         """End the session for good. All waits fail, and changes that are not durable are lost."""
-        self.single_use = self.gave_up = True
+        self.gave_up = True
+        self._end_for_good(why)
+
+    def end_if_evicted(self, error: DfsError) -> None:
+        """End the session for good if the error says that an operator has evicted the client."""
+        if self.eviction is None and (refusal := eviction_behind(error)) is not None:
+            log.error("%s", refusal)
+            self.eviction = refusal
+            self._end_for_good(str(refusal))
+
+    def _end_for_good(self, why: str) -> None:
+        self.single_use = True
         self.lose(why)
         self._end(why)
         self._forget_stranded()
@@ -195,7 +209,7 @@ class SessionState:
     def check(self) -> None:
         """Raise `FsError` EIO in the phase ENDED."""
         if self.end_reason:
-            raise FsError(self.end_reason, errno.EIO) from self._deletion
+            raise FsError(self.end_reason, errno.EIO) from self._deletion or self.eviction
 
     @property
     def is_refused(self) -> bool:

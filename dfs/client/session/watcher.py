@@ -199,6 +199,8 @@ class Watcher:
         attempt, timed_out = 0, False
         while True:
             if not state.active:
+                if state.eviction is not None:  # Other clients then need not wait for its leases.
+                    await closing.close(state.router, state.volume, state.sid)
                 if state.phase is not SessionPhase.OPENING:
                     await trio.sleep_forever()
                 try:
@@ -208,6 +210,9 @@ class Watcher:
                 except VolumeDeleted as e:
                     state.volume_deleted(e)
                 except DfsError as e:
+                    state.end_if_evicted(e)  # A reintegration has a router of its own.
+                    if state.eviction is not None:
+                        continue
                     volume = state.volume.hex()
                     log.warning("volume %s cannot be opened again: %s", volume, e)
                     self._note_lasting_error(e)

@@ -45,6 +45,7 @@ def requests_for(sid, seq):
         "vol.lock": (sid, 1, seq, 1, ()),
         "vol.granted": (sid, seq, (), 0.0),
         "vol.flushed": (sid, 1),
+        "vol.surveyed": (sid, 1, (), ""),
         "vol.close": (sid,),
     }
 

@@ -1,0 +1,233 @@
+"""`dfs client` and `dfs locks`, which show who uses a volume, and evict a client."""
+
+import os
+import re
+from collections import Counter
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from dfs.base.formatting import human_duration, printable
+from dfs.base.ids import ROOT_INO
+from dfs.cli.common.completion import volume_names, volumes_and_locations
+from dfs.cli.common.invocation import (
+    JsonObject,
+    cluster_file,
+    cluster_option,
+    echo_json,
+    json_option,
+    json_result,
+    quorum_timeout,
+    run_async,
+    warn,
+)
+from dfs.cli.common.location import LOCATION, VolumeLocation
+from dfs.cli.common.spellings import CommandGroup
+from dfs.cli.display.progress_line import ProgressLine
+from dfs.cli.display.tables import print_table
+
+if TYPE_CHECKING:
+    from dfs.client.clients import ListedLock, UnreportedClient, VolumeClient
+
+PARALLEL = 32  # volumes that are asked at once
+_CLIENT_ID = re.compile(r"([^/]+)/([0-9a-f]{12})")
+
+Locks = list[tuple[bytes, "ListedLock"]]  # with the paths of their files
+
+
+@click.group(cls=CommandGroup)
+def client() -> None:
+    """List or evict the mounts and programs that use volumes."""
+
+
+@client.command("list")
+@click.argument("volume", required=False, shell_complete=volume_names)
+@cluster_option
+@json_option
+def list_(volume: str | None, cluster_path: str | None, as_json: bool) -> None:
+    """List the clients of VOLUME, or of all volumes that you may use.
+
+    The command disturbs no client. The exit status is 1 if a volume does not answer.
+
+    \b
+    Examples:
+      dfs client list
+      dfs client list photos --json
+    """
+    found, failures = run_async(_find_clients, cluster_file(cluster_path), volume)
+    if as_json:
+        echo_json([asdict(each) for each in found])
+    elif found:
+        head = "ID", "USER", "HOST", "PID", "MODE", "LAST CONTACT", "LEASES", "PROGRAM"
+        print_table([head, *map(_client_row, found)], right=(3,))
+    elif not failures:
+        click.echo("no clients")
+    for failure in failures:
+        warn(failure)
+    click.get_current_context().exit(1 if failures else 0)
+
+
+async def _find_clients(file: Path, name: str | None) -> tuple[list["VolumeClient"], list[str]]:
+    import trio
+
+    from dfs.client.clients import list_clients
+    from dfs.client.diagnosis import reached
+    from dfs.client.opening import find_volume, list_volumes
+    from dfs.client.registry import CREATED, VolumeInfo
+    from dfs.errors import DfsError, VolumeDeleted
+
+    found: list[VolumeClient] = []
+    failures: list[str] = []
+    timeout, limit = quorum_timeout(), trio.Semaphore(PARALLEL)
+
+    async def ask(info: VolumeInfo) -> None:
+        try:
+            async with limit:
+                found.extend(await list_clients(cluster, info, timeout=timeout))
+        except DfsError as e:
+            if not isinstance(e, VolumeDeleted):  # A deleted volume has no clients.
+                failures.append(f"the clients of volume {info.name} are unknown: {e}")
+
+    async with reached(file, name="dfs client list") as cluster:
+        if name is None:
+            volumes = await list_volumes(cluster, timeout=timeout)
+        else:
+            volumes = [(await find_volume(cluster, name, timeout=timeout))[0]]
+        async with trio.open_nursery() as nursery:
+            for info in volumes:
+                if info.state == CREATED:
+                    nursery.start_soon(ask, info)
+    found.sort(key=lambda each: (each.volume, each.host or "", each.id, each.session))
+    return found, sorted(failures)
+
+
+def _client_row(each: "VolumeClient") -> tuple[str, ...]:
+    kinds = Counter(lease.kind for lease in each.leases)
+    leases = ", ".join(f"{number} {kind}" for kind, number in sorted(kinds.items()))
+    if any(lease.root == ROOT_INO and lease.kind == "write" for lease in each.leases):
+        leases = "whole volume"
+    idle = each.last_contact
+    cells = (
+        each.id,
+        "-" if each.user is None else each.user or "(operator)",
+        each.host or "-",
+        str(each.pid or "-"),
+        "evicted" if each.evicted else {"rwx": "exclusive"}.get(each.mode, each.mode),
+        "-" if idle is None else f"{human_duration(idle)} ago",
+        leases or "-",
+        each.program or "-",
+    )
+    return tuple(map(printable, cells))
+
+
+@client.command()
+@json_result
+@click.argument("client_id", metavar="ID")
+@cluster_option
+def evict(client_id: str, cluster_path: str | None) -> JsonObject:
+    """End the sessions of a client, free its locks and leases, and refuse its return.
+
+    ID is from `dfs client list`. Everything that the client has synced is kept, and its other
+    changes may be lost. Its programs get I/O errors. If the client does not respond, the command
+    takes about 15 s, until the client's leases have expired. It needs operator access, and is safe
+    to repeat.
+
+    A new mount or process on the same machine is a new client. To keep a user out, run `dfs user
+    revoke`.
+
+    \b
+    Example:
+      dfs client evict photos/3fa91c20be77
+    """
+    match = _CLIENT_ID.fullmatch(client_id)
+    if match is None:
+        raise click.UsageError(
+            f"{client_id!r} is not a client ID such as photos/3fa91c20be77: `dfs client list`"
+            " shows the IDs"
+        )
+    with ProgressLine("waiting until the client's leases have expired"):
+        run_async(_evict, cluster_file(cluster_path), match[1], bytes.fromhex(match[2]))
+    click.echo(f"evicted {client_id}")
+    return {"id": client_id, "volume": match[1]}
+
+
+async def _evict(file: Path, volume: str, evicted: bytes) -> None:
+    from dfs.client.clients import evict_client
+    from dfs.client.diagnosis import reached
+    from dfs.client.opening import find_volume
+
+    async with reached(file, name="dfs client evict") as cluster:
+        info, _ = await find_volume(cluster, volume, timeout=quorum_timeout())
+        await evict_client(cluster, info, evicted, timeout=quorum_timeout())
+
+
+@click.command()
+@click.argument("where", metavar="VOLUME[:/PATH]", shell_complete=volumes_and_locations)
+@cluster_option
+@json_option
+def locks(where: str, cluster_path: str | None, as_json: bool) -> None:
+    """Show which processes hold or wait for file locks.
+
+    The command lists the flock and fcntl locks in VOLUME, or on the files at and below PATH. It
+    asks every client, and waits up to 3 s for the answers. A line "not reported by" names each
+    client that may have further locks. The exit status does not depend on that.
+
+    \b
+    Examples:
+      dfs locks photos
+      dfs locks photos:/catalog.db --json
+    """
+    place = LOCATION.convert(where if ":" in where else f"{where}:", None, None)
+    found, unreported = run_async(_find_locks, cluster_file(cluster_path), place)
+    if as_json:
+        listed = [{"path": os.fsdecode(path), **asdict(lock)} for path, lock in found]
+        echo_json({"locks": listed, "unreported": [asdict(each) for each in unreported]})
+        return
+    if found:
+        head = "PATH", "STATE", "LOCK", "BYTES", "HOST", "PID", "CLIENT"
+        print_table([head, *(_lock_row(*each) for each in found)], right=(5,))
+    elif not unreported:
+        click.echo("no locks")
+    for each in unreported:
+        click.echo(printable(f"not reported by {each.client}, {each.name}: {each.reason}"))
+
+
+async def _find_locks(file: Path, place: VolumeLocation) -> tuple[Locks, list["UnreportedClient"]]:
+    from dfs.cli.common.client import session_name
+    from dfs.cli.common.invocation import interruptible
+    from dfs.cli.common.lookup import prefix_errors
+    from dfs.client.clients import list_locks
+    from dfs.client.diagnosis import reached
+    from dfs.client.lock_paths import paths_below
+    from dfs.client.opening import find_volume
+    from dfs.client.session.session import open_session
+
+    timeout = quorum_timeout()
+    async with reached(file, name="dfs locks") as cluster:
+        info, _ = await find_volume(cluster, place.volume, timeout=timeout)
+        found, unreported = await list_locks(cluster, info, timeout=timeout)
+        if not found and place.path == b"/":  # A session would wait for a hung lease holder.
+            return [], unreported
+        name = session_name(cluster)
+        reading = open_session(cluster, info.volume_id, mode="ro", name=name, deadline=timeout)
+        async with reading as session:
+            with interruptible(), prefix_errors(place):
+                paths = await paths_below(session, {lock.inode for lock in found}, place.path)
+    shown = [(paths[lock.inode], lock) for lock in found if lock.inode in paths]
+    return sorted(shown, key=lambda each: (each[0], each[1].state, each[1].start)), unreported
+
+
+def _lock_row(path: bytes, lock: "ListedLock") -> tuple[str, ...]:
+    span = f"{lock.start}-{'end' if lock.end is None else lock.end}"
+    cells = (
+        os.fsdecode(path),
+        lock.state,
+        f"{lock.mode} {lock.call}",
+        "all" if span == "0-end" else span,
+        lock.host or "-",
+        str(lock.pid or "-"),
+        lock.client,
+    )
+    return tuple(map(printable, cells))

@@ -1,0 +1,160 @@
+"""Listing the clients of a volume and their locks, and evicting a client.
+
+These requests open no session, so they recall no lease and do not wait for a hung client.
+"""
+
+from dataclasses import dataclass
+from typing import Any
+
+import trio
+
+from dfs.client.connect import Cluster
+from dfs.client.registry import VolumeInfo
+from dfs.client.session.naming import parse_session_name
+from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
+from dfs.errors import DfsError, Forbidden, InvalidArgument, NotFound, UnknownMethod
+from dfs.volume.evictions import client_id, client_of
+from dfs.volume.lock_requests import SURVEY_WAIT
+from dfs.volume.locks import END, EXCLUSIVE
+
+EVICTION_POLL = 0.25  # seconds between the checks whether an evicted client's sessions have ended
+
+
+@dataclass(frozen=True, slots=True)
+class HeldLease:
+    """A lease on the inode `root`; `kind` is "write", "read" or "shared"."""
+
+    root: int
+    kind: str
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeClient:
+    """An open session. The sessions of one client have the same `id`."""
+
+    id: str
+    volume: str
+    session: int
+    user: str | None  # "" for an operator; None if a node of release 0.3 opened the session
+    host: str | None
+    pid: int | None
+    program: str
+    since_ns: int | None
+    mode: str
+    last_contact: float | None  # seconds ago; None if the current leader has had no request
+    leases: tuple[HeldLease, ...]
+    evicted: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ListedLock:
+    """A lock that a process holds or waits for."""
+
+    inode: int
+    state: str  # "held" or "waiting"
+    call: str  # "flock" or "fcntl"
+    mode: str  # "shared" or "exclusive"
+    start: int
+    end: int | None  # the last byte; None for the end of the file
+    client: str
+    host: str | None
+    pid: int | None  # on that host; None if the client has not named it
+
+
+@dataclass(frozen=True, slots=True)
+class UnreportedClient:
+    """A client that may have more locks than are listed."""
+
+    client: str
+    name: str
+    reason: str
+
+
+async def list_clients(cluster: Cluster, info: VolumeInfo, *, timeout: float) -> list[VolumeClient]:
+    """The open sessions of a volume. Raises `FsError` EIO after `timeout` s without a quorum."""
+    (rows,) = await _ask(VolumeRouter(cluster, info.volume_id), info, "vol.clients", (), timeout)
+    found = []
+    for sid, name, owner, mode, idle, leases, evicted in rows:
+        program, host, pid, since = parse_session_name(name)
+        held = tuple(
+            HeldLease(root, "shared" if shared else "write" if write else "read")
+            for root, write, shared in leases
+        )
+        who = client_id(info.name, client_of(name)), info.name, sid, owner, host, pid
+        found.append(VolumeClient(*who, program, since, mode, idle, held, evicted))
+    return found
+
+
+async def list_locks(
+    cluster: Cluster, info: VolumeInfo, *, timeout: float
+) -> tuple[list[ListedLock], list[UnreportedClient]]:
+    """The locks of a volume, and the clients whose locks are not all known.
+
+    Each client answers at its own moment, so a lock that changes hands may appear twice.
+    """
+    router = VolumeRouter(cluster, info.volume_id)
+    (sessions,) = await _ask(router, info, "vol.locks", (), timeout, waits=SURVEY_WAIT)
+    locks, unreported = [], []
+    for name, rows, gap in sessions:
+        client, host = client_id(info.name, client_of(name)), parse_session_name(name).host
+        if gap:
+            unreported.append(UnreportedClient(client, name, gap))
+        locks += [
+            ListedLock(
+                inode=ino,
+                state="waiting" if waiting else "held",
+                call="flock" if flock else "fcntl",
+                mode="exclusive" if kind == EXCLUSIVE else "shared",
+                start=start,
+                end=None if end == END else end,
+                client=client,
+                host=host,
+                pid=pid or None,
+            )
+            for ino, flock, kind, start, end, waiting, pid in rows
+        ]
+    return locks, unreported
+
+
+async def evict_client(
+    cluster: Cluster, info: VolumeInfo, client: bytes, *, timeout: float
+) -> None:
+    """Evict a client, and return when its sessions have ended. The call may be repeated.
+
+    Once the leader has recorded the eviction, it completes without the caller. Raises `NotFound`,
+    `InvalidArgument`, `Forbidden`, or `FsError` EIO after `timeout` s without a quorum.
+    """
+    router = VolumeRouter(cluster, info.volume_id)
+    while True:
+        (still_open,) = await _ask(router, info, "vol.evict", (client,), timeout)
+        if not still_open:
+            return
+        await trio.sleep(EVICTION_POLL)
+
+
+async def _ask(
+    router: VolumeRouter,
+    info: VolumeInfo,
+    method: str,
+    args: tuple[Any, ...],
+    timeout: float,
+    waits: float = 0.0,
+) -> Any:
+    give_up, attempt = trio.current_time() + timeout, 0
+    while True:
+        try:
+            return await router.ask_any(
+                method, (info.volume_id, *args), timeout=2 * ATTEMPT_TIMEOUT + waits, waits=waits
+            )
+        except UnknownMethod as e:
+            raise UnknownMethod(
+                f"a metadata node of volume {info.name} runs a release before 0.4, which can"
+                " neither list nor evict clients: upgrade all nodes"
+            ) from e
+        except (Forbidden, InvalidArgument, NotFound):
+            raise
+        except DfsError as e:
+            if trio.current_time() > give_up:
+                raise router.no_quorum(timeout, e) from e
+            attempt += 1
+            await router.back_off(attempt)

@@ -1,0 +1,79 @@
+"""The clients that an operator has evicted from a volume.
+
+A *client* is all sessions of a volume that have one name. A name has the host, the process and its
+start time, and clients of every release repeat it when they replace a lost session. The leader
+refuses the name of an evicted client, so the client need not cooperate or even be reachable.
+
+The list is a parameter of the volume. Every checkpoint repeats it, even one of an older release.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+from dfs.base.hashing import digest
+from dfs.base.ids import SessionId
+from dfs.errors import Fenced, Forbidden, causes
+
+PARAMETER = "evicted"  # ((client, (session ID, ...)), ...), oldest first
+MAX_EVICTIONS = 256  # clients that a volume remembers
+CLIENT_SIZE = 6  # bytes
+# The `details` of an error. Older clients would not know an error class of its own, and react
+# properly to these two: `Fenced` ends their session, and `Forbidden` fails their calls.
+_EVICTED = ("evicted",)
+
+Params = Mapping[str, Any]
+
+
+def client_of(session_name: str) -> bytes:
+    """The client to which the sessions with this name belong."""
+    return digest(session_name.encode(errors="replace"))[:CLIENT_SIZE]
+
+
+def client_id(volume_name: str, client: bytes) -> str:
+    """The text by which commands and messages name a client."""
+    return f"{volume_name}/{client.hex()}"
+
+
+def evicted_clients(params: Params) -> dict[bytes, tuple[SessionId, ...]]:
+    """The evicted clients, with the sessions that each had at the time."""
+    return dict(params.get(PARAMETER, ()))
+
+
+def evicted_sessions(params: Params) -> frozenset[SessionId]:
+    """The sessions of all evicted clients."""
+    return frozenset(sid for sids in evicted_clients(params).values() for sid in sids)
+
+
+def with_eviction(params: Params, client: bytes, sids: tuple[SessionId, ...]) -> dict[str, Any]:
+    """The parameters after an eviction."""
+    others = [row for row in params.get(PARAMETER, ()) if row[0] != client]
+    return {**params, PARAMETER: (*others, (client, sids))[-MAX_EVICTIONS:]}
+
+
+def refusal_of_open(params: Params, session_name: str) -> Forbidden | None:
+    """The error for a new session with this name, if its client is evicted."""
+    if PARAMETER in params and (client := client_of(session_name)) in evicted_clients(params):
+        return Forbidden(_message(params, client), *_EVICTED)
+    return None
+
+
+def refusal_of_session(params: Params, sid: SessionId) -> Fenced | None:
+    """The error for a request of this session, if its client is evicted."""
+    for client, sids in evicted_clients(params).items():
+        if sid in sids:
+            return Fenced(_message(params, client), *_EVICTED)
+    return None
+
+
+def eviction_behind(error: BaseException) -> Fenced | Forbidden | None:
+    """The leader's refusal of an evicted client, if that is the error or one of its causes."""
+    refusals = (cause for cause in causes(error) if isinstance(cause, Fenced | Forbidden))
+    return next((refusal for refusal in refusals if refusal.details == _EVICTED), None)
+
+
+def _message(params: Params, client: bytes) -> str:
+    return (
+        f"an operator has evicted this client ({client_id(params.get('name', ''), client)}), and"
+        " changes that were not synced are lost: ask the operator, then mount or open the volume"
+        " again"
+    )

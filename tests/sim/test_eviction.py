@@ -1,0 +1,228 @@
+"""An evicted client loses no synced write, serves no stale data, and stays out."""
+
+import contextlib
+import errno
+import itertools
+from functools import partial
+from math import inf
+from random import Random
+from unittest import mock
+
+import pytest
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.clients import evict_client
+from dfs.client.session.state import SessionState
+from dfs.errors import FsError, leaves
+from dfs.metadata.leader.generations import IntentGenerations
+from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
+from dfs.volume.evictions import client_of, eviction_behind
+from tests.sim.claim_stories import share
+from tests.sim.client_scene import FLOCK, lease_whole_volume, locked_file, play, simulated
+from tests.sim.lease_stories import (
+    lease,
+    lingering,
+    mark,
+    mkdir,
+    require_consistent,
+    sync_through_witnesses,
+)
+from tests.sim.surviving_mounts import surviving
+from tests.support.plugins.pinned import violates
+from tests.unit.client.support import read_file
+
+HOLDS = ("volume", "subtree", "claims", "exclusive")
+FAULTS = ("none", "partition", "failover", "restart")
+
+
+async def evict(scene, fs):
+    await evict_client(scene.operator, scene.info, client_of(fs.session.name), timeout=60)
+
+
+async def restart_all_nodes(world):
+    for machine in world.machines:
+        machine.crash()
+    await trio.sleep(1)
+    for machine in world.machines:
+        await machine.start()
+
+
+async def start_holder(scene, holds, *, hard):
+    """Mount the future victim, which holds a lease on a directory and a lock on a file in it."""
+    options = {"deadline": inf} if hard else {}
+    victim = await scene.mount("victim", mode="rwx" if holds == "exclusive" else "rw", **options)
+    directory = await mkdir(victim, b"work")
+    if holds in ("subtree", "claims"):
+        peer = await scene.mount("peer")
+        await trio.sleep(2)
+        await (lease if holds == "subtree" else share)(victim, directory)
+        if holds == "claims":
+            await share(peer, directory)
+    else:
+        await lease_whole_volume(victim)
+    locked, _ = await locked_file(victim, b"locked", directory)
+    await sync_through_witnesses(victim, directory)
+    assert victim.session.sid in victim.session._state.leases.writers
+    return victim, directory, locked
+
+
+async def write_until_refused(fs, directory, synced):
+    with contextlib.suppress(FsError):
+        for n in itertools.count():
+            name = b"file%d" % n
+            _, handle = await fs.create(directory, name, 0o644)
+            await fs.write(handle, 0, name)
+            await fs.fsync(handle)
+            synced.append(name)
+            await fs.release(handle)
+            await trio.sleep(0.1)
+
+
+async def inject(scene, fault, random):
+    await trio.sleep(random.choice((0, 0.01, 0.1, 3)) * random.random())
+    if fault == "restart":
+        await restart_all_nodes(scene.world)
+    elif fault == "failover":
+        (leader := scene.leader()).crash()
+        await trio.sleep(5)
+        await leader.start()
+
+
+async def evict_a_writer(scene, holds, fault, seed, *, hard=False, cut_off=False):
+    """Evict a client in the middle of its writes, and judge what its programs and others see."""
+    world, random, synced = scene.world, Random(seed), []
+    victim, directory, locked = await start_holder(scene, holds, hard=hard)
+    world.nursery.start_soon(write_until_refused, victim, directory, synced)
+    await trio.sleep(0.5 + random.random())
+    if cut_off or fault == "partition":
+        world.network.isolate("victim")
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(inject, scene, fault, random)
+        await evict(scene, victim)
+        assert "victim" not in await scene.clients(), "still open"
+
+    began = trio.current_time()
+    heir = await scene.mount("heir")
+    handle = await heir.open(locked, writable=True)
+    await heir.lock(handle, FLOCK, wait=False)
+    await heir.setattr(locked, mode=0o600)
+    await heir.session.commit_pending()
+    assert trio.current_time() - began < SESSION_TIMEOUT / 2, "others had to wait"
+    await trio.sleep(2)  # An open file may be 1.5 s out of date in any mount.
+    with trio.move_on_after(0.5), contextlib.suppress(FsError):
+        assert (await victim.getattr(locked)).mode == 0o600, "stale read"
+    assert synced
+    for name in synced:
+        attr = await heir.find(directory, name)
+        assert attr is not None, "synced write lost"
+        assert await read_file(heir, attr.ino) == name, "synced write lost"
+
+    if fault == "restart":  # The eviction must then be in a checkpoint, and no longer in an entry.
+        for n in range(3):
+            await mkdir(heir, b"checkpoint%d" % n)
+            await mark(heir)
+        await restart_all_nodes(world)
+    world.network.heal()
+    await trio.sleep(8)
+    assert "victim" not in await scene.clients(), "came back"
+    with trio.fail_after(60), pytest.raises(FsError) as refused:
+        await mkdir(victim, b"late")
+    assert await heir.find(ROOT_INO, b"late") is None, "came back"
+    await require_consistent(heir)
+    return refused.value
+
+
+def run_eviction(holds, fault, seed, **options):
+    errors = []
+
+    async def story(scene):
+        errors.append(await evict_a_writer(scene, holds, fault, seed, **options))
+
+    # Synced changes stay on the witnesses, and leases stay with their holders.
+    with lingering(), mock.patch("dfs.client.session.subtree_leases.SHARED_IDLE_TIMEOUT", 600):
+        play(story, seed, delay=(0.001, 0.01))
+    return errors[0]
+
+
+@pytest.mark.parametrize(("seed", "case"), [*enumerate(itertools.product(HOLDS, FAULTS))], ids=str)
+def test_an_evicted_lease_holder_loses_no_synced_write_and_stays_out(seed, case):
+    hard, cut_off = (seed + seed // 4) % 2 == 1, seed % 4 > 1 and seed % 3 > 0
+    error = run_eviction(*case, seed, hard=hard, cut_off=cut_off)
+    assert error.errno == errno.EIO
+    assert "an operator has evicted this client (v/" in str(error)
+
+
+def test_a_client_that_does_not_know_evictions_is_kept_out_too():
+    with mock.patch.object(SessionState, "end_if_evicted"):  # as in release 0.3
+        error = run_eviction("volume", "none", 1)
+    assert (error.errno, "has evicted this client" in str(error)) == (errno.EACCES, True)
+
+
+def without_replay():
+    real = IntentGenerations.needs_replay
+
+    def needs_replay(self, core, request):
+        return real(self, core, request) and not core.evicted
+
+    return mock.patch.object(IntentGenerations, "needs_replay", needs_replay)
+
+
+LEADER = "dfs.metadata.leader"
+MUTANTS = {
+    "no replay of intents": (without_replay, "synced write lost"),
+    "no wait for the lease": (
+        partial(mock.patch, f"{LEADER}.service.SESSION_TIMEOUT", 0),
+        "stale read",
+    ),
+}
+
+
+@pytest.mark.parametrize("mutant", MUTANTS)
+def test_the_mutant_is_found(mutant):
+    broken, violation = MUTANTS[mutant]
+    with broken(), violates(violation):
+        run_eviction("volume", "partition", 1)
+
+
+def test_the_mutant_that_only_closes_the_session_is_found():
+    with (
+        mock.patch(f"{LEADER}.control.refusal_of_open", return_value=None),
+        mock.patch.object(SessionState, "end_if_evicted"),
+        violates("came back"),
+    ):
+        run_eviction("volume", "partition", 1)
+
+
+@simulated
+async def test_a_responsive_client_is_evicted_at_once_and_may_open_under_a_new_name(scene):
+    victim, _, _ = await start_holder(scene, "volume", hard=False)
+    with trio.fail_after(2):
+        await evict(scene, victim)
+        await evict(scene, victim)
+    await mkdir(await scene.mount("victim, mounted again"), b"new")
+
+
+@simulated
+async def test_an_eviction_completes_without_the_command(scene):
+    victim, _, _ = await start_holder(scene, "volume", hard=False)
+    scene.world.network.isolate("victim")
+    with trio.move_on_after(1):
+        await evict(scene, victim)
+    assert (await scene.clients())["victim"].evicted
+    await trio.sleep(2 * SESSION_TIMEOUT)
+    assert not await scene.clients()
+
+
+@simulated
+async def test_the_next_process_of_a_surviving_mount_is_refused(scene):
+    async with surviving(scene.world, "mount") as (mount,):
+        mount.kill()
+        await evict(scene, mount.fs)
+        await trio.sleep(5)
+        try:
+            await mount.start()
+        except* FsError as group:
+            errors = [*leaves(group)]
+        assert all(map(eviction_behind, errors))
+    assert not await scene.clients()
