@@ -39,6 +39,7 @@ from dfs.system import timeslice
 from dfs.system.allocator import trim_heap_periodically, tune_allocator
 from dfs.system.fuse_support import check_system
 from dfs.system.interrupt import is_interrupt
+from dfs.system.log_level import allow_log_level_changes
 from dfs.system.logs import start_logging
 from dfs.system.poller import current_poller
 from dfs.system.systemd import READY, notify, status
@@ -288,6 +289,7 @@ def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None
             return 2
         ready = _detach()
     start_logging("debug" if arguments.verbose else "info", arguments.log)
+    allow_log_level_changes()
     tune_allocator()
     prepare_for_budget()
     timeslice.set_timeslice(timeslice.SHORT)

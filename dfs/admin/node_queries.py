@@ -102,7 +102,8 @@ async def gossip_view(
     raise Unreachable(f"no node returned its list of live members: {reasons}")
 
 
-def _named(cluster: ClusterMap, name: str | None) -> list[ClusterNode]:
+def named_nodes(cluster: ClusterMap, name: str | None) -> list[ClusterNode]:
+    """The node with this name, or all nodes for None. Raises `ConfigError`."""
     nodes = [node for node in cluster.nodes if name in (None, node.name)]
     if not nodes:
         names = ", ".join(node.name for node in cluster.nodes)
@@ -116,7 +117,7 @@ async def list_workers(file: Path, name: str | None) -> tuple[ClusterMap, Worker
         node_map = cluster.get_map()
         found: WorkerLists = {}
         async with trio.open_nursery() as nursery:
-            for node in _named(node_map, name):
+            for node in named_nodes(node_map, name):
                 for role in ROLES:
                     if node.address(role):
                         nursery.start_soon(_ask_workers, cluster.rpc, node, role, found)
@@ -136,7 +137,7 @@ async def control_worker(
 ) -> list[tuple[str, dict[str, Any]]]:
     """Run, pause or resume a worker; return each role that has it, with its new status."""
     async with reach(file) as cluster:
-        (node,) = _named(cluster.get_map(), name)
+        (node,) = named_nodes(cluster.get_map(), name)
         done: list[tuple[str, dict[str, Any]]] = []
         absent: list[str] = []
         for role in ROLES:

@@ -22,6 +22,8 @@ from dfs.base.codec import pack, unpack
 from dfs.errors import DfsError, leaves, to_wire
 from dfs.system import timeslice
 from dfs.system.allocator import trim_heap, trim_heap_periodically
+from dfs.system.log_level import allow_log_level_changes
+from dfs.system.logs import start_logging
 
 LENGTH = struct.Struct("<I")
 PR_SET_PDEATHSIG = 1
@@ -83,6 +85,8 @@ def main() -> None:
     with contextlib.suppress(OSError):
         os.nice(NICE)
     timeslice.set_timeslice(timeslice.DEFAULT)
+    start_logging("warning")
+    allow_log_level_changes(parent)
     answers = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
     serve(sys.stdin.buffer, answers)

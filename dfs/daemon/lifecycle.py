@@ -45,6 +45,7 @@ from dfs.daemon.datadir import (
 from dfs.daemon.disk_watchdog import DiskWatchdog
 from dfs.daemon.health import Health, read_exit_reason, save_exit_reason
 from dfs.daemon.job_pool import WorkerProcesses
+from dfs.daemon.log_level_handler import set_log_level
 from dfs.daemon.metrics import (
     MetricsPage,
     MetricsServer,
@@ -64,6 +65,7 @@ from dfs.rpc.mapkeeper import MapKeeper
 from dfs.system import timeslice
 from dfs.system.allocator import trim_heap_periodically, tune_allocator
 from dfs.system.interrupt import is_interrupt
+from dfs.system.log_level import allow_log_level_changes
 from dfs.system.logs import start_logging
 from dfs.system.poller import current_poller
 from dfs.system.python_gc import freeze_startup_objects
@@ -119,6 +121,7 @@ def main(role: str, make: MakeService, argv: list[str] | None = None) -> NoRetur
         sys.stderr.write(f"{program}: {e}\n")
         sys.exit(1)
     start_logging(args.log_level)
+    allow_log_level_changes()
     try:
         _run(role, make, args)
     except BaseException as e:
@@ -314,6 +317,7 @@ class _Daemon:
             measure_rpc(page, endpoint.statistics())
 
         endpoint.add_handler("node.metrics", metrics_handler(measure, env.clock))
+        endpoint.add_handler("node.log_level", set_log_level)
         endpoint.add_handler("node.clients", lambda *_: ((endpoint.clients(),), b""))
         async with trio.open_nursery() as nursery:
             if self.metrics is not None:  # start it first, so that it reports a slow start-up

@@ -165,6 +165,12 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "({name: value},)",
             "Runs, pauses or resumes a worker, and returns its new state. Errors: NotFound.",
         ),
+        "node.log_level": RpcMethod(
+            OPERATOR,
+            (("level", one_of("debug", "info", "warning", "error", "default")), ("seconds", SECONDS)),
+            "()",
+            "Sets the log level of the daemon and its child processes, for at most a day.",
+        ),
         "node.clients": RpcMethod(
             OPERATOR,
             (),

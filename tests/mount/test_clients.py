@@ -1,4 +1,4 @@
-"""`dfs client` and `dfs locks` with real mounts."""
+"""`dfs client`, `dfs locks` and `dfs node log-level` with real mounts and daemons."""
 
 import contextlib
 import fcntl
@@ -24,6 +24,7 @@ def report(sides, *arguments):
 def test_an_evicted_mount_keeps_its_synced_data_and_frees_its_lock(sides):
     options = "--survive", "--hard"
     victim, other = sides.mount("evicted", *options), sides.mount("evicted")
+    log = sides.cluster.dir / "log" / "mount-evicted.log"
     fd = os.open(victim / "data", os.O_CREAT | os.O_RDWR)
     fcntl.flock(fd, fcntl.LOCK_EX)
     os.write(fd, b"synced")
@@ -40,6 +41,8 @@ def test_an_evicted_mount_keeps_its_synced_data_and_frees_its_lock(sides):
             ]
 
         wait_until(both_are_listed, what="the holder and the waiter", timeout=120)
+        assert " DEBUG " not in log.read_text()
+        sides.cluster.dfs("client", "log-level", victim, "debug", "--for", "1h")
         sides.cluster.dfs("client", "evict", listed[0]["client"])
         assert waiter.communicate(timeout=120)[0] == b"synced"
         with pytest.raises(OSError, match="Input/output"):
@@ -54,3 +57,11 @@ def test_an_evicted_mount_keeps_its_synced_data_and_frees_its_lock(sides):
     assert listed[0]["client"] not in table
     assert "has evicted this client" in sides.umount("evicted", *options, check=False).stderr
     assert not victim.is_mount()
+    assert " DEBUG " in log.read_text()
+
+
+def test_the_daemons_of_a_node_accept_a_log_level(sides):
+    changed = report(sides, "node", "log-level", "node2", "info", "--for", "1s")["daemons"]
+    assert [(each["node"], each["error"]) for each in changed] == [("node2", None)] * 2
+    log = sides.cluster.dir / "log" / "node2-chunkserver.log"
+    assert "sets the log level info for 1 s" in log.read_text()

@@ -25,7 +25,7 @@ class Scene:
         self.world, self.info, self._stack = world, info, stack
         self.operator = world.connect("operator")
 
-    async def mount(self, name, **options):
+    async def mount(self, name, /, **options):
         options.setdefault("name", make_session_name(name, self.world.clock.time_ns()))
         opening = self.world.filesystem(self.world.connect(name), "v", **options)
         return await self._stack.enter_async_context(opening)

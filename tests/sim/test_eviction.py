@@ -32,6 +32,8 @@ from tests.sim.surviving_mounts import surviving
 from tests.support.plugins.pinned import violates
 from tests.unit.client.support import read_file
 
+pytestmark = pytest.mark.full
+
 HOLDS = ("volume", "subtree", "claims", "exclusive")
 FAULTS = ("none", "partition", "failover", "restart")
 

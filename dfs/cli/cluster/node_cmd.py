@@ -21,6 +21,7 @@ from dfs.cli.common.invocation import (
 )
 from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.display.progress_line import ProgressLine
+from dfs.cli.monitoring.log_level_cmd import node_log_level
 from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import ConfigError
 from dfs.version import VERSION
@@ -39,6 +40,7 @@ def node() -> None:
 node.add_command(disk)
 node.add_command(ok_to_stop)
 node.add_command(list_nodes)
+node.add_command(node_log_level)
 
 
 @node.command("format")

@@ -27,6 +27,7 @@ from dfs.cli.common.location import LOCATION, VolumeLocation
 from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.cli.display.tables import print_table
+from dfs.cli.monitoring.log_level_cmd import mount_log_level
 
 if TYPE_CHECKING:
     from dfs.client.clients import ListedLock, UnreportedClient, VolumeClient
@@ -40,6 +41,9 @@ Locks = list[tuple[bytes, "ListedLock"]]  # with the paths of their files
 @click.group(cls=CommandGroup)
 def client() -> None:
     """List or evict the mounts and programs that use volumes."""
+
+
+client.add_command(mount_log_level)
 
 
 @client.command("list")

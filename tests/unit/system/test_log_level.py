@@ -1,0 +1,65 @@
+"""The log level of a running process changes from outside, in its children too, and reverts."""
+
+import subprocess
+import sys
+import time
+from unittest import mock
+
+import pytest
+
+from dfs.system.log_level import change_log_level
+
+# Each line of input makes a worker process and then the program itself log at three levels.
+PROGRAM = """
+import logging, sys, trio
+from dfs.daemon.job_pool import WorkerProcesses
+from dfs.system.log_level import allow_log_level_changes
+from dfs.system.logs import start_logging
+
+async def main():
+    async with WorkerProcesses(1) as processes:
+        print("ready", file=sys.stderr)
+        for _ in sys.stdin:
+            for level in ("debug", "warning", "error"):
+                await processes.run(f"logging:{level}", f"child-{level}")
+                getattr(logging, level)(f"parent-{level}")
+            print("done", file=sys.stderr)
+
+start_logging("warning")
+allow_log_level_changes()
+trio.run(main)
+"""
+
+
+def logged(program):
+    program.stdin.write("\n")
+    program.stdin.flush()
+    lines = iter(lambda: program.stderr.readline() or pytest.fail("it has exited"), "done\n")
+    return [line.split()[-1] for line in lines]
+
+
+def both(*levels):
+    return [f"{who}-{level}" for level in levels for who in ("child", "parent")]
+
+
+def test_a_level_reaches_new_and_running_children_and_ends_by_itself():
+    pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen([sys.executable, "-c", PROGRAM], **pipes) as program:
+        assert program.stderr.readline() == "ready\n"
+        assert change_log_level(program.pid, "debug", 3600)  # before the child exists
+        assert logged(program) == both("debug", "warning", "error")
+        change_log_level(program.pid, "error", 3600)
+        assert logged(program) == both("error")
+        change_log_level(program.pid, "default", 3600)
+        assert logged(program) == both("warning", "error")
+        for level in ("debug", "error"):
+            with mock.patch("time.time", return_value=time.time() - 3601):
+                change_log_level(program.pid, level, 3600)
+            assert logged(program) == both("warning", "error")
+
+
+def test_a_process_without_a_setting_is_left_alone():
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as other:
+        assert not change_log_level(other.pid, "debug", 60)
+    assert other.returncode == 0
+    assert not change_log_level(other.pid, "debug", 60)
