@@ -9,11 +9,11 @@ import contextlib
 import logging
 import os
 import signal
-import time
 from pathlib import Path
 from struct import Struct
 from types import FrameType
 
+from dfs.base.clock import SystemClock
 from dfs.system import linux
 
 NAME = "dfs-log-level"
@@ -70,7 +70,8 @@ def change_log_level(pid: int, level: str, seconds: float) -> bool:
         return False
     setting = logging.CRITICAL, 0.0
     if level != DEFAULT:
-        setting = logging.getLevelNamesMapping()[level.upper()], time.time() + seconds
+        now = SystemClock().time_ns() / 1e9
+        setting = logging.getLevelNamesMapping()[level.upper()], now + seconds
     with os.fdopen(file, "wb") as stream:
         stream.write(_SETTING.pack(*setting))
     for each in (pid, *_children(pid)):

@@ -7,6 +7,7 @@ refuses the name of an evicted client, so the client need not cooperate or even 
 The list is a parameter of the volume. Every checkpoint repeats it, even one of an older release.
 """
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -16,6 +17,8 @@ from dfs.errors import Fenced, Forbidden, causes
 
 PARAMETER = "evicted"  # ((client, (session ID, ...)), ...), oldest first
 MAX_EVICTIONS = 256  # clients that a volume remembers
+# The end of a session name that no other process uses; see `dfs.client.session.naming`.
+PROCESS_SUFFIX = re.compile(r" \(process \d+, since ([^)]*)\)$")
 CLIENT_SIZE = 6  # bytes
 # The `details` of an error. Older clients would not know an error class of its own, and react
 # properly to these two: `Fenced` ends their session, and `Forbidden` fails their calls.

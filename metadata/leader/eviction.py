@@ -10,12 +10,11 @@ This module does no I/O and reads no clock.
 """
 
 from dfs.base.ids import SessionId
-from dfs.client.session.naming import session_start_time
 from dfs.errors import DfsError, InvalidArgument, NotFound
 from dfs.metadata.leader.core_view import CoreView
 from dfs.metadata.leader.deletion import client_sessions
 from dfs.metadata.leader.sessions import SessionRecord
-from dfs.volume.evictions import client_id, client_of, evicted_clients
+from dfs.volume.evictions import PROCESS_SUFFIX, client_id, client_of, evicted_clients
 
 
 def sessions_of(core: CoreView, client: bytes) -> list[SessionRecord]:
@@ -28,7 +27,7 @@ def sessions_to_record(core: CoreView, client: bytes) -> tuple[SessionId, ...]:
     found = sessions_of(core, client)
     sids = tuple(session.sid for session in found)
     recorded = evicted_clients(core.params).get(client, ())
-    return () if set(sids) <= set(recorded) or not session_start_time(found[0].name) else sids
+    return () if set(sids) <= set(recorded) or not PROCESS_SUFFIX.search(found[0].name) else sids
 
 
 def refusal(core: CoreView, client: bytes) -> DfsError | None:

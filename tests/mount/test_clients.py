@@ -4,10 +4,13 @@ import contextlib
 import fcntl
 import json
 import os
+import signal
 import subprocess
+import sys
 
 import pytest
 
+from dfs.admin.mounts import servers_of
 from tests.support.waiting import wait_until
 
 pytestmark = [
@@ -65,3 +68,24 @@ def test_the_daemons_of_a_node_accept_a_log_level(sides):
     assert [(each["node"], each["error"]) for each in changed] == [("node2", None)] * 2
     log = sides.cluster.dir / "log" / "node2-chunkserver.log"
     assert "sets the log level info for 1 s" in log.read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("option", ["--exclusive", "--survive"])
+def test_a_mount_that_ends_after_its_eviction_has_a_status_of_its_own(sides, option, tmp_path):
+    volume, cluster = f"ends{option}", sides.cluster
+    cluster.dfs("volume", "create", volume)
+    command = [sys.executable, "-m", "dfs.cli.main", "--cluster", cluster.dir, "mount"]
+    with subprocess.Popen([*command, "--foreground", option, volume, tmp_path]) as process:
+        try:
+            wait_until(tmp_path.is_mount, 120, "the mount")
+            (client,) = report(sides, "client", "list", volume)
+            assert client["pid"] == process.pid
+            cluster.dfs("client", "evict", client["id"])
+            for server in servers_of(process.pid):
+                os.kill(server, signal.SIGKILL)
+            assert process.wait(120) == 77
+        finally:
+            process.terminate()
+    assert not tmp_path.is_mount()
+    assert report(sides, "client", "list", volume) == []

@@ -16,6 +16,7 @@ from dfs.cli.common.invocation import (
     run_async,
     warn,
 )
+from dfs.cli.common.spellings import AliasedOption
 from dfs.cli.common.suggestions import directories
 from dfs.cli.common.units import SecondsType
 from dfs.system.log_level import CHOICES, DEFAULT, MAX_SECONDS
@@ -23,7 +24,9 @@ from dfs.system.log_level import CHOICES, DEFAULT, MAX_SECONDS
 _LEVEL = click.Choice(CHOICES)
 _FOR = click.option(
     "--for",
+    "--expires",
     "seconds",
+    cls=AliasedOption,
     type=SecondsType(click.FloatRange(1, MAX_SECONDS)),
     default="10m",
     help="How long the level lasts, at most 24h. [default: 10m]",
@@ -83,8 +86,8 @@ def mount_log_level(mountpoint: Path, level: str, seconds: float) -> JsonObject:
     """Change the log level of a running mount for a while.
 
     Run the command on the machine of the mount, as root or as the user who mounted it. LEVEL is
-    debug, info, warning or error. The configured level returns after --for, when a new process takes
-    the mount over, or with the LEVEL `default`.
+    debug, info, warning or error. The configured level returns after --for, when a new process
+    takes the mount over, or with the LEVEL `default`.
 
     \b
     Example:

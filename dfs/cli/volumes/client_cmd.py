@@ -131,7 +131,7 @@ def _client_row(each: "VolumeClient") -> tuple[str, ...]:
 @click.argument("client_id", metavar="ID")
 @cluster_option
 def evict(client_id: str, cluster_path: str | None) -> JsonObject:
-    """End the sessions of a client, free its locks and leases, and refuse its return.
+    """Free the locks and leases of a client, and keep it out.
 
     ID is from `dfs client list`. Everything that the client has synced is kept, and its other
     changes may be lost. Its programs get I/O errors. If the client does not respond, the command

@@ -7,9 +7,9 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from dfs.client.locality import machine_name
+from dfs.volume.evictions import PROCESS_SUFFIX
 
 _SINCE = "%Y-%m-%d %H:%M:%S UTC"
-_PROCESS = re.compile(r" \(process \d+, since ([^)]*)\)$")
 _WHOLE = re.compile(r"(.*) on (.*) \(process (\d+), since [^)]*\)", re.DOTALL)
 LISTED = 3  # sessions named in a summary
 MAX_DESCRIPTION = 120  # characters; a whole session name has at most 256
@@ -34,7 +34,7 @@ def make_session_name(what: str, now: int, pid: int = 0) -> str:
 
 def session_start_time(name: str) -> int:
     """The start time in a session's name, in ns and accurate to a second; 0 if it has none."""
-    match = _PROCESS.search(name)
+    match = PROCESS_SUFFIX.search(name)
     try:
         since = datetime.strptime(match[1] if match else "", _SINCE).replace(tzinfo=UTC)
     except ValueError:  # A program may choose any name.
@@ -52,6 +52,6 @@ def parse_session_name(name: str) -> SessionNameParts:
 
 def summarize_sessions(names: Sequence[str]) -> str:
     """Summarize names in one line, last first: `dfs put on a, mount /m on b and 2 more`."""
-    kinds = list(dict.fromkeys(_PROCESS.sub("", name) for name in reversed(names)))
+    kinds = list(dict.fromkeys(PROCESS_SUFFIX.sub("", name) for name in reversed(names)))
     more = len(kinds) - LISTED
     return ", ".join(kinds[:LISTED]) + (f" and {more} more" if more > 0 else "")

@@ -2,8 +2,6 @@
 
 import subprocess
 import sys
-import time
-from unittest import mock
 
 import pytest
 
@@ -53,8 +51,7 @@ def test_a_level_reaches_new_and_running_children_and_ends_by_itself():
         change_log_level(program.pid, "default", 3600)
         assert logged(program) == both("warning", "error")
         for level in ("debug", "error"):
-            with mock.patch("time.time", return_value=time.time() - 3601):
-                change_log_level(program.pid, level, 3600)
+            change_log_level(program.pid, level, 0)  # It has ended before the next record.
             assert logged(program) == both("warning", "error")
 
 
