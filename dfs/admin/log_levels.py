@@ -7,6 +7,7 @@ import trio
 from dfs.admin.mounts import servers_of, serving
 from dfs.admin.node_queries import named_nodes
 from dfs.admin.nodes import reach
+from dfs.base.clock import SystemClock
 from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import ConfigError, DfsError, UnknownMethod
 from dfs.system.log_level import change_log_level
@@ -23,7 +24,7 @@ async def set_daemon_log_level(
 
     async def ask(daemon: tuple[str, str], address: str) -> None:
         try:
-            await cluster.rpc.call(address, "node.log_level", (level, seconds), timeout=TIMEOUT)
+            await cluster.rpc.call(address, "node.logging", (level, seconds), timeout=TIMEOUT)
         except UnknownMethod:
             errors[daemon] = "it runs a release before 0.4: upgrade it"
         except DfsError as e:
@@ -48,7 +49,8 @@ def set_mount_log_level(where: Path, level: str, seconds: float) -> Path:
     if not pids:
         raise ConfigError(f"no dfs mount process serves {path}: `findmnt -t fuse.dfs` lists mounts")
     pids += [server for supervisor in pids for server in servers_of(supervisor)]
-    changed = [pid for pid in pids if change_log_level(pid, level, seconds)]
+    until = SystemClock().time_ns() / 1e9 + seconds
+    changed = [pid for pid in pids if change_log_level(pid, level, until)]
     if not changed:
         raise ConfigError(
             f"the log level of the mount on {path} cannot be changed: run the command as the user"

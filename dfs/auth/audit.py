@@ -44,7 +44,7 @@ def _nothing(_args: tuple[Any, ...]) -> AuditFields:
 _CHANGES: dict[str, Callable[[tuple[Any, ...]], AuditFields]] = {
     "map.propose": lambda args: {"epoch": args[0] + 1, "note": "".join(args[2:3])},
     "node.steer": lambda args: {"worker": args[0], "action": args[1]},
-    "node.log_level": lambda args: {"level": args[0], "seconds": args[1]},
+    "node.logging": lambda args: {"level": args[0], "seconds": args[1]},
     "jrnl.genesis": _created,
     "vol.delete": _volume,
     "vol.take": _volume,

@@ -317,7 +317,7 @@ class _Daemon:
             measure_rpc(page, endpoint.statistics())
 
         endpoint.add_handler("node.metrics", metrics_handler(measure, env.clock))
-        endpoint.add_handler("node.log_level", set_log_level)
+        endpoint.add_handler("node.logging", set_log_level)
         endpoint.add_handler("node.clients", lambda *_: ((endpoint.clients(),), b""))
         async with trio.open_nursery() as nursery:
             if self.metrics is not None:  # start it first, so that it reports a slow start-up

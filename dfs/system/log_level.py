@@ -13,7 +13,6 @@ from pathlib import Path
 from struct import Struct
 from types import FrameType
 
-from dfs.base.clock import SystemClock
 from dfs.system import linux
 
 NAME = "dfs-log-level"
@@ -63,15 +62,17 @@ def allow_log_level_changes(parent: int = 0) -> None:
         level.reload()
 
 
-def change_log_level(pid: int, level: str, seconds: float) -> bool:
-    """Set one of `CHOICES`; return False if the process offers no setting to this user."""
+def change_log_level(pid: int, level: str, until: float) -> bool:
+    """Set one of `CHOICES` until a time in seconds since 1970.
+
+    Returns False if the process offers no setting to this user.
+    """
     file = _open_setting(pid)
     if file is None:
         return False
     setting = logging.CRITICAL, 0.0
     if level != DEFAULT:
-        now = SystemClock().time_ns() / 1e9
-        setting = logging.getLevelNamesMapping()[level.upper()], now + seconds
+        setting = logging.getLevelNamesMapping()[level.upper()], until
     with os.fdopen(file, "wb") as stream:
         stream.write(_SETTING.pack(*setting))
     for each in (pid, *_children(pid)):

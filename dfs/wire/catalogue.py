@@ -165,7 +165,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "({name: value},)",
             "Runs, pauses or resumes a worker, and returns its new state. Errors: NotFound.",
         ),
-        "node.log_level": RpcMethod(
+        "node.logging": RpcMethod(
             OPERATOR,
             (("level", one_of("debug", "info", "warning", "error", "default")), ("seconds", SECONDS)),
             "()",

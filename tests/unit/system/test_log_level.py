@@ -2,9 +2,11 @@
 
 import subprocess
 import sys
+from math import inf
 
 import pytest
 
+from dfs.base.clock import SystemClock
 from dfs.system.log_level import change_log_level
 
 # Each line of input makes a worker process and then the program itself log at three levels.
@@ -44,19 +46,19 @@ def test_a_level_reaches_new_and_running_children_and_ends_by_itself():
     pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     with subprocess.Popen([sys.executable, "-c", PROGRAM], **pipes) as program:
         assert program.stderr.readline() == "ready\n"
-        assert change_log_level(program.pid, "debug", 3600)  # before the child exists
+        assert change_log_level(program.pid, "debug", inf)  # before the child exists
         assert logged(program) == both("debug", "warning", "error")
-        change_log_level(program.pid, "error", 3600)
+        change_log_level(program.pid, "error", inf)
         assert logged(program) == both("error")
-        change_log_level(program.pid, "default", 3600)
+        change_log_level(program.pid, "default", inf)
         assert logged(program) == both("warning", "error")
         for level in ("debug", "error"):
-            change_log_level(program.pid, level, 0)  # It has ended before the next record.
+            change_log_level(program.pid, level, SystemClock().time_ns() / 1e9)
             assert logged(program) == both("warning", "error")
 
 
 def test_a_process_without_a_setting_is_left_alone():
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as other:
-        assert not change_log_level(other.pid, "debug", 60)
+        assert not change_log_level(other.pid, "debug", inf)
     assert other.returncode == 0
-    assert not change_log_level(other.pid, "debug", 60)
+    assert not change_log_level(other.pid, "debug", inf)
