@@ -7,6 +7,7 @@ error in any part stops the node instead of leaving it half working.
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import trio
@@ -17,6 +18,7 @@ from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon import credential_rollout
 from dfs.daemon.gc_cycle import GcCycleKeeper
 from dfs.daemon.health import Health, failing_workers, watch_disk, watch_map
+from dfs.daemon.job_pool import WorkerProcesses
 from dfs.daemon.metrics import MetricsPage, measure_disk_level, measure_members
 from dfs.daemon.workers import ListedWorker, lines
 from dfs.daemon.workers import handlers as worker_handlers
@@ -49,6 +51,8 @@ from dfs.metadata.recode_host import RecodeHost
 from dfs.metadata.space_survey import SpaceSurvey
 from dfs.metadata.store.engine import DEFAULTS, Store
 from dfs.metadata.store.options import LsmOptions
+from dfs.metadata.sums.service import SumsService
+from dfs.metadata.sums.stores import SumsInMemory, SumsOnDisk, SumsStore
 from dfs.metadata.sync.discard import Discard
 from dfs.metadata.sync.handoff import BlobHandoff
 from dfs.metadata.sync.repair import OWN
@@ -186,6 +190,8 @@ class MetadataNode:
         )
         self.geo = GeoHost(env, self._number, homes, self._get_map)
         self.workers = (*loops(env.clock, store, journals, homes), scrub, collector)
+        summing = WorkerProcesses(1)  # Checkpoints and GC cycles never wait for it.
+        sums = self._sums_service(client, summing)
         self._watch_health()
         handlers: dict[str, Handler] = {
             "ping": self._ping,
@@ -203,6 +209,7 @@ class MetadataNode:
             **UserHistoryService(env, homes, client).handlers(),
             **witness.handlers(),
             **collector.handlers(),
+            **sums.handlers(),
             **self.geo.handlers(),
             "health.report": self._health_host.on_report,
             "health.audits": self._health_host.on_audits,
@@ -211,7 +218,8 @@ class MetadataNode:
             **sync.handlers(),
         }
         keeper = self._get_map
-        async with trio.open_nursery() as nursery:
+        async with summing, trio.open_nursery() as nursery:
+            sums.start(nursery)
             nursery.start_soon(store.run)
             nursery.start_soon(scrub.run)
             if isinstance(keeper, MapKeeper):
@@ -224,6 +232,13 @@ class MetadataNode:
                 self._start_keyspaces(nursery)
                 self.health.starting = ""
                 await env.rpc.serve(address, handlers, started=task_status.started)
+
+    def _sums_service(self, blobs: BlobClient, processes: WorkerProcesses) -> SumsService:
+        env = self._env
+        tables: SumsStore = SumsInMemory(blobs)
+        if self._hosts_jobs:
+            tables = SumsOnDisk(Path(env.disk.path("sums")), processes, self._get_map)
+        return SumsService(env, self._number, self._get_map, tables)
 
     async def _serve_as_member(
         self,

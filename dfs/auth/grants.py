@@ -54,6 +54,7 @@ _READS = _OPENS | {
     "vol.close",
     "vol.withdraw",
     "vol.usage",
+    "sums.get",
     "vol.flushed",
     "vol.lock",
     "vol.granted",

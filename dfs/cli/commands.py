@@ -42,6 +42,7 @@ SECTIONS = {
     },
     "Volume commands": {
         "volume": ("volumes.volume_cmd", "Create, clone, configure, list and delete volumes."),
+        "quota": ("volumes.quota_cmd", "Limit the size and the number of files of directories."),
         "mount": ("volumes.mount_cmd", "Mount a volume on a directory."),
         "umount": ("volumes.mount_cmd", "Unmount a volume."),
         "mount-point": ("volumes.mount_point_cmd", "Protect an unmounted directory from writes."),

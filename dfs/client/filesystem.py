@@ -156,6 +156,7 @@ class FileSystem:
                 self._encrypted = True
                 self._commits.disable_inline()
         async with trio.open_nursery() as nursery:
+            self.quota.directories.nursery = nursery
             await nursery.start(self.files.run)
             if not self.read_only:
                 self.session.on_flush(self._writeback.commit_all)
@@ -287,9 +288,12 @@ class FileSystem:
             self.files.predictor.times_set(file)
         return self.files.overlay(Attr(ino, inode))
 
-    async def statfs(self) -> FsStats:
-        """Return the volume's usage and size. The size is its quota, or the cluster's capacity."""
-        return FsStats(*await self.quota.statfs(self._capacity))
+    async def statfs(self, directory: int = ROOT_INO) -> FsStats:
+        """Return the volume's usage and size. The size is its quota, or the cluster's capacity.
+
+        If quotas apply in `directory`, the one with the least room takes the volume's place.
+        """
+        return FsStats(*await self.quota.statfs(self._capacity, directory))
 
     async def getxattr(self, ino: int, name: bytes) -> bytes:
         """Value of an extended attribute; raises ENODATA."""
@@ -415,6 +419,8 @@ class FileSystem:
         """Create a hard link, or give a file from `create_unnamed` its first name."""
         self._require_writable(ino, parent)
         now, unnamed = self._time_ns(), self.files.is_unnamed(ino)
+        if unnamed and self.quota.by_directory:  # The link must know the size that it brings.
+            await self._commits.commit_inode(ino)
         attr = await self.session.transact(
             lambda txn: self.namespace.link(txn, ino, parent, name, now, unnamed=unnamed)
         )

@@ -26,7 +26,9 @@ from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
 
-KINDS = frozenset((items.QUOTA, items.COPIES, items.SECRET))  # the item types that are settings
+KINDS = frozenset(
+    (items.QUOTA, items.COPIES, items.SECRET, items.DIRECTORY_QUOTAS)
+)  # the item types that are settings
 
 
 class VolumeSettings(NamedTuple):
@@ -36,6 +38,7 @@ class VolumeSettings(NamedTuple):
     quota_inodes: int = 0
     copies: int = 0  # the redundancy class; 0: the cluster's default
     secret: bytes = b""  # the SECRET item; empty if the volume is not encrypted
+    directory_quotas: bytes = b""  # the DIRECTORY_QUOTAS item; empty if there is none
 
     @classmethod
     def read(cls, txn: Txn, params: dict[str, Any]) -> "VolumeSettings":
@@ -45,35 +48,45 @@ class VolumeSettings(NamedTuple):
             *limits_of(params, txn.get(items.QUOTA_KEY)),
             0 if copies is None else items.decode_copies(copies),
             txn.get(items.SECRET_KEY) or b"",
+            txn.get(items.DIRECTORY_QUOTAS_KEY) or b"",
         )
 
     def changed(self, changes: Mapping[str, Any]) -> "VolumeSettings":
         """These settings with the values of a mapping; keys that name no setting are ignored."""
         return self._replace(**{name: changes[name] for name in self._fields if name in changes})
 
-    def edits(self, old: "VolumeSettings") -> list[tuple[bytes, bytes]]:
-        """The items that turn `old` into these settings, ordered by key.
+    def edits(self, old: "VolumeSettings") -> list[tuple[bytes, bytes | None]]:
+        """The items that turn `old` into these settings, ordered by key; None deletes one.
 
         A key is never removed, because the data would be unreadable without it.
         """
-        found = []
+        found: list[tuple[bytes, bytes | None]] = []
         if (self.quota_bytes, self.quota_inodes) != (old.quota_bytes, old.quota_inodes):
             found.append((items.QUOTA_KEY, items.encode_quota(self.quota_bytes, self.quota_inodes)))
         if self.copies != old.copies:
             found.append((items.COPIES_KEY, items.encode_copies(self.copies)))
         if self.secret and self.secret != old.secret:
             found.append((items.SECRET_KEY, self.secret))
+        if self.directory_quotas != old.directory_quotas:
+            found.append((items.DIRECTORY_QUOTAS_KEY, self.directory_quotas or None))
         return found
 
     def write(self, txn: Txn, params: dict[str, Any]) -> None:
         """Give these settings to a volume with these genesis parameters."""
         for key, value in self.edits(VolumeSettings.read(txn, params)):
-            txn.put(key, value)
+            if value is None:
+                txn.delete(key)
+            else:
+                txn.put(key, value)
 
     def in_params(self, params: Mapping[str, Any]) -> dict[str, Any]:
-        """Registry parameters with these settings in place of the ones that they had."""
+        """Registry parameters with these settings in place of the ones that they had.
+
+        Directory quotas are left out. They name inodes, so they are valid only with their tree.
+        """
         others = {name: value for name, value in params.items() if name not in self._fields}
-        return others | {name: value for name, value in self._asdict().items() if value}
+        own = self._replace(directory_quotas=b"")._asdict()
+        return others | {name: value for name, value in own.items() if value}
 
 
 class CurrentSettings(NamedTuple):
@@ -119,7 +132,9 @@ async def current_settings_for(past: FixedSession) -> CurrentSettings | None:
         return None
 
 
-async def tree_with(session: Session, root: bytes, edits: list[tuple[bytes, bytes]]) -> bytes:
+async def tree_with(
+    session: Session, root: bytes, edits: list[tuple[bytes, bytes | None]]
+) -> bytes:
     """Store the tree `root` with `VolumeSettings.edits` applied, and return the new root.
 
     The caller must list the new tree in the same GC cycle (`dfs.client.snapshots.list_found`).

@@ -352,6 +352,25 @@ _TYPES = (
         "volumes.md",
     ),
     CheckType(
+        "DIRECTORY_FULL",
+        WARNING,
+        "A directory is close to its quota, or has reached it",
+        "A directory uses 90 % of its quota of bytes or files. Writes that do not fit fail with"
+        " EDQUOT.",
+        "Delete files, or raise the quota with `dfs quota set`.",
+        "directory-quotas.md",
+    ),
+    CheckType(
+        "DIRECTORY_SUMS_STALE",
+        WARNING,
+        "The usage of directories with quotas is out of date",
+        "The sums of a volume's directories cannot be read, or are more than five minutes old."
+        " Clients do not see each other's growth, so directories can exceed their quotas.",
+        "Remove the cause that the check names. Counting a large volume for the first time on a"
+        " node needs no action.",
+        "directory-quotas.md",
+    ),
+    CheckType(
         "KEYSPACE_FULL",
         WARNING,
         "A keyspace is close to its quota, or has reached it",

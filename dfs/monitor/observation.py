@@ -82,6 +82,7 @@ class ClusterObservation:
     audits: dict[str, AuditResult] = field(default_factory=dict)  # by volume ID
     unaudited: dict[str, str] = field(default_factory=dict)  # volume ID -> the reason
     uses_systemd: bool = False  # known to run the daemons, even if they have local addresses
+    directories: list[Finding] = field(default_factory=list)  # see `directory_checks`
 
     def availability(self) -> Availability:
         """The model of what the daemons that work can do."""

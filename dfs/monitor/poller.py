@@ -4,6 +4,7 @@ import logging
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -18,6 +19,7 @@ from dfs.client.registry import CREATED
 from dfs.client.states import CLUSTER_BACKUP
 from dfs.errors import DeadlineExceeded, DfsError, Forbidden
 from dfs.monitor.checks import evaluate, movements
+from dfs.monitor.directory_checks import DirectoryWatch
 from dfs.monitor.disk_locations import DiskLocations
 from dfs.monitor.loss_audit import LossAudit
 from dfs.monitor.lost_files import LostFileSearch
@@ -46,6 +48,7 @@ class ClusterMonitor:
         self.events: deque[CheckEvent] = deque(maxlen=MAX_EVENTS)  # oldest first
         self._cluster = cluster
         self._volumes = VolumeTracker(cluster)
+        self._directories = DirectoryWatch(cluster)
         self._policies = PolicyWatcher(cluster, timeout=TIMEOUT)
         self._backups: list[BackupSummary] = []
         self._mutes: Mutes = {}
@@ -78,6 +81,8 @@ class ClusterMonitor:
                 volume.backups.append(replace(backup, volume=volume.name, last_success=last))
         if listed := has_quorum and "volumes" not in seen.failures:
             await self._name_lost_files(seen)
+            if quotas := self._volumes.directory_quotas:
+                await _attempt(seen, "directories", partial(self._directories.check, quotas=quotas))
         checks = self._track(evaluate(seen), now)
         return ClusterReport(now, status, checks, movements(seen), seen.volumes, seen.mutes, listed)
 

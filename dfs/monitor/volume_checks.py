@@ -23,6 +23,7 @@ def check_volumes(seen: ClusterObservation) -> Iterator[Finding]:
     """Yield the findings about stored data."""
     for rule in (_lost, _audited, _refilling, _unavailable, _stripes, _backups, _old_clients):
         yield from rule(seen)
+    yield from seen.directories
     for volume in seen.volumes:
         for code, text in (*_quota(volume), *_replication(volume)):
             yield code, volume.name, text
@@ -141,19 +142,21 @@ def _stripes(seen: ClusterObservation) -> Iterator[Finding]:
 
 
 def _quota(volume: VolumeSummary) -> Iterator[tuple[str, str]]:
-    size, inodes = volume.bytes or 0, volume.inodes or 0
+    used = volume.bytes or 0, volume.inodes or 0
+    for reached, text in fullness(*used, volume.quota_bytes, volume.quota_inodes):
+        yield "QUOTA_REACHED" if reached else "QUOTA_NEAR", text
+
+
+def fullness(
+    size: int, inodes: int, quota_bytes: int, quota_inodes: int
+) -> Iterator[tuple[bool, str]]:
+    """For each limit that is nearly used up, yield whether it is reached, and the figures."""
     for used, quota, slack, text in (
-        (
-            size,
-            volume.quota_bytes,
-            LARGEST_WRITE,
-            f"{human_size(size)} of {human_size(volume.quota_bytes)}",
-        ),
-        (inodes, volume.quota_inodes, 0, f"{inodes} of {volume.quota_inodes} files"),
+        (size, quota_bytes, LARGEST_WRITE, f"{human_size(size)} of {human_size(quota_bytes)}"),
+        (inodes, quota_inodes, 0, f"{inodes} of {quota_inodes} files"),
     ):
         if quota and used >= NEAR * quota:
-            reached = used >= REACHED * quota or quota - used < slack
-            yield "QUOTA_REACHED" if reached else "QUOTA_NEAR", text
+            yield used >= REACHED * quota or quota - used < slack, text
 
 
 def _replication(volume: VolumeSummary) -> Iterator[tuple[str, str]]:

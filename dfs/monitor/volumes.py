@@ -40,6 +40,7 @@ class VolumeTracker:
         self._links: dict[bytes, tuple[VolumeLinks, ReportReader]] = {}
         self._creators: dict[bytes, set[str]] = {}  # of the snapshots of each volume
         self._idle: dict[bytes, ReplicaPosition] = {}  # where a volume without sessions was read
+        self.directory_quotas: dict[bytes, bytes] = {}  # that item, of the volumes that have it
         self._copies = 0  # the cluster's default, as of `_idle`
 
     def has_snapshot_by(self, volume: VolumeSummary, creator: str) -> bool:
@@ -92,6 +93,7 @@ class VolumeTracker:
             else:
                 volume.peers, volume.paused, volume.conflicts, volume.site_actors = [], False, 0, 0
         self._volumes, self._links, self._listed = volumes, links, (era, replica.seq)
+        self.directory_quotas = {k: v for k, v in self.directory_quotas.items() if k in volumes}
         self._creators = {key: self._creators[key] for key in volumes}
         self._idle = {key: position for key, position in self._idle.items() if key in volumes}
 
@@ -116,6 +118,9 @@ class VolumeTracker:
                 usage = from_wire(*error) if error else decode_usage(*values)
                 if isinstance(usage, VolumeUsage):
                     volume.bytes, volume.inodes, volume.quota_bytes, volume.quota_inodes, _ = usage
+                    self.directory_quotas.pop(key, None)
+                    if len(values) > 5 and values[5]:
+                        self.directory_quotas[key] = values[5]
                     scheme = scheme_in(usage.copies)
                     volume.copies = scheme.m + 1 if scheme else usage.copies or self._copies
                     volume.erasure = str(scheme) if scheme else None

@@ -20,6 +20,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.errors import Corrupt
 from dfs.system.scratch import Scratch, ScratchMap, ScratchSet, ScratchSorter
 from dfs.volume import items
+from dfs.volume.directory_quotas import decode_quotas
 from dfs.volume.inode_names import InodeNames, Link, path_by_links
 from dfs.volume.items import BACKLINK, DIR, ENTRY, EXTENT, INODE, ORPHAN, REG
 
@@ -154,6 +155,8 @@ class VolumeChecker:
             self._usage = items.decode_usage(value)
         elif kind == items.QUOTA:
             items.decode_quota(value)
+        elif kind == items.DIRECTORY_QUOTAS:
+            decode_quotas(value)
         elif kind == items.COPIES:
             self.found.redundancy = items.decode_copies(value)
         elif kind == items.SECRET:

@@ -18,6 +18,7 @@ as a directory's entries. A value is a canonical msgpack tuple that starts with 
     QUOTA     -                           (1, bytes, inodes)     on ino 0: limits of USAGE, 0 = none
     COPIES    -                           (1, number)            on ino 0: the redundancy class
     SECRET    -                           (1, salt, cost, sealed key)     on ino 0: encryption key
+    DIRECTORY_QUOTAS                      (1, ((ino, birth, bytes, inodes), ...))       on ino 0
     ROUND     -                           never stored; reading it depends on the GC cycle
     COMPANY   -                           never stored; reading it depends on the open sessions
     LEASES    -                           never stored; reading it depends on the subtree leases
@@ -51,6 +52,7 @@ REGISTRY_INO = 2  # VOLUME, STATE and SNAPSHOT, in the system volume
 
 INODE, ENTRY, SYMLINK, XATTR, BACKLINK, EXTENT = range(6)
 ORPHAN, USAGE, QUOTA, ROUND, COPIES, SECRET, COMPANY, LEASES = range(16, 24)
+DIRECTORY_QUOTAS = 25
 VOLUME, STATE, SNAPSHOT = 32, 33, 34
 
 FIFO, CHR, DIR, BLK, REG, LNK, SOCK = 1, 2, 4, 6, 8, 10, 12
@@ -149,6 +151,7 @@ COMPANY_KEY = _head.pack(ADMIN_INO, COMPANY)
 LEASES_KEY = _head.pack(ADMIN_INO, LEASES)
 COPIES_KEY = _head.pack(ADMIN_INO, COPIES)
 SECRET_KEY = _head.pack(ADMIN_INO, SECRET)
+DIRECTORY_QUOTAS_KEY = _head.pack(ADMIN_INO, DIRECTORY_QUOTAS)
 # The prefix of the items of `dfs.client.geo.merge.receipts`, which belong to no file.
 SITE_KEYS = _head.pack(REGISTRY_INO, XATTR) + b"dfs.site."
 

@@ -30,6 +30,7 @@ class LocalTxn(Txn):
         self.ranges: list[tuple[bytes, bytes]] = []
         self.seen: dict[bytes, bytes | None] = {}
         self.size = 0
+        self.tally = None
         self.on_applied: Callable[[], None] | None = None
 
     def get(self, key: bytes) -> bytes | None:

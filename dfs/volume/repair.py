@@ -28,6 +28,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.errors import Corrupt
 from dfs.volume import items
 from dfs.volume.check import LOST_FOUND, VolumeChecker, inode_fields
+from dfs.volume.directory_quotas import decode_quotas
 from dfs.volume.effects import DELETE, DELETE_RANGE, PUT, Effect
 from dfs.volume.inode_names import Link
 from dfs.volume.items import DIR, LNK, REG, EntryRecord, Inode
@@ -121,6 +122,9 @@ class _Repair:
                 self.orphans[items.suffix_u64(key)] = None
             elif kind == items.QUOTA:
                 items.decode_quota(value)
+                return
+            elif kind == items.DIRECTORY_QUOTAS:
+                decode_quotas(value)
                 return
             elif kind == items.COPIES:
                 items.decode_copies(value)

@@ -482,6 +482,7 @@ class GapSalvage:
             if ino not in covered
         ]
         settings = {items.QUOTA_KEY: "quota", items.COPIES_KEY: "copies", items.SECRET_KEY: "key"}
+        settings[items.DIRECTORY_QUOTAS_KEY] = "directory quotas"
         found += [
             RevertedFile("/", self._origin[key].time, what)
             for key, what in settings.items()

@@ -12,7 +12,7 @@ from dfs.base.codec import pack, unpack
 from dfs.base.hashing import DIGEST_SIZE
 from dfs.base.ids import MAX_COPIES, scheme_in
 from dfs.errors import DfsError, InvalidArgument
-from dfs.volume import items
+from dfs.volume import directory_quotas, items
 from dfs.volume.effects import (
     ADD,
     CHARGE,
@@ -37,15 +37,16 @@ _ADMIN = items.ADMIN_INO.to_bytes(8, "big")
 _REGISTRY = items.REGISTRY_INO.to_bytes(8, "big")
 _INT = {int}
 _ID = 16  # bytes of a volume's id
+_LIMITS = ((PUT, items.QUOTA_KEY), *((op, items.DIRECTORY_QUOTAS_KEY) for op in (PUT, DELETE)))
 _PATCHABLE = {items.INODE: items.INODE_FIELDS, items.USAGE: 3, items.VOLUME: 4}
 
 
 def sets_limits(effects: Sequence[Effect]) -> bool:
-    """Whether the effects change only the volume's quota.
+    """Whether the effects change only the quotas of the volume or its directories.
 
     Operators set quotas through read-only sessions, which can coexist with an exclusive session.
     """
-    return all(effect[:2] == (PUT, items.QUOTA_KEY) for effect in effects)
+    return all(effect[:2] in _LIMITS for effect in effects)
 
 
 def validate(effects: Any, *, system: bool = False, leased: bool = False) -> None:
@@ -118,6 +119,8 @@ def check_key(key: bytes, system: bool = False) -> int:
         good = size == 0 and not admin
     elif kind in (items.ORPHAN, items.USAGE, items.QUOTA, items.COPIES, items.SECRET):
         good = admin and size == (8 if kind == items.ORPHAN else 0)
+    elif kind == items.DIRECTORY_QUOTAS:
+        good = admin and size == 0
     elif kind == items.VOLUME:
         good = system and key.startswith(_REGISTRY) and 0 < size <= items.MAX_NAME
     elif kind == items.STATE:
@@ -246,7 +249,10 @@ def _volume_id(value: Any) -> bool:
 
 
 def _params(value: Any) -> bool:
-    return type(value) is dict and all(type(k) is str for k in value) and len(pack(value)) < 8192
+    if type(value) is not dict or not all(type(k) is str for k in value):
+        return False
+    # The record of a received volume holds the directory quotas of its source.
+    return len(pack(value)) < (60 << 10 if "received" in value else 8192)
 
 
 _VOLUME_FIELDS: dict[int, Callable[[Any], bool]] = {
@@ -283,6 +289,7 @@ _VALUES: dict[int, Callable[[bytes, Sequence[Any]], bool]] = {
     items.ORPHAN: _orphan,
     items.USAGE: _usage,
     items.QUOTA: _quota,
+    items.DIRECTORY_QUOTAS: lambda _key, fields: directory_quotas.is_well_formed(fields),
     items.COPIES: _copies,
     items.SECRET: _secret,
     items.VOLUME: _volume,

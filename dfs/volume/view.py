@@ -18,6 +18,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from operator import itemgetter
+from typing import Protocol
 
 from dfs.base.codec import Buffer
 from dfs.volume import effects, entries, items, tree
@@ -319,6 +320,16 @@ class View:
         return tree.get(self.nodes.get, self.root, key)
 
 
+class Tally(Protocol):
+    """Counts something for a transaction, which may run often but takes effect at most once."""
+
+    def applied(self) -> None:
+        """The transaction has taken effect in the view."""
+
+    def journaled(self, seq: int) -> None:
+        """The journal up to entry `seq` has the applied transaction. 0: it was lost."""
+
+
 class Txn:
     """A transaction: reads are recorded in `keys` and `groups`, writes are kept in `effects`.
 
@@ -326,7 +337,7 @@ class Txn:
     All reads may raise `Missing`; then run the operation again, on a new transaction.
     """
 
-    __slots__ = ("_own", "_patches", "base", "effects", "groups", "keys", "view")
+    __slots__ = ("_own", "_patches", "base", "effects", "groups", "keys", "tally", "view")
 
     def __init__(self, view: View) -> None:
         self.view = view
@@ -334,6 +345,7 @@ class Txn:
         self.keys: dict[bytes, None] = {}  # in order, as sets are not
         self.groups: dict[bytes, None] = {}
         self.effects: list[Effect] = []
+        self.tally: Tally | None = None  # set by the operation
         self._own: Overlay | None = None
         # Patches are applied only when their item is read, which is rare.
         self._patches: dict[bytes, list[Effect]] = {}

@@ -730,10 +730,18 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
         "vol.usage": RpcMethod(
             PROGRAM,
             (_VOLUME, _HOPS),
-            "(USAGE, QUOTA, COPIES, quota_bytes, quota_inodes)",
+            "(USAGE, QUOTA, COPIES, quota_bytes, quota_inodes[, DIRECTORY_QUOTAS])",
             "Returns the values of three items (None for an absent one) and the quota that the volume was created "
             "with. A majority confirms the reply. The request opens no session and recalls no write lease.",
             needed=1,
+        ),
+        "sums.get": RpcMethod(
+            PROGRAM,
+            (_VOLUME, ("inos", many("inode numbers", COUNT)), ("max_age", SECONDS), ("wait", SECONDS)),
+            "(is_current, seq, age, problem, ((bytes, files, directories), ...) or None)",
+            "Returns the [sums below directories](../../metadata/sums/README.md) from this node's own table; it is not "
+            "forwarded. The node first waits up to `wait` seconds for sums that are at most `max_age` seconds older "
+            "than the request. None means that the first count of the volume is not complete.",
         ),
         "vol.usages": RpcMethod(
             PROGRAM,

@@ -16,7 +16,7 @@ from contextlib import suppress
 from math import inf
 from typing import Any
 
-from dfs.base.ids import HISTORY_INO
+from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Attr, Caller, FileSystem
 from dfs.client.posix.acl import ACCESS, from_mode, grants
@@ -53,6 +53,7 @@ class Operations(binding.Operations):
     """
 
     supports_dot_lookup = False
+    root_directory: int = ROOT_INO  # the volume's inode that is mounted
     _groups_of = staticmethod(groups_of)
     _capable = staticmethod(has_capability)
 
@@ -436,7 +437,7 @@ class Operations(binding.Operations):
     async def statfs(self, _ctx: Any) -> StatvfsData:
         """STATFS."""
         await self.cache.lingering.catch_up()
-        stats = await self._fs.statfs()
+        stats = await self._fs.statfs(self.root_directory)
         found = StatvfsData()
         found.f_bsize = found.f_frsize = BLOCK_SIZE
         total = stats.total or NO_LIMIT

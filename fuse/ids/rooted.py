@@ -68,7 +68,8 @@ def rooted(kind: type[Operations], folder: int) -> Callable[..., Operations]:
 
         return handle
 
-    members = {"_fill": fill, **{name: translated(name) for name in _INODES}}
+    handlers = {name: translated(name) for name in _INODES}
+    members = {"_fill": fill, "root_directory": folder, **handlers}
     return cast("type[Operations]", type("RootedOperations", (kind,), members))
 
 

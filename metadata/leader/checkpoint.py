@@ -9,7 +9,8 @@ A build can hold the GIL for seconds, so daemons run all but tiny ones in a work
 processes the keys in slices (`dfs.volume.slices`) and reads the entries from a `spool`.
 """
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager
 from itertools import count
 from random import SystemRandom
 
@@ -166,20 +167,25 @@ async def build_in_worker(
     map_bytes: bytes, root: bytes, salt: bytes, path: str
 ) -> tuple[bytes, int]:
     """Run `build_tree` on spooled entries, over the worker's own connections to the cluster."""
+    async with worker_blobs(map_bytes, "checkpoint") as blobs:
+        return await build_tree(blobs, root, salt, Spooled(path))
+
+
+@asynccontextmanager
+async def worker_blobs(map_bytes: bytes, name: str) -> AsyncIterator[BlobClient]:
+    """Connect a worker process to the cluster's blobs."""
     cluster = ClusterMap.decode(map_bytes)
     clock, random = SystemClock(), SystemRandom()
     endpoint = RpcEndpoint(
         cluster_id=cluster.cluster_id,
-        name="checkpoint",
+        name=name,
         clock=clock,
         random=random,
         welcome=lambda peer: revocation_reason(keeper.current, peer),
     )
-    # Replicas may move during the build.
+    # Replicas may move during the job.
     keeper = MapKeeper(cluster, rpc=endpoint, clock=clock, random=random)
     async with trio.open_nursery() as nursery:
         await nursery.start(endpoint.run)
-        blobs = BlobClient(endpoint, keeper, clock)
-        result = await build_tree(blobs, root, salt, Spooled(path))
+        yield BlobClient(endpoint, keeper, clock)
         nursery.cancel_scope.cancel()
-    return result

@@ -1,6 +1,6 @@
 """Reads a volume's usage and limits at its leader, without a session.
 
-The leader keeps no view of the volume. It reads the three items from the last checkpoint's tree,
+The leader keeps no view of the volume. It reads the items from the last checkpoint's tree,
 applies the later entries, and caches the result.
 """
 
@@ -18,7 +18,7 @@ from dfs.volume import effects, entries, items, tree
 from dfs.volume.node import Missing
 from dfs.volume.nodecache import NodeCache
 
-KEYS = (items.USAGE_KEY, items.QUOTA_KEY, items.COPIES_KEY)
+KEYS = (items.USAGE_KEY, items.QUOTA_KEY, items.COPIES_KEY, items.DIRECTORY_QUOTAS_KEY)
 CACHE_BYTES = 1 << 20
 TIMEOUT = 10.0  # seconds to fetch tree nodes
 # Seconds for the lease holder to commit its changes, which it buffers for half a second. Waiting is
@@ -89,7 +89,8 @@ class UsageReader:
                 await trio.lowlevel.checkpoint()
             else:
                 first = (core.params.get(name, 0) for name in ("quota_bytes", "quota_inodes"))
-                return *known.values.values(), *first
+                *values, directories = known.values.values()
+                return *values, *first, *([directories] if directories else ())
         raise deleted(core.params, core.deletion)
 
     async def _begin(self, core: LeaderCore) -> None:

@@ -13,7 +13,12 @@ from dfs.volume.effects import CHARGE, PATCH, PUT
 
 REMOVALS = 100_000  # files that users may remove from a delete-only volume, per cycle and replica
 _ADMIN = items.ADMIN_INO.to_bytes(8, "big")
-_NAMES = {items.QUOTA: "quota", items.COPIES: "replication factor", items.SECRET: "encryption"}
+_NAMES = {
+    items.DIRECTORY_QUOTAS: "directory quotas",
+    items.QUOTA: "quota",
+    items.COPIES: "replication factor",
+    items.SECRET: "encryption",
+}
 
 
 class DeleteOnlyVolume:

@@ -188,3 +188,23 @@ def test_commands_show_quotas_and_explain_quota_errors(sides):
     refused = sides.cluster.refused("put", big, "q6:/big")
     assert "quota" in refused.lower()
     assert "dfs volume set" in refused
+
+
+def test_a_mounted_directory_shows_and_obeys_its_quota(sides, limited, tmp_path):
+    cluster, whole = sides.cluster, limited("q-directory")
+    (whole / "team").mkdir()
+    (whole / "team" / "old").write_bytes(bytes(MIB))
+    cluster.dfs("quota", "set", "q-directory:/team", "--bytes", "2MiB", "--files", "10")
+    team = cluster.mount("q-directory:/team", sides.base / "quota-team")
+    try:
+        stats = os.statvfs(team)
+        assert (stats.f_blocks * stats.f_frsize, stats.f_bfree * stats.f_frsize) == (2 * MIB, MIB)
+        assert (stats.f_files, stats.f_ffree) == (10, 9)
+        assert errno_of((team / "new").write_bytes, bytes(2 * MIB)) == errno.EDQUOT
+    finally:
+        cluster.umount(team)
+        cluster.mounts.remove(team)
+    assert errno_of(os.rename, whole / "team" / "old", whole / "out") == errno.EXDEV
+    (tmp_path / "large").write_bytes(bytes(2 * MIB))
+    refused = cluster.dfs("put", tmp_path / "large", "q-directory:/team/", check=False)
+    assert "dfs quota set" in refused.stderr

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from dfs.base.formatting import count, human_size, local_time, printable
+from dfs.base.formatting import count, human_duration, human_size, local_time, printable
 from dfs.cli.common.at import at_option
 from dfs.cli.common.invocation import (
     cluster_file,
@@ -392,6 +392,12 @@ def rm(
     metavar="N",
     help="Also show the directories up to N levels below each path.",
 )
+@click.option(
+    "--fast",
+    is_flag=True,
+    help="Take the totals from a metadata node instead of visiting every file, and show their age."
+    " The first use counts the whole volume once.",
+)
 @click.argument("places", type=LOCATION, nargs=-1, required=True, metavar="VOLUME:/PATH...")
 def du(
     cluster_path: str | None,
@@ -399,6 +405,7 @@ def du(
     at: str | None,
     human_readable: bool,
     max_depth: int,
+    fast: bool,
     places: tuple[VolumeLocation, ...],
 ) -> None:
     """Show the total size of the files under each path.
@@ -410,14 +417,21 @@ def du(
       dfs du photos:/docs
     """
     from dfs.cli.common.lookup import stat_location
+    from dfs.cli.files.fast_du import fast_usages
     from dfs.client.paths import directory_usages
     from dfs.system.pacing import Paced
     from dfs.system.scratch_list import ScratchList
 
+    if fast and at is not None:
+        raise click.UsageError("--fast knows only the present state of a volume: omit it or --at")
     sums = ScratchList[dict[str, Any]]()
 
     async def work(fs: "FileSystem", place: VolumeLocation, problems: "ErrorReporter") -> None:
         attr = await stat_location(fs, place, follow=False)
+        if fast and attr.is_dir:
+            async for found in fast_usages(fs, place.volume, place.path, attr.ino, max_depth):
+                show(place._replace(path=found[0]), *found[1:])
+            return
         with ProgressLine(f"measuring {place}") as line:
             usage = await directory_usages(
                 fs,
@@ -427,15 +441,18 @@ def du(
                 problems.below(place),
                 partial(line.update, "files"),
             )
-        async for path, (size, files, directories) in Paced(usage):
-            top = place._replace(path=path)
-            if as_json:
-                sums.append(
-                    {"path": top.text, "bytes": size, "files": files, "directories": directories}
-                )
-            else:
-                counts = f"{count(files, 'file')}, {count(directories, 'directory')}"
-                click.echo(f"{human_size(size):>10}  {counts}  {top}")
+        async for path, totals in Paced(usage):
+            show(place._replace(path=path), totals, 0.0 if fast else None)
+
+    def show(top: VolumeLocation, totals: tuple[int, int, int], age: float | None) -> None:
+        size, files, directories = totals
+        if as_json:
+            row = {"path": top.text, "bytes": size, "files": files, "directories": directories}
+            sums.append(row if age is None else row | {"age": round(age, 3)})
+        else:
+            counts = f"{count(files, 'file')}, {count(directories, 'directory')}"
+            when = "" if age is None else f", as of {human_duration(age)} ago"
+            click.echo(f"{human_size(size):>10}  {counts}{when}  {top}")
 
     problems = on_each(cluster_path, places, work, at=at)
     if as_json:

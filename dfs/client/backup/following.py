@@ -43,7 +43,7 @@ class SourceSettings(NamedTuple):
     def check(self) -> None:
         """Raise `InvalidArgument` unless a leader would accept these settings."""
         types = [type(value) for value in (*self.settings, self.source, self.seq)]
-        if types != [int, int, int, bytes, bytes, int]:
+        if types != [int, int, int, bytes, bytes, bytes, int]:
             raise InvalidArgument("a value has the wrong type")
         if edits := self.settings.edits(VolumeSettings()):
             check_items(tuple(edits), b"")
@@ -51,7 +51,10 @@ class SourceSettings(NamedTuple):
 
 def settings_params(present: CurrentSettings, source: bytes) -> dict[str, Any]:
     """What a sender adds to `StreamHead.params`."""
-    return {SETTINGS_KEY: present.settings.in_params({"source": source, "seq": present.seq})}
+    settings = present.settings.in_params({"source": source, "seq": present.seq})
+    if quotas := present.settings.directory_quotas:
+        settings["directory_quotas"] = quotas
+    return {SETTINGS_KEY: settings}
 
 
 class ReceiveRecord(NamedTuple):

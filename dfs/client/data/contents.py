@@ -263,7 +263,8 @@ class FileContents:
         if self._clear_privileges:
             drop_capabilities(txn, ino, inode)
         patch_inode(txn, ino, *changes)
-        self._namespace.charge(txn, size - inode.size, 0, admitted=admitted)
+        directory = inode.parent if inode.nlink else 0
+        self._namespace.charge(txn, size - inode.size, 0, admitted=admitted, directory=directory)
 
 
 def _replace_pages(txn: Txn, ino: int, run: Sequence[extents.Extent]) -> bool:

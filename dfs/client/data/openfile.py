@@ -34,8 +34,8 @@ class OpenFile:
     __slots__ = (
         "append_rest", "append_start", "appender", "buffer", "cached_extents", "commit_count",
         "dirty_since", "error", "expected_writes", "handles", "in_doubt", "ino", "lock", "mtime",
-        "orphan", "pins", "previous_writes", "replaced_path", "reserved", "reserved_from",
-        "rewritten", "size", "sync_count", "truncating_to", "unnamed", "writes",
+        "orphan", "pins", "previous_writes", "quotas", "replaced_path", "reserved",
+        "reserved_from", "rewritten", "size", "sync_count", "truncating_to", "unnamed", "writes",
     )  # fmt: skip
 
     def __init__(self, ino: int) -> None:
@@ -59,6 +59,7 @@ class OpenFile:
         self.error: PendingError | None = None
         self.truncating_to = -1  # the size that a running truncation sets; -1: none is running
         self.reserved = 0  # bytes of quota for uncommitted growth
+        self.quotas: tuple[int, ...] = ()  # the directories against whose quotas they count
         self.reserved_from = 0  # during a truncation, the size from which `reserved` counts
         # Appends; see `dfs.client.data.commits`.
         self.append_start = -1  # provisional offset of the appended data; -1: there is none

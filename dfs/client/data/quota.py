@@ -14,10 +14,13 @@ from typing import Any
 
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.capacity import ClusterWatch
+from dfs.client.data.directory_limits import DirectoryLimits
 from dfs.client.data.openfile import OpenFile
 from dfs.client.posix.attributes import fs_error
 from dfs.client.posix.limits import Get, VolumeLimits, limits_of
+from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import Session
 from dfs.volume import items
 from dfs.volume.items import Inode
@@ -32,7 +35,7 @@ STATUS_TIMEOUT = 2.5  # seconds until full disks are known; they are polled ever
 class Quota(VolumeLimits):
     """The limits of a session's volume, with the reservations of its dirty files."""
 
-    __slots__ = ("_reserving", "_session", "_space_changed", "_watch")
+    __slots__ = ("_reserving", "_session", "_space_changed", "_watch", "directories")
 
     def __init__(self, params: dict[str, Any], session: Session) -> None:
         super().__init__(params)
@@ -40,7 +43,11 @@ class Quota(VolumeLimits):
         self._watch: ClusterWatch | None = None
         self._space_changed = trio.Event()
         self._reserving: dict[int, OpenFile] = {}
+        self.directories = DirectoryLimits(session, self.trim_reservations)
+        self.by_directory = not isinstance(session, FixedSession)
         session.on_change(self._on_change)
+        session.on_fenced(lambda _discard, _inos: self._on_change(()))
+        session.set_sums_reader(self.directories.read_sums)
 
     def use_cluster_watch(self, watch: ClusterWatch) -> None:
         """Let writes wait while the garbage collector frees space in a full cluster."""
@@ -49,6 +56,33 @@ class Quota(VolumeLimits):
     def _on_change(self, keys: Sequence[bytes] | None) -> None:
         if keys is None or items.QUOTA_KEY in keys:
             self.limited = True
+        if self.directories.note_change(keys):
+            self.limited = self.by_directory = True
+
+    def _has_directory_quotas(self) -> bool:
+        self.by_directory = self.by_directory and self.directories.load()
+        return self.by_directory
+
+    def _quotas_above(self, txn: Txn, directory: int) -> tuple[int, ...]:
+        return self.directories.quotas_above(directory, txn) if self._has_directory_quotas() else ()
+
+    def admit_in(
+        self, txn: Txn, directory: int, size: int, inodes: int, freed: tuple[int, int] = (0, 0)
+    ) -> None:
+        """See `VolumeLimits.admit_in`."""
+        self.directories.admit(txn, self._quotas_above(txn, directory), size, inodes, freed)
+
+    def count_in(self, txn: Txn, directory: int, size: int, inodes: int) -> None:
+        """See `VolumeLimits.count_in`."""
+        if quotas := self._quotas_above(txn, directory):
+            self.directories.count(txn, quotas, size, inodes)
+
+    def require_same_quotas(self, txn: Txn, directory: int, other: int) -> None:
+        """See `VolumeLimits.require_same_quotas`."""
+        if self._quotas_above(txn, directory) != self._quotas_above(txn, other):
+            raise fs_error(
+                errno.EXDEV, "different directory quotas apply to the two paths, so copy the data"
+            )
 
     def usage(self, get: Get) -> tuple[int, int]:
         """See `VolumeLimits.usage`. Includes the operations that are pending in subtree leases."""
@@ -56,7 +90,7 @@ class Quota(VolumeLimits):
         return size + added[0], inodes + added[1]
 
     async def statfs(
-        self, capacity: Callable[[], tuple[int, int]]
+        self, capacity: Callable[[], tuple[int, int]], directory: int = ROOT_INO
     ) -> tuple[int, int, int, int, int]:
         """Return the fields of `FsStats`. `capacity` returns the cluster's (total, free) bytes."""
         (used, inodes), limits = await self._session.read_committed(
@@ -67,6 +101,20 @@ class Quota(VolumeLimits):
             room = max(0, limits[0] - used - self.reserved)
             total, free = limits[0], min(free, room) if total else room
         free_inodes = max(0, (limits[1] or 1 << 40) - inodes)
+        if directory != ROOT_INO and self.by_directory:
+            of_bytes, of_inodes = await self._session.read_committed(
+                lambda _: (
+                    self.directories.tightest(directory)
+                    if self._has_directory_quotas()
+                    else [None, None]
+                )
+            )
+            if of_bytes is not None:
+                room = max(0, of_bytes[0] - of_bytes[1])
+                (total, used), free = of_bytes, min(free, room) if total else room
+            if of_inodes is not None:
+                inodes = of_inodes[1]
+                free_inodes = min(free_inodes, max(0, of_inodes[0] - inodes))
         if self.full or self.full_of_data:
             total, free = total or used, 0
         return total, free, used, inodes, 0 if self.full else free_inodes
@@ -121,6 +169,8 @@ class Quota(VolumeLimits):
             file.size = 0 if value is None else Inode.decode(value).size
         more = end - (file.size if file.truncating_to < 0 else file.reserved_from) - file.reserved
         if more > 0:
+            if self.by_directory and self._has_directory_quotas():
+                self.directories.admit_write(file, more)
             self.admit(get, more, 0)
             if self.limited:
                 self._adjust(file, more)
@@ -160,6 +210,8 @@ class Quota(VolumeLimits):
     def _adjust(self, file: OpenFile, change: int) -> None:
         file.reserved += change
         self.reserved += change
+        if file.quotas:
+            self.directories.reserve(file, change)
         if file.reserved:
             self._reserving[file.ino] = file
         else:

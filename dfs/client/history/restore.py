@@ -14,6 +14,7 @@ import errno
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple
 
 import trio
@@ -43,6 +44,8 @@ from dfs.system.scratch import Scratch, ScratchMap
 from dfs.system.scratch_list import ScratchList
 from dfs.volume import effects as fx
 from dfs.volume import items
+from dfs.volume.coverage import ancestry
+from dfs.volume.directory_quotas import decode_quotas
 from dfs.volume.items import DIR, LNK, REG, Inode
 from dfs.volume.view import Txn
 
@@ -150,7 +153,10 @@ class Restore:
         if there is not None and not force:
             raise AlreadyExists(f"{target!r} exists already")
         self._made = self._replaced = (0, 0)
-        if there is not None and any(await read_limits(fs.session)):
+        if there is not None and (
+            await fs.session.read(partial(_check_directory_quotas, replaced=there.ino))
+            or any(await read_limits(fs.session))
+        ):
             self._replaced = await _freed_by(fs, there)
         temporary = b".dfs-restore-%016x" % fs.session.cluster.random.getrandbits(64)
         place = b"/".join((*split(target)[:-1], temporary))
@@ -349,6 +355,7 @@ class Restore:
         if nodes and quota.limited:
             more = size if made[0] > freed[0] else 0, len(nodes) if made[1] > freed[1] else 0
             quota.admit(txn.get, *more, freed)
+            quota.admit_in(txn, nodes[0].parent, *more, freed)
         return made
 
     async def _leave_out(self, batch: _Batch, lost: dict[bytes, DfsError]) -> None:
@@ -432,6 +439,21 @@ def _not_restored(why: DfsError) -> FsError:
     error = FsError(f"not restored, because its data cannot be read: {why}", errno.EIO)
     error.__cause__ = why
     return error
+
+
+def _check_directory_quotas(txn: Txn, replaced: int) -> bool:
+    """Return whether the volume has directory quotas. Raises EBUSY if one would lose its directory.
+
+    Restored directories are new inodes, to which no quota applies.
+    """
+    quotas = decode_quotas(txn.get(items.DIRECTORY_QUOTAS_KEY))
+    if any(replaced in ancestry(txn.view, ino) for ino in quotas):
+        raise FsError(
+            "the target is or contains a directory with a quota, which the restored directory would"
+            " not have: restore the paths below it, or remove the quota and set it again later",
+            errno.EBUSY,
+        )
+    return bool(quotas)
 
 
 async def _freed_by(fs: FileSystem, top: Attr) -> tuple[int, int]:

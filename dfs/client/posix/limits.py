@@ -17,6 +17,7 @@ from dfs.client.posix.attributes import fs_error
 from dfs.errors import FsError
 from dfs.volume import items
 from dfs.volume.parameters import stored_limit
+from dfs.volume.view import Txn
 
 Get = Callable[[bytes], bytes | None]
 
@@ -26,12 +27,21 @@ NO_LIMIT = (0, 0)
 class VolumeLimits:
     """Checks growth against the quota. `dfs.client.data.quota.Quota` adds buffered writes."""
 
-    __slots__ = ("_params", "full", "full_of_data", "limited", "reserved", "space_coming")
+    __slots__ = (
+        "_params",
+        "by_directory",
+        "full",
+        "full_of_data",
+        "limited",
+        "reserved",
+        "space_coming",
+    )
 
     def __init__(self, params: dict[str, Any]) -> None:
         self._params = params
         self.reserved = 0  # bytes of accepted writes that are not committed
         self.limited = True  # False only if no limit is known to apply; callers then skip the check
+        self.by_directory = False  # directories may have quotas; otherwise callers skip their hooks
         self.full = ""  # the reason why nothing may be added
         self.full_of_data = ""  # the reason why no data that needs a chunk may be added
         self.space_coming = False  # the garbage collector is expected to free space
@@ -39,7 +49,9 @@ class VolumeLimits:
     def limits(self, get: Get) -> tuple[int, int]:
         """Return the limits as (bytes, inodes); 0 means unlimited. `get` may raise `Missing`."""
         limits = limits_of(self._params, get(items.QUOTA_KEY))
-        self.limited = limits != NO_LIMIT or bool(self.full or self.full_of_data)
+        self.limited = limits != NO_LIMIT or bool(
+            self.full or self.full_of_data or self.by_directory
+        )
         return limits
 
     def usage(self, get: Get) -> tuple[int, int]:
@@ -75,6 +87,17 @@ class VolumeLimits:
             raise exceeded(human_size(limits[0]), taken, "of file data", human_size(size))
         if inodes > 0 and 0 < limits[1] < used[1] + inodes:
             raise exceeded(str(limits[1]), str(used[1]), "files and directories", str(inodes))
+
+    def admit_in(
+        self, txn: Txn, directory: int, size: int, inodes: int, freed: tuple[int, int] = (0, 0)
+    ) -> None:
+        """Hook for `Quota`: like `admit`, for the quotas of a directory and its ancestors."""
+
+    def count_in(self, txn: Txn, directory: int, size: int, inodes: int) -> None:
+        """Hook for `Quota`: add to the usage of a directory and its ancestors."""
+
+    def require_same_quotas(self, txn: Txn, directory: int, other: int) -> None:
+        """Hook for `Quota`: raise EXDEV unless the same quotas apply in both directories."""
 
     def trim_reservations(self) -> None:
         """Hook for `Quota`, called before EDQUOT is raised. This class has no reservations."""

@@ -169,7 +169,7 @@ class Namespace:
             if len(target) > items.MAX_TARGET:
                 raise fs_error(errno.ENAMETOOLONG, "target of a symbolic link")
             txn.put(items.symlink_key(ino), items.encode_symlink(target))
-        self.charge(txn, 0, 1)
+        self.charge(txn, 0, 1, directory=parent)
         gid = caller.gid
         if directory.mode & S_ISGID:
             gid = directory.gid
@@ -209,7 +209,7 @@ class Namespace:
         key, bucket = self._bucket(txn, parent, name)
         if _find_in_bucket(bucket, name) is not None or name in (b".", b".."):
             raise fs_error(errno.EEXIST, repr(name))
-        self.charge(txn, inode.size if inode.kind == REG else 0, 1, admitted=admitted)
+        self.charge(txn, _bytes_of(inode), 1, admitted=admitted, directory=parent)
         inode.parent, inode.ctime = parent, now
         txn.put(items.inode_key(ino), inode.encode())
         txn.put(key, items.encode_entries((*bucket, (name, ino, inode.kind))))
@@ -241,6 +241,9 @@ class Namespace:
         if inode.nlink == 0:
             if not unnamed or txn.get(items.orphan_key(ino)) is None:
                 raise fs_error(errno.ENOENT, "the file was unlinked")
+            if self.quota.by_directory:  # An orphan counts in no directory.
+                self.quota.admit_in(txn, parent, inode.size, 1)
+                self.quota.count_in(txn, parent, inode.size, 1)
             txn.delete(items.orphan_key(ino))
             inode.nlink, inode.ctime = 1, now
             changes = (items.F_NLINK, fx.SET, 1), (items.F_PARENT, fx.SET, parent)
@@ -250,6 +253,8 @@ class Namespace:
             return Attr(ino, inode)
         if inode.nlink >= MAX_LINKS:
             raise fs_error(errno.EMLINK)
+        if self.quota.by_directory:
+            self.quota.require_same_quotas(txn, inode.parent, parent)
         inode.nlink += 1
         inode.ctime = now
         patch_inode(txn, ino, (items.F_NLINK, fx.SET, inode.nlink), (items.F_CTIME, fx.LAST, now))
@@ -349,6 +354,8 @@ class Namespace:
         ):
             raise Misled(f"{name!r} or {new_name!r} was renamed", errno.ESTALE)
         if new_parent != parent:  # a rename within a directory cannot create a loop
+            if self.quota.by_directory:
+                self.quota.require_same_quotas(txn, parent, new_parent)
             if source[2] == DIR and source[1] in self._ancestors(txn, new_parent):
                 raise fs_error(errno.EINVAL, "a directory cannot move into itself")
             if (
@@ -448,8 +455,17 @@ class Namespace:
 
     # ------------------------------------------------------------------ shared steps
 
-    def charge(self, txn: Txn, size: int, inodes: int, *, admitted: bool = False) -> None:
-        """Add to the volume's usage; raises EDQUOT over its quota, unless it was `admitted`."""
+    def charge(
+        self, txn: Txn, size: int, inodes: int, *, admitted: bool = False, directory: int = 0
+    ) -> None:
+        """Add to the volume's usage; raises EDQUOT over a quota, unless it was `admitted`.
+
+        `directory` has the inode's primary name, and is 0 for an orphan.
+        """
+        if self.quota.by_directory and directory and (size or inodes):
+            if not admitted:
+                self.quota.admit_in(txn, directory, size, inodes)
+            self.quota.count_in(txn, directory, size, inodes)
         if self.quota.limited and not admitted and (size > 0 or inodes > 0):
             self.quota.admit(txn.get, size, inodes)
         if size < 0 or inodes < 0:
@@ -499,6 +515,8 @@ class Namespace:
             if inode.kind == REG and is_open(ino):
                 patch_inode(txn, ino, (items.F_NLINK, fx.SET, 0), (items.F_CTIME, fx.LAST, now))
                 txn.put(items.orphan_key(ino), items.ORPHAN_VALUE)
+                if self.quota.by_directory:
+                    self.quota.count_in(txn, inode.parent, -inode.size, -1)
             else:
                 self._remove_inode(txn, ino, inode)
             return inode
@@ -509,6 +527,9 @@ class Namespace:
         if not self._remove_backlink(txn, ino, parent, name):
             promoted = self._promote_backlink(txn, ino)
             changes.append((items.F_PARENT, fx.SET, promoted))
+            if self.quota.by_directory:  # The link may be older than a quota between the names.
+                self.quota.count_in(txn, parent, -_bytes_of(inode), -1)
+                self.quota.count_in(txn, promoted, _bytes_of(inode), 1)
         patch_inode(txn, ino, *changes)
         return inode
 
@@ -524,7 +545,7 @@ class Namespace:
         for kind in groups:
             start = items.group(ino, kind)
             txn.delete_range(start, items.group_end(start))
-        self.charge(txn, -inode.size if inode.kind == REG else 0, -1)
+        self.charge(txn, -_bytes_of(inode), -1, directory=inode.parent if inode.nlink else 0)
 
     def _add_backlink(self, txn: Txn, ino: int, parent: int, name: bytes) -> None:
         key = items.backlink_key(ino, parent, self.cookie(name))
@@ -557,6 +578,10 @@ class Namespace:
         patch_inode(txn, parent, (items.F_SIZE, fx.ADD, 0))
         self._remove_backlink(txn, ino, parent, items.decode_backlinks(value)[0])
         return parent
+
+
+def _bytes_of(inode: Inode) -> int:
+    return inode.size if inode.kind == REG else 0
 
 
 def _find_in_bucket(bucket: tuple[EntryRecord, ...], name: bytes) -> EntryRecord | None:

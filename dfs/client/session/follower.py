@@ -9,6 +9,7 @@ import trio
 
 from dfs.client.outages import DEADLINE
 from dfs.client.session.feed import Entries, Gone, JournalFeed
+from dfs.client.session.hooks import DIRECTORY_SUMS
 from dfs.client.session.omissions import Omissions
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
@@ -68,6 +69,9 @@ class JournalFollower:
 
     async def fetch(self, hashes: Sequence[bytes]) -> None:
         """See `Session.fetch`."""
+        if DIRECTORY_SUMS in hashes and (read_sums := self._state.hooks.read_sums) is not None:
+            await read_sums()
+            return
         if groups := [name for name in hashes if is_gap(name)]:
             await self.omissions.fetch(groups)
             return  # The view may have moved to another tree. The caller runs its operation again.

@@ -9,6 +9,8 @@ OnRecall = Callable[[Callable[[], None]], None]
 Renew = Callable[[Mapping[bytes, int]], Awaitable[int]]
 BeforeCommit = Callable[[Collection[bytes]], Awaitable[None]]
 
+DIRECTORY_SUMS = b"sums"  # in `Missing.hashes`: the operation waits for `SessionHooks.read_sums`
+
 
 class SessionHooks:
     """The callbacks of one `Session`. Each comment names the code that registers them."""
@@ -28,6 +30,7 @@ class SessionHooks:
         self.lease_recall: OnRecall | None = None  # Session.on_lease_recall
         self.before_commit: BeforeCommit | None = None  # Session.before_commit
         self.reintegrate: Callable[[], Awaitable[bool]] | None = None  # Session.set_reintegrator
+        self.read_sums: Callable[[], Awaitable[None]] | None = None  # Session.set_sums_reader
         self.renew_chunks: Renew | None = None  # Session.set_chunk_renewer
         self.open_orphans: Callable[[], tuple[int, ...]] | None = None  # set_open_orphans_source
 

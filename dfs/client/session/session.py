@@ -248,6 +248,10 @@ class Session(OldSessionNames):
         """Await `fn()` for `stranded` before the next open; it returns whether nothing was lost."""
         self._state.hooks.reintegrate = fn
 
+    def set_sums_reader(self, fn: Callable[[], Awaitable[None]]) -> None:
+        """Await `fn()` when an operation raises `Missing(DIRECTORY_SUMS)`, then run it again."""
+        self._state.hooks.read_sums = fn
+
     def set_chunk_renewer(self, fn: Renew) -> None:
         """Await `fn({chunk ID: length})` when a commit is delayed; it returns the new GC epoch."""
         self._state.hooks.renew_chunks = fn

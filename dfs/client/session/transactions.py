@@ -118,6 +118,9 @@ class TransactionRunner:
             if await submission.wait():
                 if error is not None:
                     raise error
+                if txn.tally is not None:
+                    txn.tally.applied()
+                    txn.tally.journaled(self._state.view.seq)
                 return result
             conflicts += 1
             self._committer.counts["conflicts"] += 1

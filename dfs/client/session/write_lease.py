@@ -32,7 +32,7 @@ from dfs.volume.items import EXTENT, USAGE_KEY, decode_extent
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.sharing import Sums, directory_changes
 from dfs.volume.validation import MAX_EFFECTS
-from dfs.volume.view import View
+from dfs.volume.view import Tally, View
 
 if TYPE_CHECKING:
     from dfs.system.future import ResultCallback, ResultWaiter, SyncCallback
@@ -65,7 +65,8 @@ class LeaseBatch:
 
     __slots__ = (
         "charges", "effects", "keys", "last_op", "number", "oldest", "ranges", "ready",
-        "repeated_until", "request", "seq", "since", "size", "sums", "waiters", "witnessed",
+        "repeated_until", "request", "seq", "since", "size", "sums", "tallies", "waiters",
+        "witnessed",
     )  # fmt: skip
 
     def __init__(self, number: int, since: float, seq: int = 0) -> None:
@@ -78,6 +79,7 @@ class LeaseBatch:
         self.ranges: list[tuple[bytes, bytes]] = []  # deleted key ranges
         self.charges: list[Charge] = []  # under subtree leases, instead of the item USAGE
         self.sums: dict[bytes, list[Charge]] = {}  # instead of the INODE of a shared directory
+        self.tallies: list[Tally] = []
         self.repeated_until = number  # the last batch that shares an intent with this one
         self.effects: tuple[Effect, ...] = ()  # set by `close`
         self.size = 0
@@ -215,6 +217,8 @@ class WriteLease:
         for batch in self.batches:
             for waiter in batch.waiters:
                 waiter.resolve(error or False)
+            for tally in batch.tallies:
+                tally.journaled(0)
         while self.sync_waiters:
             self.sync_waiters.popleft()[1](error or False)
         self.volatile.clear()
@@ -285,6 +289,9 @@ class WriteLease:
             self.added_usage = self.added_usage[0] + usage[0], self.added_usage[1] + usage[1]
         for key, added in sums.items() if sums else ():
             batch.sums.setdefault(key, []).append((self.last_op, *added))
+        if txn.tally is not None:
+            txn.tally.applied()
+            batch.tallies.append(txn.tally)
         if txn.on_applied is not None:
             txn.on_applied()
         self.recorder.operation_applied(batch.number, changes, ranges, oldest)
@@ -361,6 +368,8 @@ class WriteLease:
             waiters, batch.waiters = batch.waiters, []
             for waiter in waiters:
                 waiter.resolve(True)
+            for tally in batch.tallies:
+                tally.journaled(seq)
             view.confirm_local(seq, batch.keys, batch.ranges, batch.number)
             if batch is self._open:
                 self._open = None

@@ -50,7 +50,12 @@ class ObjectDraft:
         """Take the content from a stream. A known `length` allows a refusal before it is read."""
         if length is not None and length > self._inline_limit:
             await self._create_file()  # its commit also brings the usage up to date
-            await self._check_quota(lambda txn: self._fs.quota.admit(txn.get, length, 0))
+
+            def admit(txn: Txn) -> None:
+                self._fs.quota.admit(txn.get, length, 0)
+                self._admit_in_directory(txn, length)
+
+            await self._check_quota(admit)
         async for block in blocks:
             if self._handle is None and self._size + len(block) <= self._inline_limit:
                 self._inline += block
@@ -72,6 +77,7 @@ class ObjectDraft:
             replaced = self._tree.find(txn, self._path)
             freed = replaced.size if replaced and replaced.nlink == 1 else 0
             fs.quota.admit(txn.get, end - start - freed, 0)
+            self._admit_in_directory(txn, end - start)
 
         await self._check_quota(admit)
         await self.join(source.fs, [SourceRange(source.info.key, source.attr, start, end)])
@@ -82,6 +88,14 @@ class ObjectDraft:
         if self._size:
             await self._create_file()
             await share(source, ranges, self._fs, self._ino)
+
+    def _admit_in_directory(self, txn: Txn, size: int) -> None:
+        """Refuse content early that `publish` would refuse because of a directory's quota."""
+        if self._fs.quota.by_directory:
+            parent = self._tree.check_writable(txn, self._path, ALWAYS)
+            replaced = self._tree.find(txn, self._path)
+            freed = replaced.size if replaced and replaced.nlink == 1 else 0
+            self._fs.quota.admit_in(txn, parent, size, 0, (freed, 0))
 
     async def _check_quota(self, admit: Callable[[Txn], None]) -> None:
         await self._fs.files.orphans.retry_on_quota(partial(self._fs.session.read, admit))
@@ -155,6 +169,7 @@ class ObjectDraft:
             if self._inline:
                 if fs.quota.limited:
                     fs.quota.admit(txn.get, self._size, 0)
+                    fs.quota.admit_in(txn, parent, self._size, 0)
                 content = [extents.inline(0, self._inline)]
                 fs.files.contents.write(txn, ino, get_inode(txn, ino), content, now, scan=True)
             return ino

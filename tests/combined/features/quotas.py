@@ -86,6 +86,21 @@ class ExceedQuota(Action):
         ):
             os.ftruncate(fd, remaining + 1)
         os.unlink(rig.path(mount, "large"))
+        exceed_directory_quota(rig, mount)
+
+
+def exceed_directory_quota(rig, mount):
+    """A directory refuses its second file, and a rename across its border."""
+    directory, place = rig.path(mount, "limited"), f"{mount.volume.name}:/limited"
+    os.mkdir(directory)
+    rig.dfs("quota", "set", "--files", 1, place)
+    os.close(os.open(f"{directory}/first", os.O_CREAT))
+    with fails_with("a second file in a directory with a quota of one", errno.EDQUOT):
+        os.mkdir(f"{directory}/second")
+    with fails_with("a rename out of a directory with a quota", errno.EXDEV):
+        os.rename(f"{directory}/first", rig.path(mount, "large"))
+    os.unlink(f"{directory}/first")
+    os.rmdir(directory)
 
 
 @rule

@@ -25,6 +25,7 @@ from dfs.client.snapshots import (
 from dfs.errors import Forbidden, FsError, InUse, InvalidArgument
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import items
+from dfs.volume.directory_quotas import MAX_QUOTAS, DirectoryQuota, encode_quotas
 from tests.unit.client.backup.streams import reading, registry, send, take
 from tests.unit.client.support import names
 
@@ -102,6 +103,25 @@ async def test_a_rollback_keeps_the_settings_even_if_it_is_interrupted(monkeypat
         with pytest.raises(ConnectionError):
             await rollback.roll_back(site.volumes, "v", "d1")
         assert (await site.files("v"), await site.settings("v")) == (["d1"], NEW)
+
+
+async def test_directory_quotas_follow_the_source_until_they_are_changed_on_the_copy():
+    def quotas(size):
+        most = (DirectoryQuota((1 << 60) + n, 1 << 31, size, 1 << 40) for n in range(MAX_QUOTAS))
+        return OLD._replace(directory_quotas=encode_quotas(most))
+
+    async with new_site() as site:
+        await site.set("v", quotas(1 << 40))
+        await site.copy("d1")
+        assert await site.settings("copy") == quotas(1 << 40)
+        await site.day("d2")
+        await site.set("v", quotas(2 << 40))
+        await site.copy("d2", since="d1")
+        assert await site.settings("copy") == quotas(2 << 40)
+        await site.set("copy", OLD)
+        await site.day("d3")
+        await site.copy("d3", since="d2")
+        assert await site.settings("copy") == OLD
 
 
 async def test_a_clone_of_a_snapshot_gets_the_present_settings():

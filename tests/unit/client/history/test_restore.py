@@ -10,6 +10,7 @@ from dfs.client.data.quota import set_limits
 from dfs.client.history import restore as module
 from dfs.client.history.restore import Restore, RestoreProgress
 from dfs.client.history.restore_points import reference
+from dfs.client.quota_settings import set_quota
 from dfs.errors import AlreadyExists, FsError, InvalidArgument, NoQuorum
 from dfs.volume import commitsize, items
 from dfs.volume.items import DIR
@@ -273,6 +274,22 @@ async def test_replaced_files_do_not_count_against_the_quota():
 
 
 @pytest.mark.full
+async def test_a_restore_obeys_directory_quotas_and_replaces_no_directory_that_has_one():
+    async with past() as p, p.open() as v:
+        await v.mkdir("a/d", parents=True)
+        await v.write_bytes("a/d/f", bytes(100))
+        state = await p.keep()
+        async with p.open() as other:
+            await set_quota(other.fs.session, (await other.stat("a/d")).ino, 150)
+        await v.fs.session.refresh()
+        with pytest.raises(FsError, match="quota of a directory"):
+            await restore(p, v, state, "a/d/f", "a/d/g")
+        await restore(p, v, state, "a/d/f", force=True)
+        for path in ("a", "a/d"):
+            with pytest.raises(FsError, match="contains a directory with a quota"):
+                await restore(p, v, state, path, force=True)
+
+
 async def test_volumes_that_share_no_data_are_refused():
     async with past() as p:
         state = await p.keep()

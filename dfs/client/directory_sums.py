@@ -1,0 +1,87 @@
+"""Asks the metadata nodes for the sums below directories; see `metadata/sums/README.md`."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from dfs.client.connect import Cluster
+from dfs.cluster.map import METADATA
+from dfs.errors import DfsError, Forbidden, NoQuorum, UnknownMethod, VolumeDeleted
+from dfs.volume.directory_quotas import MAX_SUMS_WAIT
+
+TIMEOUT = 3.0  # seconds for a reply, beyond the node's wait
+
+
+class DirectoryTotals(NamedTuple):
+    """What is below a directory. `files` are all inodes but directories."""
+
+    bytes: int = 0
+    files: int = 0
+    directories: int = 0
+
+    @property
+    def inodes(self) -> int:
+        """What the file limit of a quota counts."""
+        return self.files + self.directories
+
+
+class SumsAnswer(NamedTuple):
+    """The reply to `sums.get`."""
+
+    is_current: bool  # the sums are as recent as was requested
+    seq: int  # of the last journal entry that they contain
+    age: float  # seconds; without sums, for how long the node has been counting
+    problem: str  # why the last update failed
+    sums: dict[int, DirectoryTotals] | None  # None until the volume has been counted once
+
+
+class SumsReader:
+    """Asks the replicas of one volume in the order of the map, so that one of them has a table."""
+
+    def __init__(self, cluster: Cluster, volume: bytes) -> None:
+        self._cluster = cluster
+        self._volume = volume
+        self._failed: dict[int, float] = {}  # node -> until when it is asked last
+
+    async def read(self, inos: Sequence[int], *, max_age: float, wait: float) -> SumsAnswer:
+        """Return the sums of up to `MAX_SUMS`. An unknown directory is empty.
+
+        The node waits for up to `wait` seconds until its sums are at most `max_age` seconds older
+        than the request. Raises `NoQuorum`, `UnknownMethod`, `Forbidden` or `VolumeDeleted`.
+        """
+        current, now = self._cluster.get_map(), self._cluster.clock.monotonic
+        args = self._volume, tuple(inos), max_age, wait
+        failures: dict[str, DfsError] = {}
+        replicas = current.volume_replicas(self._volume)
+        for node in sorted(replicas, key=lambda n: n in self._failed and now() < self._failed[n]):
+            self._failed[node] = now() + 60  # also if the caller gives up first
+            try:
+                (is_current, seq, age, problem, rows, *_), _ = await self._cluster.rpc.call(
+                    current.address(METADATA, node), "sums.get", args, timeout=wait + TIMEOUT
+                )
+            except (Forbidden, VolumeDeleted):
+                raise
+            except DfsError as e:
+                failures[current.name_of(node)] = e
+                continue
+            self._failed.pop(node, None)
+            sums = None
+            if rows is not None:
+                sums = dict(zip(inos, map(DirectoryTotals._make, rows), strict=True))
+            return SumsAnswer(is_current, seq, age, problem, sums)
+        if old := [name for name, e in failures.items() if isinstance(e, UnknownMethod)]:
+            raise UnknownMethod(
+                f"the sums of directories need release 0.4: upgrade the nodes {', '.join(old)}"
+            )
+        reasons = "; ".join(f"{name}: {e}" for name, e in failures.items())
+        raise NoQuorum(f"no metadata node returns the sums of directories ({reasons})")
+
+    async def read_counted(
+        self, inos: Sequence[int], *, wait: float
+    ) -> tuple[dict[int, DirectoryTotals], float]:
+        """Like `read`, but wait for the volume's first count. Returns the sums and their age."""
+        answer = await self.read(inos, max_age=0, wait=wait)
+        while answer.sums is None:
+            if answer.problem:
+                raise NoQuorum(f"the directories cannot be counted: {answer.problem}")
+            answer = await self.read(inos, max_age=answer.age + MAX_SUMS_WAIT, wait=MAX_SUMS_WAIT)
+        return answer.sums, answer.age

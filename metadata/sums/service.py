@@ -1,0 +1,152 @@
+"""Serves `sums.get`, and keeps the tables of the volumes that have been asked about."""
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from math import inf
+from typing import Any
+
+import trio
+
+from dfs.cluster.map import METADATA, ClusterMap
+from dfs.env import Env, Handler, Reply, RequestContext
+from dfs.errors import Busy, DfsError, InvalidArgument, VolumeDeleted, VolumeNotFound
+from dfs.metadata.sums.stores import SumsStore
+from dfs.metadata.sums.table import SummedTree
+from dfs.volume.directory_quotas import MAX_SUMS, MAX_SUMS_WAIT
+from dfs.volume.entries import JOURNALED
+
+log = logging.getLogger(__name__)
+
+INTERVAL = 60.0  # seconds between the updates that no request has asked for
+UNUSED = 7 * 24 * 3600.0  # seconds without a request after which a table is deleted
+MAX_REST = 5.0  # seconds; otherwise a volume rests for as long as its last update took
+RETRY = 2.0  # seconds after a failed update
+MARK_TIMEOUT = 10.0  # seconds for one `vol.mark`, which waits only briefly for the tree
+
+
+@dataclass(slots=True)
+class _KeptVolume:
+    """The updates of one table. Times are monotonic."""
+
+    since: float
+    asked: float
+    current_at: float = -inf  # the table has everything that was committed before
+    wanted_at: float = -inf  # what requests need `current_at` to be
+    error: DfsError | None = None  # of the last update
+    wanted: trio.Event = field(default_factory=trio.Event)
+    updated: trio.Event = field(default_factory=trio.Event)
+
+
+class SumsService:
+    """The sums of directories on one metadata node. It does nothing for other volumes."""
+
+    def __init__(
+        self, env: Env, number: int, get_map: Callable[[], ClusterMap], store: SumsStore
+    ) -> None:
+        self._env = env
+        self._get_map = get_map
+        self._number = number
+        self._store = store
+        self._now = env.clock.monotonic
+        self._kept: dict[bytes, _KeptVolume] = {}
+        self._nursery: trio.Nursery | None = None
+
+    def start(self, nursery: trio.Nursery) -> None:
+        """Run the updates in this nursery, beginning with the tables that exist."""
+        self._nursery = nursery
+        for volume in self._store.volumes():
+            self._keep(volume)
+
+    def handlers(self) -> dict[str, Handler]:
+        """`sums.get`."""
+        return {"sums.get": self._get}
+
+    def _keep(self, volume: bytes) -> _KeptVolume:
+        if self._nursery is None:
+            raise Busy("the node is starting")
+        if volume not in self._kept:
+            kept = self._kept[volume] = _KeptVolume(self._now(), self._now())
+            self._nursery.start_soon(self._run, volume, kept)
+        return self._kept[volume]
+
+    async def _get(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, inos, max_age, wait = args[:4]
+        if len(inos) > MAX_SUMS:
+            raise InvalidArgument(f"one request can name at most {MAX_SUMS} directories")
+        kept = self._keep(volume)
+        kept.asked = self._now()
+        needed = kept.asked - min(max_age, UNUSED)
+        if kept.current_at < needed:
+            kept.wanted_at = max(kept.wanted_at, needed)
+            kept.wanted.set()
+        with trio.move_on_after(min(wait, MAX_SUMS_WAIT)):
+            while kept.current_at < needed:
+                await kept.updated.wait()
+                if kept.error is not None:
+                    break
+        if isinstance(kept.error, VolumeDeleted | VolumeNotFound):
+            raise type(kept.error)(str(kept.error))
+        is_current, problem = kept.current_at >= needed, str(kept.error or "")
+        tree, sums = await self._store.read(volume, inos)
+        if tree is None:
+            return (False, 0, self._now() - kept.since, problem, None), b""
+        age = max(0, self._env.clock.time_ns() - tree.time) / 1e9
+        return (is_current, tree.seq, age, problem, sums), b""
+
+    async def _run(self, volume: bytes, kept: _KeptVolume) -> None:
+        """Update one table until it is unused or its volume is gone, and then delete it."""
+        while not isinstance(kept.error, VolumeDeleted | VolumeNotFound):
+            with trio.move_on_after(INTERVAL):
+                await kept.wanted.wait()
+            kept.wanted = trio.Event()
+            if self._now() > kept.asked + UNUSED:
+                break
+            if kept.current_at < kept.wanted_at or self._is_due(volume, kept):
+                await trio.sleep(await self._try_update(volume, kept))
+        try:
+            await self._store.remove(volume)
+        except DfsError as e:
+            log.warning("the sums of volume %s are not deleted: %s", volume.hex(), e)
+        del self._kept[volume]
+
+    def _is_due(self, volume: bytes, kept: _KeptVolume) -> bool:
+        """Clients ask the first replica, so the others update their tables only on request."""
+        first = self._get_map().volume_replicas(volume)[0]
+        return first == self._number and self._now() >= kept.current_at + INTERVAL
+
+    async def _try_update(self, volume: bytes, kept: _KeptVolume) -> float:
+        """Bring the table up to date, and return the seconds to rest."""
+        began, time = self._now(), self._env.clock.time_ns()
+        try:
+            tree = SummedTree(*await self._checkpoint(volume), time)
+            while not await self._store.advance(volume, tree):
+                await trio.lowlevel.checkpoint()
+        except DfsError as e:
+            if kept.error is None:
+                log.info("the sums of volume %s are not updated: %s", volume.hex(), e)
+            kept.error = e
+        else:
+            kept.current_at, kept.error = began, None
+        kept.updated.set()
+        kept.updated = trio.Event()
+        if kept.error is None:
+            return min(self._now() - began, MAX_REST)
+        if isinstance(kept.error, VolumeDeleted | VolumeNotFound):
+            return 0.0
+        kept.wanted.set()  # A long first count continues with a newer tree if its own is gone.
+        return RETRY
+
+    async def _checkpoint(self, volume: bytes) -> tuple[bytes, int]:
+        """Return the root and last entry of a tree with all that is committed. It recalls no lease.
+
+        The node asks itself, and forwards the request to the leader like that of a client.
+        """
+        address, wanted = self._get_map().address(METADATA, self._number), None
+        while True:
+            (_, marked, covered, root, *_), _ = await self._env.rpc.call(
+                address, "vol.mark", (volume, JOURNALED), timeout=MARK_TIMEOUT
+            )
+            wanted = marked if wanted is None else wanted
+            if covered >= wanted:
+                return root, covered

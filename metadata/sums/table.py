@@ -1,0 +1,244 @@
+"""The SQLite table with the sums of one volume. README.md has its invariants."""
+
+import contextlib
+import sqlite3
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from dfs.base.codec import pack, unpack
+from dfs.base.ids import ROOT_INO
+from dfs.errors import Corrupt, StoreFailed
+from dfs.volume import items
+from dfs.volume.node import TreeNode, decode
+
+BATCH_NODES = 256  # tree nodes in memory, for each level
+LARGEST = (1 << 63) - 1  # integer in SQLite; a writer can put any number into an inode
+_SCHEMA = """
+PRAGMA journal_mode = WAL;
+PRAGMA synchronous = NORMAL;
+CREATE TABLE IF NOT EXISTS node (id BLOB PRIMARY KEY, level INT, summary BLOB, counted INT);
+CREATE INDEX IF NOT EXISTS uncounted ON node (counted) WHERE counted = 0;
+CREATE TABLE IF NOT EXISTS directory (
+    ino INTEGER PRIMARY KEY, parent INT, bytes TEXT, files INT, directories INT
+);
+CREATE TABLE IF NOT EXISTS head (one INTEGER PRIMARY KEY, root BLOB, seq INT, time INT);
+"""
+
+FetchNodes = Callable[[Sequence[bytes]], Awaitable[dict[bytes, bytes]]]
+Sums = tuple[int, int, int]  # bytes, files and directories below a directory
+_NOTHING = 0, 0, 0
+
+
+class SummedTree(NamedTuple):
+    """A checkpoint of a volume. `time` is the wall time in ns at which it was current."""
+
+    root: bytes
+    seq: int
+    time: int
+
+
+class SumsTable:
+    """The sums of one tree, and the summaries of tree nodes from which they are updated."""
+
+    def __init__(self, path: str) -> None:
+        """Open or create the database. Raises `sqlite3.Error`."""
+        self._db = sqlite3.connect(path)
+        try:
+            self._db.executescript(_SCHEMA)
+        except sqlite3.Error:
+            self._db.close()
+            raise
+
+    def close(self) -> None:
+        """Close the database."""
+        self._db.close()
+
+    def read(self, inos: Iterable[int]) -> tuple[SummedTree | None, tuple[Sums, ...]]:
+        """Return the summed tree, if there is one yet, and the sums of these directories in it."""
+        with self._db:
+            self._db.execute("BEGIN")  # An update may commit between two queries.
+            rows = (self._directory(ino)[1] for ino in inos)
+            return self._head(), tuple((min(row[0], LARGEST), row[1], row[2]) for row in rows)
+
+    def confirm(self, tree: SummedTree) -> bool:
+        """Record the newer entry and time if the table has this tree; return whether it has."""
+        with self._db:
+            update = "UPDATE head SET seq = ?, time = ? WHERE root = ?"
+            return self._db.execute(update, (tree.seq, tree.time, tree.root)).rowcount > 0
+
+    async def advance(self, to: SummedTree, fetch: FetchNodes, go_on: Callable[[], bool]) -> bool:
+        """Work towards the sums of another tree, and return whether the table has them now.
+
+        It stops when `go_on` returns False, but only after some progress. The next call may name
+        another tree. Raises `Corrupt` and the errors of `fetch`.
+        """
+        if to.root and not await self._load((to.root,), fetch, go_on):
+            return False
+        with self._db:
+            self._switch(to)
+        return True
+
+    # ------------------------------------------------------------------ summaries of nodes
+
+    async def _load(
+        self, names: Sequence[bytes], fetch: FetchNodes, go_on: Callable[[], bool]
+    ) -> bool:
+        """Store the summaries of these subtrees. A node is stored after all nodes below it."""
+        known = "SELECT 1 FROM node WHERE id = ?"
+        absent = [name for name in names if not self._db.execute(known, (name,)).fetchone()]
+        for start in range(0, len(absent), BATCH_NODES):
+            page = absent[start : start + BATCH_NODES]
+            blobs = await fetch(page)
+            nodes = [(name, decode(blobs.pop(name))) for name in page]
+            self._store([(name, node) for name, node in nodes if not node.level])
+            for name, node in nodes:
+                if node.level:
+                    if not await self._load(node.values, fetch, go_on):
+                        return False
+                    self._store([(name, node)])
+                    if name != absent[-1] and not go_on():
+                        return False
+            if page[-1] != absent[-1] and not go_on():
+                return False
+        return True
+
+    def _store(self, nodes: Sequence[tuple[bytes, TreeNode]]) -> None:
+        rows = [
+            (name, node.level, pack(tuple(node.values) if node.level else _summary(node)))
+            for name, node in nodes
+        ]
+        with self._db:
+            self._db.executemany("INSERT INTO node VALUES (?, ?, ?, 0)", rows)
+
+    def _node(self, name: bytes) -> tuple[int, Any]:
+        query = "SELECT level, summary FROM node WHERE id = ?"
+        level, summary = self._db.execute(query, (name,)).fetchone()
+        return level, unpack(summary)
+
+    def _changed_leaves(self, old: bytes, new: bytes) -> Iterator[tuple[int, Any]]:
+        """Yield (-1 or 1, summary) for the leaves of only one tree, and forget the old nodes."""
+        levels: dict[int, Counter[bytes]] = defaultdict(Counter)
+        for sign, root in ((-1, old), (1, new)):
+            if root:
+                levels[self._node(root)[0]][root] += sign
+        for level in range(max(levels, default=-1), -1, -1):
+            for name, sign in levels.pop(level, Counter()).items():
+                if not sign:  # both trees have it
+                    continue
+                summary = self._node(name)[1]
+                if sign < 0:
+                    self._db.execute("DELETE FROM node WHERE id = ?", (name,))
+                else:
+                    self._db.execute("UPDATE node SET counted = 1 WHERE id = ?", (name,))
+                if level:
+                    levels[level - 1].update(dict.fromkeys(summary, sign))
+                else:
+                    yield sign, summary
+
+    # ------------------------------------------------------------------ sums of directories
+
+    def _switch(self, to: SummedTree) -> None:
+        head = self._head()
+        added: dict[int, Sums] = defaultdict(lambda: _NOTHING)  # directly in a directory
+        parents: dict[int, int] = {}  # of the directories in changed leaves; 0: removed
+        for sign, (contents, directories) in self._changed_leaves(
+            head.root if head else b"", to.root
+        ):
+            for parent, *sums in contents:
+                added[parent] = _plus(added[parent], sums, sign)
+            for ino, parent in directories:
+                parents[ino] = parent if sign > 0 else parents.get(ino, 0)
+        self._propagate(added, parents)
+        self._db.execute("DELETE FROM node WHERE counted = 0")  # of trees that were given up
+        self._db.execute("INSERT OR REPLACE INTO head VALUES (1, ?, ?, ?)", to)
+
+    def _propagate(self, added: dict[int, Sums], parents: dict[int, int]) -> None:
+        """Update the changed directories and their old and new ancestors, each of them once."""
+        old: dict[int, tuple[int, Sums]] = {}
+        wanted = [*added, *parents]
+        while wanted:
+            if (ino := wanted.pop()) and ino not in old:
+                old[ino] = self._directory(ino)
+                wanted += old[ino][0], parents.setdefault(ino, old[ino][0])
+        new = {ino: _plus(sums, added.get(ino, _NOTHING)) for ino, (_, sums) in old.items()}
+        for parent, sums in old.values():
+            if parent:
+                new[parent] = _plus(new[parent], sums, -1)
+        waiting = Counter(parents.values())  # for the sums of so many subdirectories
+        ready = [ino for ino in new if not waiting[ino]]
+        while ready:
+            ino = ready.pop()
+            parent, sums = parents[ino], new.pop(ino)
+            self._put_directory(ino, parent, sums)
+            if parent:
+                new[parent] = _plus(new[parent], sums)
+                waiting[parent] -= 1
+                if not waiting[parent]:
+                    ready.append(parent)
+        if new:
+            raise Corrupt(f"directory {min(new):x} is its own ancestor: run `dfs fsck`")
+
+    def _directory(self, ino: int) -> tuple[int, Sums]:
+        query = "SELECT parent, bytes, files, directories FROM directory WHERE ino = ?"
+        row = self._db.execute(query, (ino,)).fetchone() if ino <= LARGEST else None
+        return (row[0], (int(row[1]), row[2], row[3])) if row else (0, _NOTHING)
+
+    def _put_directory(self, ino: int, parent: int, sums: Sums) -> None:
+        if parent or any(sums):
+            # Sparse files can add up to more than SQLite's 64 bits, so the bytes are text.
+            row = ino, parent, str(sums[0]), *sums[1:]
+            self._db.execute("INSERT OR REPLACE INTO directory VALUES (?, ?, ?, ?, ?)", row)
+        else:
+            self._db.execute("DELETE FROM directory WHERE ino = ?", (ino,))
+
+    def _head(self) -> SummedTree | None:
+        row = self._db.execute("SELECT root, seq, time FROM head").fetchone()
+        return SummedTree(*row) if row else None
+
+
+def _plus(a: Sums, b: Sequence[int], sign: int = 1) -> Sums:
+    return a[0] + sign * b[0], a[1] + sign * b[1], a[2] + sign * b[2]
+
+
+def _summary(leaf: TreeNode) -> tuple[Any, ...]:
+    """What a leaf adds: ((parent, bytes, files, directories), ...), ((directory, parent), ...)."""
+    contents: dict[int, Sums] = defaultdict(lambda: _NOTHING)
+    directories = []
+    for key, value in zip(leaf.keys, leaf.values, strict=True):
+        if key[8] != items.INODE or not ROOT_INO < (ino := int.from_bytes(key[:8])) <= LARGEST:
+            continue
+        inode = items.decode(value, items.INODE_FIELDS)
+        kind, parent = inode[items.F_KIND], inode[items.F_PARENT]
+        if inode[items.F_NLINK] <= 0 or not 0 < parent <= LARGEST:  # An orphan is in no directory.
+            continue
+        if kind == items.DIR:
+            directories.append((ino, parent))
+        size = max(0, inode[items.F_SIZE]) if kind == items.REG else 0
+        contents[parent] = _plus(contents[parent], (size, kind != items.DIR, kind == items.DIR))
+    rows = ((parent, min(size, LARGEST), *counts) for parent, (size, *counts) in contents.items())
+    return tuple(rows), tuple(directories)
+
+
+@contextlib.contextmanager
+def opened_table(path: str) -> Iterator[SumsTable]:
+    """Open the table at `path`. Raises `StoreFailed`; a damaged file is removed first."""
+    try:
+        Path(path).parent.mkdir(exist_ok=True)
+        with contextlib.closing(SumsTable(path)) as table:
+            yield table
+    except (sqlite3.OperationalError, OSError) as e:
+        raise StoreFailed(f"{path}: {e}; check the free space and the health of the disk") from e
+    except sqlite3.DatabaseError as e:
+        remove_table(path)
+        raise StoreFailed(f"{path}: {e}; the file was removed, and is being rebuilt") from e
+
+
+def remove_table(path: str) -> None:
+    """Delete the files of a table that is not open. Raises `StoreFailed`."""
+    try:
+        for suffix in ("-wal", "-shm", ""):
+            Path(path + suffix).unlink(missing_ok=True)
+    except OSError as e:
+        raise StoreFailed(f"{path}: {e.strerror}; check the health of the disk") from e

@@ -1,0 +1,134 @@
+"""The table of sums follows any sequence of trees, and reads only what has changed."""
+
+from contextlib import closing
+from random import Random
+
+import pytest
+
+from dfs.base.ids import ROOT_INO
+from dfs.errors import Corrupt, StoreFailed
+from dfs.metadata.sums.table import SummedTree, SumsTable, opened_table
+from dfs.volume import items, tree
+from dfs.volume.items import DIR, REG, Inode
+from dfs.volume.node import decode
+
+
+class Trees:
+    """Inodes and all trees that they have formed."""
+
+    def __init__(self):
+        self.inodes, self.blobs, self.root, self.fetched = {}, {}, b"", 0
+        self.change({ROOT_INO: Inode(DIR, 0o755, parent=ROOT_INO)})
+
+    def change(self, inodes):
+        edits = [(items.inode_key(n), inodes[n] and inodes[n].encode()) for n in sorted(inodes)]
+        self.root, new = tree.apply(self._node, self.root, edits, b"salt")
+        self.blobs |= new
+        self.inodes = {n: inode for n, inode in (self.inodes | inodes).items() if inode}
+
+    def _node(self, name):
+        return decode(self.blobs[name])
+
+    async def fetch(self, names):
+        self.fetched += len(names)
+        return {name: self.blobs[name] for name in names}
+
+    async def advance(self, table, *, patient=True):
+        return await table.advance(SummedTree(self.root, 1, 0), self.fetch, lambda: patient)
+
+    def above(self, ino):
+        while ino != ROOT_INO:
+            yield (ino := self.inodes[ino].parent)
+
+    def expected(self):
+        sums = {n: [0, 0, 0] for n, inode in self.inodes.items() if inode.kind == DIR}
+        for n, inode in self.inodes.items():
+            for above in self.above(n) if inode.nlink else ():
+                sums[above][0] += inode.size if inode.kind == REG else 0
+                sums[above][1 if inode.kind == REG else 2] += 1
+        return {n: tuple(row) for n, row in sums.items()}
+
+    def check(self, table):
+        expected = self.expected()
+        assert dict(zip(expected, table.read(expected)[1], strict=True)) == expected
+
+
+@pytest.fixture
+def table():
+    with closing(SumsTable(":memory:")) as opened:
+        yield opened
+
+
+def filled(random, count):
+    trees, directories, inodes = Trees(), [ROOT_INO], {}
+    for ino in range(10, 10 + count):
+        kind = DIR if random.random() < 0.05 else REG
+        inodes[ino] = Inode(kind, 0, size=random.randrange(999), parent=random.choice(directories))
+        directories += [ino] * (kind == DIR)
+    trees.change(inodes)
+    return trees
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_sums_equal_a_recount_after_moves_removals_and_returns_to_older_trees(table, seed):
+    random = Random(seed)
+    trees, past = filled(random, 1500), []
+    for _ in range(12):
+        for _ in range(random.randrange(8)):
+            directories = [n for n, inode in trees.inodes.items() if inode.kind == DIR]
+            ino = random.choice(random.choice([directories, [*trees.inodes]])[1:])
+            kind, to = trees.inodes[ino].kind, random.choice(directories)
+            if random.random() < 0.2:
+                trees.change({n: None for n in trees.inodes if n == ino or ino in trees.above(n)})
+            elif ino != to and ino not in trees.above(to):
+                links = int(kind == DIR or random.random() < 0.8)
+                trees.change({ino: Inode(kind, 0, size=ino, nlink=links, parent=to)})
+        past.append((trees.root, trees.inodes))
+        if random.random() < 0.3:
+            trees.root, trees.inodes = random.choice(past)
+        assert await trees.advance(table)
+        trees.check(table)
+
+
+async def test_a_move_fetches_one_path_and_an_interrupted_count_continues(table, monkeypatch):
+    monkeypatch.setattr("dfs.metadata.sums.table.BATCH_NODES", 4)
+    trees = filled(Random(1), 6000)
+    assert not await trees.advance(table, patient=False)
+    assert table.read([ROOT_INO])[0] is None
+    trees.change({10: Inode(trees.inodes[10].kind, 1, parent=ROOT_INO)})
+    while not await trees.advance(table, patient=False):
+        pass
+    trees.check(table)
+    assert 15 < trees.fetched < 1.5 * len(trees.blobs)  # Each turn fetches the root again.
+    sums = trees.expected()
+    large = max((n for n in sums if trees.inodes[n].parent != ROOT_INO), key=sums.get)
+    trees.change({large: Inode(DIR, 0, parent=ROOT_INO)})
+    trees.fetched = 0
+    assert await trees.advance(table)
+    trees.check(table)
+    assert trees.fetched <= 3
+
+
+async def test_huge_files_saturate_and_a_loop_keeps_the_old_sums(table):
+    trees, huge = Trees(), Inode(REG, 0, size=items.MAX_OFFSET, parent=6)
+    directories = {5: Inode(DIR, 0, parent=ROOT_INO), 6: Inode(DIR, 0, parent=5)}
+    trees.change(directories | {7: huge, 8: huge, 9: Inode(REG, 0, size=9, parent=5)})
+    await trees.advance(table)
+    before = table.read([ROOT_INO, 1 << 63])
+    assert before[1] == ((items.MAX_OFFSET, 3, 2), (0, 0, 0))
+    trees.change({5: Inode(DIR, 0, parent=6)})
+    with pytest.raises(Corrupt, match="dfs fsck"):
+        await trees.advance(table)
+    assert table.read([ROOT_INO, 1 << 63]) == before
+    trees.change(directories | {7: None, 8: None})
+    await trees.advance(table)
+    trees.check(table)
+
+
+def test_a_damaged_file_is_removed(tmp_path):
+    path = tmp_path / "table"
+    path.write_bytes(b"no database" * 100)
+    with pytest.raises(StoreFailed, match="rebuilt"), opened_table(str(path)):
+        pass
+    with opened_table(str(path)) as table:
+        assert table.read([ROOT_INO])[0] is None
