@@ -344,10 +344,20 @@ DIRECTED = {
     "sweep": {"unaware"},  # tests/unit/metadata/gc/test_missed_rounds.py
     "sync": {"oldhint", "nograce"},  # test_sync.py
 }
+# One run of these scenarios takes many CPU seconds, so the full tier has only their first mutant.
+EXPENSIVE = {
+    *("collect", "collect_stripes", "endings", "growth", "intents", "maps", "operator"),
+    *("redundancy", "sites"),
+}
+CASES = [
+    pytest.param(name, mutant, marks=pytest.mark.slow if index and name in EXPENSIVE else ())
+    for name in PINS
+    for index, mutant in enumerate(PINS[name])
+]
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("name", "mutant"), [(n, mutant) for n in PINS for mutant in PINS[n]])
+@pytest.mark.parametrize(("name", "mutant"), CASES)
 def test_a_mutant_causes_its_violation(name, mutant):
     expect_violation(lambda seed: SCENARIOS[name].run(seed, mutant=mutant), *PINS[name][mutant])
 
