@@ -1,7 +1,7 @@
 """Changing the log level of a running process, and of its children, for a limited time.
 
 The process keeps the level and its end in a memory file. `change_log_level` writes that file
-through /proc, so the kernel decides who may, and sends SIGURG, which other programs ignore. No
+through /proc, so the kernel decides who may, and sends SIGWINCH, which other programs ignore. No
 timer is needed: the first record after the end restores the configured level.
 """
 
@@ -57,8 +57,8 @@ def allow_log_level_changes(parent: int = 0) -> None:
         level = TemporaryLevel(file)
         for handler in logging.root.handlers:
             handler.filters.insert(0, level)  # The rate limit should not count dropped records.
-        signal.signal(signal.SIGURG, level.reload)
-        signal.siginterrupt(signal.SIGURG, False)
+        signal.signal(signal.SIGWINCH, level.reload)
+        signal.siginterrupt(signal.SIGWINCH, False)
         level.reload()
 
 
@@ -77,7 +77,7 @@ def change_log_level(pid: int, level: str, until: float) -> bool:
         stream.write(_SETTING.pack(*setting))
     for each in (pid, *_children(pid)):
         with contextlib.suppress(ProcessLookupError, PermissionError):  # ended, or not one of dfs
-            os.kill(each, signal.SIGURG)
+            os.kill(each, signal.SIGWINCH)
     return True
 
 
