@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 UNKNOWN = (1 << 32) - 1  # FUSE_INVALID_UIDGID
-_FIRST_PID_NAMESPACE = 0xEFFFFFFC  # its inode number, PROC_PID_INIT_INO
 
 
 class Requester(NamedTuple):
@@ -40,14 +39,6 @@ def read_proc(pid: int, name: str) -> bytes | None:
 def status_field(status: bytes, name: bytes) -> list[bytes]:
     """The words of one line of /proc/PID/status."""
     return status.partition(b"\n" + name + b":")[2].partition(b"\n")[0].split()
-
-
-def sees_every_process() -> bool:
-    """Whether this process is in the machine's first PID namespace, and has a /proc."""
-    try:
-        return Path("/proc/self/ns/pid").stat().st_ino == _FIRST_PID_NAMESPACE
-    except OSError:
-        return False
 
 
 def uid_of(ctx: Requester) -> int:

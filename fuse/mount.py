@@ -6,11 +6,12 @@ import itertools
 import logging
 import os
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 from pathlib import Path
+from typing import Any
 from urllib.parse import quote
 
 import trio
@@ -41,6 +42,7 @@ from dfs.fuse.mountpoint import lock_mountpoint
 from dfs.fuse.processes.guard import abort_connection, guarded
 from dfs.fuse.processes.prober import StatProber
 from dfs.fuse.processes.visitor import run_visitor
+from dfs.fuse.protocol import InitFeature
 from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.survive.supervisor import is_disconnected
 from dfs.fuse.transport import KERNEL, FuseTransport, default_transport
@@ -81,10 +83,12 @@ class MountOptions:
     folder: bytes = b"/"  # the directory of the volume that becomes the mount's root
     read_only: bool = False
     exclusive: bool = False  # needs an exclusive session; enables the kernel's writeback cache
-    xattrs: bool = False
-    acls: bool = False  # implies `xattrs`
+    xattrs: bool = True
+    acls: bool | None = None  # whether ACLs can be set; None leaves that to the volume's setting
     relatime: bool = False
     noexec: bool = False
+    dev: bool = False
+    suid: bool = False
     source: str = ""  # the name in /proc/mounts; the default is dfs:VOLUME
     uids: IdMap = IDENTITY  # translates between local IDs and the volume's IDs
     gids: IdMap = IDENTITY
@@ -94,6 +98,12 @@ class MountOptions:
     transport: str = field(default_factory=default_transport)  # "kernel" or "pyfuse3"
     metrics: tuple[str, int] | None = None  # host and port of the metrics endpoint
     metrics_socket: str = ""  # the path at which the mount service collects the metrics
+
+    def sets_acls(self, volume_params: Mapping[str, Any]) -> bool:
+        """Whether programs can set ACLs. The option `acls` overrides `xattrs` and the volume."""
+        if self.acls is not None:
+            return self.acls
+        return self.xattrs and self.group is None and volume_params.get("acls") is True
 
     def fuse_options(self) -> set[str]:
         """Return the options for libfuse, which would refuse `max_read` in this combination."""
@@ -105,8 +115,7 @@ class MountOptions:
         options = {"default_permissions", f"fsname={source}", "subtype=dfs"}
         if not self.relatime:
             options.add("noatime")
-        if self.noexec:
-            options.add("noexec")
+        options.update(name for name in ("noexec", "dev", "suid") if getattr(self, name))
         if self.read_only:
             options.add("ro")
         if self.allow_other and os.geteuid() == 0:
@@ -203,14 +212,18 @@ async def mounted(
         locks = MountLocks(fs, barrier) if recovery is None else recovery.locks(fs, barrier)
     else:
         fs.session.lock_survey.gap = "its kernel keeps the locks: run `lslocks` on its host"
+    # COMPAT(0.3): INIT is not repeated for an upgrade, so a mount keeps the features that it has.
+    inherited = recovery and recovery.requests.agreement
+    features = inherited.features if inherited else ~InitFeature(0)
     operations = _handler_factory(options, root)(
         fs,
         cache,
         transport.forms,
         transport.hand_over_listener,
         locks=locks,
-        xattrs=options.xattrs,
-        acls=options.acls,
+        xattrs=options.xattrs and InitFeature.HANDLE_KILLPRIV_V2 in features,
+        acls=options.sets_acls(fs.session.params) and InitFeature.POSIX_ACL in features,
+        enforce_acls=InitFeature.POSIX_ACL in features,
         atimes=atimes,
         # Root squashing awaits its permission checks first, so it would log the target too late.
         on_target=None if recovery is None or squashed else recovery.requests.note_inode,

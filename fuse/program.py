@@ -54,7 +54,9 @@ def _add_mount_options(parser: argparse.ArgumentParser) -> None:
     access_modes = parser.add_mutually_exclusive_group()
     for option in MOUNT_OPTIONS:
         settings: dict[str, Any] = {"action": "store_true"}
-        if not option.is_switch:
+        if option.passes_negative:
+            settings = {"action": argparse.BooleanOptionalAction}
+        elif not option.is_switch:
             settings = {
                 "action": "append" if option.multiple else "store",
                 "default": [] if option.multiple else option.default,
@@ -147,10 +149,12 @@ async def mount(
         folder=os.fsencode(arguments.folder),
         read_only=read_only,
         exclusive=arguments.exclusive,
-        xattrs=arguments.xattrs,
+        xattrs=arguments.xattrs is not False,
         acls=arguments.acls,
         relatime=arguments.relatime,
         noexec=arguments.noexec,
+        dev=arguments.dev,
+        suid=arguments.suid,
         source=arguments.source or "",
         uids=IdMap.parse(arguments.map_uid),
         gids=IdMap.parse(arguments.map_gid),
@@ -162,6 +166,8 @@ async def mount(
     )
     if conflict := find_conflict(vars(arguments)):
         raise ConfigError(conflict)
+    if (options.dev or options.suid) and os.geteuid():
+        raise ConfigError("only root can mount with --dev or --suid: omit them, or mount as root")
     cache_size = parse_cache_size(arguments.cache_size)
     check_system()
     await current_poller().enable()

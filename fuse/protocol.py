@@ -107,9 +107,11 @@ class InitFeature(IntFlag):
     POSIX_ACL = 1 << 20
     MAX_PAGES = 1 << 22
     HANDLE_KILLPRIV_V2 = 1 << 28
+    SETXATTR_EXT = 1 << 29
     INIT_EXT = 1 << 30  # features from 1 << 32 on
     DIRECT_IO_ALLOW_MMAP = 1 << 36
     ALLOW_IDMAP = 1 << 40
+    HAS_SYNCFS = 1 << 44  # from 7.47 on, for a process with CAP_SYS_ADMIN
 
 
 # ------------------------------------------------------------------ requests
@@ -136,6 +138,7 @@ RELEASE_IN = Struct("=QIIQ")  # handle flags release-flags owner
 FLUSH_IN = Struct("=Q8xQ")  # handle owner
 FSYNC_IN = Struct("=QI4x")  # handle flags
 SETXATTR_IN = Struct("=II")  # size flags; a name, the value
+SETXATTR_EXT_IN = Struct("=III4x")  # the same with SETXATTR_EXT: size flags more-flags
 GETXATTR_IN = Struct("=I4x")  # size; a name for GETXATTR
 LOCK_IN = Struct("=QQQQIIII")  # handle owner start end kind pid lock-flags
 ACCESS_IN = Struct("=I4x")  # mask
@@ -150,6 +153,7 @@ SET_CTIME = 1 << 10
 SET_KILL_PRIVILEGES = 1 << 11  # set-ID bits go with this change
 WRITE_CACHE = 1  # the kernel writes dirty pages back, for no caller in particular
 WRITE_KILL_PRIVILEGES = 1 << 2
+ACL_KILL_SET_GID = 1  # in the more-flags of SETXATTR
 STATX_KNOWN = 0xFFF  # STATX_BASIC_STATS and STATX_BTIME
 FSYNC_DATA = 1
 LOCK_FLOCK = 1  # in the flags of a lock

@@ -6,7 +6,13 @@ from collections.abc import Iterable, Mapping
 from dfs.admin.mount_options import MOUNT_OPTIONS, find_conflict
 from dfs.errors import InvalidArgument
 
-ALIASES = {"ro": "read-only", "acl": "acls", "user_xattr": "xattrs"}  # as in other file systems
+ALIASES = {  # as in other file systems
+    "ro": "read-only",
+    "acl": "acls",
+    "noacl": "no-acls",
+    "user_xattr": "xattrs",
+    "noxattr": "no-xattrs",
+}
 # Options that only mount(8) or systemd interpret, or that describe what every dfs mount does.
 IGNORED = re.compile(
     r"rw|defaults|(no)?(auto|user|users|owner|group|fail)|_netdev|(no)?atime|nodiratime|nosuid|nodev"
@@ -14,6 +20,8 @@ IGNORED = re.compile(
     re.IGNORECASE,
 )
 _IN_CONTAINERS = {option.name: option.is_switch for option in MOUNT_OPTIONS if option.in_containers}
+NEGATIVES = {option.name: f"no-{option.name}" for option in MOUNT_OPTIONS if option.passes_negative}
+_IN_CONTAINERS |= dict.fromkeys(NEGATIVES.values(), True)
 
 
 def to_flags(

@@ -35,6 +35,7 @@ class MountOptionSpec(NamedTuple):
     multiple: bool = False  # the option may be repeated, and its value is a sequence
     default: str | int | None = None  # applied by the mount process
     negative: str = ""  # the flag that turns a switch off, if it is not `no-NAME`
+    passes_negative: bool = False  # a switch that may be on by default, so `no-NAME` is passed on
     variable: str | None = None  # an environment variable that `dfs mount` reads
     hidden: bool = False  # not listed by `dfs mount --help`
     in_config: bool = True
@@ -133,8 +134,13 @@ MOUNT_OPTIONS = (
         " EIO within 30 s.",
         negative="soft",
     ),
-    _switch("xattrs", "Support extended attributes."),
-    _switch("acls", "Store and enforce POSIX ACLs. Implies --xattrs."),
+    _switch("xattrs", "Support extended attributes, which is the default.", passes_negative=True),
+    _switch(
+        "acls",
+        "Allow setting POSIX ACLs; implies --xattrs. By default, the volume's setting decides."
+        " Existing ACLs are always enforced.",
+        passes_negative=True,
+    ),
     _switch(
         "relatime",
         "Update access times as the relatime mount option does. By default, reads do not update"
@@ -147,6 +153,18 @@ MOUNT_OPTIONS = (
         variable="DFS_SURVIVE",
     ),
     _switch("noexec", "Do not allow programs in the mount to be executed.", negative="exec"),
+    MountOptionSpec(
+        "dev",
+        "Allow device nodes to be opened. Needs root. Every writer of the volume can then reach"
+        " this machine's devices.",
+        negative="nodev",
+    ),
+    MountOptionSpec(
+        "suid",
+        "Honor set-ID bits and file capabilities. Needs root. Every writer of the volume can then"
+        " become root on this machine.",
+        negative="nosuid",
+    ),
     _switch("require-encryption", "Refuse to mount a volume that is not encrypted."),
     _switch("root-squash", "Treat requests from root as requests from an anonymous user."),
     MountOptionSpec(
@@ -232,6 +250,8 @@ def to_arguments(values: Mapping[str, Any]) -> list[str]:
         value = values.get(option.key)
         if value is True:
             arguments.append(f"--{option.name}")
+        elif value is False and option.passes_negative:
+            arguments.append(f"--no-{option.name}")
         elif _is_set(value) and value != "":
             parts = values[option.key] if option.multiple else [value]
             arguments += [f"--{option.name}={part}" for part in parts]

@@ -201,6 +201,18 @@ class FileSystem:
             else:
                 return
 
+    async def sync(self) -> None:
+        """Make all earlier changes durable, as syncfs(2) does.
+
+        Raises the first write error, or EIO for lost changes that no call has reported. Each file
+        still reports its own error.
+        """
+        try:
+            await self._writeback.commit_all()
+        finally:
+            await self.session.sync()
+        self._errors.raise_unreported()
+
     def statistics(self) -> dict[str, Any]:
         """Return counters for metrics and tests."""
         return {
@@ -461,20 +473,29 @@ class FileSystem:
         new_name: bytes,
         flags: int = 0,
         known: tuple[int, int] = (0, 0),
+        whiteout: tuple[int, Caller] | None = None,
     ) -> tuple[int, int]:
-        """rename(2), with the flags RENAME_NOREPLACE = 1 and RENAME_EXCHANGE = 2.
+        """rename(2), with the flags RENAME_NOREPLACE = 1, RENAME_EXCHANGE = 2 and
+        RENAME_WHITEOUT = 4.
 
         Returns (moved inode, replaced or exchanged inode or 0). `known` are the inodes that the
         caller expects under both names, or 0 for any. Raises `Misled` if another inode would be
-        moved or exchanged.
+        moved or exchanged. `whiteout` is the number and owner of the device that RENAME_WHITEOUT
+        leaves; by default, it gets a new number and belongs to root.
         """
         self._require_writable(parent, new_parent)
+        if flags & namespace.RENAME_WHITEOUT and not flags & namespace.RENAME_EXCHANGE:
+            flags &= ~namespace.RENAME_WHITEOUT
+            whiteout = whiteout or (await self.session.allocate_ino(), ROOT)
         now = self._time_ns()
         removal = PendingRemoval(self._removals)
 
         def op(txn: Txn) -> tuple[int, int]:
             is_open, rename = partial(removal.may_be_open, txn), self.namespace.rename
-            return rename(txn, parent, name, new_parent, new_name, now, is_open, flags, known)
+            found = rename(txn, parent, name, new_parent, new_name, now, is_open, flags, known)
+            if whiteout is not None:
+                self.namespace.leave_whiteout(txn, parent, name, *whiteout, now)
+            return found
 
         try:
             moved, other = await self.session.transact(op)
@@ -696,6 +717,23 @@ class FileSystem:
             raise
 
     # ------------------------------------------------------------------ parts of files
+
+    async def require_room(self, handle: int, start: int, end: int) -> None:
+        """Raise EDQUOT or ENOSPC if the range [start, end) of a file could not be written now.
+
+        Nothing is reserved. Data that the file has anywhere is assumed to lie in the range.
+        """
+        if end > attributes.MAX_SIZE:
+            raise fs_error(errno.EFBIG)
+        attr = await self.getattr(self._file_to_change(handle)[0].ino)
+        if end > attr.size:
+            await self.session.read_committed(
+                lambda txn: self.quota.admit(txn.get, end - attr.size, 0)
+            )
+        needed = max(end - max(start, attr.size), end - start - attr.size + attr.holes)
+        total, free = self._capacity()
+        if total and needed > free:
+            raise fs_error(errno.ENOSPC, f"{needed} bytes are needed, and {free} are free")
 
     async def allocate(self, handle: int, end: int) -> None:
         """Extend a file with zeros to at least `end` bytes. Raises EDQUOT."""

@@ -176,6 +176,7 @@ class Registry:
             "salt": self.cluster.random.randbytes(16),
             "chunk_size": CHUNK_SIZE,
             "compress": True,
+            "acls": True,
             "class": "strict",
         }
         new = self.new(name, {**defaults, **params})
@@ -485,7 +486,8 @@ def _deleted_meanwhile(info: VolumeInfo) -> VolumeNotFound:
 def _chosen(params: dict[str, Any]) -> dict[str, Any]:
     """Return the parameters that the creator of a volume chooses."""
     chosen = {key: value for key, value in params.items() if key not in _OWN}
-    return chosen | {"encrypt": bool(params.get(SEALED_KEY))}
+    # COMPAT(0.3): a creation that it began has no `acls`.
+    return chosen | {"encrypt": bool(params.get(SEALED_KEY)), "acls": params.get("acls", True)}
 
 
 def _exists(there: VolumeInfo) -> AlreadyExists:

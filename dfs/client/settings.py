@@ -5,8 +5,8 @@ of changes from the journal. Every snapshot therefore holds old values, which mu
 again. Rollbacks, clones, reads of the history and backups use this module to combine the files of a
 restore point with the current settings.
 
-The other settings are not in the tree: the history policy is in the registry, and compression is a
-genesis parameter.  `docs/snapshots.md` has the table of what each operation does.
+The other settings are not in the tree: the history policy is in the registry, and compression and
+`acls` are genesis parameters.  `docs/snapshots.md` has the table of what each operation does.
 """
 
 import logging

@@ -131,7 +131,7 @@ class CsiVolumeSpec:
             why = "it is not encrypted"
         elif any(
             params.get(name, default) != self.params.get(name, default)
-            for name, default in (("copies", 0), ("compress", True))
+            for name, default in (("copies", 0), ("compress", True), ("acls", True))
             if name in self.params or not (self.source or self.links.join)
         ):
             why = "it has other parameters"

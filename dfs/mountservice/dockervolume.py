@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from dfs.admin.fstab import check_conflicts, program_arguments
+from dfs.admin.fstab import NEGATIVES, check_conflicts, program_arguments
 from dfs.errors import AlreadyExists, Forbidden, InvalidArgument, VolumeNotFound
 from dfs.mountservice.mount import MountRequest
 from dfs.volume.parameters import PARAMETERS, parse_params
@@ -66,6 +66,7 @@ def parse(name: str, options: Mapping[str, str]) -> DockerVolumeSpec:
     # A flag is written as `-o noexec` or `-o noexec=true`.
     mounted = [key if _FLAG.get(value, False) else f"{key}={value}" for key, value in left.items()]
     mount_options = tuple(one for one in mounted if not one.endswith("=false"))
+    mount_options += tuple(off for name, off in NEGATIVES.items() if left.get(name) == "false")
     try:
         program_arguments(mount_options)
     except InvalidArgument as e:

@@ -131,6 +131,16 @@ _TABLE = (
         mutable=False,
     ),
     VolumeParameter(
+        "acls",
+        _flag,
+        "Allow setting POSIX ACLs on mounts, unless a mount option says otherwise. It is off for"
+        " volumes from before release 0.4.",
+        default="true",
+        flag="--no-acls",
+        storage_class="acls",
+        mutable=False,
+    ),
+    VolumeParameter(
         "encrypt",
         _flag,
         "Encrypt file data with the key in the file DFS_KEY_FILE, or the key that DFS_KEY_COMMAND"
@@ -164,7 +174,7 @@ _INTERNAL: dict[str, type] = {
     **dict.fromkeys(("csi", "received"), dict),
 }
 # The parameters that backups, mirrors and sites take from their source.
-SENT_PARAMS = ("chunk_size", "compress", "class", "quota_bytes", "quota_inodes", "history")
+SENT_PARAMS = ("chunk_size", "compress", "class", "quota_bytes", "quota_inodes", "history", "acls")
 
 
 def parse_params(given: Mapping[str, Any]) -> dict[str, Any]:
@@ -219,7 +229,7 @@ def is_valid(key: str, value: Any) -> bool:
             retention.parse(value)
             return True
         return False
-    if key in ("compress", "class"):
+    if key in ("compress", "class", "acls"):
         return type(value) is _INTERNAL.get(key, bool)
     if key == "chunk_size" and type(value) is not int:
         return False

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 
 from dfs.base.ids import HISTORY_INO, ROOT_INO
-from dfs.volume.items import GROUP_SIZE
+from dfs.volume.items import GROUP_SIZE, entry_key
 
 Name = tuple[int, bytes]  # (parent, name)
 
@@ -97,7 +97,7 @@ class InodeTable:
                 return
             self._leave(ino, old)
             self._enter(ino, key, place)
-            if len(old) > KEY_SIZE and self._on_displaced:  # O_TMPFILE has no name
+            if len(old) > KEY_SIZE and self._on_displaced:  # it may have had no name
                 self._on_displaced(int.from_bytes(old[:8], "big"), old[KEY_SIZE:])
             return
         self._enter(ino, key, place)
@@ -105,6 +105,13 @@ class InodeTable:
             self._on_history_inode(ino, True)
         if self.used > self._prune_at:
             self._prune_oldest()
+
+    def found_without_name(self, ino: int, parent: int) -> None:
+        """Count a reference that the kernel has received for a file handle."""
+        if ino in self._places:
+            self._counts[ino] = self._counts.get(ino, 1) + 1
+        elif ino != self.root:
+            self.looked_up(ino, entry_key(parent, ino), b"")  # a key of its own avoids collisions
 
     def moved(self, ino: int, key: bytes, name: bytes) -> None:
         """A held inode has another name now; `key` is the new ENTRY's."""

@@ -16,24 +16,29 @@ from contextlib import suppress
 from math import inf
 from typing import Any
 
+import trio
+
 from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Attr, Caller, FileSystem
-from dfs.client.posix.acl import ACCESS, from_mode, grants
+from dfs.client.posix.acl import ACCESS, DEFAULT, from_mode, grants
 from dfs.client.posix.attributes import Misled, fs_error, get_attr
-from dfs.client.posix.namespace import RENAME_EXCHANGE
+from dfs.client.posix.namespace import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT
+from dfs.client.posix.privileges import CAPABILITY
 from dfs.errors import DfsError, FsError
 from dfs.fuse import binding
 from dfs.fuse.binding import EntryAttributes, FileInfo, FUSEError, StatvfsData
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.cache.validity import SHORT, ListingCache
-from dfs.fuse.callers import Requester, groups_of, sees_every_process
+from dfs.fuse.callers import Requester, groups_of
 from dfs.fuse.forms import ReplyForms
+from dfs.fuse.handlers.file_handles import DOTS, find_by_handle
 from dfs.fuse.handlers.privileges import CAP_FSETID, PrivilegeDropper, has_capability
 from dfs.fuse.handlers.readdir import DirectoryReader
 from dfs.fuse.handlers.wrapper import fuse_handler
 from dfs.fuse.killed_callers import KilledCallers
 from dfs.fuse.locking.mount_locks import MountLocks
+from dfs.fuse.processes.visitor import is_visitor
 from dfs.volume import items
 
 BLOCK_SIZE = 4096  # of statfs
@@ -41,6 +46,8 @@ REMOVED = 0  # handle of a directory that was opened after it was removed
 NO_LIMIT = 1 << 60  # bytes that statfs shows if no limit is known
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16  # of fallocate(2)
 SEEK_WAIT = 1.0  # seconds that a search for data or holes waits for the kernel's dirty pages
+SYNC_WAIT = 30.0  # seconds that SYNCFS may take, because a `sync` of the machine waits for it
+KEEP_SET_GID = 1 << 16  # in the flags of `setxattr`: the kernel lets the caller keep that bit
 
 _ENOSYS = FUSEError(errno.ENOSYS)
 
@@ -48,12 +55,13 @@ _ENOSYS = FUSEError(errno.ENOSYS)
 class Operations(binding.Operations):
     """The request handlers of one mount; `dfs.fuse.ids` has subclasses that translate IDs.
 
-    Extended attributes are served only with `xattrs`, because the kernel then asks for
-    `security.capability` before writes: once a second per file, and with pyfuse3 before each write.
+    The kernel enforces the ACLs that the volume holds, even if the mount cannot set any. The group
+    bits of a file with an ACL are only its mask, so the mode alone would grant too much.
     """
 
-    supports_dot_lookup = False
     root_directory: int = ROOT_INO  # the volume's inode that is mounted
+    supports_dot_lookup = True  # see `dfs.fuse.handlers.file_handles`
+    idmappable = True  # the kernel may create idmapped mounts of this one; see `dfs.fuse.callers`
     _groups_of = staticmethod(groups_of)
     _capable = staticmethod(has_capability)
 
@@ -67,10 +75,14 @@ class Operations(binding.Operations):
         locks: MountLocks | None = None,
         xattrs: bool = False,
         acls: bool = False,
+        enforce_acls: bool = False,
         atimes: AccessTimes | None = None,
         on_target: Callable[[int], None] | None = None,
     ) -> None:
         """Serve `fs`; `forms` and `before_wait` come from the transport.
+
+        `xattrs` serves extended attributes, and `acls` also lets programs set ACLs. Every mount
+        passes `enforce_acls`, unless an older release has started it without ACLs.
 
         Without `locks`, the kernel manages the locks of this mount. Without `atimes`, reads do not
         change access times. `on_target` is called, before anything changes, with the inode of which
@@ -87,7 +99,8 @@ class Operations(binding.Operations):
         self.before_wait = before_wait
         self.after_reply = fs.files.writeback.start_predicted_commits  # called by the transport
         self.xattrs = xattrs or acls
-        self.enable_acl = acls  # the kernel checks access control lists
+        self.sets_acls = acls
+        self.enable_acl = enforce_acls or acls  # the name that pyfuse3 reads
         # The kernel may own written data, sizes and times if no other client can write.
         self._exclusive = self.enable_writeback_cache = fs.session.exclusive
         self._new_attributes = forms.attributes
@@ -111,14 +124,6 @@ class Operations(binding.Operations):
     def reports_targets(self) -> bool:
         """Whether every request that removes a name first calls `on_target`."""
         return self._on_target is not None
-
-    @property
-    def idmappable(self) -> bool:
-        """Whether the kernel may create idmapped mounts of this one; see `dfs.fuse.callers`.
-
-        With ACLs, /proc must show all callers: setting an ACL clears set-group-ID for unknown ones.
-        """
-        return not self.enable_acl or sees_every_process()
 
     # ------------------------------------------------------------------ encoding
 
@@ -193,6 +198,8 @@ class Operations(binding.Operations):
     @fuse_handler
     async def lookup(self, parent: int, name: bytes, ctx: Any) -> EntryAttributes:
         """LOOKUP."""
+        if name in DOTS:
+            return await self._by_handle(parent, name)
         # Pin the file for a retry, which would get a second ESTALE if it were removed before OPEN.
         pin = self.cache.pins.active or (self._sizes and self._sizes.expects(ctx.pid))
         find = self.cache.pins.look_up if pin else self._fs.find
@@ -219,6 +226,13 @@ class Operations(binding.Operations):
             # The kernel ignores this reply if another thread applies an older one first.
             self.cache.invalidator.expire_attributes(attr.ino)
         return self._entry(parent, name, attr)
+
+    async def _by_handle(self, ino: int, dots: bytes) -> EntryAttributes:
+        """Return and count an inode that the kernel gets without a name."""
+        inodes = self.cache.inodes
+        parent, attr = await find_by_handle(self._fs, inodes.root, ino, dots)
+        inodes.found_without_name(attr.ino, parent)
+        return self._attributes(attr)
 
     async def forget(self, forgotten: Sequence[tuple[int, int]]) -> None:
         """FORGET and BATCH_FORGET; must not fail."""
@@ -308,6 +322,10 @@ class Operations(binding.Operations):
         """Return the umask that remains to be applied; without ACLs the kernel has applied it."""
         return int(ctx.umask) if self.enable_acl else 0
 
+    def _creator(self, ctx: Any) -> Caller:
+        """Return the owner of a whiteout, with the volume's IDs."""
+        return Caller(ctx.uid, ctx.gid)
+
     def _keep_removed(self, removed: Attr | None) -> None:
         """Keep the attributes of what was removed, as long as the kernel holds the inode."""
         if removed is not None and removed.ino in self.cache.inodes:
@@ -330,21 +348,25 @@ class Operations(binding.Operations):
         are invalidated afterwards.
         """
         fs, inodes, cookie = self._fs, self.cache.inodes, self._fs.namespace.cookie
+        whiteout = None
+        if flags & RENAME_WHITEOUT:  # first, because `on_target` traces the next commit
+            whiteout = await fs.session.allocate_ino(), self._creator(ctx)
+        replaces = not flags & (RENAME_NOREPLACE | RENAME_EXCHANGE)
         old_key = items.entry_key(parent, cookie(name))
         new_key = items.entry_key(new_parent, cookie(new_name))
         moved, other = inodes.find(old_key, name), inodes.find(new_key, new_name)
         if self._on_target:
             self._on_target(moved)
         replaced = None
-        if other and not flags:
+        if other and replaces:
             with suppress(FsError):  # it is gone already
                 replaced = await fs.getattr(other)
         is_retry = bool(self._sizes) and self._sizes.take_retry(ctx.pid, 0)
         leased = all(map(fs.session.has_write_lease, {parent, new_parent}))
         known = (0, 0) if is_retry or leased else (moved, other)
-        victim = 0 if flags else other or await self.cache.find_inherited(new_parent, new_name)
+        victim = (other or await self.cache.find_inherited(new_parent, new_name)) if replaces else 0
         self.cache.lingering.pin(victim)
-        work = fs.rename(parent, name, new_parent, new_name, flags, known)
+        work = fs.rename(parent, name, new_parent, new_name, flags, known, whiteout)
         try:
             found = await self._inside(work, parent, new_parent)
         except Misled:
@@ -457,13 +479,52 @@ class Operations(binding.Operations):
     @fuse_handler
     async def getxattr(self, ino: int, name: bytes, ctx: Any) -> bytes:
         """GETXATTR, with which an open also reads the ACLs on its path."""
-        if not self.xattrs:
+        if not self.enable_acl and not self.xattrs:
             raise _ENOSYS
+        if not self.xattrs and name not in (ACCESS, DEFAULT):  # ENOSYS would also end the ACLs
+            raise FUSEError(errno.EOPNOTSUPP)
+        if await self._is_absent_for_kernel(ino, name):
+            raise FUSEError(errno.ENODATA)
         try:
-            return await self._fs.getxattr(ino, name)
+            return await self._xattr(ino, name)
         except FsError as e:
             self._note_estale(e, ctx)
             raise
+
+    async def _is_absent_for_kernel(self, ino: int, name: bytes) -> bool:
+        """Fast path for the kernel's own questions, which must not wait for other clients.
+
+        It asks for the capabilities before a write, for which `PrivilegeDropper` checks again. It
+        asks for the ACL of a shared directory after the GETATTR that has refreshed the permissions.
+        """
+        fs = self._fs
+        if name == CAPABILITY:
+            own_question = fs.files.is_open(ino)
+        else:
+            own_question = name == ACCESS and fs.session.claims.is_shared(ino)
+        if not own_question:
+            return False
+        key = items.xattr_key(ino, name)
+        return await fs.session.peek(lambda txn: txn.get(key)) is None
+
+    async def _xattr(self, ino: int, name: bytes) -> bytes:
+        """Return an extended attribute. A removed inode that is still in use has none."""
+        try:
+            return await self._fs.getxattr(ino, name)
+        except FsError as e:
+            if e.errno != errno.ESTALE:
+                raise
+        await self.cache.replaced.attributes(ino)
+        raise fs_error(errno.ENODATA)
+
+    async def _access_list(self, ino: int) -> bytes | None:
+        """Return the stored ACL of an inode, or None."""
+        try:
+            return await self._xattr(ino, ACCESS)
+        except FsError as e:
+            if e.errno != errno.ENODATA:
+                raise
+        return None
 
     @fuse_handler
     async def listxattr(self, ino: int, _ctx: Any) -> Sequence[bytes]:
@@ -477,14 +538,13 @@ class Operations(binding.Operations):
         """SETXATTR; pyfuse3 passes no `flags`, and checks them with a GETXATTR of its own."""
         if not self.xattrs:
             raise _ENOSYS
-        if name.startswith(b"system.") and not self.enable_acl:
-            # An ACL that is stored but not enforced would be a security hole.
+        if name.startswith(b"system.") and not self.sets_acls:
             raise FUSEError(errno.EOPNOTSUPP)
-        limited = name == ACCESS and not self._capable(ctx, CAP_FSETID)
+        limited = name == ACCESS and not (flags & KEEP_SET_GID or self._capable(ctx, CAP_FSETID))
         groups = self._groups_of(ctx) if limited else None
         if self._on_target:
             self._on_target(ino)
-        await self._fs.setxattr(ino, name, value, flags, groups=groups)
+        await self._fs.setxattr(ino, name, value, flags & ~KEEP_SET_GID, groups=groups)
         self._privileges.unprivileged.discard(ino)
 
     @fuse_handler
@@ -579,7 +639,7 @@ class Operations(binding.Operations):
             await self._fs.session.refresh(parent)
             found = await self.cache.pins.look_up(parent, name) if is_retry else None
             self._sizes.expect_retry(ctx.pid)
-            if not is_retry or (found is not None and not self._may_open(found, flags, ctx)):
+            if not is_retry or (found is not None and not await self._may_open(found, flags, ctx)):
                 raise FUSEError(errno.ESTALE)
             if found is not None:
                 if not ctx.pid:
@@ -599,13 +659,13 @@ class Operations(binding.Operations):
         self.cache.lingering.pin(attr.ino)
         return FileInfo(fh=handle, keep_cache=True), self._entry(parent, b"", attr)
 
-    def _may_open(self, attr: Attr, flags: int, ctx: Any) -> bool:
-        """Return True only if the mode bits certainly allow the open; ACLs are not evaluated.
+    async def _may_open(self, attr: Attr, flags: int, ctx: Any) -> bool:
+        """Return True only if the mode bits certainly allow the open, and no ACL could forbid it.
 
         The caller's groups may be incomplete, so the bits must allow it with and without the file's
         group.
         """
-        if not attr.is_file or self.enable_acl:
+        if not attr.is_file or (ctx.uid not in (0, attr.uid) and await self._access_list(attr.ino)):
             return False
         wanted = {os.O_RDONLY: 4, os.O_WRONLY: 2}.get(flags & os.O_ACCMODE, 6)
         if flags & os.O_TRUNC:
@@ -642,6 +702,8 @@ class Operations(binding.Operations):
     async def fallocate(self, fh: int, mode: int, start: int, length: int, ctx: Any) -> None:
         """FALLOCATE; it reserves nothing, because space is allocated when data is written."""
         end = start + length
+        if not mode & PUNCH_HOLE:
+            await self._fs.require_room(fh, start, end)
         await self._privileges.drop(self.cache.open_inodes.inode(fh), ctx)
         if mode & PUNCH_HOLE:
             await self._fs.clear(fh, start, end)
@@ -707,6 +769,16 @@ class Operations(binding.Operations):
             await self._appends.drop_misplaced_pages(fh)
 
     @fuse_handler
+    async def syncfs(self, ctx: Any) -> None:
+        """SYNCFS: make all acknowledged changes durable, or fail within `SYNC_WAIT`."""
+        if self._fs.read_only or is_visitor(ctx.pid):  # A visitor only collects dirty pages.
+            return
+        with trio.move_on_after(SYNC_WAIT) as limit:
+            await self._fs.sync()
+        if limit.cancelled_caught:
+            raise fs_error(errno.EIO, f"the changes are not durable after {SYNC_WAIT:g} s")
+
+    @fuse_handler
     async def release(self, fh: int) -> None:
         """RELEASE: the last descriptor is closed."""
         self._privileges.released(self.cache.open_inodes.inode(fh))
@@ -741,7 +813,7 @@ class Operations(binding.Operations):
 
     @fuse_handler
     async def fsyncdir(self, fh: int, _datasync: bool) -> None:
-        """FSYNCDIR. On the mount's root it stands in for syncfs(2), which FUSE does not pass on."""
+        """FSYNCDIR. On the mount's root it stands in for syncfs(2), which few kernels pass on."""
         if fh == REMOVED:  # which has nothing left to sync
             return
         if self.cache.inodes.name_of(self.cache.open_inodes.inode(fh)) is None:

@@ -5,12 +5,15 @@ on all files. On files that really have another group, it also sees the owner's 
 permissions. A new file belongs to the group, which gets the owner's permissions if the mode gives
 it any. `chmod` and `chown` store the group that was shown, so from then on the mode applies
 exactly, which programs that insist on 0700 need.
+
+The mount cannot set ACLs. Those that exist are shown so that only this group gains permissions.
 """
 
 import stat
 from typing import Any
 
-from dfs.client.filesystem import Attr
+from dfs.client.filesystem import Attr, Caller
+from dfs.client.posix import acl
 from dfs.client.posix.attributes import without_privileges
 from dfs.fuse.binding import EntryAttributes, FileInfo
 from dfs.fuse.callers import Requester
@@ -23,6 +26,20 @@ OWNER, GROUP = 0o700, 0o070
 def shared(mode: int) -> int:
     """Return a mode in which the group also has the owner's permissions."""
     return mode | (mode & OWNER) >> 3
+
+
+def _independent(entries: list[acl.Entry], gid: int) -> list[acl.Entry]:
+    """Return an equivalent ACL in which a new mask or group changes nothing for other users.
+
+    The mask is applied to each entry, and the file's group `gid` gets a named entry.
+    """
+    found = {(tag, who if tag in (acl.USER, acl.GROUP) else -1): bits for tag, bits, who in entries}
+    mask = found.setdefault((acl.MASK, -1), found[acl.GROUP_OBJ, -1])
+    found[acl.GROUP, gid] = found.get((acl.GROUP, gid), 0) | found[acl.GROUP_OBJ, -1]
+    return [
+        (tag, bits if tag in (acl.USER_OBJ, acl.OTHER) else bits & mask, who & 0xFFFFFFFF)
+        for (tag, who), bits in sorted(found.items())
+    ]
 
 
 class _WithGroupAndMode:
@@ -55,8 +72,28 @@ class GroupedOperations(MappedOperations):
 
     def _new(self, mode: int, ctx: Any) -> tuple[int, Requester]:
         """Return the mode and the creator for a new inode."""
-        caller = Requester(ctx.uid, self.group, ctx.pid, ctx.umask)
-        return shared(mode) if mode & GROUP else mode, caller
+        mode &= ~self._umask(ctx)  # first, because it must not take the shared permissions away
+        return shared(mode) if mode & GROUP else mode, Requester(ctx.uid, self.group, ctx.pid, 0)
+
+    def _creator(self, ctx: Any) -> Caller:
+        return super()._creator(self._new(0, ctx)[1])
+
+    @fuse_handler
+    async def getxattr(self, ino: int, name: bytes, ctx: Any) -> bytes:
+        """GETXATTR; an ACL gives the group the owner's permissions, as the mode does."""
+        value = await super().getxattr(ino, name, ctx)
+        if name != acl.ACCESS:
+            return value
+        attr = await self.cache.replaced.attributes(ino)
+        if attr.gid == self.group:
+            return value
+        owner = (attr.mode & OWNER) >> 6
+        return acl.encode(
+            [
+                (tag, bits | owner if tag in (acl.GROUP_OBJ, acl.MASK) else bits, who)
+                for tag, bits, who in _independent(acl.decode(value), attr.gid)
+            ]
+        )
 
     @fuse_handler
     async def mknod(
@@ -99,6 +136,10 @@ class GroupedOperations(MappedOperations):
         """SETATTR."""
         if fields.update_mode or fields.update_uid or fields.update_gid:
             now = await self.cache.replaced.attributes(ino)
+            if now.gid != self.group and (stored := await self._access_list(ino)):
+                # The mode that was shown becomes the mask, and may be wider than the old one.
+                entries = _independent(acl.decode(stored), now.gid)
+                await self._fs.setxattr(ino, acl.ACCESS, acl.encode(entries))
             if not fields.update_mode:
                 mode = now.mode if now.gid == self.group else shared(now.mode)
                 attr.st_mode = mode if now.is_dir else without_privileges(mode)

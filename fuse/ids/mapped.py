@@ -9,7 +9,7 @@ from collections.abc import Callable, Container
 from typing import Any
 
 from dfs.base.idmap import IDENTITY, IdMap
-from dfs.client.filesystem import Attr
+from dfs.client.filesystem import Attr, Caller
 from dfs.client.posix import acl
 from dfs.fuse.binding import EntryAttributes, FileInfo
 from dfs.fuse.callers import Requester
@@ -40,6 +40,9 @@ class MappedOperations(Operations):
 
     def _map_caller(self, ctx: Any) -> Requester:
         return Requester(self.uids.inward(ctx.uid), self.gids.inward(ctx.gid), ctx.pid, ctx.umask)
+
+    def _creator(self, ctx: Any) -> Caller:
+        return super()._creator(self._map_caller(ctx))
 
     def _fill(self, entry: EntryAttributes, attr: Attr) -> EntryAttributes:
         super()._fill(entry, attr)
@@ -112,6 +115,6 @@ class MappedOperations(Operations):
     @fuse_handler
     async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:
         """SETXATTR."""
-        if self.enable_acl and name in (acl.ACCESS, acl.DEFAULT):
+        if self.sets_acls and name in (acl.ACCESS, acl.DEFAULT):
             value = self._map_acl(value, self.uids.inward, self.gids.inward)
         await super().setxattr(ino, name, value, ctx, flags)

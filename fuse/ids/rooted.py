@@ -2,7 +2,7 @@
 
 The kernel calls the root of every mount inode 1, which in the volume is the volume's root. This
 module swaps the two numbers at the boundary, so all other code uses the volume's numbers. No name
-leads out of the directory, so the kernel never learns of an inode outside it.
+leads out of the directory, and `dfs.fuse.handlers.file_handles` refuses inodes outside it.
 
 The mount follows the directory and not its path. It survives a rename. After the directory is
 deleted, all requests get ESTALE, even if a new directory has the same name.

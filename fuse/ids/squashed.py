@@ -19,6 +19,8 @@ from dfs.client.posix.namespace import RENAME_EXCHANGE
 from dfs.errors import FsError
 from dfs.fuse.binding import EntryAttributes, FileInfo
 from dfs.fuse.callers import Requester
+from dfs.fuse.handlers.file_handles import DOTS
+from dfs.fuse.handlers.operations import KEEP_SET_GID
 from dfs.fuse.handlers.wrapper import fuse_handler
 from dfs.fuse.ids.mapped import MappedOperations
 from dfs.fuse.processes.visitor import is_visitor
@@ -55,13 +57,8 @@ class SquashedOperations(MappedOperations):
         return ctx.uid != 0 and super()._capable(ctx, capability)
 
     async def _grants(self, attr: Attr, wanted: int) -> bool:
-        entries = acl.from_mode(attr.mode)
-        if self.enable_acl:
-            try:
-                entries = acl.decode(await self._fs.getxattr(attr.ino, acl.ACCESS))
-            except FsError as e:
-                if e.errno != errno.ENODATA:
-                    raise
+        stored = await self._access_list(attr.ino)
+        entries = acl.decode(stored) if stored else acl.from_mode(attr.mode)
         return acl.grants(entries, (attr.uid, attr.gid), self._me, wanted)
 
     async def _check_path(self, ino: int) -> None:
@@ -113,7 +110,7 @@ class SquashedOperations(MappedOperations):
         working directory as deleted. So a name that the kernel already has is confirmed with no
         validity, and root gets EACCES from the GETATTR that follows.
         """
-        if ctx.uid:
+        if ctx.uid or name in DOTS:  # A file handle needs no search permission.
             return await super().lookup(parent, name, ctx)
         try:
             await self._check(parent, X)
@@ -200,6 +197,7 @@ class SquashedOperations(MappedOperations):
                 for attr in (moved, other if flags & RENAME_EXCHANGE else None):
                     if attr is not None and attr.is_dir and not await self._grants(attr, W):
                         raise fs_error(errno.EACCES)
+            ctx = self._squashed(ctx)
         await super().rename(parent, name, new_parent, new_name, flags, ctx)
 
     # ------------------------------------------------------------------ attributes
@@ -270,6 +268,7 @@ class SquashedOperations(MappedOperations):
             await self._check_xattr(ino, name)
             # PID 0 keeps root's supplementary groups from being read in /proc.
             ctx = self._squashed(ctx)._replace(pid=0)
+            flags &= ~KEEP_SET_GID
         await super().setxattr(ino, name, value, ctx, flags)
 
     @fuse_handler

@@ -1,7 +1,8 @@
 """Mounting and unmounting, by system call or, for unprivileged users, by fusermount3.
 
-The options are those of libfuse: `ro`, `noexec`, `noatime`, `allow_other`, `default_permissions`,
-`fsname=` (the source) and `subtype=`, which /proc/mounts shows as `fuse.SUBTYPE`.
+The options are those of libfuse: `ro`, `noexec`, `noatime`, `dev`, `suid`, `allow_other`,
+`default_permissions`, `fsname=` (the source) and `subtype=`, which /proc/mounts shows as
+`fuse.SUBTYPE`.
 """
 
 import contextlib
@@ -20,6 +21,7 @@ HELPER_TIMEOUT = 20.0  # seconds that it may take
 MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_NOATIME = 1, 2, 4, 8, 1024
 MNT_DETACH = 2
 _FLAGS = {"ro": MS_RDONLY, "noexec": MS_NOEXEC, "noatime": MS_NOATIME}
+_CLEARED_FLAGS = {"dev": MS_NODEV, "suid": MS_NOSUID}
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -51,6 +53,8 @@ def _mount(device: int, mountpoint: str, options: Collection[str]) -> int:
             named[key] = value
         elif key in _FLAGS:
             flags |= _FLAGS[key]
+        elif key in _CLEARED_FLAGS:
+            flags &= ~_CLEARED_FLAGS[key]
         else:
             words.append(option)
     kind = f"fuse.{named['subtype']}".rstrip(".")

@@ -18,7 +18,7 @@ from dfs.fuse import protocol as wire
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.validity import ListingCache
 from dfs.fuse.callers import Requester
-from dfs.fuse.handlers.operations import Operations
+from dfs.fuse.handlers.operations import KEEP_SET_GID, Operations
 from dfs.fuse.handlers.wrapper import errno_through_handle, first_wait, through_handle
 from dfs.fuse.kernel import replies
 from dfs.fuse.locking.mount_locks import KernelLock
@@ -89,8 +89,12 @@ def _fitting(value: bytes, size: int) -> Buffer:
 class RequestDecoder:
     """One method per opcode, which decodes the request, calls the handler and encodes the reply."""
 
-    def __init__(self, operations: Operations) -> None:
+    def __init__(
+        self, operations: Operations, agreed: Callable[[], InitFeature] = lambda: InitFeature(0)
+    ) -> None:
+        """`agreed` returns the features that INIT has settled, which decide some layouts."""
         self._operations = operations
+        self._agreed = agreed
 
     def table(self) -> list[Handler | None]:
         """Return the methods by opcode; the loop answers ENOSYS where there is none."""
@@ -119,16 +123,18 @@ class RequestDecoder:
             | InitFeature.ASYNC_DIO
             | InitFeature.PARALLEL_DIROPS
             | InitFeature.MAX_PAGES
+            | InitFeature.EXPORT_SUPPORT
+            | InitFeature.HAS_SYNCFS
+            | InitFeature.SETXATTR_EXT
             | InitFeature.INIT_EXT
             | InitFeature.DIRECT_IO_ALLOW_MMAP  # for the handles of `AppendTracker.contested`
         )
         if self._operations.enable_acl:
             features |= InitFeature.POSIX_ACL | InitFeature.DONT_MASK  # default ACLs override it
-        if self._operations.enable_writeback_cache:
-            features |= InitFeature.WRITEBACK_CACHE
-        if self._operations.xattrs:
             # Else the kernel asks for `security.capability` before every write.
             features |= InitFeature.HANDLE_KILLPRIV_V2
+        if self._operations.enable_writeback_cache:
+            features |= InitFeature.WRITEBACK_CACHE
         if self._operations.locks is not None:
             features |= InitFeature.POSIX_LOCKS | InitFeature.FLOCK_LOCKS
         if self._operations.idmappable:
@@ -262,6 +268,10 @@ class RequestDecoder:
         """Set an extended attribute."""
         size, flags = wire.SETXATTR_IN.unpack_from(body)
         start, end = wire.SETXATTR_IN.size, len(body) - size
+        if self._agreed() & InitFeature.SETXATTR_EXT:
+            start = wire.SETXATTR_EXT_IN.size
+            if not wire.SETXATTR_EXT_IN.unpack_from(body)[2] & wire.ACL_KILL_SET_GID:
+                flags |= KEEP_SET_GID
         name, value, caller = bytes(body[start : end - 1]), bytes(body[end:]), _caller(head)
         await self._operations.setxattr(head[3], name, value, caller, flags)
         return _EMPTY
@@ -340,6 +350,11 @@ class RequestDecoder:
         """Make a file durable."""
         handle, flags = wire.FSYNC_IN.unpack_from(body)
         await self._operations.fsync(handle, bool(flags & wire.FSYNC_DATA))
+        return _EMPTY
+
+    async def syncfs(self, head: Head, _body: memoryview) -> Buffer:
+        """Make the whole file system durable."""
+        await self._operations.syncfs(_caller(head))
         return _EMPTY
 
     async def fallocate(self, head: Head, body: memoryview) -> Buffer:

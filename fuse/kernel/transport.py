@@ -38,7 +38,7 @@ class KernelTransport(FuseTransport):
 
     def adopt(self, operations: Operations, mountpoint: str, device: int) -> None:
         """Prepare to serve a device that is already mounted."""
-        requests = RequestDecoder(operations)
+        requests = RequestDecoder(operations, self._agreed)
         self.device, self._mountpoint = device, mountpoint
         table = requests.table()
         if (callers := operations.killed_callers) is not None:
@@ -52,6 +52,9 @@ class KernelTransport(FuseTransport):
             after_reply=operations.after_reply,
             awaits_peer=operations.awaits_peer,
         )
+
+    def _agreed(self) -> wire.InitFeature:
+        return wire.InitFeature(0) if self._loop is None else self._loop.agreement.features
 
     async def _serve_killable(
         self, callers: KilledCallers, handler: Handler, head: Head, body: memoryview

@@ -12,6 +12,7 @@ import os
 from enum import Enum, auto
 
 from dfs.base.codec import Buffer
+from dfs.client.posix.namespace import RENAME_EXCHANGE, RENAME_WHITEOUT
 from dfs.fuse import protocol as wire
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.callers import Requester
@@ -38,7 +39,7 @@ REMOVES = {  # the same for requests that remove a name
     Opcode.RENAME2: wire.RENAME2_IN.size,
 }
 _XATTRS = (Opcode.SETXATTR, Opcode.REMOVEXATTR)
-_EXCHANGE = 2  # a flag of RENAME2; a second exchange would undo the first
+_KEEPS_OLD_NAME = RENAME_EXCHANGE | RENAME_WHITEOUT  # a second rename would move that name again
 
 
 class RequestOutcome(Enum):
@@ -68,8 +69,8 @@ async def replay_request(
             return wire.WRITE_OUT.pack(len(body) - wire.WRITE_IN.size)
     if outcome is RequestOutcome.NOT_DONE and (opcode == Opcode.WRITE or opcode in REMOVES):
         return await handler(head, body)  # if the name is gone, another client has removed it
-    if opcode == Opcode.RENAME2 and wire.RENAME2_IN.unpack_from(body)[1] & _EXCHANGE:
-        raise _failure(head, "the names may have been exchanged already")
+    if opcode == Opcode.RENAME2 and wire.RENAME2_IN.unpack_from(body)[1] & _KEEPS_OLD_NAME:
+        raise _failure(head, "the names may have been exchanged or moved already")
     if opcode == Opcode.WRITE and wire.WRITE_IN.unpack_from(body)[5] & os.O_APPEND:
         raise _failure(head, "the data may have been appended already")
     try:

@@ -9,7 +9,7 @@ counted. `quota` sets a quota of 1 MiB. `user=UID` mounts as that user. `holder=
 process as the supervisor. `unwanted` requests a stop after mounting and before serving.
 With `stalled`, writes outlast the wait for idleness, and with `hurried` also the whole unmount.
 
-`xattrs`, `acls`, `relatime`, `uids=FROM:TO`, `gids=FROM:TO`, `group=GID`, `squash` and
+`no-xattrs`, `acls`, `no-acls`, `relatime`, `uids=FROM:TO`, `gids=FROM:TO`, `group=GID`, `squash` and
 `folder=PATH` set mount options. The folder is created.
 
 The command `kill PID` kills that process at its next request, after the mount has noticed the
@@ -245,7 +245,8 @@ async def main(mountpoint, *flags):
         mounted = await client(leader, nursery, 0, clear_privileges=False)
         other = await client(leader, nursery, 1)
         nursery.start_soon(commands, leader, mounted, other)
-        wanted = dict.fromkeys({"xattrs", "acls", "relatime"}.intersection(flags), True)
+        wanted = dict.fromkeys({"acls", "relatime"}.intersection(flags), True)
+        wanted |= {flag[3:]: False for flag in flags if flag in ("no-xattrs", "no-acls")}
         for kind in ("uids", "gids"):
             wanted[kind] = IdMap.parse([f[5:] for f in flags if f.startswith(f"{kind}=")])
         for flag in flags:

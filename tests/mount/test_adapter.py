@@ -120,7 +120,6 @@ def test_errors_are_those_of_linux(mount):
     raises(errno.EEXIST, os.open, p / "d" / "f", os.O_CREAT | os.O_EXCL)
     raises(errno.EPERM, os.link, p / "d", p / "e")
     raises(errno.ENOTDIR, os.stat, p / "d" / "f" / "g")
-    raises(errno.ENOTSUP, os.setxattr, p / "d", "user.a", b"1")
 
 
 @pytest.mark.full

@@ -1,16 +1,16 @@
-"""POSIX access control lists on a mount with --acls: kept, inherited, enforced; compared with tmpfs."""
+"""POSIX access control lists on a mount: kept, inherited, enforced; compared with tmpfs."""
 
+import errno
 import os
 import struct
-import time
 
 import pytest
 
 from dfs.client.posix.acl import ACCESS, DEFAULT, GROUP, GROUP_OBJ, MASK, OTHER, USER, USER_OBJ
-from tests.mount.differential import content, create, put, umask, user
+from tests.mount.differential import content, create, errno_of, put, umask, user
 
 pytestmark = pytest.mark.mount
-ALICE, BOB, TEAM = 4001, 4002, 5000
+ALICE, BOB, TEAM, PODS = 4001, 4002, 5000, 5001
 NOBODY = 2**32 - 1
 
 
@@ -42,10 +42,6 @@ def show(s, *names):
             s.do(os.getxattr, name, key.decode())
 
 
-def on_acls(same, script):
-    same(script, "--acls", volume="acls")
-
-
 def test_an_acl_sets_the_mode_and_chmod_changes_the_acl(same):
     def script(s):
         create("f")
@@ -68,7 +64,7 @@ def test_an_acl_sets_the_mode_and_chmod_changes_the_acl(same):
             s.do(os.setxattr, name, ACCESS, b"nonsense")
             s.do(os.setxattr, name, ACCESS, acl((USER_OBJ, 7, NOBODY)))
 
-    on_acls(same, script)
+    same(script)
 
 
 def test_acls_are_enforced(same):
@@ -97,7 +93,7 @@ def test_acls_are_enforced(same):
         with user(ALICE):
             s.do(content, "f")
 
-    on_acls(same, script)
+    same(script)
 
 
 def test_default_acls_are_inherited(same):
@@ -124,7 +120,7 @@ def test_default_acls_are_inherited(same):
         os.mkdir("d/after")
         show(s, "d/after")
 
-    on_acls(same, script)
+    same(script)
 
 
 @pytest.mark.kernel_transport("libfuse has the umask count everywhere")
@@ -143,30 +139,43 @@ def test_the_umask_applies_only_without_a_default_acl(same):
                     os.close(os.open(where, os.O_TMPFILE | os.O_RDWR, 0o666))
                 show(s, f"{where}/f{mask}", f"{where}/d{mask}", f"{where}/p{mask}")
 
-    on_acls(same, script)
+    same(script)
 
 
-def test_a_mount_without_the_flag_hides_acls_and_uses_the_mode(sides):
-    with_lists, without = sides.mount("acls", "--acls"), sides.mount("acls", which=1)
-    create(with_lists / "f", b"x", 0o600)
-    os.setxattr(with_lists / "f", ACCESS, ALICE_READS)
-    os.chmod(with_lists, 0o755)
+def may_open(directory, name, flags, uid, gid):
+    """Open a path relative to the mount, because only root can enter the directories above it."""
+    top = os.open(directory, os.O_RDONLY)
+    try:
+        with user(uid, gid):
+            os.close(os.open(name, flags, dir_fd=top))
+    except PermissionError:
+        return False
+    finally:
+        os.close(top)
+    return True
 
-    def opened_by_alice(where):
-        """Open a path relative to the mount, because only root can enter the directories above it."""
-        top = os.open(where, os.O_RDONLY)
-        try:
-            with user(ALICE):
-                os.close(os.open("f", os.O_RDONLY, dir_fd=top))
-        finally:
-            os.close(top)
 
-    opened_by_alice(with_lists)
-    deadline = time.monotonic() + 5
-    while not (without / "f").exists():
-        assert time.monotonic() < deadline
-    with pytest.raises(OSError, match=r"not supported|No data"):
-        os.getxattr(without / "f", ACCESS)
-    with pytest.raises(PermissionError):
-        opened_by_alice(without)
-    sides.umount("acls", which=1)
+@pytest.mark.full
+@pytest.mark.both_transports
+@pytest.mark.parametrize("option", ["", "--no-xattrs", f"--gid={TEAM}", f"--gid={PODS}"])
+def test_no_mount_turns_an_acl_into_wider_access(sides, option):
+    setter = sides.mount("old-acls", "--acls", params={"acls": False})
+    mnt, name = sides.mount("old-acls", *option.split(), which=1), f"f{option}"
+    create(setter / name, b"x", 0o600)
+    os.chown(setter / name, 1, TEAM)
+    os.setxattr(setter / name, ACCESS, listed(6, 0, 4, (USER, 6, ALICE), (USER, 0, BOB), mask=4))
+
+    def check():
+        assert may_open(mnt, name, os.O_RDONLY, ALICE, TEAM)
+        assert not may_open(mnt, name, os.O_WRONLY, ALICE, TEAM)  # the mask
+        assert not may_open(mnt, name, os.O_RDONLY, BOB, BOB)  # although others may read
+        assert not may_open(mnt, name, os.O_RDONLY, 4003, TEAM)  # the group bits are the mask
+
+    check()
+    assert may_open(mnt, name, os.O_WRONLY, 4003, PODS) == (option == f"--gid={PODS}")
+    os.chmod(mnt / name, os.stat(mnt / name).st_mode | 0o100)
+    check()
+    assert errno_of(os.setxattr, mnt / name, ACCESS, ALICE_READS) == errno.EOPNOTSUPP
+    os.setxattr(setter / name, ACCESS, listed(6, 0, 4, (USER, 0, ALICE), mask=4))
+    assert not may_open(mnt, name, os.O_RDONLY, ALICE, TEAM)
+    sides.umount("old-acls", *option.split(), which=1)

@@ -1,10 +1,12 @@
 """Tests the table of unsupported operations and their errnos in `docs/mounting.md`."""
 
+import contextlib
 import ctypes
 import errno
 import fcntl
 import mmap
 import os
+import shutil
 import struct
 import subprocess
 import termios
@@ -13,8 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.differential import WHITEOUT, call, content, create, errno_of, renameat2
-from tests.mount.kernelcaches import drop_caches
+from tests.mount.differential import call, content, create
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
@@ -24,6 +25,7 @@ NAMES = {
     errno.EINVAL: "EINVAL",
     errno.EACCES: "EACCES",
     errno.EPERM: "EPERM",
+    errno.ENOSPC: "ENOSPC",
     errno.EXDEV: "EXDEV",
 }
 
@@ -81,35 +83,44 @@ def test_only_ioctls_that_the_kernel_answers_work(fd):
     assert struct.unpack("i", fcntl.ioctl(fd, termios.FIONREAD, bytes(4))) == (70_000,)
 
 
-def test_whiteouts_are_refused(mnt):
-    create(mnt / "f")
-    answer = refuses(errno.EINVAL, renameat2, str(mnt / "f"), str(mnt / "g"), WHITEOUT)
-    documented("`renameat2` with `RENAME_WHITEOUT`", answer)
-    assert os.listdir(mnt) == ["f"]
+def test_a_mount_holds_both_layers_of_overlayfs(mnt):
+    for name in ("lower/d", "upper", "work", "merged"):
+        (mnt / name).mkdir(parents=True)
+    for name in ("changed", "moved", "d/hidden"):
+        create(mnt / "lower" / name, b"below")
+    merged = mnt / "merged"
+
+    @contextlib.contextmanager
+    def overlay():
+        options = f"lowerdir={mnt}/lower,upperdir={mnt}/upper,workdir={mnt}/work"
+        subprocess.run(["mount", "-t", "overlay", "-o", options, "overlay", merged], check=True)
+        try:
+            yield
+        finally:
+            subprocess.run(["umount", merged], check=True)
+
+    with overlay():
+        (merged / "changed").write_bytes(b"above")
+        (merged / "moved").rename(merged / "new")
+        shutil.rmtree(merged / "d")
+        (merged / "d").mkdir()
+    with overlay():
+        assert sorted(os.listdir(merged)) == ["changed", "d", "new"]
+        assert os.listdir(merged / "d") == []
+        assert (content(merged / "changed"), content(merged / "new")) == (b"above", b"below")
+    assert content(mnt / "lower" / "changed") == b"below"
 
 
-def test_a_mount_is_the_lower_layer_of_overlayfs_and_not_the_upper(mnt, sides):
-    for name in ("lower", "upper", "work", "merged"):
-        (mnt / name).mkdir()
-    create(mnt / "lower" / "f", b"below")
+@pytest.mark.kernel_transport("pyfuse3 has no fallocate")
+def test_fallocate_beyond_the_free_space_fails(fd):
+    def has_capacity():  # The mount learns of the cluster's capacity in the background.
+        return os.fstatvfs(fd).f_blocks * 4096 < 1 << 58
 
-    def overlay(upper):
-        options = f"lowerdir={mnt}/lower,upperdir={upper}/upper,workdir={upper}/work"
-        command = ["mount", "-t", "overlay", "-o", options, "overlay", mnt / "merged"]
-        return subprocess.run(command, check=False, capture_output=True).returncode
-
-    assert overlay(mnt) != 0
-    elsewhere = sides.reference() / mnt.name
-    for name in ("upper", "work"):
-        (elsewhere / name).mkdir(parents=True)
-    assert overlay(elsewhere) == 0
-    try:
-        assert content(mnt / "merged" / "f") == b"below"
-        (mnt / "merged" / "f").write_bytes(b"above")
-        assert content(mnt / "merged" / "f") == b"above"
-    finally:
-        subprocess.run(["umount", mnt / "merged"], check=True)
-    assert content(mnt / "lower" / "f") == b"below"
+    wait_until(has_capacity, 30, "the capacity")
+    for mode in (0, 1, 16):  # extend, keep the size, zero
+        refuses(errno.ENOSPC, fallocate, fd, mode, 0, 1 << 58)
+    assert os.fstat(fd).st_size == 100_000
+    documented("`fallocate` to reserve space", "ENOSPC")
 
 
 def test_timestamps_out_of_range_are_clamped(mnt):
@@ -134,28 +145,6 @@ def test_mapped_writes_beyond_the_end_of_a_file_are_discarded(fd, mnt):
     assert os.fstat(fd).st_size == 100_000
     assert content(mnt / "f") == b"x" * 100_000
     documented("Writes through a mapping past the end", "may appear when the file grows")
-
-
-def test_file_handles_are_valid_while_the_kernel_caches_the_inode(mnt):
-    create(mnt / "f", b"content")
-    handle, mount_id = ctypes.create_string_buffer(140), ctypes.c_int()
-    ctypes.memmove(handle, struct.pack("I", 128), 4)
-    call("name_to_handle_at", -100, str(mnt / "f"), handle, ctypes.byref(mount_id), 0)
-    top = os.open(mnt, os.O_RDONLY)
-
-    def opened():
-        again = call("open_by_handle_at", top, handle, os.O_RDONLY)
-        assert os.read(again, 100) == b"content"
-        os.close(again)
-
-    opened()
-    deadline = time.monotonic() + 60
-    while not (code := errno_of(opened)):
-        assert time.monotonic() < deadline
-        drop_caches()  # until the kernel has forgotten it
-    assert code == errno.ESTALE
-    os.close(top)
-    documented("`open_by_handle_at`, NFS export", "`ESTALE`")
 
 
 @pytest.mark.full
@@ -191,6 +180,15 @@ def test_devices_and_set_id_programs_are_disabled(mnt):
     flags = os.statvfs(mnt).f_flag
     assert flags & os.ST_NOSUID
     assert flags & os.ST_NODEV
+
+
+@pytest.mark.full
+@pytest.mark.both_transports
+def test_root_can_enable_devices_and_set_id_programs(sides):
+    mnt = sides.mount("devices", "--dev", "--suid")
+    os.mknod(mnt / "null", 0o020666, os.makedev(1, 3))
+    assert content(mnt / "null") == b""
+    assert not os.statvfs(mnt).f_flag & (os.ST_NOSUID | os.ST_NODEV)
 
 
 def lock(fd, kind):

@@ -1,6 +1,5 @@
 """Names: hard links, renames, symbolic links, special files, link counts, errors; against tmpfs."""
 
-import errno
 import os
 import socket
 import stat
@@ -535,11 +534,23 @@ def test_link_counts_of_directories_match_tmpfs(same):
     same(script)
 
 
-def test_renameat2_whiteout_and_unknown_flags_are_refused(mnt):
-    create(mnt / "f")
-    for flags in (WHITEOUT, 8):
-        with pytest.raises(OSError) as caught:  # noqa: PT011 - the errno is compared
-            renameat2(str(mnt / "f"), str(mnt / "g"), flags)
-        assert caught.value.errno == errno.EINVAL
-        assert os.listdir(mnt) == ["f"]
-        assert (mnt / "f").is_file()
+def test_renameat2_leaves_a_whiteout_and_refuses_unknown_flags(same):
+    def script(s):
+        for name in ("a", "b", "c"):
+            create(name, name.encode())
+        os.mkdir("d")
+        os.link("c", "link")
+        for old, new, flags in (
+            ("a", "b", 8),
+            ("a", "b", WHITEOUT | EXCHANGE),
+            ("a", "b", WHITEOUT | NOREPLACE),
+            ("absent", "b", WHITEOUT),
+            ("c", "link", WHITEOUT),
+            ("a", "b", WHITEOUT),
+            ("b", "d/b", WHITEOUT | NOREPLACE),
+            ("d", "e", WHITEOUT),
+        ):
+            s.do(renameat2, old, new, flags)
+            s.do(lambda: sorted(os.listdir()))
+
+    same(script)

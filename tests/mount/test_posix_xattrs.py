@@ -1,4 +1,4 @@
-"""Extended attributes, served on request; POSIX ACLs are refused unless they are enforced."""
+"""Extended attributes, and the options that turn them or the setting of ACLs off."""
 
 import errno
 import os
@@ -14,10 +14,6 @@ ACL = struct.pack("<I", 2) + b"".join(
     struct.pack("<HHI", tag, bits, who)
     for tag, bits, who in ((1, 6, 2**32 - 1), (2, 4, 4001), (4, 4, 2**32 - 1), (16, 4, 2**32 - 1), (32, 0, 2**32 - 1))
 )  # fmt: skip
-
-
-def on_request(same, script):
-    same(script, "--xattrs", volume="xattrs")
 
 
 def everything(s, name):
@@ -51,7 +47,7 @@ def test_user_attributes_match_tmpfs(same):
         os.unlink("g")
         os.unlink("h")
 
-    on_request(same, script)
+    same(script)
 
 
 def test_attributes_follow_the_file_and_change_ctime(same):
@@ -66,7 +62,7 @@ def test_attributes_follow_the_file_and_change_ctime(same):
         create("f")
         everything(s, "f")
 
-    on_request(same, script)
+    same(script)
 
 
 def test_attribute_permissions_and_namespaces_match_tmpfs(same):
@@ -98,7 +94,7 @@ def test_attribute_permissions_and_namespaces_match_tmpfs(same):
             s.do(os.removexattr, "f", key)
         everything(s, "f")
 
-    on_request(same, script)
+    same(script)
 
 
 def test_changing_a_file_removes_its_capabilities(same):
@@ -117,12 +113,12 @@ def test_changing_a_file_removes_its_capabilities(same):
             s.do(fn, *args)
             s.do(os.getxattr, "f", "security.capability")
 
-    on_request(same, script)
+    same(script)
 
 
-def test_large_values_are_stored_up_to_the_limit(sides):
+def test_large_values_are_stored_up_to_the_limit(mnt):
     """One attribute holds up to 62 KiB, whereas Linux allows 64 KiB."""
-    f = sides.mount("xattrs", "--xattrs") / "large"
+    f = mnt / "large"
     create(f)
     os.setxattr(f, "user.large", b"v" * 60_000)
     assert os.getxattr(f, "user.large") == b"v" * 60_000
@@ -131,7 +127,8 @@ def test_large_values_are_stored_up_to_the_limit(sides):
     assert caught.value.errno == errno.E2BIG
 
 
-def test_extended_attributes_are_unsupported_without_the_flag(mnt):
+def test_extended_attributes_are_unsupported_when_turned_off(sides):
+    mnt = sides.mount("xattrs", "--no-xattrs")
     create(mnt / "f")
     for call, *args in (
         (os.setxattr, "user.a", b"1"),
@@ -144,18 +141,13 @@ def test_extended_attributes_are_unsupported_without_the_flag(mnt):
         assert caught.value.errno == errno.EOPNOTSUPP
 
 
-@pytest.mark.parametrize("options", [(), ("--xattrs",)], ids=["default", "xattrs"])
-def test_posix_acls_are_refused_not_ignored(sides, options):
-    """An ACL that is kept but not enforced would be a hole: setting one is an error."""
-    m = sides.mount(*(("xattrs", *options) if options else ("posix",)))
-    os.makedirs(m / "acl", exist_ok=True)
+def test_acls_cannot_be_set_on_a_volume_without_them(sides):
+    m = sides.mount("no-acls", params={"acls": False})
+    os.setxattr(m, "user.a", b"1")
     for name in ("system.posix_acl_access", "system.posix_acl_default"):
         with pytest.raises(OSError, match="not supported") as caught:
-            os.setxattr(m / "acl", name, ACL)
+            os.setxattr(m, name, ACL)
         assert caught.value.errno == errno.EOPNOTSUPP
-        with pytest.raises(OSError, match=r"not supported|No data") as caught:
-            os.getxattr(m / "acl", name)
-        assert caught.value.errno in (errno.EOPNOTSUPP, errno.ENODATA)
 
 
 def test_a_write_clears_set_id_bits(same):
@@ -178,4 +170,4 @@ def test_a_write_clears_set_id_bits(same):
             os.close(fd)
             os.unlink("f")
 
-    on_request(same, script)
+    same(script)

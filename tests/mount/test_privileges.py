@@ -47,8 +47,8 @@ CHANGES = {
 @pytest.mark.full
 @pytest.mark.parametrize(
     ("volume", "options"),
-    [("posix", ()), ("xattrs", ("--xattrs",)), ("privileges", ("--xattrs", "--exclusive"))],
-    ids=["default", "xattrs", "exclusive"],
+    [("posix", ()), ("xattrs", ("--no-xattrs",)), ("privileges", ("--exclusive",))],
+    ids=["default", "no-xattrs", "exclusive"],
 )
 def test_keeping_set_id_bits_depends_on_cap_fsetid_and_not_on_the_user(
     same, sides, volume, options
@@ -62,7 +62,7 @@ def test_keeping_set_id_bits_depends_on_cap_fsetid_and_not_on_the_user(
             create(name, b"content")
             os.chown(name, OWNER, OWNER)
             os.chmod(name, mode)
-            capable = options and mode == 0o6777
+            capable = "--no-xattrs" not in options and mode == 0o6777
             if capable:
                 os.setxattr(name, CAPABILITY, SOME)
             fd = os.open(name, os.O_WRONLY)
@@ -94,7 +94,7 @@ def test_a_chown_without_ids_clears_the_bits_only_for_the_owner_and_root(sides):
 @pytest.mark.full
 def test_a_write_clears_privileges_that_another_mount_gave_to_an_open_file(sides):
     """The kernel of the writer has the old mode, and its mount serves no extended attributes."""
-    here, there = sides.mount("xattrs", which=1), sides.mount("xattrs", "--xattrs")
+    here, there = sides.mount("xattrs", "--no-xattrs", which=1), sides.mount("xattrs", "--xattrs")
     create(here / "source", b"source")
     source = os.open(here / "source", os.O_RDONLY)
     # In the second round, the mounts have shared leases on the directory.
@@ -114,4 +114,4 @@ def test_a_write_clears_privileges_that_another_mount_gave_to_an_open_file(sides
         assert os.listxattr(there / name) == [], how
         assert os.stat(here / name).st_mode & 0o7777 == 0o777, how
     os.close(source)
-    sides.umount("xattrs", which=1)
+    sides.umount("xattrs", "--no-xattrs", which=1)

@@ -132,6 +132,7 @@ CALLS = {
         struct("fallocate", fh=u64, offset=u64, length=u64, mode=u32, _1=u32),
         *(b"", lambda b, c: ("fallocate", b.fh, b.mode, b.offset, b.length, c)),
     ),
+    "SYNCFS": (struct("syncfs", _1=u64), b"", lambda b, c: ("syncfs", c)),
     "LSEEK": (
         struct("lseek", fh=u64, offset=u64, whence=u32, _1=u32),
         *(b"", lambda b, c: ("lseek", b.fh, b.offset, b.whence)),

@@ -55,7 +55,8 @@ def _click_option(option: MountOptionSpec) -> Callable[[F], F]:
     text = option.help_with_default + (f" [env: {option.variable}]" if option.variable else "")
     if option.is_switch:  # the negative flag overrides `dfs.toml`
         flags = f"--{option.name}/--{option.negative or f'no-{option.name}'}"
-        return click.option(flags, help=text, envvar=option.variable)
+        default = None if option.passes_negative else False
+        return click.option(flags, default=default, help=text, envvar=option.variable)
     number = click.IntRange
     if option.metavar == "MIB":
         number, text = MebibytesType, text.replace("in MiB", "in MiB or with a unit")

@@ -77,6 +77,7 @@ def _owner() -> tuple[int, int]:
 @cluster_option
 @json_option
 @click.option("--no-compress", is_flag=True, help="Store file data without compression.")
+@click.option("--no-acls", is_flag=True, help="Do not allow setting POSIX ACLs on mounts.")
 @quota_options
 @history_option
 @copies_option
@@ -87,6 +88,7 @@ def create(
     cluster_path: str | None,
     as_json: bool,
     no_compress: bool,
+    no_acls: bool,
     quota_bytes: int | None,
     quota_files: int | None,
     history: str | None,
@@ -116,6 +118,7 @@ def create(
     check_one_redundancy(copies, erasure)
     given = {
         "no_compress": no_compress,
+        "no_acls": no_acls,
         "owner": owner if any(owner := _owner()) else None,
         "quota_bytes": quota_bytes,
         "quota_files": quota_files,
@@ -312,6 +315,7 @@ async def _entry(fs: "FileSystem", name: str) -> "VolumeInfo":
         async with registry(fs.session.cluster, mode="ro") as volumes:
             return await volumes.find(name)
     fields = {key: fs.session.params[key] for key in ("n", "w", "created", "class", "compress")}
+    fields["acls"] = fs.session.params.get("acls", False)
     return VolumeInfo(name, fs.session.volume, CREATED, {**fields, "history": None})
 
 

@@ -170,7 +170,7 @@ async def _create_copy(volumes: Registry, info: VolumeInfo, there: LinkEnd) -> V
     """Create an empty volume with the same salt and key, so that chunks travel as they are."""
     now = await mark_now(volumes, info)
     state = FixedSession(volumes.cluster, info.volume_id, info.params, now.root, now.seq)
-    params = {"salt": info.params["salt"], **sent_params(info.params)}
+    params = {"salt": info.params["salt"], "acls": False, **sent_params(info.params)}
     params |= {FOREIGN: True, COPY_OF: info.volume_id.hex()}
     settings, cluster = await read_settings(state), there.volumes.cluster
     await admit_class(cluster, settings.copies)

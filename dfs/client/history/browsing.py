@@ -22,7 +22,7 @@ from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.filelocks import LockClaim
 from dfs.client.data.handles import DirHandle, FileHandle
 from dfs.client.data.openfile import OpenFile
-from dfs.client.filesystem import SCAN, FileSystem
+from dfs.client.filesystem import SCAN, Caller, FileSystem
 from dfs.client.history.inode_numbers import HistoryInode, HistoryInodeNumbers
 from dfs.client.history.pool import OpenRestorePoint, RestorePointPool
 from dfs.client.posix.attributes import Attr, fs_error
@@ -154,11 +154,12 @@ class BrowsingFileSystem(FileSystem):
         new_name: bytes,
         flags: int = 0,
         known: tuple[int, int] = (0, 0),
+        whiteout: tuple[int, Caller] | None = None,
     ) -> tuple[int, int]:
         """See `FileSystem.rename`."""
         await self._refuse_snapshots_dir(parent, name)
         await self._refuse_snapshots_dir(new_parent, new_name)
-        return await super().rename(parent, name, new_parent, new_name, flags, known)
+        return await super().rename(parent, name, new_parent, new_name, flags, known, whiteout)
 
     async def readlink(self, ino: int) -> bytes:
         """See `FileSystem.readlink`."""

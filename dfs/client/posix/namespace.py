@@ -35,10 +35,10 @@ from dfs.client.posix.limits import VolumeLimits
 from dfs.errors import FsError
 from dfs.volume import effects as fx
 from dfs.volume import items
-from dfs.volume.items import DIR, LNK, REG, EntryRecord, Inode
+from dfs.volume.items import CHR, DIR, LNK, REG, EntryRecord, Inode
 from dfs.volume.view import Txn
 
-RENAME_NOREPLACE, RENAME_EXCHANGE = 1, 2
+RENAME_NOREPLACE, RENAME_EXCHANGE, RENAME_WHITEOUT = 1, 2, 4
 MAX_LINKS = 65000
 MAX_DEPTH = 50_000  # of a rename's target; a commit cannot list more ancestors as reads
 COOKIES = 4096  # names whose hashes are remembered
@@ -398,6 +398,13 @@ class Namespace:
                 txn, new_parent, now, entries=int(victim is None), subdirectories=shift
             )
         return source[1], victim[1] if victim is not None else 0
+
+    def leave_whiteout(
+        self, txn: Txn, parent: int, name: bytes, ino: int, caller: Caller, now: int
+    ) -> None:
+        """Put the device 0:0 under the old name of a rename, unless the rename did nothing."""
+        if self.find(txn, parent, name) is None:
+            self.create(txn, parent, name, CHR, 0, ino, caller, now)
 
     def _replace(
         self,

@@ -1,11 +1,13 @@
 """Whole files and their names, through a mount and through `dfs put`."""
 
 import os
+import stat
 
 from tests.combined.actions import Action, Pick
 from tests.combined.compare import expect, read_all
 from tests.combined.features.mounts import any_mount, writable_mount
 from tests.combined.model import DIRECTORY
+from tests.mount.differential import WHITEOUT, renameat2
 
 # Around the sizes at which dfs stores data differently: in the tree, in the journal, in chunks.
 SIZES = (1, 100, 4096, 5000, 20_000, 70_000, 300_000)
@@ -68,6 +70,14 @@ def change_name(rig, mount, function, *paths):
     rig.visibility.changed_names(mount, mount.volume)
 
 
+def rename_with_whiteout(old, new):
+    """Rename as overlayfs does. The whiteout is then removed, because the model has no devices."""
+    renameat2(str(old), str(new), WHITEOUT)
+    found = os.lstat(old)
+    expect(f"whiteout at {old}", (found.st_mode, found.st_rdev), (stat.S_IFCHR, 0))
+    os.unlink(old)
+
+
 class MakeDirectory(Action):
     mount = Pick(writable_mount)
 
@@ -102,7 +112,8 @@ class Rename(Action):
         return files[self.path] is not files.get(self.target)
 
     def perform(self, rig, model):
-        change_name(rig, model.mounts[self.mount], os.rename, self.path, self.target)
+        rename = rename_with_whiteout if self.number % 2 else os.rename
+        change_name(rig, model.mounts[self.mount], rename, self.path, self.target)
 
     def update(self, model):
         files = model.mounts[self.mount].volume.tree.files

@@ -33,6 +33,7 @@ REMOVED = {
     "dfs.fuse.__main__.chunk_client",
     "dfs.fuse.alarm.Alarm",
     "dfs.fuse.bare",
+    "dfs.fuse.callers.sees_every_process",
     "dfs.fuse.forms.Bare",
     "dfs.fuse.kernel.answers.Bare",
     "dfs.fuse.listen.Listener",

@@ -59,6 +59,8 @@ These options belong in `[mount]` or `[volume.NAME]`. They apply to `dfs mount`,
 """
 # What the parsers cannot tell, because the code applies these defaults later.
 DEFAULTS = {
+    "xattrs": "`true`",
+    "acls": "the volume's setting",
     "listen": "the address in the cluster map",
     "local-users": "root, the daemon's user and the owner of its data",
     "survive": "`false`; `true` in `dfs-mount@`",

@@ -126,7 +126,16 @@ def from_csi(option):
 @every_option
 @pytest.mark.parametrize("front_end", [from_docker, from_csi, lambda option: [written(option)]])
 def test_containers_get_only_the_options_meant_for_them(option, front_end):
-    if option.name in ("at", "metrics", "cache", "cache-dir", "cache-size", "source"):
+    if option.name in (
+        "at",
+        "metrics",
+        "cache",
+        "cache-dir",
+        "cache-size",
+        "source",
+        "dev",
+        "suid",
+    ):
         with pytest.raises((InvalidArgument, Refused), match="there is no option"):
             program_arguments(front_end(option))
     else:
@@ -159,6 +168,24 @@ def test_a_flag_overrides_a_conflicting_option_in_the_file(keys, started, tmp_pa
         configure(tmp_path, [stored])
         assert dfs_mount(f"--{written(flag)}").exit_code == 0
         assert started.pop() == [f"--{written(flag)}"]
+
+
+@pytest.mark.parametrize(("key", "in_fstab"), [("xattrs", "noxattr"), ("acls", "noacl")])
+def test_a_switch_that_may_be_on_by_default_can_be_turned_off(key, in_fstab, started, tmp_path):
+    assert dfs_mount(f"--no-{key}").exit_code == 0
+    with pytest.raises(SystemExit):
+        mount_helper.mount_main(["v", "m", "-o", in_fstab])
+    (tmp_path / "dfs.toml").write_text(f"[mount]\n{key} = false")
+    assert dfs_mount().exit_code == 0
+    in_docker = dockervolume.parse("v", {key: "false"}).options
+    assert [received(each)[key] for each in (*started, program_arguments(in_docker))] == [False] * 4
+
+
+@pytest.mark.parametrize("flag", ["--dev", "--suid"])
+def test_only_root_can_enable_devices_and_set_id_bits(flag, monkeypatch):
+    monkeypatch.setattr("os.geteuid", lambda: 1000)
+    with pytest.raises(ConfigError, match="only root can"):
+        trio.run(program.mount, Namespace(**received([flag])), program.ReadyNotifier(None))
 
 
 def test_the_cache_has_a_default_and_a_minimum(started):

@@ -32,6 +32,7 @@ SAMPLES = {
     "copies": ("2", 2, ["two", "0", "99", "262911", -1, 99, 1.5, True]),
     "erasure": ("4+2", (4, 2), ["4", "99+1", 4]),
     "compress": ("False", False, ["no", 2]),
+    "acls": ("false", False, ["no", 2]),
     "encrypt": ("true", True, ["a passphrase", b"key"]),
     "owner": ([1, 2], (1, 2), ["alice", (1,), (-1, 0), ("1", "2")]),
 }

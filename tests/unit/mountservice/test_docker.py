@@ -230,7 +230,7 @@ def test_volume_options_are_parsed():
         "photos", {"size": "10GiB", "files": "100", "noexec": "", "gid": "7", "acls": "false"}
     )
     assert wanted.params == {"quota_bytes": 10 << 30, "quota_inodes": 100}
-    assert wanted.options == ("noexec", "gid=7")
+    assert wanted.options == ("noexec", "gid=7", "no-acls")
     assert wanted.mount("/m").volume == "photos"
     assert parse("photos", {"mode": "read-only"}).mount("/m").read_only
     assert parse("x", {"volume": "photos:/a"}).volume == "photos:/a"

@@ -54,6 +54,12 @@ async def again(opcode, body, error, minted=0, **names):
     return await replay_request(Names(**names), handler, head, body, minted, RequestOutcome.UNKNOWN)
 
 
+async def test_a_rename_that_may_have_left_a_whiteout_is_not_repeated():
+    with pytest.raises(FUSEError) as caught:
+        await again(Opcode.RENAME2, wire.RENAME2_IN.pack(PARENT, 4) + b"a\0b\0", errno.EPERM)
+    assert caught.value.errno == errno.EIO
+
+
 CREATES = {
     Opcode.MKDIR: wire.MKDIR_IN.pack(0, 0),
     Opcode.MKNOD: wire.MKNOD_IN.pack(0, 0, 0),
