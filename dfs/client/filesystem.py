@@ -726,10 +726,15 @@ class FileSystem:
         if end > attributes.MAX_SIZE:
             raise fs_error(errno.EFBIG)
         attr = await self.getattr(self._file_to_change(handle)[0].ino)
+
+        def admit(txn: Txn) -> None:
+            if self.quota.by_directory and attr.nlink:
+                parent = attributes.get_inode(txn, attr.ino).parent
+                self.quota.admit_in(txn, parent, end - attr.size, 0)
+            self.quota.admit(txn.get, end - attr.size, 0)
+
         if end > attr.size:
-            await self.session.read_committed(
-                lambda txn: self.quota.admit(txn.get, end - attr.size, 0)
-            )
+            await self.files.orphans.retry_on_quota(partial(self.session.read_committed, admit))
         needed = max(end - max(start, attr.size), end - start - attr.size + attr.holes)
         total, free = self._capacity()
         if total and needed > free:

@@ -1,4 +1,4 @@
-"""Whiteouts, file handles and syncfs together with leases, shared directories and crashes."""
+"""Whiteouts, file handles, syncfs and fallocate together with leases, quotas and outages."""
 
 import errno
 
@@ -8,6 +8,8 @@ import trio
 from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.data.quota import set_limits
 from dfs.client.posix.namespace import RENAME_NOREPLACE, RENAME_WHITEOUT
+from dfs.client.posix.privileges import CAPABILITY
+from dfs.client.quota_settings import set_quota
 from dfs.errors import FsError
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.callers import Requester
@@ -113,6 +115,29 @@ async def syncfs_makes_open_files_durable_and_gives_up_in_an_outage():
             world.network.heal()
 
 
+async def fallocate_that_keeps_the_size_must_fit_into_the_quotas():
+    async with two_directories("rw") as (_, a, b, fs, other):
+        await set_limits(other.session, 4 << 20)
+        await set_quota(other.session, a, 1 << 20, None)
+        await fs.session.refresh()
+        for directory, room in ((a, 1 << 20), (b, 4 << 20)):
+            _, handle = await fs.create(directory, b"f", 0o644)
+            await fs.require_room(handle, 0, room)
+            assert not await succeeds(fs.require_room(handle, 0, room + 1), errno.EDQUOT)
+
+
+async def question_for_capabilities_does_not_delay_a_write_in_an_outage():
+    async with two_directories("rw") as (world, a, _b, fs, _other):
+        attr, _ = await fs.create(a, b"f", 0o644)
+        operations = handlers(fs, RecordingInvalidator(), acls=True)
+        world.network.isolate("client0")
+        await trio.sleep(5)
+        with trio.fail_after(0.1), pytest.raises(FUSEError) as caught:
+            await operations.getxattr(attr.ino, CAPABILITY, CALLER)
+        assert caught.value.errno == errno.ENODATA
+        world.network.heal()
+
+
 @pytest.mark.parametrize(
     "story",
     [
@@ -121,6 +146,8 @@ async def syncfs_makes_open_files_durable_and_gives_up_in_an_outage():
         handle_follows_the_pending_changes_of_a_lease_holder,
         handle_finds_a_pending_file_in_a_shared_directory,
         syncfs_makes_open_files_durable_and_gives_up_in_an_outage,
+        fallocate_that_keeps_the_size_must_fit_into_the_quotas,
+        question_for_capabilities_does_not_delay_a_write_in_an_outage,
     ],
 )
 def test_story(story):
