@@ -288,6 +288,25 @@ async def test_writers_keep_their_subtree_leases_below_one_quota_and_stop_near_i
         assert min(local.values()) > 15
 
 
+async def test_growth_under_the_claims_of_a_shared_directory_is_counted_once():
+    async def create(client, prefix):
+        for n in range(30):
+            await client.write_bytes(f"d/{prefix}{n}", bytes(10))
+            shared.add(ino in client.fs.session._table.shared)
+            await trio.sleep(0.1)
+
+    async with quota_cluster() as cluster, cluster.client() as x, cluster.client("y") as y:
+        ino, shared = await cluster.limit(x, "d", 610), set()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(create, x, "x")
+            nursery.start_soon(create, y, "y")
+        assert True in shared
+        await trio.sleep(16)
+        with fails(errno.EDQUOT):
+            await x.write_bytes("d/last", bytes(11))
+        await x.write_bytes("d/last", bytes(10))
+
+
 async def test_the_s3_gateway_refuses_small_large_and_joined_objects():
     async with quota_cluster() as cluster, cluster.client(delegate=False) as client:
         await cluster.limit(client, "d", 100_000, 3)

@@ -1,6 +1,7 @@
 """One well-formed item of each type."""
 
 from dfs.volume import items
+from dfs.volume.directory_quotas import DirectoryQuota, encode_quotas
 from dfs.volume.items import Inode
 
 CHUNK = bytes(range(32))
@@ -19,6 +20,10 @@ SAMPLES = {
     "orphan": (items.orphan_key(9), items.ORPHAN_VALUE),
     "usage": (items.USAGE_KEY, items.encode_usage(1 << 40, 7)),
     "quota": (items.QUOTA_KEY, items.encode_quota(1 << 40, 1000)),
+    "directory_quotas": (
+        items.DIRECTORY_QUOTAS_KEY,
+        encode_quotas([DirectoryQuota(5, 7, 1024, 9)]),
+    ),
     "state": (items.state_key(b"v" * 16, 7), items.encode_state(5, b"r" * 32, ("dfs put",))),
     "snapshot": (
         items.snapshot_key(b"v" * 16, b"monday"),
