@@ -16,6 +16,8 @@ import shutil
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from typing import Any, BinaryIO, Concatenate, Generic, ParamSpec, TypeVar
 
+import trio
+
 from dfs.client.fileio import VolumeIO
 from dfs.client.keys import store
 from dfs.client.keys.store import KeyStore
@@ -50,6 +52,29 @@ def _call(
     return call
 
 
+class _InterruptibleIterator(Generic[T]):
+    """A generator that can be closed while it waits, as it does after Ctrl-C in the caller."""
+
+    def __init__(self, inner: AsyncGenerator[T, None]) -> None:
+        self._inner = inner
+        self._running = trio.Semaphore(1)
+        self._scope = trio.CancelScope()
+
+    async def advance(self) -> T:
+        self._running.acquire_nowait()
+        try:
+            with trio.CancelScope() as self._scope:
+                return await anext(self._inner)
+            raise StopAsyncIteration
+        finally:
+            self._running.release()
+
+    async def close(self) -> None:
+        self._scope.cancel()
+        async with self._running:
+            await self._inner.aclose()
+
+
 def _each(
     method: Callable[Concatenate[S, P], AsyncGenerator[T, None]],
 ) -> Callable[Concatenate[_Twin[S], P], Iterator[T]]:
@@ -57,15 +82,15 @@ def _each(
 
     @functools.wraps(method)
     def iterate(self: _Twin[S], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        found = method(self._inner, *args, **kwargs)
+        found = _InterruptibleIterator(method(self._inner, *args, **kwargs))
         try:
             while True:
                 try:
-                    yield self._thread.run(found.__anext__)
+                    yield self._thread.run(found.advance)
                 except StopAsyncIteration:
                     return
         finally:
-            self._thread.clean_up(found.aclose)
+            self._thread.clean_up(found.close)
 
     return iterate
 
@@ -124,6 +149,7 @@ class BlockingVolume(_Twin[Volume]):
     list = _call(Volume.list)
     scandir = _each(Volume.scandir)
     walk = _each(Volume.walk)
+    watch = _each(Volume.watch)
     mkdir = _call(Volume.mkdir)
     rename = _call(Volume.rename)
     remove = _call(Volume.remove)

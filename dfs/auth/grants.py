@@ -44,6 +44,7 @@ _READS = _OPENS | {
     "vol.follow",
     "vol.tail",
     "vol.look",
+    "vol.changes",
     "vol.claim",
     "vol.omit",
     "vol.parts",

@@ -55,6 +55,7 @@ SECTIONS = {
         "sync": ("files.sync_cmd", "Make a directory equal to another, locally or in volumes."),
         "cp": ("files.sync_cmd", "Copy files within a volume or to another volume."),
         "find": ("files.find_cmd", "Search a volume by name, type, size and time."),
+        "watch": ("files.watch_cmd", "Print the changes below a path as they happen."),
         "ls": ("files.file_cmd", "List a directory of a volume."),
         "cat": ("files.file_cmd", "Write files of a volume to standard output."),
         "stat": ("files.file_cmd", "Show the attributes of a file in a volume."),

@@ -40,7 +40,10 @@ from dfs.client.paths import (
 )
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.namespace import Caller
+from dfs.client.session.fixed import FixedSession
 from dfs.client.treeremoval import remove_tree
+from dfs.client.watch.events import WatchEvent
+from dfs.client.watch.stream import watch_path
 from dfs.errors import AlreadyExists, FsError, InvalidArgument
 from dfs.system.forkguard import ForkGuard
 from dfs.volume.locks import END
@@ -422,6 +425,38 @@ class Volume:
             async with contextlib.aclosing(walk(self.fs, place, attr)) as found:
                 async for below, entry in found:
                     yield os.fsdecode(below), entry
+
+    async def watch(
+        self,
+        path: Path = "/",
+        *,
+        since: str | None = None,
+        settle: float = 0.0,
+        list_files: bool = False,
+    ) -> AsyncGenerator[WatchEvent, None]:
+        """Yield the changes at and below `path` as they are committed, without end.
+
+        The watch begins with the first iteration, and reports all changes after the event "ready".
+        `since` is the cursor of an earlier event of the same path. `settle` holds back the events
+        of a file until it has not changed for so many seconds. `list_files` reports all existing
+        paths as created, at the start and after each "rescan". A running watch waits out outages.
+        """
+        session = self.fs.session
+        if isinstance(session, FixedSession):
+            raise InvalidArgument("a restore point never changes: open the volume without `at`")
+        events = watch_path(
+            session.cluster,
+            session.volume,
+            os.fsencode(path),
+            since=since,
+            settle=settle,
+            list_files=list_files,
+            deadline=session.deadline,
+        )
+        with os_errors(path):
+            async with contextlib.aclosing(events):
+                async for event in events:
+                    yield event
 
     async def mkdir(self, path: Path, *, parents: bool = False) -> None:
         """Create a directory. `parents=True` works like `mkdir -p`."""

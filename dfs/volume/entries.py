@@ -56,6 +56,7 @@ SURVEY_BODY = ((), -4)
 SAME, NEXT, BARRIER = 0, -1, -2
 JOURNALED = -3  # like SAME, but without the synced changes that only the intent log has yet
 TIMELINE = "timeline"  # the parameter that names the entry by which a volume was rolled back last
+OWNER_SEPARATOR = "\x1f"  # between the name of a session and its user, in the journal
 
 
 class JournalEntry(NamedTuple):
@@ -82,6 +83,11 @@ def decode(data: Buffer) -> JournalEntry:
     if not isinstance(value, tuple) or len(value) < 3 or value[0] != VERSION:
         raise Corrupt(f"not a journal entry of version {VERSION}: {bytes(data[:16])!r}...")
     return JournalEntry(value[1], value[2], value[3:])
+
+
+def has_stamp(data: bytes, stamp: int) -> bool:
+    """Whether an encoded entry has this timestamp, which follows three fields of one byte."""
+    return data.startswith(pack(stamp), 3)
 
 
 def marked(entry: JournalEntry) -> int:

@@ -793,6 +793,15 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "entries, then since the last one. The lists can be incomplete after a failover.",
             needed=1,
         ),
+        "vol.changes": RpcMethod(
+            PROGRAM,
+            (_VOLUME, ("have", INT), ("stamp", COUNT), ("wait", SECONDS), _HOPS),
+            "(seq, ((seq, entry), ...) or None, base, (covered, root), salt, owner)",
+            "A long poll for complete entries that needs no session and recalls no lease. The entries are None if "
+            "`have` is negative, if they are trimmed, or if entry `have` lacks the timestamp `stamp`, unless that is 0. "
+            "The journal holds the entries after `base`, and the newest checkpoint those up to `covered`.",
+            needed=4,
+        ),
         "vol.history": RpcMethod(
             ANYBODY,
             (_VOLUME,),

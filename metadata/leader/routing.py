@@ -43,6 +43,7 @@ from dfs.errors import (
 from dfs.metadata.journal.host import MAX_DELETED, JournalHost
 from dfs.metadata.journal.schedule import VolumeSchedule
 from dfs.metadata.leader import session_owners
+from dfs.metadata.leader.change_feed import read_changes
 from dfs.metadata.leader.checkpoint import TreeBuilder, inline_builder
 from dfs.metadata.leader.checkpointer import TURNS, Checkpointer
 from dfs.metadata.leader.control import MAX_SESSIONS
@@ -202,6 +203,7 @@ class VolumeDispatcher:
             "vol.watch": self._watch,
             "vol.follow": self._follow,
             "vol.tail": self._tail,
+            "vol.changes": self._changes,
             "vol.look": self._look,
             "vol.claim": self._claim,
             "vol.omit": self._omit,
@@ -360,6 +362,18 @@ class VolumeDispatcher:
             return await service.watches.tail(sid, have, waits, *rest)
 
         return await self._serve(ctx, "vol.tail", volume, own, hops, local, waits=waits)
+
+    async def _changes(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        volume, own, hops = _parse(args, 3)
+        have, stamp, wait = own
+        waits = self._watch_time(ctx, wait)
+
+        async def local(service: VolumeService) -> tuple[Any, ...]:
+            return await read_changes(service.replica, have, stamp, waits)
+
+        return await self._serve(ctx, "vol.changes", volume, own, hops, local, waits=waits)
 
     def _look(
         self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview

@@ -10,7 +10,7 @@ from typing import Any
 
 from dfs.base.ids import SessionId
 from dfs.errors import Corrupt
-from dfs.volume.entries import REPORTS_GC_CYCLE, REPORTS_LOCKS, REPORTS_ORPHANS
+from dfs.volume.entries import OWNER_SEPARATOR, REPORTS_GC_CYCLE, REPORTS_LOCKS, REPORTS_ORPHANS
 from dfs.wire.geo_report import SESSION_NAME
 
 READ_WRITE, READ_ONLY = "rw", "ro"
@@ -19,7 +19,7 @@ DELETED = "del"  # the marker of a deleted volume; see `deletion.py`
 CONTROL_VERSION = 1
 MAX_PREDECESSORS = 8  # predecessors of a session whose last outcome is kept
 MAX_LABEL = 256  # characters, as in `vol.open`
-_OWNER = "\x1f"  # separates name and owner in a label
+_OWNER = OWNER_SEPARATOR  # separates name and owner in a label
 
 Outcome = tuple[int, int, tuple[bool, ...]] | tuple[()]  # no, seq, results; () if unknown
 

@@ -24,6 +24,7 @@ class Rig:
         self.directory = directory  # for mount points and local files; empty at the start
         self.cache_dir = directory / CACHE_DIRECTORY
         self.visibility = Visibility(self, model)
+        self.watches = {}  # volume ID -> the tree according to its events
         self.fds = {}  # handle -> descriptor
         self.mappings = {}  # handle -> mmap
         self.real_names = {}  # snapshot in the model -> the name that dfs chose for it

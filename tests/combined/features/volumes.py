@@ -1,9 +1,13 @@
 """Volumes: creating and deleting them, and the checks of their contents and settings."""
 
+import trio
+
+from dfs.client.opening import find_volume
 from tests.combined.actions import SETTINGS, Action, Pick, check, rule
 from tests.combined.compare import expect
 from tests.combined.model import Volume
 from tests.combined.peers import peers_of
+from tests.unit.client.watch.support import Replica
 
 NAMES = ("a", "b", "c")  # a deleted volume's name is used again
 
@@ -78,6 +82,30 @@ def files_stay_small(before, after, step):
 @check
 def contents(rig, model, volume):
     rig.expect_download(volume, volume.tree)
+
+
+@check
+def watched_names(rig, model, volume):
+    """A watch that continues from the last audit leads to the same paths and file sizes."""
+    expected = {f"/{path}": () for path in volume.tree.directories}
+    expected |= {f"/{path}": (len(file.data),) for path, file in volume.tree.files.items()}
+
+    async def catch_up(cluster):
+        info, _ = await find_volume(cluster, volume.name)
+        replica = rig.watches.setdefault(info.volume_id, Replica("/"))
+
+        def found():
+            return {path: described[3:4] for path, described in replica.tree.items()}
+
+        with trio.move_on_after(90):
+            async with replica.stream(cluster, info.volume_id) as events:
+                async for event in events:
+                    replica.apply(event)
+                    if found() == expected:
+                        break
+        return found()
+
+    expect(f"watch of volume {volume.name}", rig.cluster.ask(catch_up), expected)
 
 
 @check

@@ -4,6 +4,7 @@ import errno
 import io
 import os
 import re
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -190,3 +191,30 @@ def test_connection_errors_name_the_unresponsive_nodes(cluster, file):
             dfs.blocking.connect(file).__enter__()
     finally:
         cluster.up()
+
+
+@pytest.mark.full
+def test_a_blocking_watch_reports_changes_and_ends_on_ctrl_c(file):
+    with dfs.blocking.open_volume(file, "photos") as photos:
+        photos.mkdir("watched")
+    code = f"""
+import dfs.blocking
+with dfs.blocking.open_volume({str(file)!r}, "photos", mode="ro") as photos:
+    try:
+        for event in photos.watch("watched"):
+            print(event.what, event.path, flush=True)
+    except KeyboardInterrupt:
+        print(photos.list("watched"))
+"""
+    code = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)" + code
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    with subprocess.Popen([sys.executable, "-c", code], **pipes) as process:
+        try:
+            assert process.stdout.readline() == "ready /watched\n"
+            with dfs.blocking.open_volume(file, "photos") as photos:
+                photos.mkdir("watched/new")
+            assert process.stdout.readline() == "created /watched/new\n"
+            process.send_signal(signal.SIGINT)
+            assert process.communicate(timeout=120)[0] == "['new']\n"
+        finally:
+            process.kill()

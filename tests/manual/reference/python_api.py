@@ -183,6 +183,7 @@ def sections():
     yield from module_section("dfs.client.volume")
     yield "## `dfs.client.posix.attributes`"
     yield from described(public(parse("dfs.client.posix.attributes"))["Attr"])
+    yield from module_section("dfs.client.watch.events")
     yield from module_section("dfs.client.keys.store", omit=["connect"])
     yield from module_section("dfs.client.keys.operations")
     yield from module_section("dfs.client.keys.keyspace_client")

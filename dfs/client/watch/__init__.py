@@ -1,0 +1,1 @@
+"""Following the changes below a path: `dfs watch` and `Volume.watch`."""

@@ -1,0 +1,161 @@
+"""Reads a volume's journal without a session, and keeps a view at the reader's own position."""
+
+import errno
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+import trio
+
+from dfs.client.connect import Cluster
+from dfs.client.session.router import VolumeRouter
+from dfs.client.session.sessionless import ask_until_answered
+from dfs.client.watch.cursor import WatchCursor
+from dfs.errors import DfsError, Forbidden, FsError, NotFound
+from dfs.volume import effects, entries, tree
+from dfs.volume.effects import Effect
+from dfs.volume.view import Missing, NodeCache, View
+
+T = TypeVar("T")
+NODE_BYTES = 32 << 20
+FETCH_TIMEOUT = 10.0  # seconds for one attempt to fetch tree nodes
+MAX_FETCH = 256  # tree nodes in one request
+RETRY_PAUSE = 1.0  # seconds
+
+
+class JournalGap(Exception):
+    """The entries or the tree at the reader's position are no longer available."""
+
+
+class _ChangesReply(NamedTuple):
+    seq: int
+    entries: Sequence[tuple[int, bytes]] | None
+    base: int
+    checkpoint: tuple[int, bytes]  # the last entry in it, and its root
+    salt: bytes
+    leader: int
+
+
+class JournalReader:
+    """A position in a journal, with the state of the volume at that position.
+
+    It has no task and requests entries only when its caller does. Any method that waits may raise
+    `JournalGap`, after which the caller must `seek_end`.
+    """
+
+    def __init__(self, cluster: Cluster, volume: bytes, deadline: float) -> None:
+        """`deadline` limits each wait for the cluster, in seconds."""
+        self.deadline = deadline
+        self.view: View
+        self.stamp = 0  # of the entry `view.seq`, if it is known
+        self.labels: dict[int, str] = {}  # of the open sessions, by ID
+        self.backlog: deque[bytes] = deque()  # the entries that follow `view.seq`
+        self._cluster = cluster
+        self._volume = volume
+        self._router = VolumeRouter(cluster, volume)
+        self._nodes = NodeCache(NODE_BYTES)
+
+    async def seek_end(self) -> None:
+        """Move to the end of the journal."""
+        reply = await self._ask(-1)
+        self.labels.clear()
+        await self._replay(reply.checkpoint, reply.salt, reply.seq)
+
+    async def seek(self, cursor: WatchCursor) -> None:
+        """Move to the last entry whose events were all delivered."""
+        target = cursor.seq - bool(cursor.delivered)
+        if not cursor.seq or (reply := await self._ask(cursor.seq, cursor.stamp)).entries is None:
+            raise JournalGap
+        start, seq = None, reply.base
+        while seq < reply.seq:
+            if not (received := (await self._ask(seq)).entries):
+                raise JournalGap
+            for _, data in received:
+                entry = entries.decode(data)
+                self._note_sessions(entry)
+                if entry.kind == entries.GENESIS:
+                    start = 0, entry.body[0].get("root", b"")
+                elif entry.kind == entries.CHECKPOINT and reply.base <= entry.body[0] <= target:
+                    start = entry.body[:2]
+            seq = received[-1][0]
+        if start is None:
+            raise JournalGap
+        await self._replay(start, reply.salt, target)
+
+    async def _replay(self, checkpoint: tuple[int, bytes], salt: bytes, upto: int) -> None:
+        self.view, self.stamp = View(self._nodes, checkpoint[1], checkpoint[0], salt), 0
+        self.backlog.clear()
+        while self.view.seq < upto:
+            if not self.backlog:
+                await self.receive(0.0)
+            if not self.backlog:
+                raise JournalGap
+            seq, entry = self.view.seq + 1, entries.decode(self.backlog.popleft())
+            await self.apply(seq, effects.of_entry(entry))
+            self.finish(seq, entry)
+
+    async def receive(self, wait: float) -> bool:
+        """Fill the empty `backlog`, and return whether it reaches the end of the journal."""
+        reply = await self._ask(self.view.seq, self.stamp, wait)
+        if reply.entries is None:
+            raise JournalGap
+        self.backlog.extend(data for _, data in reply.entries)
+        return self.view.seq + len(self.backlog) >= reply.seq
+
+    async def apply(self, seq: int, wanted: Sequence[Effect]) -> None:
+        """Apply effects of the next entry, `seq`, to the view."""
+        await self.read(partial(self.view.apply_effects, seq, wanted))
+
+    def finish(self, seq: int, entry: entries.JournalEntry) -> None:
+        """Advance past the entry `seq`, whose effects were applied."""
+        self.view.apply_effects(seq, ())
+        self.stamp = entry.stamp
+        if entries.rolls_back(entry, seq):
+            self.view.reset(entry.body[1], seq)
+        elif entry.kind == entries.CHECKPOINT:
+            self.view.rebase(entry.body[1], entry.body[0])
+        self._note_sessions(entry)
+        for sid in entries.closed(entry):
+            self.labels.pop(sid, None)
+
+    def _note_sessions(self, entry: entries.JournalEntry) -> None:
+        if entry.kind == entries.SESSION:
+            self.labels[entry.body[0]] = entry.body[3]
+        elif entry.kind == entries.CHECKPOINT:
+            self.labels.update((session[0], session[3]) for session in entry.body[2][2])
+
+    async def read(self, op: Callable[[], T], keys: Sequence[bytes] = ()) -> T:
+        """Run a function that reads the view, fetching the tree nodes that it or `keys` need."""
+        while True:
+            try:
+                return op()
+            except Missing as e:
+                ahead = tree.missing(self._nodes.get, self.view.root, sorted(keys))
+                await self._fetch([*dict.fromkeys((*e.hashes, *ahead))][:MAX_FETCH])
+
+    async def _fetch(self, hashes: list[bytes]) -> None:
+        give_up = trio.current_time() + self.deadline
+        while True:
+            try:
+                self._nodes.add(await self._cluster.blobs.get_many(hashes, timeout=FETCH_TIMEOUT))
+            except Forbidden:
+                raise
+            except DfsError as e:
+                # While a node is down, a collected tree looks like an unreachable one.
+                if (await self._ask(-1)).checkpoint[1] != self.view.root:
+                    raise JournalGap from e
+                if isinstance(e, NotFound) or trio.current_time() > give_up:
+                    raise FsError(f"tree of volume {self._volume.hex()}: {e}", errno.EIO) from e
+                await trio.sleep(RETRY_PAUSE)
+            else:
+                return
+
+    async def _ask(self, have: int, stamp: int = 0, wait: float = 0.0) -> _ChangesReply:
+        args: tuple[Any, ...] = self._volume, have, stamp, wait
+        fields = await ask_until_answered(
+            self._router, "vol.changes", args, deadline=self.deadline, waits=wait
+        )
+        reply = _ChangesReply(*fields[: len(_ChangesReply._fields)])
+        self._router.note_leader(reply.leader)
+        return reply

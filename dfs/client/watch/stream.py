@@ -1,0 +1,173 @@
+"""The stream of events of a watch: its start, the journal's entries, and rescans.
+
+Nothing runs between two events, and the servers keep nothing for a watch. A consumer may therefore
+pause for any time. If the journal has moved on by then, the consumer gets a rescan.
+"""
+
+import errno
+import os
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from math import inf
+
+import trio
+
+from dfs.base.clock import Clock
+from dfs.client.connect import Cluster
+from dfs.client.history.tree_paths import Names
+from dfs.client.paths import split
+from dfs.client.posix.attributes import Attr, fs_error
+from dfs.client.session.naming import parse_session_name
+from dfs.client.watch.commit_changes import WatchedChange, commit_changes, listing
+from dfs.client.watch.cursor import WatchCursor
+from dfs.client.watch.events import READY, RESCAN, WatchEvent
+from dfs.client.watch.journal import JournalGap, JournalReader
+from dfs.client.watch.settling import EventSettler
+from dfs.client.watch.tree_state import NameHints, WatchedTree
+from dfs.errors import InvalidArgument
+from dfs.volume import entries
+from dfs.volume.overlay import Overlay
+
+POLL_WAIT = 2.0  # seconds that the leader may hold a request
+SETTLE_WAIT = 0.25  # the same while events are held back
+PAUSE = 0.05  # seconds between requests, in which entries accumulate
+MAX_SETTLE = 3600.0  # seconds
+
+_Events = AsyncGenerator[WatchEvent, None]
+
+
+async def watch_path(
+    cluster: Cluster,
+    volume: bytes,
+    path: bytes,
+    *,
+    since: str | None = None,
+    settle: float = 0.0,
+    list_files: bool = False,
+    deadline: float,
+) -> _Events:
+    """Yield events without end; see `Volume.watch`. `deadline` limits only the start."""
+    names = tuple(name for name in split(path) if name != b".")
+    if b".." in names:
+        raise InvalidArgument("a watched path cannot contain `..`: give the path without it")
+    if not 0 <= settle <= MAX_SETTLE:
+        raise InvalidArgument(f"the time to settle must be from 0 to 1 hour, not {settle:g} s")
+    cursor = None if since is None else WatchCursor.parse(since)
+    reader, settler = JournalReader(cluster, volume, deadline), EventSettler(settle)
+    watch = _PathWatch(reader, cluster.clock, names, list_files=list_files)
+    events, read_until = watch.start(cursor), -inf
+    while True:
+        try:
+            async with aclosing(events):
+                async for event in events:
+                    for ready in settler.add(event, trio.current_time()) if settle else (event,):
+                        yield ready
+            reader.deadline = inf
+            for ready in settler.due(read_until):
+                yield ready
+            if not reader.backlog:
+                await trio.sleep(PAUSE)
+                asked_at = trio.current_time()
+                if await reader.receive(SETTLE_WAIT if settler else POLL_WAIT):
+                    read_until = asked_at
+            events = watch.follow()
+        except JournalGap:
+            events = watch.rescan()
+
+
+class _PathWatch:
+    """The events of one path. Each method may raise `JournalGap`, which calls for `rescan`."""
+
+    def __init__(
+        self, reader: JournalReader, clock: Clock, path: Names, *, list_files: bool
+    ) -> None:
+        self._reader = reader
+        self._clock = clock
+        self._path = path
+        self._list_files = list_files
+        self._hints = NameHints()
+        self._resumed: WatchCursor | None = None
+        self._known_until = 0  # the time of the last entry whose events were delivered
+
+    async def start(self, cursor: WatchCursor | None) -> _Events:
+        if cursor is not None:
+            self._known_until = cursor.stamp
+            await self._reader.seek(cursor)
+            self._resumed = cursor
+            yield self._notice(READY, cursor)
+            return
+        await self._reader.seek_end()
+        if not (await self._tree()).top:
+            hint = "a watch follows no symbolic links"
+            raise fs_error(errno.ENOENT, f"{self._text(())} ({hint})")
+        self._known_until = self._reader.stamp
+        async with aclosing(self._begin_anew(notify=self._list_files)) as events:
+            async for event in events:
+                yield event
+
+    async def rescan(self) -> _Events:
+        self._resumed, self._hints = None, NameHints()
+        await self._reader.seek_end()
+        async with aclosing(self._begin_anew(notify=True)) as events:
+            async for event in events:
+                yield event
+
+    async def _begin_anew(self, *, notify: bool) -> _Events:
+        reader, unfinished = self._reader, WatchCursor(0, self._known_until)
+        if notify:
+            yield self._notice(RESCAN, unfinished)
+        if self._list_files:
+            async with aclosing(listing(await self._tree())) as changes:
+                async for change in changes:
+                    yield self._event(change, str(unfinished), reader.stamp, None)
+        self._known_until = reader.stamp
+        yield self._notice(READY, WatchCursor(reader.view.seq, reader.stamp))
+
+    async def follow(self) -> _Events:
+        """Yield the events of the reader's backlog."""
+        reader = self._reader
+        while reader.backlog:
+            seq, entry = reader.view.seq + 1, entries.decode(reader.backlog.popleft())
+            if entries.rolls_back(entry, seq):
+                raise JournalGap
+            resumed, number = self._resumed, 0
+            delivered = resumed.delivered if resumed is not None and resumed.seq == seq else 0
+            for sid, _, _, effects in entry.body[0] if entry.kind == entries.DATA else ():
+                changes = commit_changes(reader, self._hints, self._path, effects)
+                async with aclosing(changes):
+                    async for change in changes:
+                        if (number := number + 1) > delivered:
+                            cursor = str(WatchCursor(seq, entry.stamp, number))
+                            yield self._event(change, cursor, entry.stamp, reader.labels.get(sid))
+                await reader.apply(seq, effects)
+            reader.finish(seq, entry)
+            self._known_until = entry.stamp
+            await trio.lowlevel.checkpoint()
+
+    async def _tree(self) -> WatchedTree:
+        tree = WatchedTree(self._reader, self._hints, Overlay(self._reader.view.get))
+        await tree.resolve(self._path)
+        return tree
+
+    def _notice(self, what: str, cursor: WatchCursor) -> WatchEvent:
+        time_ns = cursor.stamp if what == RESCAN else self._clock.time_ns()
+        return WatchEvent(what, self._text(()), str(cursor), time_ns)
+
+    def _event(
+        self, change: WatchedChange, cursor: str, stamp: int, label: str | None
+    ) -> WatchEvent:
+        client, has_owner, owner = (label or "").partition(entries.OWNER_SEPARATOR)
+        return WatchEvent(
+            change.what,
+            self._text(change.path),
+            cursor,
+            stamp,
+            Attr(change.ino, change.inode),
+            None if change.before is None else self._text(change.before),
+            owner if has_owner else None,
+            parse_session_name(client).host,
+            client or None,
+        )
+
+    def _text(self, below: Names) -> str:
+        return os.fsdecode(b"/" + b"/".join((*self._path, *below)))
