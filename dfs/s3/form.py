@@ -11,6 +11,7 @@ from dfs.s3.errors import S3Error
 from dfs.s3.request import HEADER_NAME, S3Request, header_value
 
 MAX_FIELDS = 32 << 10  # bytes before the file, which are read before the sender is known
+MAX_PART_HEAD = 2048  # characters; the time to parse parameters can grow with their square
 SIGNATURE_FIELDS = ("x-amz-algorithm", "x-amz-credential", "x-amz-date", "x-amz-signature")
 RESULT_FIELDS = ("success_action_redirect", "success_action_status", "redirect")
 _MEDIA_TYPE = "multipart/form-data"
@@ -129,6 +130,8 @@ class _FileBlocks:
 
 
 def _headers(text: str) -> Message:
+    if len(text) > MAX_PART_HEAD:
+        raise _malformed(f"its Content-Type or the head of a field exceeds {MAX_PART_HEAD} bytes")
     return HeaderParser().parsestr(text)
 
 

@@ -60,6 +60,7 @@ async def test_a_truncated_form_never_yields_a_complete_file():
     [
         ([], "InvalidArgument"),
         ([("key", "a"), ("KEY", "b")], "MalformedPOSTRequest"),
+        ([("key", "a"), ("a" * 3000, "b")], "MalformedPOSTRequest"),
         ([("key", "a"), ("bucket", "other")], "AccessDenied"),
         ([("key", "a" * MAX_FIELDS)], "MaxPostPreDataLengthExceededError"),
         ([("key", "a"), ("x-amz-meta-a", "b\r\nSet-Cookie: c")], "InvalidArgument"),
