@@ -208,9 +208,10 @@ def test_a_stopped_holder_is_fenced_and_ends(sides):
 
     assert keep("fsync") == 0
     pid = mount_pid(old)
+    # The data stays in the kernel, which first asks the mount for the file's capabilities.
+    assert keep("write") == 0
     os.kill(pid, signal.SIGSTOP)
     try:
-        assert keep("write") == 0  # it stays in the kernel
         new = sides.mount("fenced", "--exclusive", which=1)
         put(new / "f", b"new " * 1000)
     finally:
