@@ -93,7 +93,7 @@ def exceed_directory_quota(rig, mount):
     """A directory refuses its second file, and a rename across its border."""
     directory, place = rig.path(mount, "limited"), f"{mount.volume.name}:/limited"
     os.mkdir(directory)
-    rig.dfs("quota", "set", "--files", 1, place)
+    rig.dfs("quota", "set", "--files", 1, place, key=mount.volume.settings["key"])
     os.close(os.open(f"{directory}/first", os.O_CREAT))
     with fails_with("a second file in a directory with a quota of one", errno.EDQUOT):
         os.mkdir(f"{directory}/second")
