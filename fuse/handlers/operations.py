@@ -21,7 +21,7 @@ import trio
 from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Attr, Caller, FileSystem
-from dfs.client.posix.acl import ACCESS, DEFAULT, from_mode, grants
+from dfs.client.posix.acl import ACCESS, DEFAULT, decode, from_mode, grants, is_minimal
 from dfs.client.posix.attributes import Misled, fs_error, get_attr
 from dfs.client.posix.namespace import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT
 from dfs.client.posix.privileges import CAPABILITY
@@ -35,6 +35,7 @@ from dfs.fuse.forms import ReplyForms
 from dfs.fuse.handlers.file_handles import DOTS, find_by_handle
 from dfs.fuse.handlers.privileges import CAP_FSETID, PrivilegeDropper, has_capability
 from dfs.fuse.handlers.readdir import DirectoryReader
+from dfs.fuse.handlers.shown_acls import ShownAcls
 from dfs.fuse.handlers.wrapper import fuse_handler
 from dfs.fuse.killed_callers import KilledCallers
 from dfs.fuse.locking.mount_locks import MountLocks
@@ -100,6 +101,7 @@ class Operations(binding.Operations):
         self.after_reply = fs.files.writeback.start_predicted_commits  # called by the transport
         self.xattrs = xattrs or acls
         self.sets_acls = acls
+        self._shown_acls = ShownAcls()
         self.enable_acl = enforce_acls or acls  # the name that pyfuse3 reads
         # The kernel may own written data, sizes and times if no other client can write.
         self._exclusive = self.enable_writeback_cache = fs.session.exclusive
@@ -479,17 +481,37 @@ class Operations(binding.Operations):
     @fuse_handler
     async def getxattr(self, ino: int, name: bytes, ctx: Any) -> bytes:
         """GETXATTR, with which an open also reads the ACLs on its path."""
+        self._require_served(name)
+        if await self._is_absent_for_kernel(ino, name):
+            raise FUSEError(errno.ENODATA)
+        try:
+            value = await self._xattr(ino, name)
+        except FsError as e:
+            self._note_estale(e, ctx)
+            raise
+        if not self.sets_acls and name in (ACCESS, DEFAULT):
+            self._shown_acls.add(value)
+        return value
+
+    def _require_served(self, name: bytes) -> None:
+        """Refuse the extended attributes that this mount does not serve."""
         if not self.enable_acl and not self.xattrs:
             raise _ENOSYS
         if not self.xattrs and name not in (ACCESS, DEFAULT):  # ENOSYS would also end the ACLs
             raise FUSEError(errno.EOPNOTSUPP)
-        if await self._is_absent_for_kernel(ino, name):
-            raise FUSEError(errno.ENODATA)
-        try:
-            return await self._xattr(ino, name)
-        except FsError as e:
-            self._note_estale(e, ctx)
-            raise
+
+    async def _admit_acl(self, ino: int, name: bytes, value: bytes) -> None:
+        """Raise EOPNOTSUPP for a new ACL, but let programs copy and remove the existing ones.
+
+        `setfacl -b` and `cp -p` remove an ACL by setting one that equals the mode. After a refusal
+        they would call chmod and report success, with the named entries still in force.
+        """
+        if self.enable_acl and name in (ACCESS, DEFAULT):
+            if value in self._shown_acls:
+                return
+            if name == ACCESS and is_minimal(decode(value)) and await self._access_list(ino):
+                return
+        raise FUSEError(errno.EOPNOTSUPP)
 
     async def _is_absent_for_kernel(self, ino: int, name: bytes) -> bool:
         """Fast path for the kernel's own questions, which must not wait for other clients.
@@ -536,10 +558,9 @@ class Operations(binding.Operations):
     @fuse_handler
     async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:
         """SETXATTR; pyfuse3 passes no `flags`, and checks them with a GETXATTR of its own."""
-        if not self.xattrs:
-            raise _ENOSYS
+        self._require_served(name)
         if name.startswith(b"system.") and not self.sets_acls:
-            raise FUSEError(errno.EOPNOTSUPP)
+            await self._admit_acl(ino, name, value)
         limited = name == ACCESS and not (flags & KEEP_SET_GID or self._capable(ctx, CAP_FSETID))
         groups = self._groups_of(ctx) if limited else None
         if self._on_target:
@@ -550,8 +571,7 @@ class Operations(binding.Operations):
     @fuse_handler
     async def removexattr(self, ino: int, name: bytes, _ctx: Any) -> None:
         """REMOVEXATTR."""
-        if not self.xattrs:
-            raise _ENOSYS
+        self._require_served(name)
         if self._on_target:
             self._on_target(ino)
         await self._fs.removexattr(ino, name)

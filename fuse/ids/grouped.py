@@ -6,7 +6,7 @@ permissions. A new file belongs to the group, which gets the owner's permissions
 it any. `chmod` and `chown` store the group that was shown, so from then on the mode applies
 exactly, which programs that insist on 0700 need.
 
-The mount cannot set ACLs. Those that exist are shown so that only this group gains permissions.
+The mount cannot set new ACLs. Those that exist are shown so that only this group gains permissions.
 """
 
 import stat
@@ -19,6 +19,7 @@ from dfs.fuse.binding import EntryAttributes, FileInfo
 from dfs.fuse.callers import Requester
 from dfs.fuse.handlers.wrapper import fuse_handler
 from dfs.fuse.ids.mapped import MappedOperations
+from dfs.volume import items
 
 OWNER, GROUP = 0o700, 0o070
 
@@ -40,6 +41,13 @@ def _independent(entries: list[acl.Entry], gid: int) -> list[acl.Entry]:
         (tag, bits if tag in (acl.USER_OBJ, acl.OTHER) else bits & mask, who & 0xFFFFFFFF)
         for (tag, who), bits in sorted(found.items())
     ]
+
+
+def _with_group(entries: list[acl.Entry], gid: int, bits: int) -> list[acl.Entry]:
+    """Return an ACL whose named entry for a group also has these permissions."""
+    found = {(tag, who): old for tag, old, who in entries}
+    found[acl.GROUP, gid] = found.get((acl.GROUP, gid), 0) | bits
+    return [(tag, new, who) for (tag, who), new in sorted(found.items())]
 
 
 class _WithGroupAndMode:
@@ -70,13 +78,20 @@ class GroupedOperations(MappedOperations):
             entry.st_mode = shared(entry.st_mode)
         return entry
 
-    def _new(self, mode: int, ctx: Any) -> tuple[int, Requester]:
+    def _member(self, ctx: Any, umask: int = 0) -> Requester:
+        return Requester(ctx.uid, self.group, ctx.pid, umask)
+
+    async def _new(self, parent: int, mode: int, ctx: Any) -> tuple[int, Requester]:
         """Return the mode and the creator for a new inode."""
+        key = items.xattr_key(parent, acl.DEFAULT)
+        if await self._fs.session.peek(lambda txn: txn.get(key)) is not None:
+            # The group bits become the mask, so wider ones would benefit the named users too.
+            return mode, self._member(ctx, ctx.umask)
         mode &= ~self._umask(ctx)  # first, because it must not take the shared permissions away
-        return shared(mode) if mode & GROUP else mode, Requester(ctx.uid, self.group, ctx.pid, 0)
+        return shared(mode) if mode & GROUP else mode, self._member(ctx)
 
     def _creator(self, ctx: Any) -> Caller:
-        return super()._creator(self._new(0, ctx)[1])
+        return super()._creator(self._member(ctx))
 
     @fuse_handler
     async def getxattr(self, ino: int, name: bytes, ctx: Any) -> bytes:
@@ -88,37 +103,45 @@ class GroupedOperations(MappedOperations):
         if attr.gid == self.group:
             return value
         owner = (attr.mode & OWNER) >> 6
-        return acl.encode(
+        shown = acl.encode(
             [
                 (tag, bits | owner if tag in (acl.GROUP_OBJ, acl.MASK) else bits, who)
                 for tag, bits, who in _independent(acl.decode(value), attr.gid)
             ]
         )
+        self._shown_acls.add(self._map_acl(shown, self.uids.inward, self.gids.inward))
+        return shown
+
+    async def _admit_acl(self, ino: int, name: bytes, value: bytes) -> None:
+        """The ACL is meant for the group that was shown, so store that group, as chmod does."""
+        await super()._admit_acl(ino, name, value)
+        if name == acl.ACCESS and (await self._fs.getattr(ino)).gid != self.group:
+            await self._fs.setattr(ino, gid=self.group)
 
     @fuse_handler
     async def mknod(
         self, parent: int, name: bytes, mode: int, rdev: int, ctx: Any
     ) -> EntryAttributes:
         """MKNOD."""
-        mode, caller = self._new(mode, ctx)
+        mode, caller = await self._new(parent, mode, ctx)
         return await super().mknod(parent, name, mode, rdev, caller)
 
     @fuse_handler
     async def mkdir(self, parent: int, name: bytes, mode: int, ctx: Any) -> EntryAttributes:
         """MKDIR."""
-        return await super().mkdir(parent, name, *self._new(mode, ctx))
+        return await super().mkdir(parent, name, *await self._new(parent, mode, ctx))
 
     @fuse_handler
     async def symlink(self, parent: int, name: bytes, target: bytes, ctx: Any) -> EntryAttributes:
         """SYMLINK."""
-        return await super().symlink(parent, name, target, self._new(0, ctx)[1])
+        return await super().symlink(parent, name, target, self._member(ctx))
 
     @fuse_handler
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, ctx: Any
     ) -> tuple[FileInfo, EntryAttributes]:
         """CREATE."""
-        mode, caller = self._new(mode, ctx)
+        mode, caller = await self._new(parent, mode, ctx)
         return await super().create(parent, name, mode, flags, caller)
 
     @fuse_handler
@@ -126,7 +149,7 @@ class GroupedOperations(MappedOperations):
         self, parent: int, mode: int, flags: int, ctx: Any
     ) -> tuple[FileInfo, EntryAttributes]:
         """TMPFILE."""
-        mode, caller = self._new(mode, ctx)
+        mode, caller = await self._new(parent, mode, ctx)
         return await super().tmpfile(parent, mode, flags, caller)
 
     @fuse_handler
@@ -139,6 +162,7 @@ class GroupedOperations(MappedOperations):
             if now.gid != self.group and (stored := await self._access_list(ino)):
                 # The mode that was shown becomes the mask, and may be wider than the old one.
                 entries = _independent(acl.decode(stored), now.gid)
+                entries = _with_group(entries, self.group, (now.mode & OWNER) >> 6)
                 await self._fs.setxattr(ino, acl.ACCESS, acl.encode(entries))
             if not fields.update_mode:
                 mode = now.mode if now.gid == self.group else shared(now.mode)

@@ -115,6 +115,6 @@ class MappedOperations(Operations):
     @fuse_handler
     async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:
         """SETXATTR."""
-        if self.sets_acls and name in (acl.ACCESS, acl.DEFAULT):
+        if self.enable_acl and name in (acl.ACCESS, acl.DEFAULT):
             value = self._map_acl(value, self.uids.inward, self.gids.inward)
         await super().setxattr(ino, name, value, ctx, flags)

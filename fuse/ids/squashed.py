@@ -264,7 +264,8 @@ class SquashedOperations(MappedOperations):
     @fuse_handler
     async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:
         """SETXATTR."""
-        if self.xattrs and not ctx.uid:
+        self._require_served(name)
+        if not ctx.uid:
             await self._check_xattr(ino, name)
             # PID 0 keeps root's supplementary groups from being read in /proc.
             ctx = self._squashed(ctx)._replace(pid=0)
@@ -274,7 +275,8 @@ class SquashedOperations(MappedOperations):
     @fuse_handler
     async def removexattr(self, ino: int, name: bytes, ctx: Any) -> None:
         """REMOVEXATTR."""
-        if self.xattrs and not ctx.uid:
+        self._require_served(name)
+        if not ctx.uid:
             await self._check_xattr(ino, name)
         await super().removexattr(ino, name, ctx)
 

@@ -175,7 +175,24 @@ def test_no_mount_turns_an_acl_into_wider_access(sides, option):
     assert may_open(mnt, name, os.O_WRONLY, 4003, PODS) == (option == f"--gid={PODS}")
     os.chmod(mnt / name, os.stat(mnt / name).st_mode | 0o100)
     check()
+    assert may_open(mnt, name, os.O_WRONLY, 4003, PODS) == (option == f"--gid={PODS}")
     assert errno_of(os.setxattr, mnt / name, ACCESS, ALICE_READS) == errno.EOPNOTSUPP
     os.setxattr(setter / name, ACCESS, listed(6, 0, 4, (USER, 0, ALICE), mask=4))
     assert not may_open(mnt, name, os.O_RDONLY, ALICE, TEAM)
+
+    copy = f"copy{option}"  # as `cp -p` and `sed -i` make it
+    create(mnt / copy, b"x", 0o600)
+    os.setxattr(mnt / copy, ACCESS, os.getxattr(mnt / name, ACCESS))
+    assert not may_open(setter, copy, os.O_RDONLY, ALICE, ALICE)
+    assert may_open(setter, copy, os.O_RDONLY, BOB, BOB)
+    os.setxattr(mnt / copy, ACCESS, listed(6, 0, 0))  # `setfacl -b`
+    assert errno_of(os.getxattr, setter / copy, ACCESS) == errno.ENODATA
+
+    os.mkdir(setter / (directory := f"d{option}"))
+    os.setxattr(setter / directory, DEFAULT, listed(7, 5, 0, (USER, 7, ALICE), mask=7))
+    os.close(os.open(mnt / directory / "f", os.O_CREAT, 0o640))
+    assert may_open(setter, f"{directory}/f", os.O_RDONLY, ALICE, ALICE)
+    assert not may_open(setter, f"{directory}/f", os.O_WRONLY, ALICE, ALICE)
+    os.removexattr(mnt / directory, DEFAULT)
+    assert errno_of(os.getxattr, setter / directory, DEFAULT) == errno.ENODATA
     sides.umount("old-acls", *option.split(), which=1)
