@@ -331,7 +331,10 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
     def mv(
         self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any
     ) -> None:
-        """Move files or directories like mv(1). Within a volume, each move is an atomic rename."""
+        """Move files or directories like mv(1).
+
+        Each move is an atomic rename, unless it leaves its volume or its directory quotas.
+        """
         if maxdepth is not None:
             raise ValueError("mv moves whole directories: use copy and rm with maxdepth")
         if isinstance(path2, list):
@@ -347,12 +350,16 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         if len({target for _source, target in moves}) < len(moves):
             raise ValueError(f"several sources would get the same name in {path2}: move them apart")
         for source, target in moves:
-            if self._split(source)[0] == self._split(target)[0]:
+            try:
                 self.replace(source, target)
+            except OSError as e:
+                if e.errno != errno.EXDEV:
+                    raise
             else:
-                self._move_between_volumes(source, target)
+                continue
+            self._move_by_copying(source, target)
 
-    def _move_between_volumes(self, source: str, target: str) -> None:
+    def _move_by_copying(self, source: str, target: str) -> None:
         """Remove only what was copied, so that files written meanwhile stay in the source."""
         with self._errors(source, target):
             if self._split(source)[1] == "/":
@@ -372,7 +379,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
                 raise source_changed()
 
     def _copy_tree(self, source: Info, target: str) -> Iterator[Info]:
-        """Copy to another volume, and yield what was copied, children before parents."""
+        """Copy a tree, and yield what was copied, children before parents."""
         is_dir = source["type"] == "directory" and not source["islink"]
         self._copy_entry(source["name"], target, follow=False, is_dir=is_dir)
         for entry in self.ls(source["name"]) if is_dir else ():

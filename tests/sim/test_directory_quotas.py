@@ -37,7 +37,7 @@ from dfs.wire.geo_report import MIRROR, SITE
 from tests.sim import linked_sites
 from tests.sim.volume_setup import make_volume
 from tests.support.plugins.tiers import tiered
-from tests.unit.s3.store.support import put
+from tests.unit.s3.store.support import put, upload
 
 
 class QuotaCluster:
@@ -323,6 +323,50 @@ async def test_the_s3_gateway_refuses_small_large_and_joined_objects():
             await client.fs.link(attr.ino, (await client.stat("d")).ino, b"joined")
         await client.fs.release(handle)
         assert await client.list("d") == ["large", "small"]
+
+
+async def test_a_directory_that_s3_created_keeps_its_quota_when_it_becomes_empty():
+    async with quota_cluster() as cluster, cluster.client(delegate=False) as client:
+        bucket = Bucket(client.fs)
+        await put(bucket, b"teams/red/sub/first")
+        await cluster.limit(client, "teams/red", 100)
+        await bucket.delete(b"teams/red/sub/first")
+        with fails(errno.EDQUOT):
+            await put(bucket, b"teams/red/second", bytes(101))
+        assert await client.list("teams/red") == []
+
+
+async def test_an_object_can_be_replaced_at_the_limit_of_files():
+    async with quota_cluster() as cluster, cluster.client(delegate=False) as client:
+        await cluster.limit(client, "d", files=1)
+        bucket = Bucket(client.fs)
+        for _ in range(2):
+            await put(bucket, b"d/only", bytes(50_000))
+        await bucket.uploads.complete(*await upload(bucket, b"d/only", b"joined"))
+        with fails(errno.EDQUOT):
+            await put(bucket, b"d/more", bytes(50_000))
+        assert await client.read_bytes("d/only") == b"joined"
+
+
+async def test_a_move_into_itself_is_invalid_and_no_reason_to_copy():
+    async with quota_cluster() as cluster, cluster.client() as client:
+        await cluster.limit(client, "a/limited", 100)
+        with fails(errno.EINVAL):
+            await client.rename("a", "a/limited/a")
+
+
+async def test_a_refusal_does_not_rely_on_sums_that_were_renewed_in_the_background():
+    async with quota_cluster() as cluster, cluster.client() as x, cluster.client("y") as y:
+        ino = await cluster.limit(x, "d", 1000)
+        await x.write_bytes("d/large", bytes(900))
+        await y.write_bytes("d/small", b"")
+        await trio.sleep(6)
+        await SumsReader(cluster.operator, cluster.volume).read([ino], max_age=0, wait=5)
+        await y.remove("d/large")
+        await trio.sleep(3)
+        await x.write_bytes("d/small", b"x")
+        await trio.sleep(0.3)
+        await x.write_bytes("d/new", bytes(900))
 
 
 async def test_quotas_belong_to_the_volume_and_not_to_its_snapshots():

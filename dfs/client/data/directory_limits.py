@@ -117,6 +117,7 @@ class DirectoryLimits:
         self._own = OwnGrowth()
         self._sums: dict[int, DirectoryTotals] = {}
         self._read_at = -inf  # when the last attempt to read them ended
+        self._current_at = -inf  # likewise, of those that did not accept older sums
         self._read_for: set[int] = set()  # the quotas that were known to that attempt
         self._changed = inf  # the last entry that may have a change which `_own` lacks
         self._reading = trio.Lock()
@@ -216,7 +217,7 @@ class DirectoryLimits:
         self._require_sums()
         if self._refusal(txn, quotas, size, inodes, freed) is None:
             return
-        if self._now() > self._read_at + REFUSE_FOR:
+        if self._now() > self._current_at + REFUSE_FOR:
             raise Missing(DIRECTORY_SUMS)
         self._trim_reservations()
         if error := self._refusal(txn, quotas, size, inodes, freed):
@@ -267,9 +268,9 @@ class DirectoryLimits:
 
     async def read_sums(self, max_age: float = 0.0) -> None:
         """Read the sums, unless another task does. After a failure the estimate stays as it is."""
-        before = self._read_at
+        before = self._read_at, self._current_at
         async with self._reading:
-            if self._read_at != before:
+            if self._current_at != before[1] or (self._read_at != before[0] and max_age):
                 return
             wanted = [*self._quotas]
             problem = f"no metadata node has replied within {TIMEOUT:g} s"
@@ -279,6 +280,8 @@ class DirectoryLimits:
                 except DfsError as e:
                     problem = str(e)
             self._read_at, self._read_for = self._now(), self._quotas.keys() & wanted
+            if problem or not max_age:  # A failure is not repeated at once.
+                self._current_at = self._read_at
             if problem and not self._failing:
                 log.warning(
                     "volume %s: directory quotas are checked against incomplete usage until their"

@@ -77,6 +77,10 @@ class Quota(VolumeLimits):
         if quotas := self._quotas_above(txn, directory):
             self.directories.count(txn, quotas, size, inodes)
 
+    def has_quota(self, txn: Txn, directory: int) -> bool:
+        """See `VolumeLimits.has_quota`."""
+        return directory in self._quotas_above(txn, directory)
+
     def require_same_quotas(self, txn: Txn, directory: int, other: int) -> None:
         """See `VolumeLimits.require_same_quotas`."""
         if self._quotas_above(txn, directory) != self._quotas_above(txn, other):

@@ -96,6 +96,10 @@ class VolumeLimits:
     def count_in(self, txn: Txn, directory: int, size: int, inodes: int) -> None:
         """Hook for `Quota`: add to the usage of a directory and its ancestors."""
 
+    def has_quota(self, txn: Txn, directory: int) -> bool:
+        """Hook for `Quota`: whether the directory itself has a quota."""
+        return False
+
     def require_same_quotas(self, txn: Txn, directory: int, other: int) -> None:
         """Hook for `Quota`: raise EXDEV unless the same quotas apply in both directories."""
 

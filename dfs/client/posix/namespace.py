@@ -153,10 +153,12 @@ class Namespace:
         rdev: int = 0,
         target: bytes = b"",
         umask: int = 0,
+        transient: bool = False,
     ) -> Attr:
         """Create an inode of any kind under a new name. Raises EEXIST.
 
-        `umask` is removed from `mode` unless the directory has a default ACL.
+        `umask` is removed from `mode` unless the directory has a default ACL. The transaction
+        removes a `transient` name again, so it needs no room in the quotas of directories.
         """
         check_name(name)
         directory = self.directory(txn, parent)
@@ -169,7 +171,9 @@ class Namespace:
             if len(target) > items.MAX_TARGET:
                 raise fs_error(errno.ENAMETOOLONG, "target of a symbolic link")
             txn.put(items.symlink_key(ino), items.encode_symlink(target))
-        self.charge(txn, 0, 1, directory=parent)
+        self.charge(txn, 0, 1, directory=0 if transient else parent)
+        if transient and self.quota.by_directory:
+            self.quota.count_in(txn, parent, 0, 1)
         gid = caller.gid
         if directory.mode & S_ISGID:
             gid = directory.gid
@@ -220,7 +224,7 @@ class Namespace:
     ) -> Attr:
         """Create a file that is an orphan from the start, and inherits from `parent`."""
         name = b".unnamed-%x" % ino  # never visible: the same transaction removes it
-        self.create(txn, parent, name, REG, mode, ino, caller, now, umask=umask)
+        self.create(txn, parent, name, REG, mode, ino, caller, now, umask=umask, transient=True)
         self.unlink(txn, parent, name, now, lambda _: True)
         return Attr(ino, get_inode(txn, ino))
 
@@ -354,8 +358,6 @@ class Namespace:
         ):
             raise Misled(f"{name!r} or {new_name!r} was renamed", errno.ESTALE)
         if new_parent != parent:  # a rename within a directory cannot create a loop
-            if self.quota.by_directory:
-                self.quota.require_same_quotas(txn, parent, new_parent)
             if source[2] == DIR and source[1] in self._ancestors(txn, new_parent):
                 raise fs_error(errno.EINVAL, "a directory cannot move into itself")
             if (
@@ -366,6 +368,9 @@ class Namespace:
                 raise fs_error(errno.EINVAL if exchange else errno.ENOTEMPTY, repr(new_name))
         if victim is not None and victim[1] == source[1]:
             return source[1], 0  # two names of one file: POSIX says do nothing
+        if self.quota.by_directory and new_parent != parent:
+            # This comes last, because callers respond to EXDEV by copying and deleting.
+            self.quota.require_same_quotas(txn, parent, new_parent)
         if victim is None and key != new_key:
             _remove_from_bucket(txn, key, bucket, source)
             txn.put(new_key, items.encode_entries((*new_bucket, (new_name, *source[1:]))))

@@ -171,6 +171,8 @@ class ObjectTree:
             ino, named = found[depth], depth == len(names)
             if _has_entries(txn, ino, cookie) or not (named or records.is_implicit(txn, ino)):
                 break
+            if not named and self._namespace.quota.has_quota(txn, ino):
+                break  # The next key would create a directory without the quota.
             self._namespace.rmdir(txn, found[depth - 1], names[depth - 1], now)
 
 

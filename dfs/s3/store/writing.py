@@ -95,7 +95,7 @@ class ObjectDraft:
             parent = self._tree.check_writable(txn, self._path, ALWAYS)
             replaced = self._tree.find(txn, self._path)
             freed = replaced.size if replaced and replaced.nlink == 1 else 0
-            self._fs.quota.admit_in(txn, parent, size, 0, (freed, 0))
+            self._fs.quota.admit_in(txn, parent, size, int(replaced is None), (freed, 0))
 
     async def _check_quota(self, admit: Callable[[Txn], None]) -> None:
         await self._fs.files.orphans.retry_on_quota(partial(self._fs.session.read, admit))

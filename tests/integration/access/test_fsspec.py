@@ -177,6 +177,17 @@ def test_moves_and_removals_lose_nothing_else(cluster, fs):
     assert fs.cat("data/keep/f") == b"kept"
 
 
+def test_a_move_into_a_directory_with_a_quota_copies_what_fits(cluster, fs):
+    cluster.dfs("volume", "create", "teams")
+    cluster.dfs("mkdir", "teams:/red")
+    cluster.dfs("quota", "set", "teams:/red", "--bytes", "10")
+    fs.pipe({"teams/d/small": b"1", "teams/large": bytes(10)})
+    fs.mv("teams/d", "teams/red")
+    with pytest.raises(OSError, match="quota of a directory"):
+        fs.mv("teams/large", "teams/red")
+    assert fs.cat(fs.find("teams")) == {"teams/red/d/small": b"1", "teams/large": bytes(10)}
+
+
 def test_an_existing_path_is_not_a_pattern(fs, top, tmp_path):
     fs.pipe({f"{top}/a/f": b"other", f"{top}/[a]/f": b"meant"})
     assert fs.cat(f"{top}/[a]/f") == b"meant"
