@@ -1,6 +1,7 @@
 """A position in the events of a watch."""
 
 import re
+from math import inf
 from typing import NamedTuple
 
 from dfs.errors import InvalidArgument
@@ -22,6 +23,11 @@ class WatchCursor(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.seq}-{self.stamp}-{self.delivered}"
+
+    @property
+    def order(self) -> tuple[int, float]:
+        """Sorts the cursors of one journal."""
+        return self.seq, self.delivered or inf
 
     @classmethod
     def parse(cls, text: str) -> "WatchCursor":

@@ -65,7 +65,9 @@ class JournalReader:
     async def seek(self, cursor: WatchCursor) -> None:
         """Move to the last entry whose events were all delivered."""
         target = cursor.seq - bool(cursor.delivered)
-        if not cursor.seq or (reply := await self._ask(cursor.seq, cursor.stamp)).entries is None:
+        if not (cursor.seq and cursor.stamp):  # The leader would not check the timestamp 0.
+            raise JournalGap
+        if (reply := await self._ask(cursor.seq, cursor.stamp)).entries is None:
             raise JournalGap
         start, seq = None, reply.base
         while seq < reply.seq:

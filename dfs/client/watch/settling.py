@@ -1,27 +1,35 @@
 """`--settle`: holds back the events of a file until it has stopped changing."""
 
 from collections.abc import Iterable, Iterator
+from itertools import islice
 from typing import NamedTuple
 
 from dfs.client.history.versions import ATTRIBUTES, CREATED, REMOVED, RENAMED
-from dfs.client.watch.events import RESCAN, WatchEvent
+from dfs.client.watch.cursor import WatchCursor
+from dfs.client.watch.events import READY, RESCAN, WatchEvent
 
 MAX_HELD = 10_000  # files; beyond that the oldest is reported early
+JOINER = "_"  # between the two positions in a cursor
 
 
 class _HeldEvent(NamedTuple):
     event: WatchEvent
     due: float
     resume: str  # the cursor before the file's first held event
+    repeated: bool = False  # the consumer may have got it before the watch was restarted
 
 
 class EventSettler:
     """Merges and delays events, so that applying its output still reproduces the tree.
 
-    The cursor of its output stays before all held events, so a restarted watch loses none.
+    While events are held, a cursor has two positions: before the oldest held event, and after the
+    last event that was taken in. A restarted watch reads the events between them again, but only to
+    rebuild the held ones. It thereby loses none, and repeats no rename or removal.
     """
 
-    def __init__(self, seconds: float) -> None:
+    def __init__(self, seconds: float, seen: WatchCursor | None = None) -> None:
+        """`seen` is the second position in the cursor of a restarted watch."""
+        self._seen = seen  # until the watch is past it
         self._seconds = seconds
         self._held: dict[str, _HeldEvent] = {}  # by path, in the order of `resume`
         self._cursor = ""  # of the last event that was taken in completely
@@ -32,6 +40,22 @@ class EventSettler:
 
     def add(self, event: WatchEvent, now: float) -> Iterator[WatchEvent]:
         """Take in an event, and yield the events that must not wait."""
+        seen = self._seen
+        if seen is not None and event.what == READY:
+            self._cursor = event.cursor
+            yield event._replace(cursor=f"{event.cursor}{JOINER}{seen}")
+            return
+        if seen is not None and event.what != RESCAN:
+            order = WatchCursor.parse(event.cursor).order
+            if order <= seen.order:
+                list(self._take_in(event, now, repeated=True))  # The consumer has these already.
+                self._seen = None if order == seen.order else seen
+                return
+        self._seen = None
+        yield from self._take_in(event, now, repeated=False)
+        yield from self._release([*islice(self._held, max(0, len(self._held) - MAX_HELD))])
+
+    def _take_in(self, event: WatchEvent, now: float, *, repeated: bool) -> Iterator[WatchEvent]:
         what, attr, held = event.what, event.attr, self._held
         passes = True
         if attr is None:
@@ -41,21 +65,20 @@ class EventSettler:
             names = (event.old_path or "", event.path)
             yield from self._release([p for name in names for p in self._at(name, attr.is_dir)])
         elif what == REMOVED:
-            passes = event.path not in held or held[event.path].event.what != CREATED
+            last = held.get(event.path)
+            passes = last is None or last.repeated or last.event.what != CREATED
             for path in self._at(event.path, attr.is_dir):
                 del held[path]
         elif not self._listing and (attr.is_file or event.path in held):
             passes = False
-            first = held.get(event.path) or _HeldEvent(event, now, self._cursor)
+            first = held.get(event.path) or _HeldEvent(event, now, self._cursor, repeated)
             what = what if first.event.what == ATTRIBUTES else first.event.what
-            held[event.path] = _HeldEvent(
-                event._replace(what=what), now + self._seconds, first.resume
+            held[event.path] = first._replace(
+                event=event._replace(what=what), due=now + self._seconds
             )
         self._cursor = event.cursor
         if passes:
             yield self._with_safe_cursor(event)
-        if len(held) > MAX_HELD:
-            yield from self._release([next(iter(held))])
 
     def due(self, now: float) -> Iterator[WatchEvent]:
         """Yield the events that have settled. All changes up to `now` must have been added."""
@@ -73,4 +96,5 @@ class EventSettler:
 
     def _with_safe_cursor(self, event: WatchEvent) -> WatchEvent:
         oldest = next(iter(self._held.values()), None)
-        return event._replace(cursor=self._cursor if oldest is None else oldest.resume)
+        before = "" if oldest is None else oldest.resume + JOINER
+        return event._replace(cursor=before + self._cursor)

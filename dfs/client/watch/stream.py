@@ -22,7 +22,7 @@ from dfs.client.watch.commit_changes import WatchedChange, commit_changes, listi
 from dfs.client.watch.cursor import WatchCursor
 from dfs.client.watch.events import READY, RESCAN, WatchEvent
 from dfs.client.watch.journal import JournalGap, JournalReader
-from dfs.client.watch.settling import EventSettler
+from dfs.client.watch.settling import JOINER, EventSettler
 from dfs.client.watch.tree_state import NameHints, WatchedTree
 from dfs.errors import InvalidArgument
 from dfs.volume import entries
@@ -52,15 +52,17 @@ async def watch_path(
         raise InvalidArgument("a watched path cannot contain `..`: give the path without it")
     if not 0 <= settle <= MAX_SETTLE:
         raise InvalidArgument(f"the time to settle must be from 0 to 1 hour, not {settle:g} s")
-    cursor = None if since is None else WatchCursor.parse(since)
-    reader, settler = JournalReader(cluster, volume, deadline), EventSettler(settle)
+    positions = [] if since is None else [*map(WatchCursor.parse, since.split(JOINER, 1))]
+    cursor, seen = [*positions, None, None][:2]
+    reader, settler = JournalReader(cluster, volume, deadline), EventSettler(settle, seen)
+    settles = settle > 0 or seen is not None
     watch = _PathWatch(reader, cluster.clock, names, list_files=list_files)
     events, read_until = watch.start(cursor), -inf
     while True:
         try:
             async with aclosing(events):
                 async for event in events:
-                    for ready in settler.add(event, trio.current_time()) if settle else (event,):
+                    for ready in settler.add(event, trio.current_time()) if settles else (event,):
                         yield ready
             reader.deadline = inf
             for ready in settler.due(read_until):

@@ -112,6 +112,33 @@ async def test_settle_reports_a_file_once_it_is_quiet(monkeypatch, limit, expect
                 assert summary(await take(again, 1)) == [("created", "/slow")]
 
 
+async def test_a_resumed_settling_watch_loses_no_removal_and_repeats_no_rename():
+    async with past() as p, p.open() as v:
+        async with watching(v, settle=2) as events, trio.open_nursery() as nursery:
+
+            async def keep_writing():  # This file holds the cursor back.
+                async with v.open("busy", "wb") as file:
+                    while True:
+                        await file.write(b"x")
+                        await file.sync()
+                        await trio.sleep(0.5)
+
+            nursery.start_soon(keep_writing)
+            await trio.sleep(1)
+            await v.mkdir("a")
+            await v.fs.session.commit_pending()
+            await v.rename("a", "b")
+            await v.write_bytes("f", b"1")
+            seen = await take(events, 3)
+            nursery.cancel_scope.cancel()
+        assert summary(seen) == [("created", "/a"), ("renamed", "/a", "/b"), ("created", "/f")]
+        await v.remove("f")
+        async with aclosing(v.watch(since=seen[-1].cursor, settle=2)) as events:
+            cursor = (await anext(events)).cursor  # It is restarted again at once.
+        async with watching(v, since=cursor, settle=2) as events:
+            assert summary(await take(events, 2)) == [("removed", "/f"), ("created", "/busy")]
+
+
 async def test_a_large_directory_is_searched_only_once(monkeypatch):
     pages, read_page = [], WatchedTree._page
 
@@ -151,7 +178,7 @@ async def test_a_stopped_reader_keeps_neither_orphans_nor_the_volume():
                 await anext(events)
 
 
-async def test_a_cursor_of_another_volume_causes_a_rescan():
+async def test_a_made_up_cursor_or_one_of_another_volume_causes_a_rescan():
     async with past() as p:
         await p.world.create_volume("other")
         async with p.open() as v, p.open("other") as other:
@@ -159,8 +186,9 @@ async def test_a_cursor_of_another_volume_causes_a_rescan():
                 cursor = (await anext(events)).cursor
             for name in "abc":
                 await v.mkdir(name)
-            async with aclosing(v.watch(since=cursor)) as events:
-                assert summary(await take(events, 2)) == [("rescan", "/"), ("ready", "/")]
+            for since in (cursor, "1-0-0", f"{cursor}_{cursor}"):
+                async with aclosing(v.watch(since=since)) as events:
+                    assert summary(await take(events, 2)) == [("rescan", "/"), ("ready", "/")]
 
 
 async def test_bad_arguments_are_refused():
