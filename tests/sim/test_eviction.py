@@ -11,8 +11,11 @@ from unittest import mock
 import pytest
 import trio
 
+from dfs.auth.grants import Grants
 from dfs.base.ids import ROOT_INO
 from dfs.client.clients import evict_client
+from dfs.client.session.naming import make_session_name
+from dfs.client.session.session import open_session
 from dfs.client.session.state import SessionState
 from dfs.errors import FsError, leaves
 from dfs.metadata.leader.generations import IntentGenerations
@@ -228,3 +231,15 @@ async def test_the_next_process_of_a_surviving_mount_is_refused(scene):
             errors = [*leaves(group)]
         assert all(map(eviction_behind, errors))
     assert not await scene.clients()
+
+
+@simulated
+async def test_a_client_with_a_long_path_host_and_user_name_can_be_evicted(scene):
+    with mock.patch("dfs.client.session.naming.machine_name", return_value="h" * 64):
+        name = make_session_name(f"mount /{'p' * 200}", scene.world.clock.time_ns())
+    user = scene.world.connect("user")
+    user.rpc.grants = Grants(b"k", volumes={scene.info.volume_id: ("v", True)}, user="u" * 63)
+    async with open_session(user, scene.info.volume_id, name=name):
+        (client,) = (await scene.clients()).values()
+        assert client.host == "h" * 64
+        await evict_client(scene.operator, scene.info, client_of(name), timeout=60)

@@ -12,7 +12,8 @@ from dfs.volume.evictions import PROCESS_SUFFIX
 _SINCE = "%Y-%m-%d %H:%M:%S UTC"
 _WHOLE = re.compile(r"(.*) on (.*) \(process (\d+), since [^)]*\)", re.DOTALL)
 LISTED = 3  # sessions named in a summary
-MAX_DESCRIPTION = 120  # characters; a whole session name has at most 256
+MAX_DESCRIPTION = 120  # characters
+MAX_NAME = 192  # characters; the leader cuts a longer name to make room for that of its user
 
 
 class SessionNameParts(NamedTuple):
@@ -26,10 +27,12 @@ class SessionNameParts(NamedTuple):
 
 def make_session_name(what: str, now: int, pid: int = 0) -> str:
     """Name a session after a command or mount, its host, its process and the time `now` (ns)."""
-    if len(what) > MAX_DESCRIPTION:
-        what = f"{what[: MAX_DESCRIPTION // 2]}...{what[-MAX_DESCRIPTION // 2 :]}"
     since = datetime.fromtimestamp(now / 1e9, UTC).strftime(_SINCE)
-    return f"{what} on {machine_name()[:64]} (process {pid or os.getpid()}, since {since})"
+    where = f" on {machine_name()[:64]} (process {pid or os.getpid()}, since {since})"
+    half = min(MAX_DESCRIPTION, MAX_NAME - len(where) - len("...")) // 2
+    if len(what) > 2 * half:
+        what = f"{what[:half]}...{what[-half:]}"
+    return what + where
 
 
 def session_start_time(name: str) -> int:
