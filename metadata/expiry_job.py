@@ -9,7 +9,6 @@ from dfs.client.keys.store import KeyStore, open_store
 from dfs.cluster.keyspaces import ACTIVE, STRICT
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError
-from dfs.system.logs import start_logging
 
 log = logging.getLogger(__name__)
 
@@ -29,7 +28,6 @@ async def remove_expired(store: KeyStore) -> None:
 
 async def expire(map_bytes: bytes, number: int) -> None:
     """Work for the metadata node `number` until the process is killed."""
-    start_logging("warning")
     known = ClusterMap.decode(map_bytes)
     ref = ClusterRef((known.address(METADATA, number),), known.cluster_id)
     async with connect(ref, name="strict-expiry") as cluster:

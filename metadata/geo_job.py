@@ -15,7 +15,7 @@ from dfs.client.geo.worker import run_worker
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Unreachable
 from dfs.system import linux
-from dfs.system.logs import start_logging
+from dfs.system.log_level import configure_log_level
 
 
 @contextlib.asynccontextmanager
@@ -50,8 +50,7 @@ def _chunks(cluster: Cluster, params: Mapping[str, Any]) -> ChunkClient:
 
 async def replicate(map_bytes: bytes, number: int) -> None:
     """Run the worker for the metadata node `number`, until no volume has links."""
-    start_logging("warning")
-    logging.getLogger("dfs.client.geo").setLevel(logging.INFO)
+    configure_log_level(logging.INFO, "dfs.client.geo")
     known = ClusterMap.decode(map_bytes)
     address = known.address(METADATA, number)
     async with connect(ClusterRef((address,), known.cluster_id), name="geo-replication") as cluster:

@@ -11,7 +11,7 @@ from dfs.errors import DfsError
 from dfs.monitor.loss_audit import LossAudit
 from dfs.monitor.poller import ClusterMonitor
 from dfs.monitor.report import VolumeSummary
-from dfs.system.logs import start_logging
+from dfs.system.log_level import configure_log_level
 
 log = logging.getLogger(__name__)
 
@@ -20,8 +20,8 @@ INTERVAL = 10.0  # seconds between polls
 
 async def watch(map_bytes: bytes, number: int) -> None:
     """Poll the cluster for the metadata node `number` until the process is killed."""
-    start_logging("error")
-    logging.getLogger("dfs.monitor").setLevel(logging.INFO)
+    configure_log_level(logging.ERROR)
+    configure_log_level(logging.INFO, "dfs.monitor")
     known = ClusterMap.decode(map_bytes)
     address = known.address(METADATA, number)
     async with (

@@ -19,7 +19,6 @@ from dfs.client.session.session import open_session
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Busy, DeadlineExceeded, DfsError, InUse, Unreachable
 from dfs.metadata.leader.exclusion import YIELDING_SESSION
-from dfs.system.logs import start_logging
 from dfs.volume.entries import JOURNALED
 
 log = logging.getLogger(__name__)
@@ -79,7 +78,6 @@ class ClusterRecoder:
 
 async def recode(map_bytes: bytes, number: int) -> None:
     """Work for the metadata node `number` until the process is killed."""
-    start_logging("warning")
     known = ClusterMap.decode(map_bytes)
     ref = ClusterRef((known.address(METADATA, number),), known.cluster_id)
     async with connect(ref, name=YIELDING_SESSION) as cluster:

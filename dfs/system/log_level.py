@@ -28,23 +28,34 @@ class TemporaryLevel(logging.Filter):
     def __init__(self, file: int) -> None:
         super().__init__()
         self._file = file
-        self._configured = logging.root.level
-        self._level, self._until = self._configured, 0.0
+        self._configured: dict[logging.Logger, int] = {logging.root: logging.root.level}
+        self._level, self._until = logging.CRITICAL, 0.0
+        self._lowered = False
+
+    def configure(self, logger: logging.Logger, level: int) -> None:
+        """Set the level to which a logger returns."""
+        self._configured = {**self._configured, logger: level}
+        self.reload()
 
     def reload(self, _signal: int = 0, _frame: FrameType | None = None) -> None:
         """Read the setting."""
         if data := os.pread(self._file, _SETTING.size, 0):
             self._level, self._until = _SETTING.unpack(data)
-            # Records of the configured level must still arrive, or none might notice the end.
-            logging.root.setLevel(min(self._level, self._configured))
+        self._set_levels(self._level)
+
+    def _set_levels(self, lowest: int) -> None:
+        # Records of the configured level must still arrive, or none might notice the end.
+        for logger, level in self._configured.items():
+            logger.setLevel(min(lowest, level))
+        self._lowered = lowest < logging.CRITICAL
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Whether to write the record."""
         if record.created < self._until:
             return record.levelno >= self._level
-        if logging.root.level != self._configured:
-            logging.root.setLevel(self._configured)
-        return record.levelno >= self._configured
+        if self._lowered:
+            self._set_levels(logging.CRITICAL)
+        return record.levelno >= logging.getLogger(record.name).getEffectiveLevel()
 
 
 def allow_log_level_changes(parent: int = 0) -> None:
@@ -60,6 +71,16 @@ def allow_log_level_changes(parent: int = 0) -> None:
         signal.signal(signal.SIGWINCH, level.reload)
         signal.siginterrupt(signal.SIGWINCH, False)
         level.reload()
+
+
+def configure_log_level(level: int, name: str | None = None) -> None:
+    """Set the level of a logger, or of the root logger, which `change_log_level` can override."""
+    logger = logging.getLogger(name)
+    logger.setLevel(level)
+    for handler in logging.root.handlers:
+        for found in handler.filters:
+            if isinstance(found, TemporaryLevel):
+                found.configure(logger, level)
 
 
 def change_log_level(pid: int, level: str, until: float) -> bool:

@@ -62,3 +62,34 @@ def test_a_process_without_a_setting_is_left_alone():
         assert not change_log_level(other.pid, "debug", inf)
     assert other.returncode == 0
     assert not change_log_level(other.pid, "debug", inf)
+
+
+def test_a_job_with_a_level_of_its_own_follows_a_change_and_returns_to_that_level():
+    script = """
+import contextlib, logging, os, trio
+from dfs.errors import DfsError
+from dfs.metadata import expiry_job, geo_job, health_job, recode_job
+from dfs.system.log_level import allow_log_level_changes, change_log_level
+from dfs.system.logs import start_logging
+
+start_logging("warning")
+allow_log_level_changes()
+for job in (expiry_job.expire, recode_job.recode, geo_job.replicate, health_job.watch):
+    with contextlib.suppress(DfsError):
+        trio.run(job, b"not a cluster map", 1)
+for when, until in (("during", float("inf")), ("after", 1.0)):
+    change_log_level(os.getpid(), "debug", until)
+    for name in ("dfs.client.geo", "dfs.rpc"):
+        for level in ("debug", "info"):
+            getattr(logging.getLogger(name), level)(f"{when}:{name}:{level}")
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, check=True
+    )
+    assert [line.split()[-1] for line in done.stderr.splitlines()] == [
+        "during:dfs.client.geo:debug",
+        "during:dfs.client.geo:info",
+        "during:dfs.rpc:debug",
+        "during:dfs.rpc:info",
+        "after:dfs.client.geo:info",
+    ]
