@@ -11,6 +11,7 @@ from typing import Any
 
 import trio
 
+from dfs.admin.eviction_note import note_eviction
 from dfs.admin.mount_options import MOUNT_OPTIONS, find_conflict, parse_cache_size
 from dfs.admin.mount_outcome import UNFINISHED, MountOutcome
 from dfs.base.idmap import IdMap, parse_anonymous
@@ -211,6 +212,8 @@ async def mount(
                 warm=True,
                 make=make if recovery is None else recovery.wrap_factory(make),
             ) as volume:
+                session = volume.fs.session
+                session.on_fenced(lambda _discard, _inos: note_eviction(session.eviction))
                 if outcome is not None:
                     _publish_losses(volume.fs, outcome)
                 governor = memory_governor(volume, recovery)
@@ -315,7 +318,8 @@ def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None
         ready.report(f"error {to_wire(causes[0])[0]}: {message}")
         sys.stderr.write(f"error: {message}\n")
         outcome.set(message)
-        if any(map(eviction_behind, causes)):
+        if refusal := next(filter(None, map(eviction_behind, causes)), None):
+            note_eviction(refusal)
             return EVICTED
         is_successor = handoff is not None and handoff.device >= 0
         unavailable = all(isinstance(cause, OUTAGE_ERRORS) for cause in causes)

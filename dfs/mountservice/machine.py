@@ -21,6 +21,7 @@ from typing import Protocol, TypeVar
 
 import trio
 
+from dfs.admin.eviction_note import NOTE_VARIABLE
 from dfs.admin.fstab import program_arguments
 from dfs.admin.local import ClusterDir, ManagedProcess
 from dfs.admin.mount_points import release, try_to_protect
@@ -29,7 +30,7 @@ from dfs.admin.mounts import check_mount_point, forget_dead, serving, start_moun
 from dfs.admin.sharedfile import replace_file
 from dfs.admin.unmount import is_hard, unmount
 from dfs.daemon.metrics_socket import SOCKET_VARIABLE
-from dfs.errors import ConfigError, DeadlineExceeded, DfsError, InUse
+from dfs.errors import ConfigError, DeadlineExceeded, DfsError, Forbidden, InUse
 from dfs.mountservice.containers import ContainerMounts
 from dfs.mountservice.forking import ForkServerClient
 from dfs.mountservice.memory import budget_variables
@@ -47,6 +48,7 @@ T = TypeVar("T")
 CREDENTIAL, KEY = ".dfs", ".key"  # suffixes of the files with secrets
 DEVICE = ".device"  # suffix of the file with the device number of the last mount
 METRICS = ".metrics"  # suffix of the socket at which the mount process offers its metrics
+EVICTED = ".evicted"  # suffix of the file that an evicted mount process creates
 SURVEY_INTERVAL = 3.0  # seconds between scans for the nested mounts of containers
 PROBE_TIMEOUT = 5.0  # seconds for a mount to answer statfs
 EXIT_TIMEOUT = 60.0  # seconds for a mount process to commit and exit
@@ -170,6 +172,11 @@ class LocalMountBackend:
 
     async def start(self, target: str, mount: MountRequest, timeout: float) -> ProcessHandle:
         """Mount a volume and return when it is served.  After an error, nothing is left mounted."""
+        if self._secret(target, EVICTED).exists():
+            raise Forbidden(
+                f"an operator has evicted the mount of {mount.volume} on {target}: stop all"
+                " containers that use it on this machine, and then start them again"
+            )
 
         def run() -> ProcessHandle:
             where = Path(target)
@@ -281,7 +288,8 @@ class LocalMountBackend:
 
     def _variables(self, target: str) -> dict[str, str]:
         metrics = {SOCKET_VARIABLE: str(self.metrics_socket(target))}
-        return self._key(target) | budget_variables(self._secrets) | metrics
+        note = {NOTE_VARIABLE: str(self._secret(target, EVICTED))}
+        return self._key(target) | budget_variables(self._secrets) | metrics | note
 
     def _key(self, target: str) -> dict[str, str]:
         """Return the environment variables that give the mount process its key, if it has one."""
@@ -417,7 +425,7 @@ class LocalMountBackend:
 
     def forget_secret(self, target: str) -> None:
         """Delete the files that the service keeps for a target in the secrets directory."""
-        for kind in (CREDENTIAL, KEY, DEVICE, METRICS):
+        for kind in (CREDENTIAL, KEY, DEVICE, METRICS, EVICTED):
             self._secret(target, kind).unlink(missing_ok=True)
 
     def _secret(self, target: str, kind: str = CREDENTIAL) -> Path:

@@ -16,6 +16,7 @@ from dfs.errors import (
     AlreadyExists,
     ConfigError,
     DeadlineExceeded,
+    DfsError,
     InUse,
     Unreachable,
     VolumeNotFound,
@@ -426,3 +427,20 @@ def test_a_target_refuses_local_writes_until_it_is_detached(service, mount):
         (target / "local").touch()
     service.start().ask("detach", str(target))
     target.rmdir()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("exclusive", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_an_evicted_mount_stays_out_until_it_is_detached(service, mount, exclusive):
+    wanted, dfs = mount(exclusive=exclusive), service.cluster.dfs
+
+    def clients():
+        return json.loads(dfs("client", "list", wanted.volume, "--json").stdout)
+
+    dfs("client", "evict", clients()[0]["id"])
+    wait_until(lambda: "evicted" in service.ask("mounts")[0].problem, 120, service.log)
+    assert clients() == []
+    with contextlib.suppress(DfsError):  # The unmount reports that changes may be lost.
+        service.ask("detach", wanted.target)
+    service.ask("attach", wanted, wait=60)
+    (Path(wanted.target) / "file").write_text("content")
