@@ -147,7 +147,7 @@ services:
     command:
       - sh
       - -fc
-      - exec dfs s3 serve --listen 0.0.0.0:9000 --behind-proxy --domain localhost --metrics 0.0.0.0:9100 $$DFS_S3_OPTIONS
+      - exec dfs s3 serve --listen 0.0.0.0:9000 --behind-proxy --domain localhost --domain s3.localhost --metrics 0.0.0.0:9100 $$DFS_S3_OPTIONS
 
   # Serves the key-value store at http://127.0.0.1:9010 of the host, also without TLS.
   #   docker compose -f deploy/docker/compose.yaml --profile kv up -d kv

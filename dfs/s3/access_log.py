@@ -36,6 +36,7 @@ class AccessLog:
     def __init__(self, path: Path) -> None:
         """Raises `ConfigError` if the file cannot be written."""
         self._path = path
+        self._torn = False  # whether a full disk has left the last line incomplete
         try:
             self._append(b"")
         except OSError as e:
@@ -58,18 +59,21 @@ class AccessLog:
             "sent": connection.sent,
             "seconds": round(seconds, 6),
         }
+        data = b"\n" * self._torn + f"{json.dumps(line)}\n".encode()
         try:
-            self._append(f"{json.dumps(line)}\n".encode())
+            self._torn = self._append(data) < len(data)
         except OSError as e:
             log.warning("the access log %s loses requests: %s", self._path, e.strerror)
+        else:
+            if self._torn:
+                log.warning("the access log %s has an incomplete line: check its disk", self._path)
 
-    def _append(self, line: bytes) -> None:
+    def _append(self, line: bytes) -> int:
         if self._path == STANDARD_OUTPUT:
-            os.write(sys.stdout.fileno(), line)
-            return
+            return os.write(sys.stdout.fileno(), line)
         # Opening the file each time costs little more than a test for its rotation would.
         descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         try:
-            os.write(descriptor, line)
+            return os.write(descriptor, line)
         finally:
             os.close(descriptor)

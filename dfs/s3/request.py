@@ -114,9 +114,12 @@ def _scheme(headers: dict[str, str], settings: GatewaySettings | None) -> str:
 
 
 def _bucket_in_host(host: str, domains: tuple[str, ...]) -> str:
-    """The part of a host name before the longest of the domains, or "" for a path-style request."""
-    name = "." + host.partition(":")[0].lower().removesuffix(".")
-    found = [name.removesuffix(f".{domain}") for domain in domains if name.endswith(f".{domain}")]
+    """The part of a host name before the longest of the domains, or "" for a path-style request.
+
+    The part keeps its case, because `Photos` and `photos` are different volumes.
+    """
+    name = "." + host.partition(":")[0].removesuffix(".")
+    found = [name[: -len(domain) - 1] for domain in domains if name.lower().endswith(f".{domain}")]
     return min(found, key=len, default="")[1:]
 
 

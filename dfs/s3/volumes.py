@@ -79,6 +79,7 @@ class GatewayVolumes:
         self._owner, self._umask = owner, umask
         self._workers = workers or WorkerGroup()
         self._workers.handlers["release"] = self._release
+        self._workers.handlers["forget"] = self.forget
         self._cluster = cluster
         self._timeout = timeout
         self.budget = OpenVolumeBudget(None, cache_size, self._workers.size)  # the caller runs it
@@ -121,6 +122,10 @@ class GatewayVolumes:
         self._names[name] = info
         return info
 
+    async def forget(self, name: str) -> None:
+        """Make the next `find` of a name ask the cluster."""
+        self._names.pop(name, None)
+
     @contextlib.asynccontextmanager
     async def use(self, info: VolumeInfo, *, write: bool) -> AsyncIterator[Bucket]:
         """The bucket of a volume. Readers share a writable session, but do not keep it open."""
@@ -160,6 +165,9 @@ class GatewayVolumes:
                 self._sessions.retire((volume_id, "ro"))
                 await volumes.check_deletable(await volumes.find(name))
                 await volumes.delete(name, force=True, by=CLIENT_NAME, volume_id=volume_id)
+        with trio.move_on_after(NAME_LIFETIME):  # after that, the name has expired anyway
+            await self.forget(name)
+            await self._workers.ask_others("forget", name)
 
     async def _release(self, volume_id: bytes) -> None:
         """Close this process's writable session, which would prevent the volume's deletion."""

@@ -55,7 +55,7 @@ CONSTANTS = {
     ("S3 gateway", "Query parameters"): "dfs.s3.request:MAX_PARAMETERS",
     ("S3 gateway", "XML body"): "dfs.s3.documents:MAX_DOCUMENT",
     ("S3 gateway", "Elements of an XML body"): "dfs.s3.documents:MAX_ELEMENTS",
-    ("S3 gateway", "Fields of a form before its file"): "dfs.s3.form:MAX_FIELDS",
+    ("S3 gateway", "Fields of a form besides its file"): "dfs.s3.form:MAX_FIELDS",
     ("S3 gateway", "Key"): "dfs.s3.store.keys:MAX_KEY",
     ("S3 gateway", "Metadata of an object"): "dfs.s3.store.records:MAX_HEADERS",
     ("S3 gateway", "Keys in a page of a listing"): "dfs.s3.operations.listings:MAX_PAGE",

@@ -36,7 +36,7 @@ def s3() -> None:
     multiple=True,
     metavar="NAME",
     help="Accept buckets in host names of the form BUCKET.NAME. Can be repeated.  "
-    "[default: localhost, unless --behind-proxy is given]",
+    "[default: localhost and s3.localhost, unless --behind-proxy is given]",
 )
 @click.option(
     "--cors-origin",
@@ -104,8 +104,9 @@ def serve(
     from dfs.s3.server import serving
     from dfs.s3.settings import GatewaySettings, parse_owner, parse_umask
 
-    if not domains and not options["behind_proxy"]:  # a proxy may itself be called s3.localhost
-        domains = ("localhost",)
+    if not domains and not options["behind_proxy"]:  # a proxy may itself be called NAME.localhost
+        # The second is a common name for a gateway. SDKs put no bucket as short as `s3` in a host.
+        domains = ("localhost", "s3.localhost")
     settings = GatewaySettings(
         domains=tuple(name.lower().removesuffix(".") for name in domains),
         cors_origins=tuple(map(parse_origin, origins)),

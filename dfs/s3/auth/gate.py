@@ -107,7 +107,7 @@ class Gatekeeper:
         digests = [
             (name.encode(), value.encode())
             for name, value in fields.items()
-            if name == "content-md5" or name.startswith(HEADER_PREFIX)
+            if name in ("content-md5", "x-amz-content-sha256") or name.startswith(HEADER_PREFIX)
         ]
         head, claim = RequestHead("POST", b"", digests, peer), sigv4.parse_form(fields)
         caller = await self._identify(head, claim, partial(sigv4.verify_form, fields))

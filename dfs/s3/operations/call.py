@@ -91,6 +91,8 @@ class S3Call:
             return
         if grant is RequiredGrant.ADMIN:
             self.caller.require_admin(self.action, self.request.bucket)
+        if grant is RequiredGrant.CREATE:  # another client may have just deleted the volume
+            await self.volumes.forget(self.request.bucket)
         self._write = grant is not RequiredGrant.READ
         self.volume = await self._granted(self.request.bucket, write=self._write)
         if grant is not RequiredGrant.CREATE:

@@ -2,7 +2,7 @@
 
 The options are an allowlist. An unknown parameter may select another operation, so that ignoring
 it would turn `PUT /bucket/key?acl` into an overwrite. An unknown header may ask for a guarantee.
-An option that is known to promise nothing is accepted everywhere.
+A header that is known to promise nothing is accepted everywhere.
 """
 
 from collections.abc import Awaitable, Callable
@@ -31,7 +31,10 @@ class S3Operation(NamedTuple):
 NONE, READ, WRITE = RequiredGrant.NONE, RequiredGrant.READ, RequiredGrant.WRITE
 CREATE, ADMIN = RequiredGrant.CREATE, RequiredGrant.ADMIN
 
-_LISTING = ("prefix", "delimiter", "encoding-type")
+# Ceph's permission to list in any order, and requests for extra fields (`metadata` is MinIO's).
+# Only listings accept them: in other services, `PUT /bucket/key?metadata` keeps the content.
+_LISTING_HINTS = ("allow-unordered", "fetch-owner", "metadata")
+_LISTING = ("prefix", "delimiter", "encoding-type", *_LISTING_HINTS)
 _READ_PARAMETERS = ("partNumber", *(f"response-{name}" for name in STANDARD_HEADERS))
 _IF_ETAG = ("if-match", "if-none-match")
 _IF = (*_IF_ETAG, "if-modified-since", "if-unmodified-since")
@@ -44,7 +47,7 @@ _CHECKED = (*_BODY, *CHECKSUM_HEADERS.values())
 # fmt: off
 OPERATIONS = (
     S3Operation("ListBuckets", "GET /", NONE, listings.list_buckets,
-                ("prefix", "max-buckets", "continuation-token")),
+                ("prefix", "max-buckets", "continuation-token", *_LISTING_HINTS)),
     S3Operation("CreateBucket", "PUT /bucket", CREATE, buckets.create_bucket, (), _CHECKED),
     S3Operation("DeleteBucket", "DELETE /bucket", ADMIN, buckets.delete_bucket),
     S3Operation("HeadBucket", "HEAD /bucket", READ, buckets.head_bucket),
@@ -66,7 +69,7 @@ OPERATIONS = (
     S3Operation("ListObjects", "GET /bucket", READ, listings.list_objects,
                 (*_LISTING, "max-keys", "marker")),
     S3Operation("ListObjectsV2", "GET /bucket?list-type", READ, listings.list_objects_v2,
-                (*_LISTING, "max-keys", "continuation-token", "start-after", "fetch-owner")),
+                (*_LISTING, "max-keys", "continuation-token", "start-after")),
     S3Operation("HeadObject", "HEAD /bucket/key", READ, objects.head_object,
                 _READ_PARAMETERS, _READ_HEADERS),
     S3Operation("GetObject", "GET /bucket/key", READ, objects.get_object,
@@ -107,9 +110,6 @@ _SIGNIFICANT = ("x-amz-", "if-", "range", "content-range")
 _ALWAYS = ("x-amz-date", "x-amz-content-sha256", "x-amz-user-agent", "x-amz-api-version")
 # Options that ask for optional extras, or that matter only to the operations that use them.
 _HINTS = (
-    "allow-unordered",  # Ceph's permission to list in any order
-    "fetch-owner",
-    "metadata",  # MinIO's extra fields in listings
     "x-amz-bypass-governance-retention",  # no object is locked
     "x-amz-checksum-mode",
     "x-amz-metadata-directive",

@@ -228,14 +228,14 @@ def test_a_checksum_in_a_url_is_verified_unless_it_is_the_placeholder(s3, gatewa
 
 
 def test_a_bucket_in_the_host_name_makes_the_whole_path_a_key(s3, gateway, admin, bucket):
-    def send_signed(method, data=b""):
-        host = {"Host": f"{bucket}.localhost"}
-        request = AWSRequest(method, f"{gateway.url}/-/healthz", host, data)
+    def send_signed(method, data=b"", name=bucket, path="-/healthz"):
+        request = AWSRequest(method, f"{gateway.url}/{path}", {"Host": f"{name}.localhost"}, data)
         S3SigV4Auth(Credentials(*admin), "s3", "any").add_auth(request)
         return send(method, request.url, headers=dict(request.headers), content=data)
 
     assert send_signed("PUT", b"data").status_code == 200
     assert send_signed("GET").content == read(s3, Bucket=bucket, Key="-/healthz") == b"data"
+    assert send_signed("GET", name="s3", path=f"{bucket}/-/healthz").content == b"data"
 
 
 def test_only_pages_from_a_listed_origin_can_read_responses(s3, at):
@@ -598,6 +598,11 @@ def test_workers_act_as_one_gateway(s3, seoul, admin, at):
         assert found == [(1000, 50, 0o770), (1000, 50, 0o660)]
         second.delete_object(**shared)
         first.delete_bucket(Bucket=shared["Bucket"])  # although the other worker has just written
+        second.create_bucket(Bucket=shared["Bucket"])
+        assert first.list_objects_v2(Bucket=shared["Bucket"])["KeyCount"] == 0
+        second.delete_bucket(Bucket=shared["Bucket"])
+        with refused(404):
+            first.head_bucket(Bucket=shared["Bucket"])
 
         running = []
         for other in pids:

@@ -1,6 +1,7 @@
 """The access log's file: rotation, clients' text, and failures."""
 
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -26,3 +27,14 @@ def test_the_log_follows_a_rotation_and_outlasts_a_full_disk(tmp_path, caplog):
     assert "No space left" in caplog.text
     with pytest.raises(ConfigError, match="cannot be written"):
         AccessLog(tmp_path / "missing/log")
+
+
+def test_an_incomplete_line_does_not_spoil_the_next(tmp_path, monkeypatch, caplog):
+    path, connection = tmp_path / "log", S3Connection(trio.testing.memory_stream_pair()[0], "peer")
+    log, write = AccessLog(path), os.write
+    with monkeypatch.context() as nearly_full:
+        nearly_full.setattr(os, "write", lambda descriptor, data: write(descriptor, data[:10]))
+        log.write(RequestRecord("first", "GET"), connection, 0.5)
+    log.write(RequestRecord("second", "GET"), connection, 0.5)
+    assert json.loads(path.read_text().splitlines()[-1])["request_id"] == "second"
+    assert "incomplete line" in caplog.text

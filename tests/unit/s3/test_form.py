@@ -2,6 +2,7 @@
 
 import base64
 import json
+from dataclasses import replace
 
 import pytest
 
@@ -13,6 +14,7 @@ from tests.unit.s3.auth.signing import refused
 
 POST = S3Request("POST", "b", b"", {}, {"content-type": 'multipart/form-data; boundary="cut"'})
 DATA = b"\r\n--cu\r\n-cut--cut\r\n\r\n\xff\r"
+LATER = '\r\nContent-Disposition: form-data; name="{}"\r\n\r\nmore\r\n--cut--'
 NOW = 1767225600  # 2026-01-01
 
 
@@ -42,17 +44,47 @@ async def joined(blocks):
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 8, 1000])
 async def test_a_form_is_read_however_its_body_is_split(size):
-    body = encoded(("Key", "in/${filename}"), ("empty", ""), ("x-amz-meta-a", "b"))
+    body = encoded(("Key", "in/${filename}"), ("empty", ""), ("x-amz-meta-a", "${filename}"))
+    body = body.removesuffix(b"--\r\n") + LATER.format("submit").encode()
     form = await read_form(POST, Blocks(body, size))
-    assert form.fields == {"key": "in/é.txt", "empty": "", "x-amz-meta-a": "b", "bucket": "b"}
+    assert form.fields == {"key": "in/é.txt", "empty": "", "x-amz-meta-a": "é.txt", "bucket": "b"}
     assert await joined(form.file) == DATA
 
 
 async def test_a_truncated_form_never_yields_a_complete_file():
     body = encoded(("key", "k"))
-    for length in range(len(body) - len(b"--\r\n")):
+    for length in range(len(body) - len(b"\r\n")):
         with refused("MalformedPOSTRequest"):
             await joined((await read_form(POST, Blocks(body[:length]))).file)
+
+
+@pytest.mark.parametrize(
+    ("rest", "code"),
+    [
+        (LATER.format("file"), "InvalidArgument"),
+        ("lery\r\n\r\nmore\r\n--cut--\r\n", "MalformedPOSTRequest"),
+        ("\r\n\r\nmore\r\n--cut--\r\n", "MalformedPOSTRequest"),
+        ("--\r\nmore\r\n--cut--\r\n", "MalformedPOSTRequest"),
+    ],
+)
+async def test_data_after_the_apparent_end_of_the_file_is_not_dropped(rest, code):
+    body = encoded(("key", "k")).removesuffix(b"--\r\n") + rest.encode()
+    with refused(code):
+        await joined((await read_form(POST, Blocks(body, 5))).file)
+
+
+async def test_a_condition_in_the_http_headers_is_refused():
+    post = replace(POST, headers=POST.headers | {"if-none-match": "*"})
+    with refused("NotImplemented"):
+        route((await read_form(post, Blocks(encoded(("key", "k"))))).as_request(post))
+
+
+async def test_an_unusable_file_name_is_refused():
+    with refused("MaxPostPreDataLengthExceededError"):
+        await read_form(POST, Blocks(encoded(("key", "${filename}" * 40), filename="a" * 1000)))
+    body = encoded(("key", "${filename}"), filename="a")
+    with refused("MalformedPOSTRequest"):
+        await read_form(POST, Blocks(body.replace(b'filename="a"', b"filename*=utf-7''%2B2AA-")))
 
 
 @pytest.mark.parametrize(
@@ -64,6 +96,7 @@ async def test_a_truncated_form_never_yields_a_complete_file():
         ([("key", "a"), ("bucket", "other")], "AccessDenied"),
         ([("key", "a" * MAX_FIELDS)], "MaxPostPreDataLengthExceededError"),
         ([("key", "a"), ("x-amz-meta-a", "b\r\nSet-Cookie: c")], "InvalidArgument"),
+        ([("key", "a"), ("If-None-Match", "*")], "NotImplemented"),
         ([("key", "a"), ("acl", "public-read")], "NotImplemented"),
         ([("key", "a"), ("x-amz-copy-source", "b/secret")], "NotImplemented"),
     ],

@@ -69,6 +69,8 @@ def test_the_manual_lists_each_operation_with_its_grant():
         ("PUT /b/k x-amz-server-side-encryption-aws-kms-key-id", "NotImplemented"),
         ("PUT /b/k x-amz-expected-bucket-owner", "NotImplemented"),
         ("PUT /b/k?x-amz-trailer=x-amz-checksum-crc32", "NotImplemented"),
+        ("PUT /b/k?metadata", "NotImplemented"),
+        ("DELETE /b?metadata", "NotImplemented"),
         ("POST /b/k", "NotImplemented"),
         ("PUT /b/k?partNumber=1", "NotImplemented"),
         ("PUT /b/k content-range", "NotImplemented"),
@@ -90,7 +92,7 @@ def test_routes(words, expected):
     ("host", "bucket", "key"),
     [
         ("photos.example.com:9000", "photos", b"b/k"),
-        ("A.B.s3.Example.com.", "a.b", b"b/k"),
+        ("A.B.s3.Example.com.", "A.B", b"b/k"),
         ("s3.example.com", "b", b"k"),
         ("notexample.com", "b", b"k"),
         ("[::1]:9000", "b", b"k"),
