@@ -82,6 +82,10 @@ async def commit_changes(
     await new.resolve(path)
     if old.top != new.top:
         if old.top and (inode := await old.inode(old.top)) is not None:
+            successor = await new.inode(new.top) if new.top else None
+            if successor is not None and DIR not in (inode.kind, successor.kind):
+                yield WatchedChange(CHANGED, (), new.top, successor)
+                return
             yield WatchedChange(REMOVED, (), old.top, inode)
         changes = listing(new)
     elif new.top:

@@ -202,3 +202,17 @@ async def test_bad_arguments_are_refused():
         async with p.open(at="s") as then:
             with pytest.raises(InvalidArgument, match="never changes"):
                 await anext(then.watch())
+
+
+async def test_a_watched_file_that_is_replaced_is_never_reported_as_removed():
+    async with past() as p, p.open() as v:
+        await v.write_bytes("f", b"1")
+        await v.write_bytes("new", b"22")
+        await v.fs.session.commit_pending()
+        async with watching(v, "f") as events:
+            await v.rename("new", "f")
+            await v.fs.session.commit_pending()
+            await v.remove("f")
+            found = await take(events, 2)
+        assert summary(found) == [("changed", "/f"), ("removed", "/f")]
+        assert found[0].attr.size == 2
