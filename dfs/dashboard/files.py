@@ -33,7 +33,7 @@ from dfs.client.registry import SEALED_KEY, VolumeInfo
 from dfs.client.session.fixed import FixedSession
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.session import Session
-from dfs.client.states import State
+from dfs.client.states import State, until
 from dfs.dashboard.logins import DashboardUser
 from dfs.errors import AlreadyExists, Forbidden, FsError, NotFound, VolumeNotFound
 from dfs.volume import items
@@ -107,6 +107,8 @@ class BrowsedVolume:
                 raise no_such_volume(name) from None  # the message may name other volumes
             if user.may_read_history(info.volume_id):
                 points = await volumes.read(partial(read_restore_points, info=info))
+        if not user.is_operator:  # A pin may retain a restore point that has expired or was purged.
+            points = points._replace(snapshots=[s for s in points.snapshots if not until(s.name)])
         if not user.may_read(info.volume_id):
             raise no_such_volume(name)
         if (at or history) and not user.may_read_history(info.volume_id):

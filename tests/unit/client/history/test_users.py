@@ -17,6 +17,8 @@ from dfs.client.registry import open_registry
 from dfs.client.snapshots import delete_snapshot, list_snapshots
 from dfs.client.user_access import granted_history, request_pin
 from dfs.cluster.map import METADATA
+from dfs.dashboard.files import BrowsedVolume
+from dfs.dashboard.logins import DashboardUser
 from dfs.errors import Forbidden, InvalidArgument, NotFound, UnknownMethod
 from dfs.metadata.user_history import MAX_PINS, UserHistoryService
 from tests.unit.client.history.support import CHUNKS, keep, past
@@ -114,3 +116,15 @@ async def test_older_nodes_cause_a_clear_error(monkeypatch):
         alice, _ = await user(p)
         with pytest.raises(UnknownMethod, match="upgrade all of them"):
             await find_history(alice, "v")
+
+
+async def test_the_dashboard_shows_a_user_no_restore_point_that_only_a_pin_retains():
+    async with past() as p:
+        await p.keep("s")
+        pin = await p.keep(states.pin_name(pins.SENDING, p.cluster.clock.time_ns() * 2, "ab"))
+        alice, _ = await user(p)
+        visitor = DashboardUser("alice", alice.rpc.grants)
+        found = await BrowsedVolume.find(p.cluster, visitor, "v", "", history=True)
+        assert [state.name for state in found.points.by_time()] == ["s"]
+        with pytest.raises(NotFound):
+            await BrowsedVolume.find(p.cluster, visitor, "v", f"snapshot:{pin.name}")
