@@ -129,3 +129,18 @@ async def test_an_older_leader_is_named_as_the_cause(scene):
         pytest.raises(UnknownMethod, match="upgrade all nodes"),
     ):
         await scene.clients()
+
+
+@simulated
+async def test_a_client_that_returns_does_not_answer_each_survey_that_it_missed(scene):
+    fs = await scene.mount("absent", delegate=False)
+    await locked_file(fs)
+    scene.world.network.isolate("absent")
+    await trio.sleep(20)
+    for _ in range(20):
+        await list_locks(scene.operator, scene.info, timeout=20)
+    with mock.patch.object(ClientService, "note_answer", return_value=()) as answers:
+        scene.world.network.heal()
+        await trio.sleep(10)
+    assert 1 <= answers.call_count <= 2
+    assert await scene.locks() == ([("absent", "held", os.getpid())], {})

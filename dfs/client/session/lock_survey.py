@@ -21,12 +21,19 @@ class LockSurvey:
         self.gap = ""  # why programs may have locks that the session does not know
         self._state = state
         self._locks = locks
+        self._newest = 0  # the number of the last survey that was noted
+
+    def note(self, number: int) -> None:
+        """Record a survey. Its answer also serves the earlier ones that are not answered yet."""
+        self._newest = number
 
     def _pid_of(self, owner: int) -> int:
         return os.getpid() if self.pids is None else self.pids.get(owner, 0)
 
     async def answer(self, number: int) -> None:
         """Send the answer once. If it is lost, the leader reports the session as silent."""
+        if number != self._newest:
+            return
         state, gap = self._state, self.gap
         if not state.recovery.recovered:
             gap = "it is still recovering from a restart"

@@ -132,6 +132,7 @@ class Session(OldSessionNames):
             nursery.start_soon(self.locks.poll_grants)
 
             def answer_survey(number: int) -> None:
+                self.lock_survey.note(number)
                 if nursery.child_tasks:  # Another task may apply entries after the nursery's end.
                     nursery.start_soon(self.lock_survey.answer, number)
 
