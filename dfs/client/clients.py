@@ -117,16 +117,17 @@ async def list_locks(
 
 
 async def evict_client(
-    cluster: Cluster, info: VolumeInfo, client: bytes, *, timeout: float
+    cluster: Cluster, info: VolumeInfo, client: bytes, *, timeout: float, force: bool = False
 ) -> None:
     """Evict a client, and return when its sessions have ended. The call may be repeated.
 
-    Once the leader has recorded the eviction, it completes without the caller. Raises `NotFound`,
-    `InvalidArgument`, `Forbidden`, or `FsError` EIO after `timeout` s without a quorum.
+    Once the leader has recorded the eviction, it completes without the caller. Raises `NotFound`
+    for a client without a session, unless `force` is set. Also raises `InvalidArgument`,
+    `Forbidden`, or `FsError` EIO after `timeout` s without a quorum.
     """
     router = VolumeRouter(cluster, info.volume_id)
     while True:
-        (still_open,) = await _ask(router, info, "vol.evict", (client,), timeout)
+        (still_open,) = await _ask(router, info, "vol.evict", (client, force), timeout)
         if not still_open:
             return
         await trio.sleep(EVICTION_POLL)

@@ -139,6 +139,7 @@ async def open_volume(
     require_encryption: bool = False,
     key_cache: "KeyCache | None" = None,
     hard: bool = False,
+    session_name: str = "",
     **options: Any,
 ) -> AsyncIterator[Volume]:
     """Open a volume for the duration of a `with` block. Leaving the block commits all writes.
@@ -151,6 +152,8 @@ async def open_volume(
       and leaving the block waits for 30 s of an outage.
     - `at`: a snapshot name or a point in time. The volume opens read-only in that state.
     - `user`: a label that identifies this client in messages and in the history.
+    - `session_name`: the whole name of the session, instead of one that is made from `user`. A
+      service that opens the volume repeatedly passes the same name, so that an eviction lasts.
     - `watch`: track the free space of the cluster, and refuse writes that would not fit. It is on
       by default unless the volume is opened read-only.
     - `require_encryption`: raise `Forbidden` unless the volume is encrypted.
@@ -194,7 +197,7 @@ async def open_volume(
             return client
 
         naming = succession or SessionRecovery()
-        name = naming.session_name(user or "a program", cluster.clock.time_ns())
+        name = session_name or naming.session_name(user or "a program", cluster.clock.time_ns())
         if state is not None:
             await stack.enter_async_context(reading(cluster, info, state, by=name))
             version = info.volume_id, info.params, state.root, state.seq

@@ -14,16 +14,18 @@ import multiprocessing.util
 import os
 import threading
 from collections.abc import AsyncIterator, Callable
-from functools import partial
+from functools import cached_property, partial
 from typing import NamedTuple
 
 import trio
 
+from dfs.base.clock import SystemClock
 from dfs.base.ids import ROOT_INO
 from dfs.client.diagnosis import silent_volume
 from dfs.client.history.restore_points import When
 from dfs.client.opening import open_volume
 from dfs.client.pool import IdlePool
+from dfs.client.session.naming import make_session_name
 from dfs.client.volume import Volume
 from dfs.errors import DfsError, VolumeDeleted, caused_by
 from dfs.system.trio_thread import TrioThread
@@ -55,6 +57,10 @@ class VolumeLoan:
 class VolumePool(IdlePool[Volume]):
     """The open volumes, by their `VolumeChoice`."""
 
+    @cached_property
+    def _session_name(self) -> str:
+        return make_session_name("fsspec", SystemClock().time_ns())
+
     async def borrow(self, choice: VolumeChoice) -> VolumeLoan:
         """Lend a volume, after checking that it still exists."""
         if self.peek(choice._replace(mode="rw")) is not None:
@@ -62,7 +68,7 @@ class VolumePool(IdlePool[Volume]):
         options = choice._asdict()
         if choice.at is None:
             options["delegate"] = False
-        opener = partial(open_volume, **options, user="fsspec")
+        opener = partial(open_volume, **options, session_name=self._session_name)
         while True:
             reused = choice in self._entries
             volume, release = await self.lend(choice, opener, IDLE_SECONDS)

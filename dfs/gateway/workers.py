@@ -27,6 +27,7 @@ from typing import Any
 
 import trio
 
+from dfs.base.clock import SystemClock
 from dfs.base.codec import pack, unpack
 from dfs.daemon.job_process import PR_SET_PDEATHSIG
 from dfs.errors import DfsError, leaves
@@ -49,6 +50,7 @@ class WorkerGroup:
 
     def __init__(self, inboxes: Sequence[socket.socket] = ()) -> None:
         self.size = len(inboxes) or 1
+        self.origin = SystemClock().time_ns(), os.getpid()  # of the main process
         self.handlers: dict[str, Callable[..., Awaitable[object]]] = {}  # see `ask_others`
         self.lifelines: dict[int, socket.socket] = {}  # of the main process, by process ID
         self.lost: int | None = None  # the ID of a process that ended by itself

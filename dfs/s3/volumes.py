@@ -17,6 +17,7 @@ from dfs.client.opening import open_volume, registry
 from dfs.client.pool import IdlePool, T
 from dfs.client.posix.namespace import Caller
 from dfs.client.registry import CREATED, Registry, VolumeInfo, check_name
+from dfs.client.session.naming import make_session_name
 from dfs.client.session.session import Session, open_session
 from dfs.errors import (
     AlreadyExists,
@@ -77,6 +78,9 @@ class GatewayVolumes:
     ) -> None:
         """`nursery` runs the sessions. `timeout` is the seconds to wait for a quorum."""
         self._owner, self._umask = owner, umask
+        # All sessions of all workers have one name, so an eviction covers the whole gateway.
+        started = workers.origin if workers else (cluster.clock.time_ns(), 0)
+        self._session_name = make_session_name(CLIENT_NAME, *started)
         self._workers = workers or WorkerGroup()
         self._workers.handlers["release"] = self._release
         self._workers.handlers["forget"] = self.forget
@@ -210,7 +214,7 @@ class GatewayVolumes:
             info.name,
             mode=mode,
             timeout=self._timeout,
-            user=CLIENT_NAME,
+            session_name=self._session_name,
             delegate=False,
         )
         try:

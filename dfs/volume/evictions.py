@@ -55,7 +55,9 @@ def with_eviction(params: Params, client: bytes, sids: tuple[SessionId, ...]) ->
 
 def refusal_of_open(params: Params, session_name: str) -> Forbidden | None:
     """The error for a new session with this name, if its client is evicted."""
-    if PARAMETER in params and (client := client_of(session_name)) in evicted_clients(params):
+    if PARAMETER not in params or not PROCESS_SUFFIX.search(session_name):
+        return None  # A forced eviction records a client without knowing its name.
+    if (client := client_of(session_name)) in evicted_clients(params):
         return Forbidden(_message(params, client), *_EVICTED)
     return None
 

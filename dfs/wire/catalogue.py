@@ -842,12 +842,13 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
         ),
         "vol.evict": RpcMethod(
             OPERATOR,
-            (_VOLUME, ("client", blob(6)), _HOPS),
+            (_VOLUME, ("client", blob(6)), ("force", FLAG), _HOPS),
             "(number of the client's sessions that are still open,)",
             "Evicts a client (`dfs.volume.evictions`). The caller repeats the request until no session is left. The "
             'client\'s opens then fail with Forbidden, and its other requests with Fenced, both with the detail '
-            '"evicted". Errors: NotFound, InvalidArgument (the name of the sessions identifies no process).',
-            needed=2,
+            '"evicted". Errors: NotFound (the client has no session, and `force` is not set), InvalidArgument (the '
+            "name of the sessions identifies no process).",
+            needed=3,
         ),
         "vol.locks": RpcMethod(
             PROGRAM,

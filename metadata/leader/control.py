@@ -92,9 +92,9 @@ def plan(core: CoreView, request: Request) -> ControlPlan | None:
     if isinstance(request, Survey):
         return ControlPlan(core.seq + 1, entries.CLOSE, entries.SURVEY_BODY)
     if isinstance(request, Evict):
-        sids = eviction.sessions_to_record(core, request.client)
-        body = (), entries.EVICTED, (request.client, sids)
-        return ControlPlan((), entries.CLOSE, body) if sids else None
+        evicted = eviction.sessions_to_record(core, request)
+        body = (), entries.EVICTED, (request.client, evicted)
+        return None if evicted is None else ControlPlan((), entries.CLOSE, body)
     if isinstance(request, Replay):  # `IntentGenerations` has held it back if a replay was needed
         return ControlPlan(())
     if isinstance(request, Rollback):
@@ -185,7 +185,7 @@ def confirmed_answer(core: CoreView, request: Request) -> Answer:
     if isinstance(request, Close):
         return None if _closing(core, request) else ()
     if isinstance(request, Evict):
-        if eviction.sessions_to_record(core, request.client):
+        if eviction.sessions_to_record(core, request) is not None:
             return None
         return eviction.refusal(core, request.client) or ()
     if isinstance(request, Rollback):

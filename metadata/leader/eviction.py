@@ -13,6 +13,7 @@ from dfs.base.ids import SessionId
 from dfs.errors import DfsError, InvalidArgument, NotFound
 from dfs.metadata.leader.core_view import CoreView
 from dfs.metadata.leader.deletion import client_sessions
+from dfs.metadata.leader.requests import Evict
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.volume.evictions import PROCESS_SUFFIX, client_id, client_of, evicted_clients
 
@@ -22,12 +23,15 @@ def sessions_of(core: CoreView, client: bytes) -> list[SessionRecord]:
     return [s for s in client_sessions(core.sessions.values()) if client_of(s.name) == client]
 
 
-def sessions_to_record(core: CoreView, client: bytes) -> tuple[SessionId, ...]:
-    """The sessions for the entry of an eviction; none if it needs no entry or is refused."""
-    found = sessions_of(core, client)
+def sessions_to_record(core: CoreView, request: Evict) -> tuple[SessionId, ...] | None:
+    """The sessions for the entry of an eviction; None if it needs no entry or is refused."""
+    found = sessions_of(core, request.client)
     sids = tuple(session.sid for session in found)
-    recorded = evicted_clients(core.params).get(client, ())
-    return () if set(sids) <= set(recorded) or not PROCESS_SUFFIX.search(found[0].name) else sids
+    recorded = evicted_clients(core.params).get(request.client)
+    if recorded is not None and set(sids) <= set(recorded):
+        return None
+    allowed = PROCESS_SUFFIX.search(found[0].name) if found else request.force
+    return sids if allowed else None
 
 
 def refusal(core: CoreView, client: bytes) -> DfsError | None:
@@ -40,4 +44,7 @@ def refusal(core: CoreView, client: bytes) -> DfsError | None:
             f"client {name} cannot be evicted, because its name {found[0].name!r} identifies no"
             " process: stop the command or worker that has opened the session"
         )
-    return NotFound(f"there is no client {name}: `dfs client list` shows the current clients")
+    return NotFound(
+        f"there is no client {name}: `dfs client list` shows the current clients. If it has lost"
+        " its session and must not return, repeat the command with --force"
+    )

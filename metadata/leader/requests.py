@@ -180,6 +180,7 @@ class Evict(Request):
     """Records that a client is evicted, but closes none of its sessions yet: `vol.evict`."""
 
     client: bytes
+    force: bool  # also if the client has no session
 
 
 class Replay(Request):

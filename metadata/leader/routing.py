@@ -576,8 +576,10 @@ class VolumeDispatcher:
         )
 
     async def _evict(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        volume, own, hops = _parse(args, 1)
-        return await self._serve(ctx, "vol.evict", volume, own, hops, lambda s: s.evict(*own))
+        volume, own, hops = _parse(args, 2)
+        return await self._serve(
+            ctx, "vol.evict", volume, own, hops, lambda s: s.evict(own[0], force=own[1])
+        )
 
     async def _locks(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 0)

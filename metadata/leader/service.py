@@ -420,10 +420,10 @@ class VolumeService:
         await term.execute(Close(sids))
         return ()
 
-    async def evict(self, client: bytes) -> tuple[Any, ...]:
+    async def evict(self, client: bytes, *, force: bool) -> tuple[Any, ...]:
         """Serve `vol.evict`: take the steps of `eviction.py` that are due."""
         term = self.replica.current_term()
-        await term.execute(Evict(client))
+        await term.execute(Evict(client, force))
         if not term.ended:
             await self._close_for(term, _evicted(term, self._clock.monotonic()), "an eviction")
         return (len(eviction.sessions_of(term.core, client)),)

@@ -13,13 +13,15 @@ import trio
 
 from dfs.auth.grants import Grants
 from dfs.base.ids import ROOT_INO
-from dfs.client.clients import evict_client
+from dfs.client.clients import evict_client, list_clients
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.session import open_session
 from dfs.client.session.state import SessionState
-from dfs.errors import FsError, leaves
+from dfs.errors import FsError, NotFound, leaves
 from dfs.metadata.leader.generations import IntentGenerations
 from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
+from dfs.s3.errors import S3Error
+from dfs.s3.volumes import GatewayVolumes
 from dfs.volume.evictions import client_of, eviction_behind
 from tests.sim.claim_stories import share
 from tests.sim.client_scene import FLOCK, lease_whole_volume, locked_file, play, simulated
@@ -243,3 +245,37 @@ async def test_a_client_with_a_long_path_host_and_user_name_can_be_evicted(scene
         (client,) = (await scene.clients()).values()
         assert client.host == "h" * 64
         await evict_client(scene.operator, scene.info, client_of(name), timeout=60)
+
+
+@simulated
+async def test_a_client_whose_session_has_already_ended_is_kept_out_with_force(scene):
+    victim, directory, _ = await start_holder(scene, "volume", hard=False)
+    scene.world.network.isolate("victim")
+    await mkdir(victim, b"stranded", directory)
+    heir = await scene.mount("heir")  # It ends the session of the silent lease holder.
+    with pytest.raises(NotFound, match="--force"):
+        await evict(scene, victim)
+    for name in (victim.session.name, victim.session.name, "worker"):
+        await evict_client(scene.operator, scene.info, client_of(name), timeout=60, force=True)
+    scene.world.network.heal()
+    await trio.sleep(8)
+    assert victim.session.eviction is not None
+    assert await heir.find(directory, b"stranded") is None
+    await scene.mount("worker", name="worker")  # A name without a process is never refused.
+
+
+@simulated
+async def test_an_evicted_s3_gateway_stays_out(scene):
+    gateway = GatewayVolumes(scene.world.connect("gateway"), scene.world.nursery, 20)
+
+    async def request(*, write):
+        async with gateway.use(scene.info, write=write):
+            await trio.sleep(2)
+
+    await request(write=False)
+    await request(write=True)
+    (client,) = {each.id for each in await list_clients(scene.operator, scene.info, timeout=20)}
+    await evict_client(scene.operator, scene.info, bytes.fromhex(client[2:]), timeout=60)
+    for write in (True, False):
+        with pytest.raises(S3Error, match="has evicted this client"):
+            await request(write=write)

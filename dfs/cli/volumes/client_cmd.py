@@ -129,8 +129,14 @@ def _client_row(each: "VolumeClient") -> tuple[str, ...]:
 @client.command()
 @json_result
 @click.argument("client_id", metavar="ID")
+@click.option(
+    "-f",
+    "--force",
+    is_flag=True,
+    help="Keep the client out even if it has no session now. The ID is then not checked.",
+)
 @cluster_option
-def evict(client_id: str, cluster_path: str | None) -> JsonObject:
+def evict(client_id: str, force: bool, cluster_path: str | None) -> JsonObject:
     """Free the locks and leases of a client, and keep it out.
 
     ID is from `dfs client list`. Everything that the client has synced is kept, and its other
@@ -152,19 +158,19 @@ def evict(client_id: str, cluster_path: str | None) -> JsonObject:
             " shows the IDs"
         )
     with ProgressLine("waiting until the client's leases have expired"):
-        run_async(_evict, cluster_file(cluster_path), match[1], bytes.fromhex(match[2]))
+        run_async(_evict, cluster_file(cluster_path), match[1], bytes.fromhex(match[2]), force)
     click.echo(f"evicted {client_id}")
     return {"id": client_id, "volume": match[1]}
 
 
-async def _evict(file: Path, volume: str, evicted: bytes) -> None:
+async def _evict(file: Path, volume: str, evicted: bytes, force: bool) -> None:
     from dfs.client.clients import evict_client
     from dfs.client.diagnosis import reached
     from dfs.client.opening import find_volume
 
     async with reached(file, name="dfs client evict") as cluster:
         info, _ = await find_volume(cluster, volume, timeout=quorum_timeout())
-        await evict_client(cluster, info, evicted, timeout=quorum_timeout())
+        await evict_client(cluster, info, evicted, timeout=quorum_timeout(), force=force)
 
 
 @click.command()

@@ -15,6 +15,7 @@ from dfs.client.keys.strict import PAGE_STEP, StrictKeys
 from dfs.client.kv import Entry
 from dfs.client.opening import granted_volumes, list_volumes, open_volume
 from dfs.client.pool import IdlePool
+from dfs.client.session.naming import make_session_name
 from dfs.client.usage import VolumeUsage, usages
 from dfs.cluster.keyspaces import Keyspace
 from dfs.errors import (
@@ -52,6 +53,7 @@ class StrictVolumes:
         self._cluster = cluster
         self._timeout = timeout
         self._now = now
+        self._name = make_session_name("dfs kv", cluster.clock.time_ns())
         self._pool = _SessionPool(nursery, MAX_SESSIONS)
         self._budget = OpenVolumeBudget()
         self._budgeting = trio.CancelScope()
@@ -145,8 +147,8 @@ class StrictVolumes:
         writable = granted is None or name in granted
         # Without a write lease, a killed client does not block the others.
         opening = open_volume(
-            cluster, name, mode="rw" if writable else "ro", timeout=timeout, user="dfs kv",
-            delegate=False,
+            cluster, name, mode="rw" if writable else "ro", timeout=timeout,
+            session_name=self._name, delegate=False,
         )  # fmt: skip
         try:
             async with opening as volume:

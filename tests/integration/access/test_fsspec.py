@@ -3,6 +3,7 @@
 import errno
 import io
 import itertools
+import json
 import pickle
 import random
 import re
@@ -357,6 +358,18 @@ next(listing)
 file = volume.open("exit/blocking", "wb")
 file.write(fs.cat("data/exit/child"))
 """
+
+
+@pytest.mark.full
+def test_an_evicted_process_does_not_open_the_volume_again(cluster, fs):
+    cluster.dfs("volume", "create", "evicted")
+    fs.pipe("evicted/f", b"1")
+    clients = json.loads(cluster.dfs("client", "list", "evicted", "--json").stdout)
+    (client,) = {each["id"] for each in clients}
+    cluster.dfs("client", "evict", client)
+    for _ in range(3):
+        with pytest.raises(OSError, match="has evicted this client"):
+            fs.pipe("evicted/f", b"2")
 
 
 @pytest.mark.full

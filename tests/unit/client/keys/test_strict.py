@@ -6,11 +6,12 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.clients import evict_client, list_clients
 from dfs.client.geo.linking import become_site
 from dfs.client.keys.definitions import KeyspaceAdmin
 from dfs.client.keys.store import open_store
 from dfs.client.keys.strict import KeyRecord
-from dfs.client.opening import registry
+from dfs.client.opening import list_volumes, registry
 from dfs.client.snapshots import clone_volume
 from dfs.cluster.keyspaces import CREATING
 from dfs.errors import (
@@ -231,3 +232,15 @@ def test_the_stored_form_of_a_key():
     for damaged in (stored[:-1], stored.replace(b"Y\x01", b"Y\x02"), stored[7:]):
         with pytest.raises(Corrupt):
             KeyRecord.decode(damaged)
+
+
+async def test_an_evicted_client_does_not_open_the_volume_again():
+    async with running("strict") as (world, keys):
+        await keys.put(b"strict/k", b"1")
+        operator = world.connect("operator")
+        (info,) = await list_volumes(operator)
+        (client,) = await list_clients(operator, info, timeout=20)
+        await evict_client(operator, info, bytes.fromhex(client.id[-12:]), timeout=60)
+        await trio.sleep(2)
+        with pytest.raises(DfsError, match="has evicted this client"):
+            await keys.put(b"strict/k", b"2")
