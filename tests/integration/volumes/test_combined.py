@@ -19,7 +19,8 @@ WITH_CACHE = "disk_cache,second_mount,encryption,clones,rollback,survive"
 WITH_ERASURE = "erasure,copies,encryption,clones,rollback,backups,sites"
 SHORT_RUNS = (
     ("--features", WITH_CACHE, "--seeds", "47", "--steps", "30"),
-    ("--features", IN_ONE_CLUSTER, "--seeds", "15,100", "--steps", "150"),
+    ("--features", IN_ONE_CLUSTER, "--seeds", "15", "--steps", "150"),
+    ("--features", IN_ONE_CLUSTER, "--seeds", "100", "--steps", "150"),
     ("--features", "mirrors,sites,encryption", "--seeds", "1465", "--steps", "43"),
     ("--features", WITH_ERASURE, "--seeds", "9", "--steps", "30"),
     (
@@ -59,10 +60,17 @@ def run(*arguments, program=("-m", "tests.combined.run"), **variables):
 
 @pytest.mark.full
 @pytest.mark.mount
-def test_combined_features_behave_as_the_model_says(tmp_path):
+@pytest.mark.parametrize("arguments", SHORT_RUNS, ids=lambda arguments: f"seeds-{arguments[3]}")
+def test_combined_features_behave_as_the_model_says(arguments, tmp_path):
+    status, output = run(*arguments, "--dir", tmp_path)
+    assert status == 0, output
+
+
+@pytest.mark.full
+def test_the_short_runs_take_every_action():
     missing = []
     for arguments in SHORT_RUNS:
-        status, output = run(*arguments, "--dir", tmp_path)
+        status, output = run(*arguments, "--list")
         assert status == 0, output
         missing.append(set(output.split("actions not exercised: ")[1].splitlines()[0].split(", ")))
     assert not set.intersection(*missing)
