@@ -83,7 +83,7 @@ class MountOptions:
     folder: bytes = b"/"  # the directory of the volume that becomes the mount's root
     read_only: bool = False
     exclusive: bool = False  # needs an exclusive session; enables the kernel's writeback cache
-    xattrs: bool = True
+    xattrs: bool | None = None  # see `serves_xattrs`
     acls: bool | None = None  # whether ACLs can be set; None leaves that to the volume's setting
     relatime: bool = False
     noexec: bool = False
@@ -103,7 +103,12 @@ class MountOptions:
         """Whether programs can set ACLs. The option `acls` overrides `xattrs` and the volume."""
         if self.acls is not None:
             return self.acls
-        return self.xattrs and self.group is None and volume_params.get("acls") is True
+        return self.xattrs is not False and self.group is None and volume_params.get("acls") is True
+
+    def serves_xattrs(self, features: InitFeature) -> bool:
+        """Whether a mount with these features of the kernel has extended attributes."""
+        # COMPAT(0.3): its default was off, and its mounts do not ask for ACLs by default.
+        return InitFeature.POSIX_ACL in features if self.xattrs is None else self.xattrs
 
     def fuse_options(self) -> set[str]:
         """Return the options for libfuse, which would refuse `max_read` in this combination."""
@@ -221,7 +226,7 @@ async def mounted(
         transport.forms,
         transport.hand_over_listener,
         locks=locks,
-        xattrs=options.xattrs and InitFeature.HANDLE_KILLPRIV_V2 in features,
+        xattrs=options.serves_xattrs(features),
         acls=options.sets_acls(fs.session.params) and InitFeature.POSIX_ACL in features,
         enforce_acls=InitFeature.POSIX_ACL in features,
         atimes=atimes,

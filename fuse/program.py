@@ -150,7 +150,7 @@ async def mount(
         folder=os.fsencode(arguments.folder),
         read_only=read_only,
         exclusive=arguments.exclusive,
-        xattrs=arguments.xattrs is not False,
+        xattrs=arguments.xattrs,
         acls=arguments.acls,
         relatime=arguments.relatime,
         noexec=arguments.noexec,

@@ -27,6 +27,7 @@ from dfs.fuse.cache.pins import OpenRetryPins
 from dfs.fuse.cache.prefill import PagePrefill, Store
 from dfs.fuse.cache.removed import RemovedInodes
 from dfs.fuse.cache.replaced import ReplacedDirectories
+from dfs.fuse.cache.shown_acls import ShownAcls
 from dfs.fuse.cache.stale_sizes import StaleSizes
 from dfs.fuse.cache.validity import SHORT, CacheValidity
 from dfs.fuse.cache.walks import KernelWalks
@@ -50,6 +51,7 @@ class RecoveryHooks(NamedTuple):
     on_removed: Callable[[int, Attr | None], None] | None = None  # see `RemovedInodes`
     on_history_inode: Callable[[int, bool], None] | None = None  # see `InodeTable`
     on_exposed: Callable[[], None] | None = None  # see `CacheValidity`
+    on_shown_acl: Callable[[int, bool], None] | None = None  # see `ShownAcls`
 
 
 class KernelCache:
@@ -91,6 +93,7 @@ class KernelCache:
         self.outdated = OutdatedInodes(fs, self.inodes, invalidator, prober)
         self.removed = RemovedInodes(hooks.on_removed)
         self.replaced = ReplacedDirectories(fs, self.inodes, self.removed)
+        self.shown_acls = ShownAcls(hooks.on_shown_acl)
         self.sizes = StaleSizes(hooks.on_retry)
         self.appends = AppendTracker(fs, self.open_inodes, self.sizes, invalidator)
         self.pins = OpenRetryPins(fs, hooks.on_pin)

@@ -35,7 +35,6 @@ from dfs.fuse.forms import ReplyForms
 from dfs.fuse.handlers.file_handles import DOTS, find_by_handle
 from dfs.fuse.handlers.privileges import CAP_FSETID, PrivilegeDropper, has_capability
 from dfs.fuse.handlers.readdir import DirectoryReader
-from dfs.fuse.handlers.shown_acls import ShownAcls
 from dfs.fuse.handlers.wrapper import fuse_handler
 from dfs.fuse.killed_callers import KilledCallers
 from dfs.fuse.locking.mount_locks import MountLocks
@@ -101,7 +100,7 @@ class Operations(binding.Operations):
         self.after_reply = fs.files.writeback.start_predicted_commits  # called by the transport
         self.xattrs = xattrs or acls
         self.sets_acls = acls
-        self._shown_acls = ShownAcls()
+        self._shown_acls = cache.shown_acls
         self.enable_acl = enforce_acls or acls  # the name that pyfuse3 reads
         # The kernel may own written data, sizes and times if no other client can write.
         self._exclusive = self.enable_writeback_cache = fs.session.exclusive
@@ -550,10 +549,11 @@ class Operations(binding.Operations):
 
     @fuse_handler
     async def listxattr(self, ino: int, _ctx: Any) -> Sequence[bytes]:
-        """LISTXATTR."""
-        if not self.xattrs:
+        """LISTXATTR. It always lists ACLs, because a copy without them could grant too much."""
+        if not self.enable_acl and not self.xattrs:
             raise _ENOSYS
-        return await self._fs.listxattr(ino)
+        names = await self._fs.listxattr(ino)
+        return names if self.xattrs else [name for name in names if name in (ACCESS, DEFAULT)]
 
     @fuse_handler
     async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:

@@ -109,7 +109,7 @@ class GroupedOperations(MappedOperations):
                 for tag, bits, who in _independent(acl.decode(value), attr.gid)
             ]
         )
-        self._shown_acls.add(self._map_acl(shown, self.uids.inward, self.gids.inward))
+        self._note_shown(shown)
         return shown
 
     async def _admit_acl(self, ino: int, name: bytes, value: bytes) -> None:

@@ -109,8 +109,14 @@ class MappedOperations(Operations):
         """GETXATTR."""
         value = await super().getxattr(ino, name, ctx)
         if name in (acl.ACCESS, acl.DEFAULT):
-            return self._map_acl(value, self.uids.outward, self.gids.outward)
+            value = self._map_acl(value, self.uids.outward, self.gids.outward)
+            self._note_shown(value)
         return value
+
+    def _note_shown(self, value: bytes) -> None:
+        """Let programs copy an ACL with the machine's IDs, which may map back to other IDs."""
+        if not self.sets_acls:
+            self._shown_acls.add(self._map_acl(value, self.uids.inward, self.gids.inward))
 
     @fuse_handler
     async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:

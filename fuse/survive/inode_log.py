@@ -2,7 +2,8 @@
 
 The kernel refers to working directories, O_PATH descriptors and bind mounts by inode number alone.
 That is enough for everything that the volume contains.  It is not enough for a removed inode, nor
-for an inode of `.snapshots`, whose number the mount has assigned.
+for an inode of `.snapshots`, whose number the mount has assigned.  The ACLs that the kernel has
+cached with its inodes are recorded too, by their hash instead of an inode number.
 """
 
 import logging
@@ -84,6 +85,7 @@ class LoggedInodes:
         self._removed = InodeRecords(handoff, RecordKind.REMOVED_INODE)
         self._lingering = InodeRecords(handoff, RecordKind.LINGERING_FILE)
         self._pins = InodeRecords(handoff, RecordKind.RETRY_PIN)
+        self._acls = InodeRecords(handoff, RecordKind.SHOWN_ACL)
         self._lingering_files: list[OpenFile] = []
         for ino, unnamed in self._lingering.items():
             file = fs.files.open(ino)
@@ -94,7 +96,8 @@ class LoggedInodes:
         self._pinned_files = [fs.files.open(ino) for ino in (*old, *dict(self._pins.items()))]
 
     def restore(self, cache: KernelCache) -> None:
-        """Restore the removed inodes and the inode numbers of `.snapshots`."""
+        """Restore the removed inodes, the shown ACLs and the inode numbers of `.snapshots`."""
+        cache.shown_acls.inherit(key for key, _ in self._acls.items())
         for ino, data in self._removed.items():
             cache.removed.add(Attr(ino, Inode(*unpack(data))), 0)
         if isinstance(self._fs, BrowsingFileSystem):
@@ -124,6 +127,13 @@ class LoggedInodes:
             self._pins.put(ino)
         else:
             self._pins.drop(ino)
+
+    def note_shown_acl(self, key: int, shown: bool) -> None:
+        """Record that programs may copy the ACL with this hash, or no longer may."""
+        if shown:
+            self._acls.put(key)
+        else:
+            self._acls.drop(key)
 
     def note_lingering(self, ino: int, file: OpenFile | None) -> None:
         """Record that a file lingers, or with None that it was released."""

@@ -52,6 +52,7 @@ class RecordKind(IntEnum):
     HISTORY_INODE = 42  # the meaning of an inode number in `.snapshots`
     REMOVED_INODE = 43  # the attributes of a removed inode
     LINGERING_FILE = 44  # a file without a name that the kernel still refers to
+    SHOWN_ACL = 47  # the hash of an ACL that the kernel may have cached
     # loss_log
     LOSS_SUMMARY = 50  # how many files have lost changes, and the first of them
     LOST_INODE = 51  # an inode whose loss no call has reported

@@ -126,6 +126,7 @@ class MountRecovery:
             on_removed=self._inodes.note_removed,
             on_history_inode=self._inodes.note_history_inode,
             on_exposed=self.cache_timeout.extend,
+            on_shown_acl=self._inodes.note_shown_acl,
         )
 
     def locks(self, fs: FileSystem, barrier: LockBarrier) -> LoggedLocks:

@@ -11,6 +11,7 @@ import errno
 import hashlib
 import os
 import stat
+import struct
 import time
 
 import pytest
@@ -207,3 +208,17 @@ def compare(script, mine, reference):
     for i, (want, got) in enumerate(zip(theirs, ours, strict=False)):
         assert got == want, f"step {i}: {got}, where Linux has {want}; before it {ours[:i][-3:]}"
     assert len(ours) == len(theirs)
+
+
+def handle_of(path):
+    handle = ctypes.create_string_buffer(struct.pack("I", 128), 140)
+    call("name_to_handle_at", AT_FDCWD, str(path), handle, ctypes.byref(ctypes.c_int()), 0)
+    return handle
+
+
+@contextlib.contextmanager
+def opened_by_handle(mountpoint, handle, flags=os.O_RDONLY):
+    with contextlib.ExitStack() as stack:
+        stack.callback(os.close, top := os.open(mountpoint, os.O_RDONLY))
+        stack.callback(os.close, fd := call("open_by_handle_at", top, handle, flags))
+        yield fd

@@ -130,10 +130,10 @@ def test_large_values_are_stored_up_to_the_limit(mnt):
 def test_extended_attributes_are_unsupported_when_turned_off(sides):
     mnt = sides.mount("xattrs", "--no-xattrs")
     create(mnt / "f")
+    assert os.listxattr(mnt / "f") == []
     for call, *args in (
         (os.setxattr, "user.a", b"1"),
         (os.getxattr, "user.a"),
-        (os.listxattr,),
         (os.removexattr, "user.a"),
     ):
         with pytest.raises(OSError, match="not supported") as caught:

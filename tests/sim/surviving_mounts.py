@@ -45,8 +45,12 @@ class SimulatedMount:
                 task_status.started(fs)
                 await trio.sleep_forever()
 
-    async def restore(self):
-        await self._recovery.restore(self.fs, handlers(self.fs, RecordingInvalidator()))
+    async def restore(self, *, logged=False, **options):
+        """Return the handlers, which get the `options`. `logged` records the kernel's cache."""
+        cache = {"hooks": self._recovery.hooks()} if logged else {}
+        operations = handlers(self.fs, RecordingInvalidator(), cache=cache, **options)
+        await self._recovery.restore(self.fs, operations)
+        return operations
 
     async def open(self, ino):
         handle = await self.fs.open(ino, writable=True)

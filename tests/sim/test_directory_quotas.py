@@ -5,6 +5,7 @@ import errno
 import logging
 from collections import Counter
 from random import Random
+from unittest.mock import create_autospec
 
 import pytest
 import trio
@@ -22,6 +23,9 @@ from dfs.client.registry import open_registry
 from dfs.client.rollback import roll_back
 from dfs.client.session.session import open_session
 from dfs.client.snapshots import clone_volume, create_snapshot
+from dfs.client.transfer.job import SyncJob, SyncObserver, SyncOptions
+from dfs.client.transfer.remote import VolumeTree
+from dfs.client.transfer.sync import TreeSync
 from dfs.client.volume import Volume
 from dfs.errors import DfsError, Forbidden, FsError, InvalidArgument, StoreFailed, UnknownMethod
 from dfs.metadata.gc.cycle import GcCycle
@@ -346,6 +350,24 @@ async def test_an_object_can_be_replaced_at_the_limit_of_files():
         with fails(errno.EDQUOT):
             await put(bucket, b"d/more", bytes(50_000))
         assert await client.read_bytes("d/only") == b"joined"
+
+
+async def test_sync_copies_a_file_with_hard_links_once_on_each_side_of_a_border():
+    names = ("a/1", "b/1", "a/2", "b/2", "1")
+    async with quota_cluster() as cluster, cluster.client() as client:
+        for directory in ("from/a", "from/b"):
+            await client.mkdir(directory, parents=True)
+        await client.write_bytes("from/2", b"data")
+        for name in names:
+            await client.link(f"from/{name}", "from/2")
+        await cluster.limit(client, "to/a", 1000)
+        tree = VolumeTree("v", client.fs, client.fs.chunk_store)
+        for files in (6, 0):
+            job = SyncJob(tree, tree, SyncOptions(), create_autospec(SyncObserver))
+            await TreeSync(job, cluster.world.clock).run([b"/from"], b"/to")
+            assert (job.totals.files, job.totals.errors) == (files, 0)
+        copies = [await client.stat(f"to/{name}") for name in names]
+        assert [(copy.size, copy.nlink) for copy in copies] == [(4, n) for n in (2, 4, 2, 4, 4)]
 
 
 async def test_a_move_into_itself_is_invalid_and_no_reason_to_copy():

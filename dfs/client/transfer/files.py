@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import itertools
 import os
 import stat
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
@@ -35,7 +36,7 @@ ATTEMPTS = 10  # to copy a file that keeps being replaced
 ORDINARY = (stat.S_IFREG, stat.S_IFLNK, stat.S_IFDIR)
 # The errors with which a file system refuses a hard link, an owner or an extended attribute.
 REFUSALS = {
-    errno.ENOTSUP, errno.ENOSYS, errno.EPERM, errno.EACCES, errno.EINVAL, errno.EXDEV, errno.EMLINK,
+    errno.ENOTSUP, errno.ENOSYS, errno.EPERM, errno.EACCES, errno.EINVAL, errno.EMLINK,
     errno.E2BIG, errno.ERANGE, errno.ENOSPC,
 }  # fmt: skip
 
@@ -108,11 +109,19 @@ class FileSync:
         if original.nlink <= 1:
             await self._keep_or_copy(original, slot, present, reached)
             return
-        async with self._turns.setdefault(key := original.key, trio.Lock()):
-            copy = self._copies.get(key)
-            if copy is None or not await self._tolerate(self._link(copy, slot, present)):
-                self._copies[key] = await self._keep_or_copy(original, slot, present, reached)
-                self._linked[self._scratch.tag(slot.path)] = key
+        async with self._turns.setdefault(original.key, trio.Lock()):
+            # No link can cross a mount point or the border of a quota, so each side gets a copy.
+            for side in itertools.count():
+                copy = self._copies.get(key := original.key + side.to_bytes(4))
+                try:
+                    if copy is not None and await self._tolerate(self._link(copy, slot, present)):
+                        return
+                    break
+                except (FsError, OSError) as e:
+                    if e.errno != errno.EXDEV:
+                        raise
+            self._copies[key] = await self._keep_or_copy(original, slot, present, reached)
+            self._linked[self._scratch.tag(slot.path)] = key
 
     @contextlib.asynccontextmanager
     async def _draft(self, slot: TreeSlot) -> AsyncIterator[FileDraft]:

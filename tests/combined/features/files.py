@@ -4,10 +4,10 @@ import os
 import stat
 
 from tests.combined.actions import Action, Pick
-from tests.combined.compare import expect, read_all
+from tests.combined.compare import eventually, expect, read_all
 from tests.combined.features.mounts import any_mount, writable_mount
 from tests.combined.model import DIRECTORY
-from tests.mount.differential import WHITEOUT, renameat2
+from tests.mount.differential import WHITEOUT, handle_of, opened_by_handle, renameat2
 
 # Around the sizes at which dfs stores data differently: in the tree, in the journal, in chunks.
 SIZES = (1, 100, 4096, 5000, 20_000, 70_000, 300_000)
@@ -62,6 +62,22 @@ class ReadFile(Action):
         mount = model.mounts[self.mount]
         with rig.opened(mount, self.path, os.O_RDONLY) as fd:
             expect(f"/{self.path}", read_all(fd), mount.volume.tree.files[self.path].data)
+        if self.number % 2:
+            handle = handle_of(rig.path(mount, self.path))
+            for each in model.mounts_of(mount.volume):
+                self._read_by_handle(rig, each, handle)
+
+    def _read_by_handle(self, rig, mount, handle):
+        """The handle is valid on every mount, even one whose kernel has never seen the file."""
+        file = mount.volume.tree.files[self.path]
+        rig.visibility.before_names(mount)
+        rig.visibility.before_data(mount, file)
+
+        def compare():
+            with opened_by_handle(rig.path(mount), handle) as fd:
+                expect(f"/{self.path} by its handle on {mount.name}", read_all(fd), file.data)
+
+        eventually(compare)
 
 
 def change_name(rig, mount, function, *paths):
