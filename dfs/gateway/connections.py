@@ -91,7 +91,10 @@ class GatewayConnections(abc.ABC, Generic[C]):
             if request is None:
                 return
             if self._is_probe(request):
-                await connection.respond(200, {"Content-Type": "text/plain"}, b"ok\n")
+                problem = self._workers.health()
+                status, text = (503, problem) if problem else (200, "ok")
+                headers = {"Content-Type": "text/plain"}
+                await connection.respond(status, headers, f"{text}\n".encode())
             else:
                 await handler(connection, request)
 

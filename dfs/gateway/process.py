@@ -65,7 +65,7 @@ async def accepting_requests(
     async with workers.cooperating(), trio.open_nursery() as requests:
         async with trio.open_nursery() as accepting:
             if settings.metrics and workers.is_main:
-                exporter = MetricsServer(metrics.fill, health=lambda: "")
+                exporter = MetricsServer(metrics.fill, health=workers.health)
                 address = await accepting.start(exporter.run, *settings.metrics)
                 log.info("metrics are at http://%s/metrics", address)
             accept = partial(trio.serve_listeners, handler_nursery=requests)
@@ -77,11 +77,11 @@ async def accepting_requests(
             yield f"{'https' if settings.tls else 'http'}://{settings.host}:{port}"
             accepting.cancel_scope.cancel()
         systemd.notify(systemd.STOPPING)
-        workers.stop_others()
-        log.info("stopping; requests in progress: %d", len(connections.admitted))
-        connections.drain()
         at_shutdown = current_phase() == ShutdownPhase.DONE
         timeout = SHUTDOWN_DRAIN_TIMEOUT if at_shutdown else DRAIN_TIMEOUT
+        workers.stop_others(timeout)
+        log.info("stopping; requests in progress: %d", len(connections.admitted))
+        connections.drain()
         requests.cancel_scope.deadline = trio.current_time() + timeout
 
 

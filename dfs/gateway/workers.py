@@ -21,6 +21,7 @@ import os
 import signal
 import socket
 import struct
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
@@ -39,7 +40,9 @@ from dfs.system.logs import start_logging
 log = logging.getLogger(__name__)
 
 MAX_LISTENERS = 64  # addresses of one host name
-EXIT_TIMEOUT = 130.0  # seconds; more than the longest time that a worker gives its requests
+EXIT_TIMEOUT = 10.0  # seconds for a worker to exit after the time for its requests
+HEARTBEAT = 1.0  # seconds
+HANG_TIMEOUT = 30.0  # seconds without a heartbeat after which the health checks fail
 _PEER = struct.Struct("iII")  # struct ucred: process, user and group
 
 Serving = Callable[["WorkerGroup"], contextlib.AbstractAsyncContextManager[object]]
@@ -59,6 +62,8 @@ class WorkerGroup:
         self._addresses = [inbox.getsockname() for inbox in inboxes]
         self._inherited: Sequence[int] = ()
         self._requests = memoryview(mmap.mmap(-1, 4 * self.size)).cast("I")  # shared by a fork
+        self._heartbeats = memoryview(mmap.mmap(-1, 8 * self.size)).cast("Q")  # 0 before the first
+        self._exit_deadline = 0.0
 
     @property
     def is_main(self) -> bool:
@@ -79,6 +84,19 @@ class WorkerGroup:
     def total_requests(self) -> int:
         """The requests that all workers are running. Simultaneous admissions can be missing."""
         return sum(self._requests)
+
+    def health(self) -> str:
+        """Return a problem or "". Probes never reach a hung worker, so the others report it."""
+        limit = time.monotonic() - HANG_TIMEOUT
+        for number, latest in enumerate(self._heartbeats):
+            if 0 < latest < limit:
+                return f"worker {number} has hung for over {HANG_TIMEOUT:g} s: restart the gateway"
+        return ""
+
+    async def _send_heartbeats(self) -> None:
+        while True:  # trio's clock would have another offset in each process
+            self._heartbeats[self._number] = int(time.monotonic())
+            await trio.sleep(HEARTBEAT)
 
     async def share_listeners(
         self, listen: Callable[[], Awaitable[list[trio.SocketListener]]]
@@ -104,8 +122,9 @@ class WorkerGroup:
             if self._inboxes:
                 inbox = trio.socket.from_stdlib_socket(self._inboxes[self._number])
                 nursery.start_soon(trio.serve_listeners, self._answer, [trio.SocketListener(inbox)])
+                nursery.start_soon(self._send_heartbeats)
             yield
-            with trio.move_on_after(EXIT_TIMEOUT):
+            with trio.move_on_at(self._exit_deadline):
                 for lifeline in self.lifelines.values():
                     await _receive(lifeline)
             nursery.cancel_scope.cancel()
@@ -121,8 +140,9 @@ class WorkerGroup:
         for pid in self.lifelines:
             nursery.start_soon(watch_one, pid)
 
-    def stop_others(self) -> None:
-        """In the main process, tell the other workers to finish their requests and exit."""
+    def stop_others(self, timeout: float) -> None:
+        """In the main process, give the other workers `timeout` seconds for their requests."""
+        self._exit_deadline = trio.current_time() + timeout + EXIT_TIMEOUT
         for lifeline in self.lifelines.values():
             lifeline.shutdown(socket.SHUT_WR)
 
@@ -217,7 +237,7 @@ def _work(
 
 
 def _reap(pid: int, lifeline: socket.socket) -> int:
-    """Return a worker's exit status. It still runs only if the gateway's stop was cut short."""
+    """Return a worker's exit status. It still runs only if it hangs or the stop was cut short."""
     os.kill(pid, signal.SIGKILL)
     lifeline.close()
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])

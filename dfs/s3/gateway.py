@@ -45,11 +45,12 @@ class S3Gateway:
         method, fields = http.method.decode(), list(http.headers)
         began, record = trio.current_time(), RequestRecord(secrets.token_hex(8), method)
         headers = {"x-amz-request-id": record.id, "X-Content-Type-Options": "nosniff"}
+        origin = {k.decode(): v.decode("latin-1") for k, v in fields if k == b"origin"}
+        headers |= cors.response_headers(self.settings.cors_origins, origin)  # also for a bad URL
         problem, level = "", logging.DEBUG
         try:
             request = S3Request.parse(method, http.target, fields, self.settings)
             record.bucket, record.key = request.bucket, request.key
-            headers |= cors.response_headers(self.settings.cors_origins, request.headers)
             head = RequestHead(method, http.target, fields, connection.peer)
             async with contextlib.AsyncExitStack() as stack:
                 response = await self._run(connection, head, request, record, stack)

@@ -82,12 +82,12 @@ class S3Request:
         """A parameter that is compared with keys; empty if it is missing."""
         return self.query.get(name, "").encode()
 
-    def copy_source(self) -> tuple[str, bytes]:
-        """The bucket and the key in `x-amz-copy-source`."""
+    def copy_source(self, plus: bytes = b" ") -> tuple[str, bytes]:
+        """The bucket and the key in `x-amz-copy-source`. Amazon S3 reads `+` there as a space."""
         path, _, version = self.headers["x-amz-copy-source"].partition("?")
         if version not in ("", "versionId=null"):
             raise S3Error("NotImplemented", "Object versions are not supported.")
-        bucket, key = _split(path.encode("latin-1").replace(b"+", b" "))  # as Amazon S3 reads it
+        bucket, key = _split(path.encode("latin-1").replace(b"+", plus))
         if not key:
             raise S3Error("InvalidArgument", "x-amz-copy-source must have the form BUCKET/KEY.")
         return bucket, key

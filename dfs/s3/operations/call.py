@@ -112,7 +112,13 @@ class S3Call:
         name, key = self.request.copy_source()
         volume = _existing(await self._granted(name, write=False), name)
         bucket = await self.resources.enter_async_context(self.volumes.use(volume, write=False))
-        source = await self.resources.enter_async_context(bucket.open(key))
+        try:
+            source = await self.resources.enter_async_context(bucket.open(key))
+        except S3Error as e:
+            _, literal = self.request.copy_source(plus=b"+")  # COMPAT(0.3): it read `+` as itself
+            if e.code != "NoSuchKey" or literal == key:
+                raise
+            source = await self.resources.enter_async_context(bucket.open(literal))
         check_copy_source(self.request.headers, source.info)
         return source
 

@@ -15,6 +15,7 @@ from typing import NamedTuple, TypeVar
 
 import trio
 
+from dfs.client.filesystem import ROOT
 from dfs.client.posix import listing
 from dfs.client.posix.attributes import Attr
 from dfs.client.posix.permissions import FilePermissions, get_permissions
@@ -110,7 +111,9 @@ class MultipartUploads:
         def op(txn: Txn, _is_open: IsOpen) -> None:
             tree.check_writable(txn, path, ALWAYS)
             tree.check_writable(txn, directory, ALWAYS)
-            records.write_upload(txn, tree.make_directories(txn, directory.names, 0o700), upload)
+            # The owner of new files may have no access to the file that the parts will become.
+            ino = tree.make_directories(txn, directory.names, 0o700, ROOT)
+            records.write_upload(txn, ino, upload)
 
         await tree.change(op)
         return upload
@@ -224,7 +227,10 @@ class MultipartUploads:
         return info
 
     async def _restrictions(self, key: bytes, parts: Sequence[Attr]) -> FilePermissions | None:
-        """Return the permissions of the copied parts. If they differ, the object is private."""
+        """Return the permissions of the copied parts.
+
+        If they differ, the object is private to the owner of all those parts, or else to root.
+        """
 
         def read(txn: Txn, part: Attr) -> FilePermissions:
             require_unchanged(txn, part, key)
@@ -232,7 +238,9 @@ class MultipartUploads:
 
         found = set(await self._read_all(read, [part for part in parts if part.mode & RESTRICTED]))
         if len(found) > 1:
-            return FilePermissions(*self._tree.owner, 0o600, None)
+            owners = {each.uid for each in found}
+            uid = owners.pop() if len(owners) == 1 else ROOT.uid
+            return FilePermissions(uid, ROOT.gid, 0o600, None)
         return found.pop() if found else None
 
     async def _check_parts(

@@ -130,19 +130,23 @@ class ObjectTree:
 
     # ------------------------------------------------------------------ changes
 
-    def create(self, txn: Txn, parent: int, name: bytes, kind: int, mode: int) -> int:
-        """Create an empty file or directory, and return its inode."""
+    def create(
+        self, txn: Txn, parent: int, name: bytes, kind: int, mode: int, owner: Caller | None = None
+    ) -> int:
+        """Create an empty file or directory, and return its inode. `owner` replaces the tree's."""
         ino = self.fs.session.mint_ino()
         self._namespace.create(
-            txn, parent, name, kind, mode, ino, self.owner, self.now(), umask=self.umask
+            txn, parent, name, kind, mode, ino, owner or self.owner, self.now(), umask=self.umask
         )
         return ino
 
-    def make_directories(self, txn: Txn, names: Sequence[bytes], mode: int = 0o777) -> int:
+    def make_directories(
+        self, txn: Txn, names: Sequence[bytes], mode: int = 0o777, owner: Caller | None = None
+    ) -> int:
         """Create the missing directories of a checked path, and return the last one."""
         found = self.directories(txn, names)
         for name in names[len(found) - 1 :]:
-            found.append(self.create(txn, found[-1], name, DIR, mode))
+            found.append(self.create(txn, found[-1], name, DIR, mode, owner))
             records.mark_parent(txn, found[-1], self.now())
         return found[-1]
 

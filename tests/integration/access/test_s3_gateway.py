@@ -227,6 +227,16 @@ def test_a_checksum_in_a_url_is_verified_unless_it_is_the_placeholder(s3, gatewa
     assert [*map(status, (right, "AAAAAA==", "AAAAAQ=="))] == [200, 200, 400]
 
 
+def test_a_plus_in_the_source_of_a_copy_is_a_space_if_that_key_exists(s3, gateway, admin, bucket):
+    for key in ("a+b", "a b"):
+        s3.put_object(Bucket=bucket, Key=key, Body=key.encode())
+        source = {"x-amz-copy-source": f"{bucket}/a+b"}
+        request = AWSRequest("PUT", f"{gateway.url}/{bucket}/copy", source)
+        S3SigV4Auth(Credentials(*admin), "s3", "any").add_auth(request)
+        assert send("PUT", request.url, headers=dict(request.headers)).status_code == 200
+        assert read(s3, Bucket=bucket, Key="copy") == key.encode()
+
+
 def test_a_bucket_in_the_host_name_makes_the_whole_path_a_key(s3, gateway, admin, bucket):
     def send_signed(method, data=b"", name=bucket, path="-/healthz"):
         request = AWSRequest(method, f"{gateway.url}/{path}", {"Host": f"{name}.localhost"}, data)
@@ -248,6 +258,8 @@ def test_only_pages_from_a_listed_origin_can_read_responses(s3, at):
         missing = send("GET", url, headers={"Origin": origin})
         assert (missing.status_code, missing.headers["Vary"]) == (404, "Origin")
         assert missing.headers.get("Access-Control-Allow-Origin") == expected
+    invalid = send("GET", f"{url}&a=1&a=2", headers={"Origin": ORIGIN})
+    assert (invalid.status_code, invalid.headers["Access-Control-Allow-Origin"]) == (400, ORIGIN)
 
 
 def test_a_form_uploads_only_what_its_policy_allows(s3, bucket):

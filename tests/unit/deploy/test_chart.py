@@ -260,6 +260,7 @@ def test_storage_classes_need_no_root_and_no_right_to_create_volumes():
         ({"hostPath": "relative"}, "hostPath"),
         ({"dashboard": {"url": "http://dfs.example"}}, "url"),
         ({"kv": {"keySecret": "vault"}}, "keySecret"),
+        ({"s3": {"umask": "1777"}}, "umask"),
         ({"s3": {"clientNamespaces": "apps"}}, "clientNamespaces"),
         ({"metadata": {"storageClass": "dfs"}}, "own class"),
         ({"storageClasses": [{"name": "dfs", "default": True}]}, "own class"),

@@ -1,12 +1,14 @@
 """Connections, their limits and their timeouts, on in-memory streams and a virtual clock."""
 
+import socket
 from types import SimpleNamespace
 
 import pytest
 import trio
 from trio.testing import MockClock, lockstep_stream_pair
 
-from dfs.gateway import connections
+from dfs.gateway import connections, workers
+from dfs.gateway.workers import EXIT_TIMEOUT, HANG_TIMEOUT, WorkerGroup
 from dfs.s3 import http
 from dfs.s3.errors import S3Error
 from dfs.system.http_connection import HEAD_TIMEOUT, LINGER, STALL_TIMEOUT
@@ -119,3 +121,37 @@ def test_a_client_that_does_not_read_loses_its_place():
         assert b"200 OK" in await rest(await server.connect(GET))
 
     run(scenario)
+
+
+def test_the_health_check_fails_while_a_worker_sends_no_heartbeats(monkeypatch):
+    monkeypatch.setattr(workers, "time", SimpleNamespace(monotonic=lambda: trio.current_time() + 1))
+
+    async def main(group):
+        async with trio.open_nursery() as nursery:
+            server = Echo(nursery)
+            server.table = http.ConnectionTable(None, 1, group)
+
+            async def status_later():
+                await trio.sleep(HANG_TIMEOUT + 2)
+                client = await server.connect(b"GET /-/healthz HTTP/1.1\r\nHost: h\r\n\r\n")
+                return int((await client.receive_some()).split()[1])
+
+            async with group.cooperating():
+                assert await status_later() == 200
+            assert await status_later() == 503
+            nursery.cancel_scope.cancel()
+
+    with socket.create_server(("127.0.0.1", 0)) as inbox:
+        trio.run(main, WorkerGroup([inbox]), clock=MockClock(autojump_threshold=0))
+
+
+def test_a_stop_waits_for_a_hung_worker_little_longer_than_for_requests():
+    async def main(group):
+        async with group.cooperating():
+            group.stop_others(20)
+        return trio.current_time()
+
+    group, (ours, theirs) = WorkerGroup(), socket.socketpair()
+    with ours, theirs:
+        group.lifelines[1] = ours
+        assert trio.run(main, group, clock=MockClock(autojump_threshold=0)) == 20 + EXIT_TIMEOUT

@@ -7,7 +7,10 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.paths import resolve
+from dfs.client.posix.namespace import Caller
 from dfs.s3.store import multipart, name_index, records
+from dfs.s3.store.bucket import Bucket
 from dfs.s3.store.multipart import ChosenPart
 from dfs.s3.store.objects import ALWAYS, Condition
 from tests.unit.client.support import new_leader
@@ -107,6 +110,26 @@ async def test_parts_have_no_key_and_an_abort_also_ends_those_in_flight():
         with refused("NoSuchUpload"):
             await bucket.uploads.put_part(key, upload_id, 5, body)
         assert await usage(bucket) == (0, 0)
+
+
+@pytest.mark.parametrize(("owners", "expected"), [((7, 8), 0), ((7, 7), 7)])
+async def test_the_owner_of_new_files_gets_no_access_to_private_parts(owners, expected):
+    async with open_bucket(new_leader()) as opened:
+        fs, chosen = opened.fs, []
+        bucket = Bucket(fs, Caller(1000, 50))
+        upload_id = (await bucket.uploads.create(b"joined", {})).id
+        for path in (b"/.dfs-s3", b"/.dfs-s3/" + upload_id.encode()):
+            staging = await resolve(fs, path)
+            assert (staging.uid, staging.mode) == (0, 0o700)
+        for number, uid in enumerate(owners, 1):
+            await put(bucket, b"source", PARTS[0])
+            await fs.setattr((await resolve(fs, b"/source")).ino, mode=0o640, uid=uid, gid=number)
+            async with bucket.open(b"source") as source:
+                part = await bucket.uploads.copy_part(b"joined", upload_id, number, source, 0, 9000)
+            chosen.append(ChosenPart(number, part.etag))
+        await bucket.uploads.complete(b"joined", upload_id, chosen)
+        joined = await resolve(fs, b"/joined")
+        assert (joined.uid, joined.mode) == (expected, 0o600)
 
 
 async def test_uploads_are_listed_by_key_and_start():
