@@ -101,7 +101,7 @@ def break_loops(monkeypatch):
 
 
 def break_usage(monkeypatch):
-    monkeypatch.setattr(namespace.Namespace, "charge", lambda *_: None)
+    monkeypatch.setattr(namespace.Namespace, "charge", lambda *_, **__: None)
 
 
 def break_cut(monkeypatch):

@@ -46,7 +46,7 @@ PINS = {
         "resurrect": (20, "C4:"),
         "trust-cache": (0, "C1a:"),
     },
-    "collect_stripes": {"not_expanded": (3, "C6:"), "unreferenced": (2, "C4:")},
+    "collect_stripes": {"not_expanded": (0, "C6:"), "unreferenced": (2, "C4:")},
     "collect": {
         "late_commit": (7, "C4:"),
         "this_round": (3, "liveness: after the faults the volume is not usable"),
