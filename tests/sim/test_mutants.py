@@ -76,7 +76,7 @@ PINS = {
         "volatile": (0, "E3:"),
         "uncarried": (0, "E1:"),
         "stranger": (0, "E1:"),
-        "own_eyes": (1, "E3:"),
+        "own_eyes": (3, "E3:"),
     },
     "exclusion": {
         "admits_writers": (1, "an exclusive session is not the only one that writes"),
