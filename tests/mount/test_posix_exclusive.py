@@ -84,7 +84,9 @@ def test_many_small_writes_cost_few_requests(mnt):
     slept = resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw - before
     os.fsync(fd)
     os.close(fd)
-    assert slept < 2000
+    # libfuse cannot stop the kernel from asking for the file's capabilities before each write.
+    questions = 20_000 if os.environ.get("DFS_FUSE_TRANSPORT") == "pyfuse3" else 0
+    assert slept < questions + 2000
     assert content(mnt / "f") == b"".join(b"%064d" % i for i in range(20_000))
 
 
