@@ -47,7 +47,8 @@ def test_a_change_travels_to_a_site_and_on_to_its_mirror(seoul, busan):
 class SharedDirectory:
     """A directory of one test, `here` in a mount in Seoul and `there` in a mount in Busan."""
 
-    def __init__(self, seoul, volume, here, there):
+    def __init__(self, seoul, busan, volume, here, there):
+        self.busan = busan
         self.seoul, self.volume, self.here, self.there = seoul, volume, here, there
         self.path = f"/{here.name}"
 
@@ -57,11 +58,16 @@ class SharedDirectory:
         self.seoul.wait("site", self.volume)
         wait_until(self.there.exists, GEO_TIMEOUT, "the directory is in Busan")
         self.expect(contents(self.here))
-        self.seoul.dfs("site", "pause", self.volume)
+        # Both sites pause and commit. Otherwise one could offer a state from the middle of the
+        # block, such as a directory that rsync has not given its final mode yet.
+        for site in (self.seoul, self.busan):
+            site.dfs("site", "pause", self.volume)
         try:
             yield
+            run("sync", self.here.parent, self.there.parent)
         finally:
-            self.seoul.dfs("site", "resume", self.volume)
+            for site in (self.busan, self.seoul):
+                site.dfs("site", "resume", self.volume)
         self.seoul.sync(self.volume)
 
     def expect(self, files):
@@ -86,10 +92,10 @@ def mounts(seoul, busan):
 
 
 @pytest.fixture
-def shared(seoul, mounts, tmp_path):
+def shared(seoul, busan, mounts, tmp_path):
     volume, here, there = mounts
     (here / tmp_path.name).mkdir()
-    return SharedDirectory(seoul, volume, here / tmp_path.name, there / tmp_path.name)
+    return SharedDirectory(seoul, busan, volume, here / tmp_path.name, there / tmp_path.name)
 
 
 def run(*command, **kw):
