@@ -53,20 +53,21 @@ class SharedDirectory:
         self.path = f"/{here.name}"
 
     @contextlib.contextmanager
-    def partition(self):
+    def partition(self, *, pause_busan=True):
         """Both sites have the same files before the block, and exchange nothing during it."""
         self.seoul.wait("site", self.volume)
         wait_until(self.there.exists, GEO_TIMEOUT, "the directory is in Busan")
         self.expect(contents(self.here))
         # Both sites pause and commit. Otherwise one could offer a state from the middle of the
         # block, such as a directory that rsync has not given its final mode yet.
-        for site in (self.seoul, self.busan):
+        paused = (self.busan, self.seoul) if pause_busan else (self.seoul,)
+        for site in paused:
             site.dfs("site", "pause", self.volume)
         try:
             yield
             run("sync", self.here.parent, self.there.parent)
         finally:
-            for site in (self.busan, self.seoul):
+            for site in paused:
                 site.dfs("site", "resume", self.volume)
         self.seoul.sync(self.volume)
 
@@ -318,7 +319,7 @@ def test_conflicts_are_listed_and_resolved(shared, seoul, busan):
 
 @pytest.mark.full
 def test_the_status_is_available_as_json(shared, seoul, busan):
-    with shared.partition():
+    with shared.partition(pause_busan=False):
         (shared.there / "file").write_bytes(os.urandom(100_000))
         assert seoul.json("site", "status", shared.volume)["paused"] is True
         busan.wait_for_status("site", shared.volume, "^seoul: .*paused")
