@@ -1,4 +1,4 @@
-"""Serves the restore points of a volume to users, who may not open the system volume.
+"""Serves the restore points of a volume to users without access to the system volume.
 
 A replica of the system volume opens a session on it for one request, and reads or changes only the
 rows of the volume that the request names. `dfs.auth.grants` has checked the right to that volume.

@@ -1,7 +1,7 @@
 """Changing the log level of a running process, and of its children, for a limited time.
 
 The process keeps the level and its end in a memory file. `change_log_level` writes that file
-through /proc, so the kernel decides who may, and sends SIGWINCH, which other programs ignore. No
+through /proc, so the kernel checks its access, and sends SIGWINCH, which other programs ignore. No
 timer is needed: the first record after the end restores the configured level.
 """
 

@@ -4,7 +4,7 @@ import time
 
 import trio
 
-# Seconds to wait for GC cycles. They run at a low priority, which a busy machine slows down most.
+# Seconds to wait for GC cycles. They run at a low priority, so they get little CPU under load.
 GC_TIMEOUT = 300
 
 
