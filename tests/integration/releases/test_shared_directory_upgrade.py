@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import pytest
 
 from tests.support.clusters.meteredmount import (
+    LEASE_TIMEOUT,
     MeteredMount,
     acquire_shared_leases,
     assert_sound,
@@ -52,7 +53,14 @@ def test_an_old_mount_ends_the_sharing_and_misses_no_file(cluster, released_with
     old, before = mounting.result(), claims(mounts)
     wanted |= deliver_everywhere([*mounts, old], "beside", 10)
     assert claims(mounts) == before
-    wait_until(lambda: tree(old) == wanted, 30, "the old mount's caches expire")
+
+    def current():
+        try:
+            return tree(old) == wanted
+        except FileNotFoundError:  # A listing of release 0.3 can still name a renamed file.
+            return False
+
+    wait_until(current, LEASE_TIMEOUT, "the old mount's caches expire")
     assert tree(mounts[0].path) == wanted
     assert [mount.metric("sessions_total") for mount in mounts] == [1, 1]
     assert_sound(cluster, "mail", old)
