@@ -26,6 +26,7 @@ from dfs.errors import ConfigError
 from dfs.fuse.survive.record_kinds import RecordKind
 
 MAGIC, VERSION = int.from_bytes(b"dfsslate"), 1
+OWN_INIT_VERSION = 2  # the same layout; see `HandoffLog.exclude_older_releases`
 INBOX = 4096
 SPACES = INBOX + (1 << 20) + 4096
 SPACE_SIZE = 256 << 20  # bytes; only the pages that are written use memory
@@ -45,7 +46,7 @@ class HandoffLogFull(Exception):
 def readable(file: int) -> bool:
     """Whether the file is empty or has the format of this release."""
     head = os.pread(file, _HEAD.size, 0)
-    return not head or _HEAD.unpack(head) == (MAGIC, VERSION)
+    return not head or _HEAD.unpack(head) in ((MAGIC, VERSION), (MAGIC, OWN_INIT_VERSION))
 
 
 class HandoffLog:
@@ -74,6 +75,14 @@ class HandoffLog:
         self._live = 0  # bytes of the indexed records
         self._space, self._end = divmod(self._words[2], 1 << 63)
         self._load()
+
+    def exclude_older_releases(self) -> None:
+        """Make releases before 0.4 refuse the log, and so leave the mount to its current process.
+
+        They do not check what the kernel has agreed to. On a mount of this release they would
+        apply neither the umask nor ACLs.
+        """
+        self._words[1] = OWN_INIT_VERSION
 
     def _load(self) -> None:
         at, stop = self._base(), self._base() + self._end

@@ -85,6 +85,7 @@ class LoggedRequestBuffer(RequestBuffer):
 
     def agreed(self, agreement: wire.InitAgreement) -> None:
         """Record the result of INIT, which the kernel sends only once."""
+        self._handoff.exclude_older_releases()
         self._handoff.put(RecordKind.INIT_AGREEMENT, 0, _PAIR.pack(*agreement))
 
     @property

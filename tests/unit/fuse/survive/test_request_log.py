@@ -44,6 +44,17 @@ def arrive(requests, unique, opcode=Opcode.OPEN):
     wire.HEAD.pack_into(requests.buffer, 0, wire.HEAD.size, opcode, unique, 1, 0, 0, 0, 0)
 
 
+def test_only_a_mount_that_this_release_has_started_is_withheld_from_older_ones(file):
+    def version():  # Releases before 0.4 accept only 1.
+        return memoryview(os.pread(file, 16, 0)).cast("Q")[1]
+
+    requests = request_buffer(HandoffLog(file))
+    assert version() == 1
+    requests.agreed(agreement := wire.InitAgreement(40, wire.InitFeature.DONT_MASK))
+    assert version() == 2
+    assert request_buffer(HandoffLog(file)).agreement == agreement
+
+
 async def test_a_handle_that_never_reached_the_kernel_is_closed(file):
     handoff = HandoffLog(file)
     inodes = LoggedHandles(handoff, lambda: requests.current, 0)
