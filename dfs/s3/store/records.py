@@ -3,7 +3,8 @@
     user.dfs.s3         "S3O" 1 | msgpack (version, ETag, headers, checksums, part runs, upload ID)
     user.dfs.s3.content see `dfs.client.posix.object_marks`
     user.dfs.s3.upload  "S3U" 1 | msgpack (key, initiated, headers, checksum algorithm and type)
-    user.dfs.s3.parent  "S3P" 1 | msgpack (uid, gid, mode) of a directory that a gateway created
+    user.dfs.s3.parent  "S3P" 1 | msgpack (uid, gid, mode[, hash of the ACLs]) of a directory that a
+                        gateway created
 
 `version` is the file's (inode, dataver, size, mtime) when the record was written. README.md says
 when a record applies. Users of a mount can set any value, so a malformed record counts as absent.
@@ -14,6 +15,7 @@ from typing import Any, NamedTuple
 
 from dfs.base.codec import pack, unpack
 from dfs.base.hashing import digest
+from dfs.client.posix import acl
 from dfs.client.posix.attributes import Attr, get_inode, set_xattr
 from dfs.client.posix.object_marks import (
     CONTENT_XATTR,
@@ -101,14 +103,16 @@ def mark_parent(txn: Txn, ino: int, now: int) -> None:
 
 
 def is_implicit(txn: Txn, ino: int) -> bool:
-    """Whether a directory exists only for its keys. A new owner or mode makes it permanent."""
+    """Whether a directory exists only for its keys. New permissions make it permanent."""
     marked = _read(txn, ino, PARENT_XATTR, PARENT_MAGIC)
     return marked == _ownership(txn, ino) and not has_record(txn, ino)
 
 
-def _ownership(txn: Txn, ino: int) -> tuple[int, int, int]:
+def _ownership(txn: Txn, ino: int) -> tuple[int | bytes, ...]:
     inode = get_inode(txn, ino)
-    return inode.uid, inode.gid, inode.mode
+    found = inode.uid, inode.gid, inode.mode
+    acls = [xattr_value(txn, ino, name) for name in (acl.ACCESS, acl.DEFAULT)]
+    return (*found, digest(pack(acls))[:16]) if any(acls) else found
 
 
 def describe(txn: Txn, key: bytes, attr: Attr) -> ObjectInfo:

@@ -12,6 +12,7 @@ from dfs.base.codec import pack
 from dfs.base.ids import ROOT_INO
 from dfs.client.lifetime import open_filesystem
 from dfs.client.paths import read_path, resolve, write_path
+from dfs.client.posix import acl
 from dfs.client.posix.attributes import Attr, get_xattr, set_attr
 from dfs.client.posix.object_marks import mark_converted
 from dfs.errors import FsError
@@ -190,6 +191,21 @@ async def test_a_directory_that_a_mount_created_or_took_over_outlives_its_keys(c
         assert (await resolve(bucket.fs, b"inbox")).ino == before.ino
         await bucket.delete(b"inbox/")
         assert await listed(bucket) == []
+
+
+@pytest.mark.parametrize("name", [acl.ACCESS, acl.DEFAULT])
+async def test_a_new_acl_keeps_a_directory_but_an_inherited_one_does_not(name):
+    rest = [(acl.GROUP_OBJ, 5, 0), (acl.MASK, 5, 0), (acl.OTHER, 5, 0)]
+    bars_one_user = acl.encode([(acl.USER_OBJ, 7, 0), (acl.USER, 0, 1000), *rest])  # still 0755
+    async with open_bucket(new_leader()) as bucket:
+        await put(bucket, b"inbox/first")
+        ino = (await resolve(bucket.fs, b"inbox")).ino
+        await bucket.fs.setxattr(ino, name, bars_one_user)
+        await put(bucket, b"inbox/implicit/second")
+        for key in (b"inbox/first", b"inbox/implicit/second"):
+            await bucket.delete(key)
+        assert await listed(bucket) == [b"inbox/"]
+        assert await bucket.fs.getxattr(ino, name) == bars_one_user
 
 
 async def test_the_etag_follows_the_content():
