@@ -4,6 +4,7 @@ import contextlib
 import errno
 import logging
 from collections import Counter
+from itertools import product
 from random import Random
 from unittest.mock import create_autospec
 
@@ -362,10 +363,10 @@ async def test_sync_copies_a_file_with_hard_links_once_on_each_side_of_a_border(
             await client.link(f"from/{name}", "from/2")
         await cluster.limit(client, "to/a", 1000)
         tree = VolumeTree("v", client.fs, client.fs.chunk_store)
-        for files in (6, 0):
-            job = SyncJob(tree, tree, SyncOptions(), create_autospec(SyncObserver))
+        for (files, size), dry_run in product([(6, 8), (0, 0)], [True, False]):
+            job = SyncJob(tree, tree, SyncOptions(dry_run=dry_run), create_autospec(SyncObserver))
             await TreeSync(job, cluster.world.clock).run([b"/from"], b"/to")
-            assert (job.totals.files, job.totals.errors) == (files, 0)
+            assert (job.totals.files, job.totals.bytes, job.totals.errors) == (files, size, 0)
         copies = [await client.stat(f"to/{name}") for name in names]
         assert [(copy.size, copy.nlink) for copy in copies] == [(4, n) for n in (2, 4, 2, 4, 4)]
 

@@ -18,6 +18,7 @@ from dfs.client.posix.attributes import fs_error
 from dfs.client.posix.namespace import Caller
 from dfs.client.transfer.job import SourceError, SyncJob
 from dfs.client.transfer.preserve import SET_ID, caller, inherited, preserved
+from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.tree import (
     MAY_BE_TORN,
     FileContent,
@@ -229,12 +230,35 @@ class FileSync:
         if slot.path == copy.path or (present is not None and present.identity == copy.identity):
             job.totals.unchanged += 1
             return
-        if not job.options.dry_run:
+        if job.options.dry_run:
+            await self._require_same_side(copy.path, slot.path)
+        else:
             async with self._draft(slot) as draft:
                 await draft.link(copy)
         if job.options.lenient and copy.kind == stat.S_IFREG:
             job.totals.bytes += copy.size  # COMPAT(0.3): `put` and `get` count each name.
         job.record("link", slot.path)
+
+    async def _require_same_side(self, *paths: bytes) -> None:
+        """Raise EXDEV where a hard link between two paths of the target would."""
+        one, other = [await self._existing_parent(path) for path in paths]
+        if one.device != other.device:
+            raise fs_error(errno.EXDEV)
+        if isinstance(target := self._job.target, VolumeTree):
+            await target.require_same_quotas(one, other)
+
+    async def _existing_parent(self, path: bytes) -> TreeEntry:
+        """Return the nearest directory above a path of the target. A dry run creates none."""
+        while True:
+            path = os.path.dirname(path)
+            try:
+                found = await self._job.target.resolve(path)
+            except (FsError, OSError) as e:
+                if e.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP) or path == b"/":
+                    raise
+            else:
+                if found.is_dir and found.path == path:  # A symbolic link would be replaced.
+                    return found
 
     async def _keep_or_copy(
         self, original: TreeEntry, slot: TreeSlot, present: TreeEntry | None, reached: Reached

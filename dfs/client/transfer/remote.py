@@ -115,6 +115,11 @@ class VolumeTree:
             return
         raise target_exists()
 
+    async def require_same_quotas(self, one: TreeEntry, other: TreeEntry) -> None:
+        """Raise EXDEV if different quotas apply in two directories."""
+        check = self.fs.quota.require_same_quotas
+        await self.fs.session.read(lambda txn: check(txn, one.ino, other.ino))
+
     async def mkdir(self, slot: TreeSlot, mode: int, owner: Caller) -> TreeEntry:
         return _entry(slot.path, await self.fs.mkdir(slot.directory.ino, slot.name, mode, owner))
 
