@@ -16,6 +16,7 @@ import trio
 from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.data.openfile import OpenFile
 from dfs.client.filesystem import Attr, FileSystem
+from dfs.client.posix import acl
 from dfs.errors import FsError
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.appends import AppendTracker
@@ -133,12 +134,16 @@ class KernelCache:
             self.prefill.forget_all()
             return
         for key in keys:
-            ino, kind, _ = items.split_key(key)
+            ino, kind, rest = items.split_key(key)
             if kind == items.ENTRY:
                 for name in inodes.names(key):
                     invalidator.queue_entry(ino, name)
             elif kind == items.ORPHAN:
                 self.lingering.removed_elsewhere(items.suffix_u64(key))
+            elif kind == items.XATTR and rest in (acl.ACCESS, b"") and self._is_cached(ino):
+                # The kernel would keep a directory's old ACL if it got the next attributes by a
+                # new name. An omitted change has only the group as its key.
+                invalidator.expire_attributes(ino)
             elif kind in (items.INODE, items.EXTENT) and self._is_cached(ino):
                 self.outdated.changed(ino)
                 if kind == items.INODE and self._is_uncached_directory(ino):

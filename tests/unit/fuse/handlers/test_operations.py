@@ -14,6 +14,7 @@ import trio
 
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Caller
+from dfs.client.posix import acl
 from dfs.errors import ConfigError, FsError, NoQuorum
 from dfs.fuse import protocol as wire
 from dfs.fuse.cache.invalidator import Invalidator
@@ -389,6 +390,18 @@ async def test_no_invalidation_overtakes_the_new_permissions_of_an_uncached_dire
         reply = await operations.getattr(ino, None)
         assert (reply.st_mode & 0o777, reply.attr_timeout) == (0o700, 0)
         assert ino not in kernel.inodes
+
+
+async def test_the_kernel_drops_the_acl_of_a_directory_when_another_client_changes_it():
+    leader, kernel = new_leader(), RecordingInvalidator()
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
+        ino = (await other.mkdir(1, b"d", 0o755)).ino
+        await handlers(fs, kernel, acls=True).lookup(1, b"d", None)
+        entries = [*acl.from_mode(0o755), (acl.USER, 0, 1000), (acl.MASK, 5, 0)]
+        for name, invalidated in ((b"user.other", False), (acl.ACCESS, True)):
+            await other.setxattr(ino, name, acl.encode(sorted(entries)))
+            await fs.session.refresh()
+            assert (ino in kernel.inodes) == invalidated
 
 
 async def test_a_walk_is_repeated_once_if_its_directory_was_replaced_and_emptied():
