@@ -552,7 +552,11 @@ class Operations(binding.Operations):
         """LISTXATTR. It always lists ACLs, because a copy without them could grant too much."""
         if not self.enable_acl and not self.xattrs:
             raise _ENOSYS
-        names = await self._fs.listxattr(ino)
+        try:
+            names = await self._fs.listxattr(ino)
+        except FsError as e:
+            self.cache.removed.attributes_or_raise(e, ino)
+            return []  # as in `_xattr`
         return names if self.xattrs else [name for name in names if name in (ACCESS, DEFAULT)]
 
     @fuse_handler

@@ -404,6 +404,15 @@ async def test_the_kernel_drops_the_acl_of_a_directory_when_another_client_chang
             assert (ino in kernel.inodes) == invalidated
 
 
+async def test_a_removed_directory_that_is_in_use_lists_no_extended_attributes():
+    async with filesystem(new_leader()) as fs:
+        operations = handlers(fs, RecordingInvalidator(), acls=True)
+        ino = (await fs.mkdir(1, b"d", 0o755)).ino
+        await operations.lookup(1, b"d", None)
+        await operations.rmdir(1, b"d", None)
+        assert await operations.listxattr(ino, None) == []
+
+
 async def test_a_walk_is_repeated_once_if_its_directory_was_replaced_and_emptied():
     leader, ctx = new_leader(), SimpleNamespace(uid=0, gid=0, pid=7)
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
