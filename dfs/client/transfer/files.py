@@ -157,8 +157,16 @@ class FileSync:
 
     async def copy_attributes(self, original: TreeEntry, copy: TreeEntry) -> None:
         """Give a file or directory the attributes of the original."""
-        wanted, found = await self._wanted(original, copy)
+        wanted, found = await self._wanted(await self._with_current_mode(original), copy)
         await self._apply(wanted, copy, found)
+
+    async def _with_current_mode(self, original: TreeEntry) -> TreeEntry:
+        """The listed mode may hold the mask of an ACL that has been removed since."""
+        with self._job.reading(original.path):
+            newest = await self._job.source.refresh(original)
+        if (newest.identity, newest.kind) != (original.identity, original.kind):
+            return original
+        return original._replace(st_mode=newest.st_mode, owner=newest.owner)
 
     async def _wanted(self, original: TreeEntry, directory: TreeEntry) -> tuple[TreeEntry, Xattrs]:
         """Return the attributes to copy. `directory` is the copy, or the parent of a file."""
@@ -193,6 +201,7 @@ class FileSync:
 
     async def make_directory(self, original: TreeEntry, slot: TreeSlot) -> TreeEntry:
         """Create a directory with a mode that is safe until `copy_attributes` adds the ACL."""
+        original = await self._with_current_mode(original)
         mode, owner = self.mode_and_owner(original, caller())
         mode = acl.mode_without(mode, (await self._xattrs(original)).get(acl.ACCESS))
         if mode & 0o055 != 0o055 and acl.DEFAULT in await self._job.target.xattrs(slot.directory):

@@ -16,6 +16,7 @@ from dfs.base.clock import SystemClock
 from dfs.base.ids import ROOT_INO
 from dfs.cli.runner import run
 from dfs.client.paths import make_directories, read_path, resolve, write_path
+from dfs.client.posix import acl
 from dfs.client.transfer.exclusions import ExcludePatterns
 from dfs.client.transfer.job import SyncJob, SyncOptions
 from dfs.client.transfer.local import LocalTree
@@ -402,3 +403,21 @@ async def test_an_extra_directory_that_is_moved_away_during_the_copy_keeps_its_f
             fs, b"/source", b"/target", delete=True, errors=[("v:/target/old", errno.ENOENT)]
         )
         assert await read_path(fs, b"/saved/file") == b"kept"
+
+
+@pytest.mark.realtime
+async def test_a_mask_does_not_outlive_an_acl_that_is_removed_during_the_copy(tmp_path):
+    source = make(tmp_path / "source", "a/file", "b/file")
+    entries = [*acl.from_mode(0o700), (acl.USER, 7, 1000), (acl.MASK, 7, 0)]
+    for name in "ab":
+        os.setxattr(source / name, acl.ACCESS, acl.encode(sorted(entries)))
+    target, modes = tmp_path / "target", set()
+
+    def remove_acls():
+        modes.update(stat.S_IMODE(path.stat().st_mode) for path in target.iterdir())
+        for name in "ab" if modes else "":
+            os.setxattr(source / name, acl.ACCESS, acl.encode(acl.from_mode(0o700)))
+
+    await sync(None, source, target, on_change=remove_acls)
+    remove_acls()
+    assert modes == {0o700}
