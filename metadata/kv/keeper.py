@@ -135,8 +135,9 @@ class KeyspaceKeeper:
     def usage(self, keyspace_id: bytes) -> RowUsage | None:
         """Estimate one copy of a keyspace from the reachable nodes; None until one has counted.
 
-        Local changes since the last exchange are added as they are. That is exact if the node has
-        all partitions, and otherwise too low, so that no write is refused early.
+        Local changes since the last exchange are added as they are, which is too low unless the
+        node has all partitions. Such a node takes growth from its own count instead, because a peer
+        may already have reported the same write, and no write should be refused early.
         """
         ledger, held = self.ledger, self._partitions()
         own = ledger.of(keyspace_id)
@@ -149,11 +150,14 @@ class KeyspaceKeeper:
             partitions += report.partitions
         if not partitions:
             return None
-        scale = PARTITIONS / partitions
-        return RowUsage(
-            max(0, round(size * scale + own.size - then.size)),
-            max(0, round(rows * scale + own.rows - then.rows)),
-        )
+        scale, has_all = PARTITIONS / partitions, ledger.counted and held == PARTITIONS
+
+        def estimate(total: int, now: int, before: int) -> int:
+            if has_all:
+                return max(now, round(total * scale) + min(0, now - before))
+            return max(0, round(total * scale + now - before))
+
+        return RowUsage(estimate(size, own.size, then.size), estimate(rows, own.rows, then.rows))
 
     def statistics(self) -> tuple[dict[str, Any], ...]:
         """The keyspaces for `node.status`. A strict one has the usage and quota of its volume."""

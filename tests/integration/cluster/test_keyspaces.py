@@ -1,12 +1,18 @@
 """Keyspaces on real processes: the commands, the grants of users, and a quota beside a volume."""
 
 import json
-import time
 
 import pytest
 
 import dfs.blocking
 from dfs.errors import ConditionFailed, Forbidden, QuotaExceeded
+from tests.support.waiting import wait_until
+
+
+def nodes_with_usage(cluster):
+    """A node enforces no quota until it has an estimate of the keyspace's usage."""
+    statuses = cluster.node_status().values()
+    return sum(any("bytes" in row for row in each.get("keyspaces", ())) for each in statuses)
 
 
 def test_a_user_at_the_quota_leaves_volumes_writable(shared_cluster, tmp_path):
@@ -15,9 +21,7 @@ def test_a_user_at_the_quota_leaves_volumes_writable(shared_cluster, tmp_path):
     run("volume", "create", "v")
     run("user", "add", "alice", "--keys", "cache/", "--grant", "v:rw", "--output", credential)
     with dfs.blocking.connect(credential) as keys:
-        deadline = time.monotonic() + 60
-        while keys.keyspaces()[0].used is None and time.monotonic() < deadline:
-            time.sleep(0.1)
+        wait_until(lambda: nodes_with_usage(shared_cluster) == 3, 120, "all nodes know the usage")
 
         def fill():
             for number in range(100):

@@ -12,6 +12,7 @@ from dfs.client.kv import BLIND, KV
 from dfs.cluster.keyspaces import MAX_MEMBERS, MAX_SUFFIX, TYPES
 from dfs.errors import DiskFull, InvalidArgument, NoQuorum, QuotaExceeded
 from dfs.metadata.kv import versions
+from dfs.metadata.kv.keeper import KeyspaceKeeper
 from tests.unit.client.keys.world import running, stored
 
 full = pytest.mark.full
@@ -176,6 +177,26 @@ async def test_a_node_with_few_partitions_does_not_overestimate_a_large_value():
     async with running("lww", machines=9, quota=1 << 20) as (_, keys):
         await keys.put(b"lww/k", bytes(400_000))
         await keys.put(b"lww/k", bytes(400_010))
+
+
+@full
+async def test_a_write_during_an_exchange_of_sums_is_not_counted_twice(monkeypatch):
+    async with running("lww") as (world, keys):
+        exchange, writes = KeyspaceKeeper._exchange, [b"lww/k"]
+
+        async def write_after_the_own_count(keeper):
+            if writes:
+                keeper.recounted()
+                await keys.put(writes.pop(), bytes(100_000), level="all")
+                with monkeypatch.context() as patch:
+                    patch.setattr(keeper, "recounted", lambda: None)
+                    await exchange(keeper)
+                sizes.append(keeper.usage(keyspace.id).size)
+
+        sizes, keyspace = [], await keys.keyspace_of(b"lww/k")
+        monkeypatch.setattr(KeyspaceKeeper, "_exchange", write_after_the_own_count)
+        await trio.sleep(5)
+        assert sizes == [sum(len(row) + len(data) for row, data in stored(world)[0].items())]
 
 
 @full
