@@ -48,7 +48,7 @@ from dfs.errors import (
 from dfs.rpc.hedging import all_answers
 from dfs.volume.parameters import KEYSPACE
 
-NODE_TIMEOUT = 5.0  # seconds
+NODE_TIMEOUT = 5.0  # seconds for a node that a step can do without
 BYTES_PER_KEY = 512  # of a strict keyspace's quota, which also limits the number of its keys
 SAMPLED_FILES = 32  # of a volume that is taken over
 _NOTHING = KeyspaceCatalog()
@@ -109,7 +109,7 @@ class KeyspaceAdmin:
         while left := [node for node in self._nodes() if node.number not in done]:
             for node in left:
                 try:
-                    _, newest = await self._ask(node, catalog, new.id)
+                    _, newest = await self._ask(node, catalog, new.id, needed=True)
                 except (Unreachable, DeadlineExceeded, Busy) as e:
                     raise _incomplete(f"keyspace {new.name} is not created", {node.name: e}) from e
                 done.add(node.number)
@@ -217,15 +217,16 @@ class KeyspaceAdmin:
         return sorted(nodes, key=lambda node: node.number)
 
     async def _ask(
-        self, node: ClusterNode, catalog: KeyspaceCatalog, reserved: bytes = b""
+        self, node: ClusterNode, catalog: KeyspaceCatalog, reserved: bytes = b"", *, needed: bool
     ) -> tuple[KeyspaceCatalog, int]:
         """Merge a catalog into the node's, and return the result and the node's map epoch."""
-        deadline, attempt = trio.current_time() + NODE_TIMEOUT, 0
+        timeout = max(NODE_TIMEOUT, self._timeout) if needed else NODE_TIMEOUT
+        deadline, attempt = trio.current_time() + timeout, 0
         while True:
             try:
                 (data, epoch), _ = await self._cluster.rpc.call(
                     node.metadata_addr, "kv.define", (catalog.encode(), reserved),
-                    timeout=NODE_TIMEOUT,
+                    timeout=timeout,
                 )  # fmt: skip
             except UnknownMethod:  # COMPAT(0.3)
                 raise ConfigError(
@@ -239,10 +240,10 @@ class KeyspaceAdmin:
             else:
                 return KeyspaceCatalog.decode(data), epoch
 
-    async def _ask_all(self, catalog: KeyspaceCatalog) -> dict[str, Any]:
+    async def _ask_all(self, catalog: KeyspaceCatalog, *, needed: bool = False) -> dict[str, Any]:
         nodes = {node.name: node for node in self._nodes()}
         return await all_answers(
-            nodes, lambda name: self._ask(nodes[name], catalog), enough=len(nodes)
+            nodes, lambda name: self._ask(nodes[name], catalog, needed=needed), enough=len(nodes)
         )
 
     async def _tell(
@@ -250,7 +251,7 @@ class KeyspaceAdmin:
     ) -> KeyspaceCatalog:
         """Send a catalog to all nodes, and return what they know. `what` describes a failure."""
         merged, failures = catalog, {}
-        answers = await self._ask_all(catalog)
+        answers = await self._ask_all(catalog, needed=everyone)
         for name, answer in answers.items():
             if isinstance(answer, Unreachable | DeadlineExceeded | Busy):
                 failures[name] = answer

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 import trio
 
-from dfs.client.keys.definitions import KeyspaceAdmin
+from dfs.client.keys.definitions import NODE_TIMEOUT, KeyspaceAdmin
 from dfs.client.keys.store import open_store
 from dfs.client.kv import KV
 from dfs.client.registry import list_volumes
@@ -86,6 +86,19 @@ async def test_with_a_node_down_settings_change_but_a_prefix_is_neither_taken_no
         await keys.put(b"set/k", b"plain")
         with pytest.raises(NotFound):
             await keys.drop_keyspace(b"set/")
+
+
+async def test_a_creation_waits_for_a_slow_node_as_long_as_the_caller_allows(monkeypatch):
+    async with running() as (world, keys):
+        keeper = world.machines[2].services["metadata"].kv.keyspaces
+        adopt = keeper._adopt
+
+        async def adopt_slowly(*catalogs):
+            await trio.sleep(NODE_TIMEOUT + 1)
+            await adopt(*catalogs)
+
+        monkeypatch.setattr(keeper, "_adopt", adopt_slowly)
+        assert (await keys.create_keyspace(b"new/")).state == ACTIVE
 
 
 @pytest.mark.parametrize(("first", "second"), [("lww", "strict"), ("strict", "siblings")])
