@@ -2,7 +2,8 @@
 
 In `program.py MOUNT HISTORY NAME SEED BEGIN END`, times refer to the machine's monotonic clock. The
 program does not import dfs. It logs one line when an operation starts and one when it returns, so
-an operation that a kill interrupts has a recognizably unknown outcome.
+an operation that a kill interrupts has a recognizably unknown outcome. It stops before `END` when a
+file named `stop` appears beside `HISTORY`.
 
 The shared files change every `TURN` seconds, which keeps each history short. The mode of a file
 serves as its token, because it is created atomically with the name.
@@ -85,6 +86,7 @@ class Program:
         self.number = int(name.partition(".")[0])
         self.random = random.Random(f"{seed} {name}")
         self.history = os.open(history, os.O_CREAT | os.O_APPEND | os.O_WRONLY, 0o644)
+        self.stop = Path(history).with_name("stop")
         self.count = 0  # numbers operations, lines and tokens
         self.turn = -1
         self.log = self.directory = None
@@ -375,12 +377,12 @@ class Program:
             raise Gone
 
     def run(self, end):
-        """Run until the end time, or until the mount is gone."""
+        """Run until the end time or the request to stop, or until the mount is gone."""
         os.umask(0)
         kinds, weights = zip(*WEIGHTS.items(), strict=True)
         try:
             self.enter()
-            while time.monotonic() < end:
+            while time.monotonic() < end and not self.stop.exists():
                 self.new_turn()
                 for kind in self.random.choices(kinds, weights, k=5):
                     getattr(self, f"do_{kind}")()

@@ -28,6 +28,7 @@ from tests.support.clusters.meteredmount import MeteredMount
 
 SOURCE = Path(program.__file__)
 STOPS = (0.3, 1, 3, 8, 17, 25)  # seconds
+OVERTIME = 120  # seconds that a run may last longer, until it `has_worked`
 NAMES = itertools.count()
 
 
@@ -68,7 +69,7 @@ class Contest:
         for n in range(self.programs):
             name = f"{i * self.programs + n}.{i}.{self.lives[i]}"
             command = [sys.executable, SOURCE, self.mounts[i], self.history / name, name]
-            command += [self.seed, self.begin, self.end]
+            command += [self.seed, self.begin, self.end + OVERTIME]
             self.running.append(subprocess.Popen([*map(str, command)]))
 
     def note(self, *what):
@@ -76,7 +77,7 @@ class Contest:
 
     def run(self, seconds, stops=STOPS):
         """Run the programs while processes are paused or killed. Returns the violations."""
-        for turn in range(int(seconds / program.TURN) + 60):
+        for turn in range(int((seconds + OVERTIME) / program.TURN) + 30):
             (self.mounts[0] / f"names{turn}").mkdir()
         held = self.mounts[0] / "held0"
         held.write_bytes(f"{'first':16}{0:16}".encode())
@@ -89,6 +90,11 @@ class Contest:
             self.start(i)
         if stops:
             self.disturb(stops)
+        time.sleep(max(0, self.end - time.monotonic()))
+        while not self.has_worked() and time.monotonic() < self.end + OVERTIME:
+            time.sleep(1)
+        (self.history / "stop").touch()
+        self.end = time.monotonic()
         hung = []
         for process in self.running:
             try:
@@ -98,9 +104,18 @@ class Contest:
                 stack = Path(f"/proc/{process.pid}/stack").read_text().splitlines()[:3]
                 hung.append(f"program {process.args[4]} hangs: {stack}")
         self.save()
-        self.claims = sum(mount.metric("claims_total") for mount in self.metered.values())
+        self.claims = self.count_claims()
         self.note(self.claims, "claims in shared directories")
         return hung + judge(self.history)
+
+    def count_claims(self):
+        return sum(mount.metric("claims_total") for mount in self.metered.values())
+
+    def has_worked(self):
+        """Whether there is enough to judge. A busy machine does little in a short run."""
+        calls = "".join(path.read_text() for path in self.history.glob("[0-9]*"))
+        has_claimed = len(self.mounts) == 1 or self.count_claims() > 0
+        return has_claimed and min(map(calls.count, ('"lock"', '"append"'))) > 30
 
     def disturb(self, stops):
         """Inject faults in sequence. A mount's fault may overlap with a node's."""

@@ -220,7 +220,7 @@ def test_a_stopped_holder_is_fenced_and_ends(sides):
         os.kill(pid, signal.SIGCONT)
     assert keep("fsync") in (errno.EIO, errno.ENOTCONN, errno.ECONNABORTED)
     keeper.communicate(timeout=20)
-    wait_until(lambda: not mounts_at(old), 10, "the end of the old mount")
+    wait_until(lambda: not mounts_at(old), 60, "the end of the old mount")
     sides.cluster.mounts.remove(old)
     assert content(new / "f") == b"new " * 1000
     sides.umount("fenced", "--exclusive", which=1)

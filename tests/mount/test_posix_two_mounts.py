@@ -306,7 +306,7 @@ def test_a_file_removed_by_another_mount_stays_usable_until_its_last_close(count
     assert os.pread(again, 1 << 20, 0) == b"written" + data[7:]
     mapped.close()
     os.close(again)
-    until(lambda: inodes(one) == before)
+    wait_until(lambda: inodes(one) == before, what="the purge in the background")
 
 
 @pytest.mark.kernel_transport("expensive, and does not depend on the transport")

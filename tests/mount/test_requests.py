@@ -9,6 +9,7 @@ import urllib.request
 
 import pytest
 
+from dfs.client.session.write_lease import LEASE_SECONDS
 from tests.mount.kernelcaches import caches_kept
 from tests.support.clusters.localcluster import free_ports
 from tests.support.waiting import wait_until
@@ -125,15 +126,25 @@ def test_a_new_writer_beside_an_idle_reader_keeps_its_cached_names_when_it_renam
     options = f"--metrics={port}", "--transport=kernel"
     mnt = sides.mount("renamed", *options)
     names = [mnt / f"f{n}" for n in range(100)]
-    assert all(map(look, names))
-    delegated(port)
-    with caches_kept():
+    lookups, may_time_out = [], time.monotonic() + LEASE_SECONDS / 2
+
+    def reading_earns_the_write_lease():
         assert all(map(look, names))
-        before = requests(port)
-        for name in names:
-            name.rename(f"{name}.new")
-        lookups = requests(port)["lookup"] - before["lookup"]
-    assert lookups < 120  # The kernel always looks up the new name.
+        return "dfs_mount_delegated 1.0" in page(port)
+
+    def renames_use_cached_names():
+        """Names time out with the lease that covered their lookup, so a pause spoils a round."""
+        with caches_kept():
+            assert all(map(look, names))
+            before = requests(port)
+            names[:] = [name.rename(name.with_suffix(f".{len(lookups)}")) for name in names]
+            lookups.append(requests(port)["lookup"] - before["lookup"])
+        cached = lookups[-1] < 120  # The kernel always looks up the new name.
+        assert cached or time.monotonic() > may_time_out, lookups
+        return cached
+
+    wait_until(reading_earns_the_write_lease, 60, "the write lease")
+    wait_until(renames_use_cached_names, 60, lambda: f"the rounds needed {lookups} lookups")
     sides.umount("renamed", *options)
     sides.umount("renamed", "--read-only")
 

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import signal
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from dfs.client.registry import create_volume
 from tests.mount.survivingmount import servers_of
 from tests.support.clusters.meteredmount import (
+    LEASE_TIMEOUT,
     MeteredMount,
     acquire_shared_leases,
     assert_sound,
@@ -42,13 +44,29 @@ def sharing(cluster, base, *options):
         assert_sound(cluster, volume, mounts[1].path)
 
 
+def counts(mount):
+    return mount.metric("claims_total"), mount.metric("transactions_total")
+
+
 @pytest.mark.both_transports
 def test_deliveries_use_claims_and_the_other_mount_sees_each_at_once(sides, tmp_path):
     with sharing(sides.cluster, tmp_path) as (one, two):
-        claims, validated = one.metric("claims_total"), one.metric("transactions_total")
-        wanted = EMPTY | deliver_everywhere([one, two], "mail", FILES)
-        assert one.metric("claims_total") - claims >= FILES
-        assert one.metric("transactions_total") - validated < FILES
+        wanted, batches = dict(EMPTY), []
+
+        def deliveries_use_claims():
+            """A pause of a few seconds ends the leases, so only an unbroken batch can tell."""
+            before = counts(one)
+            wanted.update(deliver_everywhere([one, two], f"mail{len(batches)}", FILES))
+            claims, validated = (now - then for now, then in zip(counts(one), before, strict=True))
+            batches.append((claims, validated))
+            return claims >= FILES > validated
+
+        wait_until(
+            deliveries_use_claims,
+            LEASE_TIMEOUT,
+            lambda: f"(claims, validated transactions) are {batches}",
+            interval=0.01,
+        )
         for writer, reader in [(one, two), (two, one)] * 3:
             before = (reader / "new").stat()
             (writer / "new/turn").write_text("first")
@@ -65,6 +83,13 @@ def test_deliveries_use_claims_and_the_other_mount_sees_each_at_once(sides, tmp_
         assert tree(one.path) == tree(two.path) == wanted
 
 
+def deliver_until(event, mounts, prefix):
+    delivered = {}
+    while not (delivered and event.is_set()):
+        delivered |= deliver_everywhere(mounts, f"{prefix}.{len(delivered)}", 2 * FILES)
+    return delivered
+
+
 @pytest.mark.kernel_transport("--survive ignores the transport")
 def test_a_killed_mount_process_loses_no_delivery_and_no_name_has_two_winners(sides, tmp_path):
     with sharing(sides.cluster, tmp_path, "--survive") as mounts, ThreadPoolExecutor(1) as pool:
@@ -72,8 +97,17 @@ def test_a_killed_mount_process_loses_no_delivery_and_no_name_has_two_winners(si
         for life in range(2):
             acquire_shared_leases(mounts, *EMPTY)
             serving, begun = servers_of(survivor.pid)[-1], survivor.metric("claims_total") + 5
-            work = pool.submit(deliver_everywhere, mounts, f"life{life}", 2 * FILES)
-            wait_until(lambda n=begun: survivor.metric("claims_total") > n, 60, interval=0.01)
-            os.kill(serving, signal.SIGKILL)
+            killed = threading.Event()
+            work = pool.submit(deliver_until, killed, mounts, f"life{life}")
+            try:
+                wait_until(
+                    lambda n=begun: survivor.metric("claims_total") > n,
+                    LEASE_TIMEOUT,
+                    "claims",
+                    interval=0.01,
+                )
+                os.kill(serving, signal.SIGKILL)
+            finally:
+                killed.set()
             wanted |= work.result()
             assert tree(survivor.path) == tree(mounts[1].path) == wanted

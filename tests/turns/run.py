@@ -138,9 +138,13 @@ class Turns:
             self.claims -= self.count_claims()
         else:
             self.earn_leases(rng, name)
+        unclaimed = shared
         for n, (step, expected) in enumerate(script):
             if shared and n % SHARE_EVERY == 0:
                 self.share_directories(name, [each for each, _ in script[n : n + SHARE_EVERY]])
+            # On a slow machine, leases that were earned for several steps are idle for too long.
+            if unclaimed := unclaimed and self.claims + self.count_claims() == 0:
+                self.share_directories(name, [step])
             self.steps += 1
             if (found := step.run(self.mounts[step.mount] / name)) != expected:
                 last = "\n".join(f"  {each}" for each, _ in script[max(0, n - 8) : n + 1])

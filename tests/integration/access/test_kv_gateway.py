@@ -104,6 +104,7 @@ def test_schemathesis_finds_no_server_error_and_no_undocumented_response(cluster
         command += [f"{gateway.url}/v1/openapi.json", "--auth", user, "--checks", checks]
         command += ["--seed=1", "--max-examples=30", "--generation-database=none"]
         command += ["--phases=examples,coverage,fuzzing", "--suppress-health-check=all"]
+        command += [f"--request-timeout={TIMEOUT}"]
         done = subprocess.run(
             command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False
         )

@@ -11,7 +11,7 @@ import trio
 
 import dfs
 from dfs.client.opening import list_volumes
-from dfs.errors import ConditionFailed, DfsError
+from dfs.errors import ConditionFailed, DeadlineExceeded, DfsError, Unreachable
 from dfs.testing.client.linearizability import OK, UNKNOWN, RecordedCall, check
 
 pytestmark = pytest.mark.realtime
@@ -94,9 +94,12 @@ async def leader_of(store, volume_id):
     with trio.fail_after(PROGRESS_TIMEOUT):
         while True:
             for node in store.cluster.get_map().nodes:
-                (status,), _ = await store.cluster.rpc.call(
-                    node.metadata_addr, "node.status", timeout=10
-                )
+                try:
+                    (status,), _ = await store.cluster.rpc.call(
+                        node.metadata_addr, "node.status", timeout=10
+                    )
+                except (Unreachable, DeadlineExceeded):  # It is slow, or has just been restarted.
+                    continue
                 if (volume_id, node.number) in {row[::2] for row in status["volumes"]}:
                     return node.name
             await trio.sleep(0.1)

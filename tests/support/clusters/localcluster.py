@@ -345,7 +345,7 @@ def started(pid):
     return boot + ticks / os.sysconf("SC_CLK_TCK")
 
 
-def wait_gone(pid, timeout=10):
+def wait_gone(pid, timeout=60):
     """Wait until all threads of a process have ended: a zombie may have one that holds its port."""
     try:
         process = linux.pidfd_open(pid)

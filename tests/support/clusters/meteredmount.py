@@ -10,6 +10,7 @@ import re
 import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor, wait
+from urllib.error import URLError
 
 from dfs.client.session.lease_planner import READ_AFTER
 from dfs.client.session.shared_changes import SHARE_AFTER
@@ -43,8 +44,19 @@ class MeteredMount:
 
     def metric(self, name):
         """The value of `dfs_mount_NAME`, or the count of FUSE requests of the kind NAME."""
-        with urllib.request.urlopen(f"http://127.0.0.1:{self._port}/metrics") as reply:
-            return int(float(dict(SAMPLE.findall(reply.read().decode()))[name]))
+        samples = {}
+
+        def scrape():
+            try:
+                with urllib.request.urlopen(f"http://127.0.0.1:{self._port}/metrics") as reply:
+                    samples.update(SAMPLE.findall(reply.read().decode()))
+            except URLError as e:  # The successor of a killed process serves files first.
+                if not isinstance(e.reason, ConnectionRefusedError):
+                    raise
+            return samples
+
+        wait_until(scrape, what=f"the metrics of {self.path}")
+        return int(float(samples[name]))
 
     def writes_locally(self, directory):
         """Change the directory and undo it; returns whether a subtree lease covered both steps."""
