@@ -12,6 +12,7 @@ from dfs.errors import (
     leaves,
 )
 from dfs.s3.errors import S3Error
+from dfs.volume.evictions import eviction_behind
 
 log = logging.getLogger(__name__)
 
@@ -36,6 +37,12 @@ def as_s3_error(error: BaseException) -> S3Error:
             return cause
         if caused_by(cause, VolumeDeleted, VolumeNotFound):
             return S3Error("NoSuchBucket", str(cause))
+        if eviction_behind(cause):  # behind a load balancer, a retry can reach another gateway
+            return S3Error(
+                "ServiceUnavailable",
+                "An operator has evicted this gateway from the volume. Use another gateway, or ask"
+                " the operator to restart this one.",
+            )
         if caused_by(cause, Corrupt):
             return S3Error("InternalError", str(cause))
         if isinstance(cause, DfsError):

@@ -48,6 +48,7 @@ class S3Gateway:
         origin = {k.decode(): v.decode("latin-1") for k, v in fields if k == b"origin"}
         headers |= cors.response_headers(self.settings.cors_origins, origin)  # also for a bad URL
         problem, level = "", logging.DEBUG
+        record.error = "Interrupted"  # remains if the gateway stops before the request has ended
         try:
             request = S3Request.parse(method, http.target, fields, self.settings)
             record.bucket, record.key = request.bucket, request.key
@@ -55,6 +56,7 @@ class S3Gateway:
             async with contextlib.AsyncExitStack() as stack:
                 response = await self._run(connection, head, request, record, stack)
                 await connection.respond(response.status, headers | response.headers, response.body)
+                record.error = None
         except Exception as e:
             if any(isinstance(cause, ClientGone) for cause in leaves(e)):
                 record.error = "ClientGone"

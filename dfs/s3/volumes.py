@@ -9,12 +9,14 @@ from typing import NamedTuple
 import trio
 
 from dfs.base.allowance import UNLIMITED
+from dfs.base.ids import ROOT_INO
 from dfs.client.cache_budget import OpenVolumeBudget
 from dfs.client.connect import Cluster
 from dfs.client.filesystem import ROOT, FileSystem
 from dfs.client.links import check_mode
 from dfs.client.opening import open_volume, registry
 from dfs.client.pool import IdlePool, T
+from dfs.client.posix.attributes import set_attr
 from dfs.client.posix.namespace import Caller
 from dfs.client.registry import CREATED, Registry, VolumeInfo, check_name
 from dfs.client.session.naming import make_session_name
@@ -145,12 +147,20 @@ class GatewayVolumes:
 
     async def create(self, name: str) -> None:
         """Create a volume with the default settings, unless a concurrent request does."""
+        params = {"owner": tuple(self._owner)} if self._owner != ROOT else {}
         try:
             async with registry(self._cluster, timeout=self._timeout) as volumes:
-                await volumes.create(name)
+                info = await volumes.create(name, params)
         except AlreadyExists as e:
             if await self.find(name) is None:
                 raise S3Error("OperationAborted", str(e)) from e
+            return
+        if self._umask != UMASK:  # The root directory of a new volume has mode 0755.
+            mode, now = 0o777 & ~self._umask, self._cluster.clock.time_ns()
+            async with open_session(
+                self._cluster, info.volume_id, name=CLIENT_NAME, deadline=self._timeout
+            ) as session:
+                await session.transact(lambda txn: set_attr(txn, ROOT_INO, now, mode=mode))
 
     async def delete(self, info: VolumeInfo) -> None:
         """Delete a volume that has no files, snapshots, links or other writers."""

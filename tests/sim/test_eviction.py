@@ -277,5 +277,5 @@ async def test_an_evicted_s3_gateway_stays_out(scene):
     (client,) = {each.id for each in await list_clients(scene.operator, scene.info, timeout=20)}
     await evict_client(scene.operator, scene.info, bytes.fromhex(client[2:]), timeout=60)
     for write in (True, False):
-        with pytest.raises(S3Error, match="has evicted this client"):
+        with pytest.raises(S3Error, match=r"has evicted this gateway .* restart"):
             await request(write=write)

@@ -112,7 +112,7 @@ _ALWAYS = ("x-amz-date", "x-amz-content-sha256", "x-amz-user-agent", "x-amz-api-
 _HINTS = (
     "x-amz-bypass-governance-retention",  # no object is locked
     "x-amz-checksum-mode",
-    "x-amz-metadata-directive",
+    "x-amz-metadata-directive",  # s3fs-fuse adds it to uploads, even to those that empty a file
     "x-amz-optional-object-attributes",
     "x-amz-request-payer",
     "x-amz-server-side-encryption-bucket-key-enabled",  # a way to save calls to a key service

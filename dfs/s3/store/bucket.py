@@ -67,7 +67,7 @@ class Bucket:
         check_headers(headers)
         record = ObjectRecord(info.etag, headers, info.checksums, info.part_runs)
         async with open_draft(self._tree, parse_key(key), condition) as draft:
-            restrictions = await source.restrictions()
+            restrictions = await source.restrictions(self._tree.default_permissions)
             await draft.copy(source, 0, info.size)
             return await draft.publish(record, permissions=restrictions)
 

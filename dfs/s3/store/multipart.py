@@ -173,7 +173,7 @@ class MultipartUploads:
             )
         await self.get(key, upload_id)
         async with open_draft(self._tree, _part_path(upload_id, number)) as draft:
-            if kept := await source.restrictions():
+            if kept := await source.restrictions(self._tree.default_permissions):
                 kept = kept._replace(mode=kept.mode | RESTRICTED)
             await draft.copy(source, start, end)
             record = ObjectRecord("", {}, {})

@@ -15,7 +15,7 @@ from dfs.errors import FsError
 from dfs.s3.errors import S3Error
 from dfs.s3.store.keys import possible_path, shown
 from dfs.s3.store.objects import ObjectInfo, no_such_key
-from dfs.s3.store.records import version_of
+from dfs.s3.store.records import has_record, version_of
 from dfs.s3.store.tree import ObjectTree
 from dfs.volume import items
 from dfs.volume.view import Txn
@@ -44,17 +44,23 @@ class OpenObject:
             await self.fs.session.read(lambda txn: require_unchanged(txn, self.attr, self.info.key))
             yield block
 
-    async def restrictions(self) -> FilePermissions | None:
-        """Return the permissions that a copy must keep, or None if every user may read the file."""
+    async def restrictions(self, default: FilePermissions) -> FilePermissions | None:
+        """Return the permissions that a copy must keep, or None if it counts as a new upload.
+
+        That is so if every user may read the file, or if it is an upload that still has the
+        gateway's `default` permissions, which no user has chosen for it.
+        """
         if not self.info.size:  # it has nothing to reveal, and no handle keeps it in existence
             return None
 
-        def op(txn: Txn) -> FilePermissions:
+        def op(txn: Txn) -> FilePermissions | None:
             require_unchanged(txn, self.attr, self.info.key)
-            return get_permissions(txn, self.attr.ino)
+            found = get_permissions(txn, self.attr.ino)
+            if acl.mode_without(found.mode, found.acl) & 0o044 == 0o044:
+                return None
+            return None if found == default and has_record(txn, self.attr.ino) else found
 
-        found = await self.fs.session.read(op)
-        return None if acl.mode_without(found.mode, found.acl) & 0o044 == 0o044 else found
+        return await self.fs.session.read(op)
 
 
 def require_unchanged(txn: Txn, attr: Attr, key: bytes) -> None:

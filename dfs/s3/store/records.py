@@ -39,6 +39,7 @@ MAX_RUNS = 4000  # more sizes of parts do not fit into an extended attribute
 EMPTY_MD5 = "d41d8cd98f00b204e9800998ecf8427e"
 _OBJECT_FIELDS = 6
 _ETAG = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
+_CHECKSUM = re.compile(r"[0-9A-Za-z+/=]+(-[0-9]{1,5})?")
 _CONTROL = re.compile(r"[\0\r\n]")
 
 
@@ -124,6 +125,8 @@ def describe(txn: Txn, key: bytes, attr: Attr) -> ObjectInfo:
     touched, copied = stored[:2] == version[:2], stored[2:] == version[2:]
     if stored != version and not (copied and is_marked(txn, attr.ino)):
         record = ObjectRecord(opaque_etag(attr), record.headers if touched or copied else {}, {})
+    if record.part_runs and sum(size * count for size, count in record.part_runs) != attr.size:
+        record = record._replace(part_runs=())
     return ObjectInfo(key, attr.size, attr.mtime, *record)
 
 
@@ -143,7 +146,8 @@ def _read_object(txn: Txn, ino: int) -> tuple[tuple[int, ...], ObjectRecord]:
     match _read(txn, ino, OBJECT_XATTR, OBJECT_MAGIC):
         case (tuple(version), str(etag), dict(headers), dict(checksums), tuple(runs), str(upload)):
             texts = _is_text_map(headers) and _is_text_map(checksums)
-            if texts and _ETAG.fullmatch(etag) and _are_runs(runs):
+            digests = texts and all(map(_CHECKSUM.fullmatch, checksums.values()))
+            if digests and _ETAG.fullmatch(etag) and _are_runs(runs):
                 return version, ObjectRecord(etag, headers, checksums, runs, upload)
     return (), ObjectRecord("", {}, {})
 

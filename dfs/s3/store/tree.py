@@ -10,6 +10,7 @@ from dfs.client.lookups import read_current
 from dfs.client.posix.attributes import Attr, get_attr
 from dfs.client.posix.namespace import Caller
 from dfs.client.posix.object_marks import OBJECT_XATTR
+from dfs.client.posix.permissions import FilePermissions
 from dfs.errors import DfsError
 from dfs.s3.deadline import answer_within
 from dfs.s3.errors import S3Error
@@ -41,6 +42,7 @@ class ObjectTree:
         self.fs = fs
         self.owner = owner
         self.umask = umask
+        self.default_permissions = FilePermissions(*owner, 0o666 & ~umask, None)  # of new files
         self.now = fs.session.cluster.clock.time_ns
         self._namespace = fs.namespace
 

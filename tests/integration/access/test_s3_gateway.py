@@ -304,6 +304,10 @@ def test_the_access_log_has_each_request_without_its_signature(s3, seoul, at):
     expected = {"user": "admin", "operation": "GetObject", "key": at["Key"], "error": "NoSuchKey"}
     assert json.loads(line).items() >= (expected | {"sent": len(answer.content)}).items()
     assert "Signature" not in line
+    request_id = s3.list_buckets()["ResponseMetadata"]["RequestId"]
+    wait_until(lambda: request_id in path.read_text(), GEO_TIMEOUT)
+    (line,) = (line for line in path.read_text().splitlines() if request_id in line)
+    assert json.loads(line)["error"] is None
 
 
 def test_a_truncated_or_damaged_body_leaves_the_old_object(s3, at):
@@ -606,8 +610,8 @@ def test_workers_act_as_one_gateway(s3, seoul, admin, at):
         with refused(412):
             second.put_object(**shared, IfNoneMatch="*")
         with seoul.open(shared["Bucket"], mode="ro") as volume:
-            found = [(a.uid, a.gid, a.mode) for a in map(volume.stat, ("dir", "dir/k"))]
-        assert found == [(1000, 50, 0o770), (1000, 50, 0o660)]
+            found = [(a.uid, a.gid, a.mode) for a in map(volume.stat, ("/", "dir", "dir/k"))]
+        assert found == [(1000, 50, 0o770), (1000, 50, 0o770), (1000, 50, 0o660)]
         second.delete_object(**shared)
         first.delete_bucket(Bucket=shared["Bucket"])  # although the other worker has just written
         second.create_bucket(Bucket=shared["Bucket"])

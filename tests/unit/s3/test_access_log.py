@@ -3,12 +3,15 @@
 import json
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
+import h11
 import pytest
 import trio.testing
 
 from dfs.errors import ConfigError
 from dfs.s3.access_log import AccessLog, RequestRecord
+from dfs.s3.gateway import S3Gateway
 from dfs.s3.http import S3Connection
 
 
@@ -38,3 +41,18 @@ def test_an_incomplete_line_does_not_spoil_the_next(tmp_path, monkeypatch, caplo
     log.write(RequestRecord("second", "GET"), connection, 0.5)
     assert json.loads(path.read_text().splitlines()[-1])["request_id"] == "second"
     assert "incomplete line" in caplog.text
+
+
+async def test_a_request_that_a_stop_cuts_off_is_logged_as_an_error(tmp_path):
+    async def authenticate(_head):
+        stop.cancel()
+        await trio.sleep_forever()
+
+    gate = SimpleNamespace(authenticate=authenticate)
+    metrics = SimpleNamespace(observe=lambda *_: None)
+    settings = SimpleNamespace(cors_origins=(), domains=(), behind_proxy=False, tls=None)
+    gateway = S3Gateway(gate, None, None, metrics, settings, AccessLog(tmp_path / "log"))
+    request = h11.Request(method="GET", target="/b/k", headers=[("Host", "h")])
+    with trio.CancelScope() as stop:
+        await gateway.handle(S3Connection(trio.testing.memory_stream_pair()[0], "peer"), request)
+    assert json.loads((tmp_path / "log").read_text())["error"] == "Interrupted"

@@ -65,6 +65,7 @@ def test_the_manual_lists_each_operation_with_its_grant():
         ("GET /b?list-type=2&metadata=true x-amz-optional-object-attributes", "ListObjectsV2"),
         ("GET /b/k?x-label=1 x-amz-request-payer x-amz-tagging-directive", "GetObject"),
         ("PUT /b/k?x-amz-checksum-crc32=AAAAAA==&x-amz-storage-class=STANDARD_IA", "PutObject"),
+        ("PUT /b/k x-amz-metadata-directive", "PutObject"),  # as s3fs-fuse sends it
         ("PUT /b/k?x-amz-storage-class=GLACIER", "NotImplemented"),
         ("PUT /b/k x-amz-server-side-encryption-aws-kms-key-id", "NotImplemented"),
         ("PUT /b/k x-amz-expected-bucket-owner", "NotImplemented"),

@@ -14,11 +14,13 @@ from dfs.client.lifetime import open_filesystem
 from dfs.client.paths import read_path, resolve, write_path
 from dfs.client.posix import acl
 from dfs.client.posix.attributes import Attr, get_xattr, set_attr
+from dfs.client.posix.namespace import Caller
 from dfs.client.posix.object_marks import mark_converted
 from dfs.errors import FsError
 from dfs.s3.errors import S3Error
 from dfs.s3.store import emptiness, records, sharing
 from dfs.s3.store.bucket import Bucket
+from dfs.s3.store.multipart import ChosenPart
 from dfs.s3.store.objects import ALWAYS, Condition
 from dfs.volume import items
 from tests.unit.client.support import PARAMS, filesystem, make_root, new_leader
@@ -208,6 +210,34 @@ async def test_a_new_acl_keeps_a_directory_but_an_inherited_one_does_not(name):
         assert await bucket.fs.getxattr(ino, name) == bars_one_user
 
 
+@pytest.mark.parametrize("in_parts", [False, True])
+async def test_a_copy_keeps_only_permissions_that_a_user_has_chosen(in_parts):
+    async with open_bucket(new_leader()) as opened:
+        fs, bucket = opened.fs, Bucket(opened.fs, Caller(1000, 50), 0o007)
+
+        async def copy(original, key):
+            async with bucket.open(original) as source:
+                if in_parts:
+                    begun = await bucket.uploads.create(key, {})
+                    part = await bucket.uploads.copy_part(key, begun.id, 1, source, 0, 4)
+                    await bucket.uploads.complete(key, begun.id, [ChosenPart(1, part.etag)])
+                else:
+                    await bucket.copy(source, key)
+            attr = await resolve(fs, key)
+            return attr.uid, attr.gid, attr.mode
+
+        await fs.mkdir(ROOT_INO, b"team", 0o2770, Caller(0, 77))
+        await put(bucket, b"upload", b"data")
+        await write_path(fs, b"file", b"data")
+        await fs.setattr((await resolve(fs, b"file")).ino, uid=1000, gid=50, mode=0o660)
+        assert await copy(b"upload", b"team/a") == (1000, 77, 0o660)
+        assert await copy(b"file", b"team/b") == (1000, 50, 0o660)
+        await fs.setattr((await resolve(fs, b"file")).ino, uid=7, mode=0o600)
+        assert await copy(b"upload", b"file") == (7, 50, 0o600)
+        await fs.setattr((await resolve(fs, b"upload")).ino, mode=0o640)
+        assert await copy(b"upload", b"team/c") == (1000, 50, 0o640)
+
+
 async def test_the_etag_follows_the_content():
     leader = new_leader()
     async with open_bucket(leader) as bucket, filesystem(leader) as mount:
@@ -249,6 +279,7 @@ async def test_malformed_records_are_ignored():
             {"etag": '"'},
             {"headers": {"a": "\r\n"}},
             {"checksums": {1: 2}},
+            {"checksums": {"crc32": " \u20ac"}},
             {"part_runs": [(1, 1 << 60)]},
         ]
         values = [pack((records.version_of(attr), *good._replace(**each))) for each in bad]
@@ -256,6 +287,9 @@ async def test_malformed_records_are_ignored():
             await bucket.fs.setxattr(attr.ino, records.OBJECT_XATTR, records.OBJECT_MAGIC + value)
             info = await bucket.head(b"k")
             assert (info.etag[-2:], info.headers) == ("-1", {})
+        value = pack((records.version_of(attr), *good._replace(part_runs=[(9, 2)])))
+        await bucket.fs.setxattr(attr.ino, records.OBJECT_XATTR, records.OBJECT_MAGIC + value)
+        assert (await bucket.head(b"k")).parts == ()
         with refused("MetadataTooLarge"):
             await put(bucket, b"k", a="x" * records.MAX_HEADERS)
 
