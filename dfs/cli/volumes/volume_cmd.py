@@ -301,6 +301,8 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
     click.echo(
         f"  history     {found['params'].get('history', DEFAULT) or 'visible to operators only'}"
     )
+    acls = "can be set" if found["params"].get("acls") else "can be set only on mounts with --acls"
+    click.echo(f"  ACLs        {acls}")
     click.echo(f"  commits     {found['seq']}, checkpoint at {found['checkpoint']}")
     click.echo(f"  replicas    {', '.join(found['homes'])}")
 

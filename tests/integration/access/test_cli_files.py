@@ -256,13 +256,15 @@ def test_errors_name_the_volume_or_path(dfs, args, text):
 
 
 def test_volumes_are_created_listed_and_described(dfs):
-    dfs("volume", "create", "second", "--no-compress")
+    dfs("volume", "create", "second", "--no-compress", "--no-acls")
     assert "exists" in dfs("volume", "create", "second", status=1)
     assert "not a valid volume name" in dfs("volume", "create", "a/b", status=1)
     listed = json.loads(dfs("volume", "list", "--json"))
     assert {"files", "second"} <= {v["name"] for v in listed}
     info = json.loads(dfs("volume", "info", "--json", "second"))
     assert info["params"]["compress"] is False
+    assert b"ACLs        can be set only on mounts with --acls\n" in dfs("volume", "info", "second")
+    assert b"ACLs        can be set\n" in dfs("volume", "info", "files")
     assert info["state"] == "created"
     assert sorted(info["homes"]) == ["node1", "node2", "node3"]
     status = json.loads(dfs("cluster", "status", "--json"))
