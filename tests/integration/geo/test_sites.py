@@ -58,14 +58,16 @@ class SharedDirectory:
         self.seoul.wait("site", self.volume)
         wait_until(self.there.exists, GEO_TIMEOUT, "the directory is in Busan")
         self.expect(contents(self.here))
-        # Both sites pause and commit. Otherwise one could offer a state from the middle of the
-        # block, such as a directory that rsync has not given its final mode yet.
+        # Both sites pause, commit and capture. Otherwise one could offer a state from the middle
+        # of the block, such as a directory that rsync has not given its final mode yet.
         paused = (self.busan, self.seoul) if pause_busan else (self.seoul,)
         for site in paused:
             site.dfs("site", "pause", self.volume)
         try:
             yield
             run("sync", self.here.parent, self.there.parent)
+            for site in paused:
+                site.wait_for_capture(self.volume)
         finally:
             for site in paused:
                 site.dfs("site", "resume", self.volume)

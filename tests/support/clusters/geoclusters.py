@@ -14,6 +14,8 @@ from pathlib import Path
 from prometheus_client.parser import text_string_to_metric_families
 
 import dfs.blocking
+from dfs.client.geo.reports import ReportReader
+from dfs.client.opening import find_volume
 from tests.support.clusters.localcluster import LocalCluster
 from tests.support.clusters.netcluster import NetCluster
 from tests.support.waiting import wait_until
@@ -101,6 +103,21 @@ class LoopbackSite(GeoCommands, LocalCluster):
         return dfs.blocking.open_volume(
             self.dir / "cluster.json", volume, timeout=GEO_TIMEOUT, **options
         )
+
+    def wait_for_capture(self, volume):
+        """Wait until the state that this site would offer has all that is committed, even if paused."""
+
+        async def wait(cluster):
+            info, _ = await find_volume(cluster, volume, timeout=GEO_TIMEOUT)
+            since = cluster.clock.elapsed_ns()
+
+            def has_captured(report):
+                return (report.reached(report.site, report.site) or 0) >= since
+
+            report = await ReportReader(cluster, info.volume_id).wait_for(has_captured, GEO_TIMEOUT)
+            assert has_captured(report), report
+
+        self.ask(wait)
 
     def write(self, volume, files):
         """Write files, given as name -> content, without the cost of a mount."""
