@@ -80,7 +80,7 @@ async def list_clients(cluster: Cluster, info: VolumeInfo, *, timeout: float) ->
             HeldLease(root, "shared" if shared else "write" if write else "read")
             for root, write, shared in leases
         )
-        who = client_id(info.name, client_of(name)), info.name, sid, owner, host, pid
+        who = client_id(info.name, client_of(name, owner)), info.name, sid, owner, host, pid
         found.append(VolumeClient(*who, program, since, mode, idle, held, evicted))
     return found
 
@@ -95,8 +95,8 @@ async def list_locks(
     router = VolumeRouter(cluster, info.volume_id)
     (sessions,) = await _ask(router, info, "vol.locks", (), timeout, waits=SURVEY_WAIT)
     locks, unreported = [], []
-    for name, rows, gap in sessions:
-        client, host = client_id(info.name, client_of(name)), parse_session_name(name).host
+    for name, owner, rows, gap in sessions:
+        client, host = client_id(info.name, client_of(name, owner)), parse_session_name(name).host
         if gap:
             unreported.append(UnreportedClient(client, name, gap))
         locks += [
@@ -117,17 +117,24 @@ async def list_locks(
 
 
 async def evict_client(
-    cluster: Cluster, info: VolumeInfo, client: bytes, *, timeout: float, force: bool = False
+    cluster: Cluster,
+    info: VolumeInfo,
+    client: bytes,
+    *,
+    timeout: float,
+    force: bool = False,
+    forget_oldest: bool = False,
 ) -> None:
     """Evict a client, and return when its sessions have ended. The call may be repeated.
 
     Once the leader has recorded the eviction, it completes without the caller. Raises `NotFound`
-    for a client without a session, unless `force` is set. Also raises `InvalidArgument`,
-    `Forbidden`, or `FsError` EIO after `timeout` s without a quorum.
+    for a client without a session, unless `force` is set, and `InvalidArgument` if the volume can
+    remember no further eviction, unless `forget_oldest` is set. Also raises `Forbidden`, `FsError`
+    ENOSPC, or `FsError` EIO after `timeout` s without a quorum.
     """
-    router = VolumeRouter(cluster, info.volume_id)
+    router, args = VolumeRouter(cluster, info.volume_id), (client, force, forget_oldest)
     while True:
-        (still_open,) = await _ask(router, info, "vol.evict", (client, force), timeout)
+        (still_open,) = await _ask(router, info, "vol.evict", args, timeout)
         if not still_open:
             return
         await trio.sleep(EVICTION_POLL)

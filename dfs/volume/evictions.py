@@ -1,8 +1,9 @@
 """The clients that an operator has evicted from a volume.
 
-A *client* is all sessions of a volume that have one name. A name has the host, the process and its
-start time, and clients of every release repeat it when they replace a lost session. The leader
-refuses the name of an evicted client, so the client need not cooperate or even be reachable.
+A *client* is all sessions of a volume that have one name and one owner. A name has the host, the
+process and its start time, and clients of every release repeat it when they replace a lost session.
+The leader refuses an evicted client by that name, so the client need not cooperate or even be
+reachable. A name is only a claim, but the owner is the authenticated user.
 
 The list is a parameter of the volume. Every checkpoint repeats it, even one of an older release.
 """
@@ -14,12 +15,14 @@ from typing import Any
 from dfs.base.hashing import digest
 from dfs.base.ids import SessionId
 from dfs.errors import Fenced, Forbidden, causes
+from dfs.volume.entries import OWNER_SEPARATOR
 
 PARAMETER = "evicted"  # ((client, (session ID, ...)), ...), oldest first
-MAX_EVICTIONS = 256  # clients that a volume remembers
+MAX_EVICTIONS = 4096  # clients that a volume remembers; only an operator makes it forget one
 # The end of a session name that no other process uses; see `dfs.client.session.naming`.
 PROCESS_SUFFIX = re.compile(r" \(process \d+, since ([^)]*)\)$")
-CLIENT_SIZE = 6  # bytes
+_NAME_SIZE, _OWNER_SIZE = 6, 2  # bytes of the two digests that make up a client
+_ANY_OWNER = bytes(_OWNER_SIZE)  # COMPAT(0.3): its nodes record no owner
 # The `details` of an error. Older clients would not know an error class of its own, and react
 # properly to these two: `Fenced` ends their session, and `Forbidden` fails their calls.
 _EVICTED = ("evicted",)
@@ -27,9 +30,17 @@ _EVICTED = ("evicted",)
 Params = Mapping[str, Any]
 
 
-def client_of(session_name: str) -> bytes:
-    """The client to which the sessions with this name belong."""
-    return digest(session_name.encode(errors="replace"))[:CLIENT_SIZE]
+def client_of(session_name: str, owner: str | None = None) -> bytes:
+    """The client to which the sessions with this name and owner belong."""
+    user = _ANY_OWNER if owner is None else digest(owner.encode())[:_OWNER_SIZE]
+    return digest(session_name.encode(errors="replace"))[:_NAME_SIZE] + user
+
+
+def is_same_client(one: bytes, other: bytes) -> bool:
+    """Whether the names agree, and the owners too unless one of them is unknown."""
+    if one[:_NAME_SIZE] != other[:_NAME_SIZE]:
+        return False
+    return one == other or _ANY_OWNER in (one[_NAME_SIZE:], other[_NAME_SIZE:])
 
 
 def client_id(volume_name: str, client: bytes) -> str:
@@ -48,17 +59,20 @@ def evicted_sessions(params: Params) -> frozenset[SessionId]:
 
 
 def with_eviction(params: Params, client: bytes, sids: tuple[SessionId, ...]) -> dict[str, Any]:
-    """The parameters after an eviction."""
+    """The parameters after an eviction. In a full list, it replaces the oldest one."""
     others = [row for row in params.get(PARAMETER, ()) if row[0] != client]
     return {**params, PARAMETER: (*others, (client, sids))[-MAX_EVICTIONS:]}
 
 
-def refusal_of_open(params: Params, session_name: str) -> Forbidden | None:
-    """The error for a new session with this name, if its client is evicted."""
+def refusal_of_open(params: Params, label: str) -> Forbidden | None:
+    """The error for a new session with this name and owner, if its client is evicted."""
+    session_name, has_owner, owner = label.partition(OWNER_SEPARATOR)
     if PARAMETER not in params or not PROCESS_SUFFIX.search(session_name):
         return None  # A forced eviction records a client without knowing its name.
-    if (client := client_of(session_name)) in evicted_clients(params):
-        return Forbidden(_message(params, client), *_EVICTED)
+    opener = client_of(session_name, owner if has_owner else None)
+    for client in evicted_clients(params):
+        if is_same_client(client, opener):
+            return Forbidden(_message(params, client), *_EVICTED)
     return None
 
 

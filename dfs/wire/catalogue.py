@@ -842,18 +842,18 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
         ),
         "vol.evict": RpcMethod(
             OPERATOR,
-            (_VOLUME, ("client", blob(6)), ("force", FLAG), _HOPS),
+            (_VOLUME, ("client", blob(8)), ("force", FLAG), ("forget_oldest", FLAG), _HOPS),
             "(number of the client's sessions that are still open,)",
             "Evicts a client (`dfs.volume.evictions`). The caller repeats the request until no session is left. The "
             'client\'s opens then fail with Forbidden, and its other requests with Fenced, both with the detail '
             '"evicted". Errors: NotFound (the client has no session, and `force` is not set), InvalidArgument (the '
-            "name of the sessions identifies no process).",
-            needed=3,
+            "name of the sessions identifies no process, or the list of evictions is full and `forget_oldest` is not set).",
+            needed=4,
         ),
         "vol.locks": RpcMethod(
             PROGRAM,
             (_VOLUME, _HOPS),
-            "(((name, locks, gap), ...),)",
+            "(((name, user or None, locks, gap), ...),)",
             "Asks all sessions for their locks with a journal entry, and waits up to 3 s for `vol.surveyed`. For a "
             "session that does not answer, the reply has the locks in the leader's table.",
             needed=1,

@@ -67,7 +67,7 @@ class ClientService:
                 if session.sid in term.core.sessions:
                     fallback = tuple(known.get(session.sid, ())), _why_unknown(term, session)
                     answer = self._answer(session.sid, number) or fallback
-                    rows.append((session.name, *answer))
+                    rows.append((session.name, session.owner, *answer))
             return (tuple(rows),)
         finally:
             self._surveys -= 1

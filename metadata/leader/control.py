@@ -34,7 +34,7 @@ from dfs.metadata.leader.requests import (
     Survey,
 )
 from dfs.metadata.leader.session_recovery import hand_over, predecessor_outcome, replaces
-from dfs.metadata.leader.sessions import DELETED, EXCLUSIVE, name_in
+from dfs.metadata.leader.sessions import DELETED, EXCLUSIVE
 from dfs.metadata.leader.write_lease import lease_busy, lease_entry
 from dfs.volume import entries
 from dfs.volume.evictions import refusal_of_open
@@ -119,7 +119,7 @@ def plan(core: CoreView, request: Request) -> ControlPlan | None:
 def _plan_open(core: CoreView, request: Open) -> ControlPlan | None:
     if core.deletion is not None:  # a deletion is final and needs no confirmation
         return ControlPlan(deleted(core.params, core.deletion))
-    if refused := refusal_of_open(core.params, name_in(request.name)):  # so is an eviction
+    if refused := refusal_of_open(core.params, request.name):  # so is an eviction
         return ControlPlan(refused)
     sid = core.nonces.get(request.nonce)
     short = entries.knows_claims(request.nonce)  # Such a nonce has only 40 random bits.
@@ -187,7 +187,7 @@ def confirmed_answer(core: CoreView, request: Request) -> Answer:
     if isinstance(request, Evict):
         if eviction.sessions_to_record(core, request) is not None:
             return None
-        return eviction.refusal(core, request.client) or ()
+        return eviction.refusal(core, request) or ()
     if isinstance(request, Rollback):
         if request.sid not in core.sessions:
             return session_ended(request.sid, core.params, core.deletion)

@@ -15,12 +15,20 @@ from dfs.metadata.leader.core_view import CoreView
 from dfs.metadata.leader.deletion import client_sessions
 from dfs.metadata.leader.requests import Evict
 from dfs.metadata.leader.sessions import SessionRecord
-from dfs.volume.evictions import PROCESS_SUFFIX, client_id, client_of, evicted_clients
+from dfs.volume.evictions import (
+    MAX_EVICTIONS,
+    PROCESS_SUFFIX,
+    client_id,
+    client_of,
+    evicted_clients,
+    is_same_client,
+)
 
 
 def sessions_of(core: CoreView, client: bytes) -> list[SessionRecord]:
     """The open sessions of a client."""
-    return [s for s in client_sessions(core.sessions.values()) if client_of(s.name) == client]
+    sessions = client_sessions(core.sessions.values())
+    return [s for s in sessions if is_same_client(client_of(s.name, s.owner), client)]
 
 
 def sessions_to_record(core: CoreView, request: Evict) -> tuple[SessionId, ...] | None:
@@ -30,21 +38,29 @@ def sessions_to_record(core: CoreView, request: Evict) -> tuple[SessionId, ...] 
     recorded = evicted_clients(core.params).get(request.client)
     if recorded is not None and set(sids) <= set(recorded):
         return None
-    allowed = PROCESS_SUFFIX.search(found[0].name) if found else request.force
-    return sids if allowed else None
+    return None if refusal(core, request) else sids
 
 
-def refusal(core: CoreView, client: bytes) -> DfsError | None:
-    """The error for an eviction without `sessions_to_record`, unless the client is evicted."""
-    if client in evicted_clients(core.params):
+def refusal(core: CoreView, request: Evict) -> DfsError | None:
+    """The error for an eviction that must not be recorded."""
+    evicted, volume = evicted_clients(core.params), core.params.get("name", "")
+    if request.client in evicted:
         return None
-    name = client_id(core.params.get("name", ""), client)
-    if found := sessions_of(core, client):  # Other processes use the same name, now or later.
+    name, found = client_id(volume, request.client), sessions_of(core, request.client)
+    if found and not PROCESS_SUFFIX.search(found[0].name):  # Other processes use the same name.
         return InvalidArgument(
             f"client {name} cannot be evicted, because its name {found[0].name!r} identifies no"
             " process: stop the command or worker that has opened the session"
         )
-    return NotFound(
-        f"there is no client {name}: `dfs client list` shows the current clients. If it has lost"
-        " its session and must not return, repeat the command with --force"
-    )
+    if not found and not request.force:
+        return NotFound(
+            f"there is no client {name}: `dfs client list` shows the current clients. If it has"
+            " lost its session and must not return, repeat the command with --force"
+        )
+    if len(evicted) >= MAX_EVICTIONS and not request.forget_oldest:
+        return InvalidArgument(
+            f"client {name} was not evicted, because the volume remembers {MAX_EVICTIONS} evicted"
+            " clients, which is the limit: repeat the command with --forget-oldest, which lets"
+            f" {client_id(volume, next(iter(evicted)))} return if it is still running"
+        )
+    return None

@@ -181,6 +181,7 @@ class Evict(Request):
 
     client: bytes
     force: bool  # also if the client has no session
+    forget_oldest: bool  # also if that displaces the oldest eviction
 
 
 class Replay(Request):

@@ -576,10 +576,13 @@ class VolumeDispatcher:
         )
 
     async def _evict(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        volume, own, hops = _parse(args, 2)
-        return await self._serve(
-            ctx, "vol.evict", volume, own, hops, lambda s: s.evict(own[0], force=own[1])
-        )
+        volume, own, hops = _parse(args, 3)
+        client, force, forget_oldest = own
+
+        async def local(service: VolumeService) -> tuple[Any, ...]:
+            return await service.evict(client, force=force, forget_oldest=forget_oldest)
+
+        return await self._serve(ctx, "vol.evict", volume, own, hops, local)
 
     async def _locks(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 0)

@@ -420,10 +420,10 @@ class VolumeService:
         await term.execute(Close(sids))
         return ()
 
-    async def evict(self, client: bytes, *, force: bool) -> tuple[Any, ...]:
+    async def evict(self, client: bytes, *, force: bool, forget_oldest: bool) -> tuple[Any, ...]:
         """Serve `vol.evict`: take the steps of `eviction.py` that are due."""
         term = self.replica.current_term()
-        await term.execute(Evict(client, force))
+        await term.execute(Evict(client, force, forget_oldest))
         if not term.ended:
             await self._close_for(term, _evicted(term, self._clock.monotonic()), "an eviction")
         return (len(eviction.sessions_of(term.core, client)),)

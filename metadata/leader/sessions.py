@@ -34,11 +34,6 @@ def owned_label(name: str, owner: str) -> str:
     return f"{name.partition(_OWNER)[0][: MAX_LABEL - 1 - len(owner)]}{_OWNER}{owner}"
 
 
-def name_in(label: str) -> str:
-    """The session's name in a label."""
-    return label.partition(_OWNER)[0]
-
-
 @dataclass(slots=True, eq=False)
 class SessionRecord:
     """An open session, with the outcome of its last request that reached the journal.
@@ -65,7 +60,7 @@ class SessionRecord:
 
     def has_label(self, label: str) -> bool:
         """Whether the label has this session's name, which `owned_label` may have shortened."""
-        name = name_in(label)
+        name = label.partition(_OWNER)[0]
         return name.startswith(self.name) or self.name.startswith(name)
 
     @property

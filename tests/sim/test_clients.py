@@ -114,8 +114,8 @@ async def test_a_user_needs_a_grant_to_list_and_may_never_evict(scene):
 @simulated
 async def test_unknown_clients_and_names_without_a_process_are_not_evicted(scene):
     fs = await scene.mount("worker", name="volume create")
-    with pytest.raises(NotFound, match="there is no client v/000000000000"):
-        await evict_client(scene.operator, scene.info, bytes(6), timeout=20)
+    with pytest.raises(NotFound, match="there is no client v/0000000000000000"):
+        await evict_client(scene.operator, scene.info, bytes(8), timeout=20)
     with pytest.raises(InvalidArgument, match="identifies no process"):
         await evict_client(scene.operator, scene.info, client_of("volume create"), timeout=20)
     await mkdir(fs, b"still works")

@@ -17,12 +17,12 @@ from dfs.client.clients import evict_client, list_clients
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.session import open_session
 from dfs.client.session.state import SessionState
-from dfs.errors import FsError, NotFound, leaves
+from dfs.errors import Forbidden, FsError, InvalidArgument, NotFound, leaves
 from dfs.metadata.leader.generations import IntentGenerations
 from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
 from dfs.s3.errors import S3Error
 from dfs.s3.volumes import GatewayVolumes
-from dfs.volume.evictions import client_of, eviction_behind
+from dfs.volume.evictions import client_of, eviction_behind, refusal_of_open, with_eviction
 from tests.sim.claim_stories import share
 from tests.sim.client_scene import FLOCK, lease_whole_volume, locked_file, play, simulated
 from tests.sim.lease_stories import (
@@ -262,6 +262,50 @@ async def test_a_client_whose_session_has_already_ended_is_kept_out_with_force(s
     assert victim.session.eviction is not None
     assert await heir.find(directory, b"stranded") is None
     await scene.mount("worker", name="worker")  # A name without a process is never refused.
+
+
+@simulated
+async def test_a_volume_remembers_each_eviction_until_an_operator_lets_it_forget(scene):
+    first, second, third = [await scene.mount(name) for name in ("first", "second", "third")]
+    request = partial(evict_client, scene.operator, scene.info, timeout=60)
+    with (
+        mock.patch("dfs.volume.evictions.MAX_EVICTIONS", 2),
+        mock.patch(f"{LEADER}.eviction.MAX_EVICTIONS", 2),
+    ):
+        for fs in (first, second, first):
+            await evict(scene, fs)
+        oldest = client_of(first.session.name).hex()
+        for force in (False, True):
+            with pytest.raises(InvalidArgument, match=f"--forget-oldest, which lets v/{oldest}"):
+                await request(client_of(third.session.name), force=force)
+        await mkdir(third, b"not evicted")
+        assert await is_refused(scene, scene.operator, first.session.name)
+        await request(client_of(third.session.name), forget_oldest=True)
+    names = [fs.session.name for fs in (first, second, third)]
+    assert [await is_refused(scene, scene.operator, name) for name in names] == [False, True, True]
+
+
+async def is_refused(scene, cluster, name):
+    try:
+        async with open_session(cluster, scene.info.volume_id, mode="ro", name=name):
+            return False
+    except Forbidden as e:
+        return eviction_behind(e) is not None
+
+
+@simulated
+async def test_a_user_who_claims_the_same_name_is_evicted_alone(scene):
+    fs, user = await scene.mount("mount"), scene.world.connect("user")
+    name, volume = fs.session.name, scene.info.volume_id
+    user.rpc.grants = Grants(b"k", volumes={volume: ("v", False)}, user="ann")
+    async with open_session(user, volume, mode="ro", name=name):
+        listed = await list_clients(scene.operator, scene.info, timeout=20)
+        (ann,) = (bytes.fromhex(each.id[2:]) for each in listed if each.user == "ann")
+        await evict_client(scene.operator, scene.info, ann, timeout=60)
+    await mkdir(fs, b"still works")
+    assert await is_refused(scene, user, name)
+    assert not await is_refused(scene, scene.operator, name)
+    assert refusal_of_open(with_eviction({}, ann, ()), name), "a node of 0.3 adds no owner"
 
 
 @simulated

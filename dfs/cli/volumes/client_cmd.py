@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from dfs.client.clients import ListedLock, UnreportedClient, VolumeClient
 
 PARALLEL = 32  # volumes that are asked at once
-_CLIENT_ID = re.compile(r"([^/]+)/([0-9a-f]{12})")
+_CLIENT_ID = re.compile(r"([^/]+)/([0-9a-f]{16})")
 
 Locks = list[tuple[bytes, "ListedLock"]]  # with the paths of their files
 
@@ -135,8 +135,13 @@ def _client_row(each: "VolumeClient") -> tuple[str, ...]:
     is_flag=True,
     help="Keep the client out even if it has no session now. The ID is then not checked.",
 )
+@click.option(
+    "--forget-oldest",
+    is_flag=True,
+    help="If the volume's list of evicted clients is full, allow the oldest one to return.",
+)
 @cluster_option
-def evict(client_id: str, force: bool, cluster_path: str | None) -> JsonObject:
+def evict(client_id: str, force: bool, forget_oldest: bool, cluster_path: str | None) -> JsonObject:
     """Free the locks and leases of a client, and keep it out.
 
     ID is from `dfs client list`. Everything that the client has synced is kept, and its other
@@ -149,28 +154,36 @@ def evict(client_id: str, force: bool, cluster_path: str | None) -> JsonObject:
 
     \b
     Example:
-      dfs client evict photos/3fa91c20be77
+      dfs client evict photos/3fa91c20be7749af
     """
     match = _CLIENT_ID.fullmatch(client_id)
     if match is None:
         raise click.UsageError(
-            f"{client_id!r} is not a client ID such as photos/3fa91c20be77: `dfs client list`"
+            f"{client_id!r} is not a client ID such as photos/3fa91c20be7749af: `dfs client list`"
             " shows the IDs"
         )
+    file, evicted = cluster_file(cluster_path), bytes.fromhex(match[2])
     with ProgressLine("waiting until the client's leases have expired"):
-        run_async(_evict, cluster_file(cluster_path), match[1], bytes.fromhex(match[2]), force)
+        run_async(_evict, file, match[1], evicted, force, forget_oldest)
     click.echo(f"evicted {client_id}")
     return {"id": client_id, "volume": match[1]}
 
 
-async def _evict(file: Path, volume: str, evicted: bytes, force: bool) -> None:
+async def _evict(file: Path, volume: str, evicted: bytes, force: bool, forget_oldest: bool) -> None:
     from dfs.client.clients import evict_client
     from dfs.client.diagnosis import reached
     from dfs.client.opening import find_volume
 
     async with reached(file, name="dfs client evict") as cluster:
         info, _ = await find_volume(cluster, volume, timeout=quorum_timeout())
-        await evict_client(cluster, info, evicted, timeout=quorum_timeout(), force=force)
+        await evict_client(
+            cluster,
+            info,
+            evicted,
+            timeout=quorum_timeout(),
+            force=force,
+            forget_oldest=forget_oldest,
+        )
 
 
 @click.command()

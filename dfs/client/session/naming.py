@@ -9,7 +9,9 @@ from typing import NamedTuple
 from dfs.client.locality import machine_name
 from dfs.volume.evictions import PROCESS_SUFFIX
 
-_SINCE = "%Y-%m-%d %H:%M:%S UTC"
+# Containers can agree in host name and process ID, so only the time tells their clients apart.
+_SINCE = "%Y-%m-%d %H:%M:%S.%f UTC"
+_FRACTION = re.compile(r"\.\d+")  # COMPAT(0.3): its names have whole seconds
 _WHOLE = re.compile(r"(.*) on (.*) \(process (\d+), since [^)]*\)", re.DOTALL)
 LISTED = 3  # sessions named in a summary
 MAX_DESCRIPTION = 120  # characters
@@ -39,7 +41,8 @@ def session_start_time(name: str) -> int:
     """The start time in a session's name, in ns and accurate to a second; 0 if it has none."""
     match = PROCESS_SUFFIX.search(name)
     try:
-        since = datetime.strptime(match[1] if match else "", _SINCE).replace(tzinfo=UTC)
+        seconds = _FRACTION.sub("", match[1] if match else "")
+        since = datetime.strptime(seconds, "%Y-%m-%d %H:%M:%S UTC").replace(tzinfo=UTC)
     except ValueError:  # A program may choose any name.
         return 0
     return int(since.timestamp()) * 10**9

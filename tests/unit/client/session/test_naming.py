@@ -14,6 +14,13 @@ def test_a_name_includes_the_start_time():
     )
 
 
+def test_processes_that_start_in_the_same_second_with_one_process_id_have_different_names():
+    first, second = (make_session_name("dfs s3", NOON + n * 10**6, pid=1) for n in (1, 2))
+    assert first != second
+    of_release_03 = first.replace(".001000", "")
+    assert {*map(session_start_time, (first, second, of_release_03))} == {NOON}
+
+
 def test_a_line_has_each_kind_once_and_not_too_many():
     names = [
         make_session_name(what, NOON) for what in ("dfs put", "dfs rm", "dfs put", "mount /m (old)")
