@@ -162,6 +162,8 @@ async def _ask(
         except (Forbidden, InvalidArgument, NotFound):
             raise
         except DfsError as e:
+            if method != "vol.clients":  # The others need a journal entry.
+                await router.check_disks()
             if trio.current_time() > give_up:
                 raise router.no_quorum(timeout, e) from e
             attempt += 1

@@ -58,4 +58,6 @@ async def request_pin(
 
 async def _ask(cluster: Cluster, method: str, args: tuple[Any, ...], timeout: float) -> Any:
     router = VolumeRouter(cluster, SYSTEM_VOLUME)
-    return await ask_until_answered(router, method, args, deadline=timeout, waits=NODE_WAIT)
+    return await ask_until_answered(
+        router, method, args, deadline=timeout, waits=NODE_WAIT, writes=True
+    )

@@ -1,6 +1,7 @@
 """Listing clients and their locks, on a simulated cluster."""
 
 import os
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -13,7 +14,9 @@ from dfs.client.data.filelocks import LockClaim
 from dfs.client.lock_paths import paths_below
 from dfs.client.session.lock_survey import LockSurvey
 from dfs.client.session.session import open_session
-from dfs.errors import Forbidden, FsError, InvalidArgument, NotFound, UnknownMethod
+from dfs.client.user_access import granted_history
+from dfs.errors import DiskFull, Forbidden, FsError, InvalidArgument, NotFound, UnknownMethod
+from dfs.metadata.journal.log import JournalLog
 from dfs.metadata.leader.client_service import ClientService
 from dfs.volume.evictions import client_of
 from tests.sim.client_scene import lease_whole_volume, locked_file, simulated
@@ -120,6 +123,20 @@ async def test_unknown_clients_and_names_without_a_process_are_not_evicted(scene
         await evict_client(scene.operator, scene.info, client_of("volume create"), timeout=20)
     await mkdir(fs, b"still works")
     assert fs.session.generation == 1
+
+
+@simulated
+async def test_full_disks_are_named_as_the_cause(scene):
+    fs = await scene.mount("mount")
+    requests = (
+        partial(list_locks, scene.operator, scene.info),
+        partial(evict_client, scene.operator, scene.info, client_of(fs.session.name)),
+        partial(granted_history, scene.operator, scene.info.volume_id),
+    )
+    with mock.patch.object(JournalLog, "_write", side_effect=DiskFull("the disk is full")):
+        for request in requests:
+            with trio.fail_after(30), pytest.raises(FsError, match=r"no space left: .* are full"):
+                await request(timeout=60)
 
 
 @simulated

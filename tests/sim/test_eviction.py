@@ -17,7 +17,7 @@ from dfs.client.clients import evict_client, list_clients
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.session import open_session
 from dfs.client.session.state import SessionState
-from dfs.errors import Forbidden, FsError, InvalidArgument, NotFound, leaves
+from dfs.errors import FsError, InvalidArgument, NotFound, leaves
 from dfs.metadata.leader.generations import IntentGenerations
 from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
 from dfs.s3.errors import S3Error
@@ -289,7 +289,7 @@ async def is_refused(scene, cluster, name):
     try:
         async with open_session(cluster, scene.info.volume_id, mode="ro", name=name):
             return False
-    except Forbidden as e:
+    except FsError as e:
         return eviction_behind(e) is not None
 
 

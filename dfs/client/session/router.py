@@ -10,6 +10,7 @@ import trio
 
 from dfs.base.backoff import backoff
 from dfs.base.hashing import digest, partition_of
+from dfs.client.capacity import stalled_by_disks
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import VolumeSilent
 from dfs.cluster.map import METADATA, ClusterMap
@@ -19,6 +20,7 @@ from dfs.errors import (
     DfsError,
     Fenced,
     Forbidden,
+    FsError,
     InUse,
     InvalidArgument,
     NotHome,
@@ -288,6 +290,11 @@ class VolumeRouter:
     async def back_off(self, attempt: int) -> None:
         """Sleep before a retry: exponential with jitter, and at most half a second."""
         await trio.sleep(self._cluster.random.uniform(0.5, 1.0) * backoff(attempt, 0.01, 0.5))
+
+    async def check_disks(self) -> None:
+        """Raise `FsError` ENOSPC if full disks keep the volume's journal from growing."""
+        if reason := await stalled_by_disks(self._cluster, self._volume):
+            raise FsError(f"no space left: {reason}", errno.ENOSPC)
 
     def no_quorum(self, deadline: float, last: DfsError | None = None) -> VolumeSilent:
         """The error to raise after `deadline` seconds without a confirmed reply."""

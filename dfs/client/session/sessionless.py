@@ -12,11 +12,18 @@ log = logging.getLogger(__name__)
 
 
 async def ask_until_answered(
-    router: VolumeRouter, method: str, args: tuple[Any, ...], *, deadline: float, waits: float
+    router: VolumeRouter,
+    method: str,
+    args: tuple[Any, ...],
+    *,
+    deadline: float,
+    waits: float,
+    writes: bool = False,
 ) -> Any:
     """Return the reply, or raise a refusal. Raises `FsError` EIO after `deadline` seconds.
 
-    `waits` is the time that a healthy node may take before another one is asked too.
+    `waits` is the time that a healthy node may take before another one is asked too. A request
+    that `writes` to the journal fails with `FsError` ENOSPC if the disks are full.
     """
     give_up, attempt, outdated = trio.current_time() + deadline, 0, 0
     while True:
@@ -32,6 +39,8 @@ async def ask_until_answered(
         except DfsError as e:
             if isinstance(e, Forbidden) and router.access_denied:
                 raise
+            if writes:
+                await router.check_disks()
             if trio.current_time() > give_up:
                 raise router.no_quorum(deadline, e) from e
             log.info("%s will be sent again: %s", method, e)
