@@ -10,6 +10,8 @@ from dfs.client.paths import real_path, split
 from dfs.client.posix.attributes import Attr, fs_error, get_attr, get_target
 from dfs.client.posix.namespace import Namespace
 from dfs.client.session.session import Session
+from dfs.volume import items
+from dfs.volume.view import Txn
 
 
 class SessionTree:
@@ -39,7 +41,7 @@ async def paths_below(session: Session, inos: Iterable[int], top: bytes) -> dict
     """The paths of those inodes that lie at or below the path `top`. Raises `FsError`.
 
     The session must just have been opened, which has made lease holders commit. A file with several
-    names counts at its first one, unless `top` is another of its names.
+    names counts at the first one that lies there.
     """
     tree, finder = SessionTree(session), InodePaths()
     names, top_ino = split(await real_path(tree, top)), ROOT_INO
@@ -47,7 +49,20 @@ async def paths_below(session: Session, inos: Iterable[int], top: bytes) -> dict
         top_ino = (await tree.lookup(top_ino, name)).ino
     top, found = b"".join(b"/" + name for name in names), {}
     for ino in inos:
-        path = top if ino == top_ino else await session.peek(partial(finder.path, ino))
-        if ino == top_ino or not top or path.startswith(top + b"/"):
+        if ino == top_ino:
+            found[ino] = top or b"/"
+        elif path := await session.peek(partial(_path_below, finder, ino, top)):
             found[ino] = path
     return found
+
+
+def _path_below(finder: InodePaths, ino: int, top: bytes, txn: Txn) -> bytes:
+    """A path of the inode below `top`, which is empty for the root; b"" if there is none."""
+    path = finder.path(ino, txn)
+    if not top or path.startswith(top + b"/"):
+        return path
+    for key, value in txn.scan(items.group(ino, items.BACKLINK)):
+        directory = finder.path(items.suffix_u64(key), txn) + b"/"
+        if directory.startswith(top + b"/"):
+            return directory + items.decode_backlinks(value)[0]
+    return b""

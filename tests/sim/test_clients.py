@@ -96,6 +96,9 @@ async def test_a_path_selects_locks_on_files_that_only_a_lease_holder_knew(scene
         assert len(await paths_below(session, both, b"/")) == 2
         with pytest.raises(FsError, match="No such file"):
             await paths_below(session, both, b"/absent")
+        await fs.link(outside, top, b"further")
+        await session.refresh()
+        assert await paths_below(session, [outside], b"/top") == {outside: b"/top/further"}
 
 
 @simulated

@@ -140,13 +140,18 @@ class RestorePointPool:
         """Return the history and the snapshots."""
         session = self._session
         cluster, volume, deadline = session.cluster, session.volume, session.deadline
-        if await granted_volumes(cluster) is not None:
-            return await granted_history(cluster, volume, timeout=deadline)
-        async with open_session(cluster, SYSTEM_VOLUME, mode="ro", deadline=deadline) as system:
-            await system.refresh()
-            return await system.read(
-                lambda txn: (states.history(txn, volume), states.snapshots(txn, volume))
-            )
+        if await granted_volumes(cluster) is None:
+            opening = open_session(cluster, SYSTEM_VOLUME, mode="ro", deadline=deadline)
+            try:
+                async with opening as system:
+                    await system.refresh()
+                    return await system.read(
+                        lambda txn: (states.history(txn, volume), states.snapshots(txn, volume))
+                    )
+            except Forbidden:  # During an outage, a user is taken for an operator.
+                if await granted_volumes(cluster) is None:
+                    raise
+        return await granted_history(cluster, volume, timeout=deadline)
 
     def _by_name(self, history: list[State], snapshots: list[State]) -> dict[bytes, State]:
         read = [state for state in self._opened if not state.name]  # open, but perhaps expired

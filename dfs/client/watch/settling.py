@@ -61,9 +61,10 @@ class EventSettler:
         if attr is None:
             self._listing = what == RESCAN
             held.clear()
+        elif what == RENAMED and attr.is_dir:
+            self._move_held(event.old_path or "", event.path)
         elif what == RENAMED:
-            names = (event.old_path or "", event.path)
-            yield from self._release([p for name in names for p in self._at(name, attr.is_dir)])
+            yield from self._release([p for p in (event.old_path, event.path) if p and p in held])
         elif what == REMOVED:
             last = held.get(event.path)
             passes = last is None or last.repeated or last.event.what != CREATED
@@ -89,6 +90,15 @@ class EventSettler:
         if is_dir:
             return [other for other in self._held if other.startswith(f"{path}/")]
         return [path] if path in self._held else []
+
+    def _move_held(self, old: str, new: str) -> None:
+        """Give the held files in a renamed directory their new paths, and keep their order."""
+        moved = {path: new + path.removeprefix(old) for path in self._at(old, is_dir=True)}
+        if moved:
+            before, self._held = self._held, {}
+            for path, held in before.items():
+                event = held.event._replace(path=moved.get(path, path))
+                self._held[event.path] = held._replace(event=event)
 
     def _release(self, paths: Iterable[str]) -> Iterator[WatchEvent]:
         for path in paths:

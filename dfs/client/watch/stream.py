@@ -27,6 +27,7 @@ from dfs.client.watch.tree_state import NameHints, WatchedTree
 from dfs.errors import InvalidArgument
 from dfs.volume import entries
 from dfs.volume.overlay import Overlay
+from dfs.wire.geo_report import SESSION_NAME
 
 POLL_WAIT = 2.0  # seconds that the leader may hold a request
 SETTLE_WAIT = 0.25  # the same while events are held back
@@ -166,7 +167,7 @@ class _PathWatch:
             stamp,
             Attr(change.ino, change.inode),
             None if change.before is None else self._text(change.before),
-            owner if has_owner else None,
+            owner if has_owner or client == SESSION_NAME else None,  # see `owned_label`
             parse_session_name(client).host,
             client or None,
         )

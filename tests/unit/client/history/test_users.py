@@ -76,6 +76,21 @@ async def test_the_snapshots_directory_closes_when_the_right_is_revoked():
             assert caught.value.errno == errno.EACCES
 
 
+async def test_the_snapshots_directory_of_a_hard_mount_waits_out_an_outage():
+    async with past() as p:
+        await p.keep("s")
+        alice, _ = await user(p)
+        async with open_volume(alice, "v", chunks=CHUNKS, make=BrowsingFileSystem, hard=True) as v:
+
+            async def heal():
+                await trio.sleep(20)
+                p.world.network.heal()
+
+            p.world.network.isolate("alice")
+            p.world.nursery.start_soon(heal)
+            assert [*await v.fs.restore_points.states()] == [b"s"]
+
+
 async def test_a_long_read_is_pinned_until_it_ends():
     async with past() as p:
         state = await p.keep()

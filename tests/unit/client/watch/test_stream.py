@@ -16,6 +16,7 @@ from dfs.client.watch import settling
 from dfs.client.watch.tree_state import PAGE, WatchedTree
 from dfs.errors import Forbidden, InvalidArgument, VolumeDeleted
 from dfs.volume import items
+from dfs.wire.geo_report import SESSION_NAME
 from tests.unit.client.history.support import past
 from tests.unit.client.watch.support import Replica
 
@@ -110,6 +111,27 @@ async def test_settle_reports_a_file_once_it_is_quiet(monkeypatch, limit, expect
             assert trio.current_time() - began >= 2
             async with watching(v, since=found[0].cursor) as again:  # It loses no held event.
                 assert summary(await take(again, 1)) == [("created", "/slow")]
+
+
+async def test_files_in_a_renamed_directory_are_held_until_they_settle():
+    async with past() as p, p.open() as v, watching(v, settle=2) as events:
+        await v.mkdir("a")
+        await v.write_bytes("a/f", b"1")
+        await v.fs.session.commit_pending()
+        await v.rename("a", "b")
+        await v.fs.session.commit_pending()
+        await v.write_bytes("b/f", b"whole")
+        found = await take(events, 3)
+        assert summary(found) == [("created", "/a"), ("renamed", "/a", "/b"), ("created", "/b/f")]
+        assert found[2].attr.size == 5
+        async with watching(v, since=found[1].cursor, settle=2) as again:
+            assert summary(await take(again, 1)) == [("created", "/b/f")]
+
+
+async def test_changes_from_another_site_appear_under_an_operator():
+    async with past() as p, p.open(session_name=SESSION_NAME) as v, watching(v) as events:
+        await v.mkdir("d")
+        assert (await anext(events)).user == ""
 
 
 async def test_a_resumed_settling_watch_loses_no_removal_and_repeats_no_rename():
