@@ -76,7 +76,9 @@ async def read_form(request: S3Request, body: AsyncIterator[bytes]) -> UploadFor
         raise S3Error("InvalidArgument", "The form needs the field `key` before the field `file`.")
     if fields.setdefault("bucket", request.bucket) != request.bucket:
         raise S3Error("AccessDenied", "The field `bucket` differs from the bucket in the URL.")
-    return UploadForm(fields, _FileBlocks(reader, delimiter))
+    # This is how a browser sends a file input that the user has left empty.
+    nameless = head.get_param("filename", header="content-disposition") == ""
+    return UploadForm(fields, _FileBlocks(reader, delimiter, needs_data=nameless))
 
 
 class _FormReader:
@@ -149,7 +151,8 @@ class _FormReader:
 
 
 class _FileBlocks:
-    def __init__(self, reader: _FormReader, delimiter: bytes) -> None:
+    def __init__(self, reader: _FormReader, delimiter: bytes, *, needs_data: bool) -> None:
+        self._needs_data = needs_data
         self._reader = reader
         self._delimiter = delimiter
         self._ended = False
@@ -161,7 +164,10 @@ class _FileBlocks:
         if self._ended:
             raise StopAsyncIteration
         block, self._ended = await self._reader.block_before(self._delimiter)
+        self._needs_data &= not block
         if self._ended:
+            if self._needs_data:
+                raise S3Error("InvalidArgument", "The form has no file. Choose one, and resend it.")
             await self._reader.skip_rest(self._delimiter)
         return block
 

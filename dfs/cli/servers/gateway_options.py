@@ -70,7 +70,9 @@ def settings_fields(
     }
 
 
-def run_gateway(title: str, serving: contextlib.AbstractAsyncContextManager[str]) -> None:
+def run_gateway(
+    title: str, serving: contextlib.AbstractAsyncContextManager[str], *, to_stderr: bool = False
+) -> None:
     """Enter `serving`, print its URL, and leave it after a signal."""
     import trio
 
@@ -78,7 +80,7 @@ def run_gateway(title: str, serving: contextlib.AbstractAsyncContextManager[str]
 
     async def work() -> None:
         async with serving as url:
-            click.echo(f"{title} is at {url}")
+            click.echo(f"{title} is at {url}", err=to_stderr)
             with contextlib.suppress(Interrupted), interruptible():
                 await trio.sleep_forever()
 

@@ -100,6 +100,7 @@ def serve(
     if importlib.util.find_spec("awscrt") is None:
         raise ConfigError(f"the S3 gateway needs awscrt: {extra_advice('s3')}")
     from dfs.gateway.workers import forked_workers
+    from dfs.s3.access_log import STANDARD_OUTPUT
     from dfs.s3.cors import parse_origin
     from dfs.s3.server import serving
     from dfs.s3.settings import GatewaySettings, parse_owner, parse_umask
@@ -117,4 +118,5 @@ def serve(
     )
     serving_in = partial(serving, cluster_file(cluster_path), settings)
     with forked_workers(workers, serving_in) as group:
-        run_gateway("The S3 gateway", serving_in(group))
+        only_json = settings.access_log == STANDARD_OUTPUT
+        run_gateway("The S3 gateway", serving_in(group), to_stderr=only_json)

@@ -37,7 +37,7 @@ class S3Caller:
     ) -> None:
         self.user = key.user
         self.admin = grants.admin
-        self.sizes: SizeRange | None = None  # the limits that the policy of a form sets
+        self._sizes: SizeRange | None = None  # the limits that the policy of a form sets
         self._head = head
         self._chain = chain
         self._key_id = key.id
@@ -67,6 +67,14 @@ class S3Caller:
         if not self.admin:
             self._refuse(action, bucket, "was not created with `dfs user add --admin`")
 
+    def require_policy(self, fields: Mapping[str, str], now: float) -> None:
+        """Raise `S3Error` unless a form meets its policy, whose sizes then apply to the body."""
+        try:
+            self._sizes = check_policy(fields, now)
+        except S3Error:
+            self._log("refused", "PostObject", fields["bucket"])
+            raise
+
     def record(self, action: str, bucket: str) -> None:
         """Write an administrative change to the audit log."""
         self._log("did", action, bucket)
@@ -74,8 +82,8 @@ class S3Caller:
     def body(self, source: AsyncIterable[bytes], *, checksums: bool = True) -> VerifiedBody:
         """Wrap the request's HTTP body; see `VerifiedBody`."""
         headers = self._head.headers | _checksums_in_url(self._head)
-        if self.sizes is not None:
-            source = SizedBlocks(source, self.sizes)
+        if self._sizes is not None:
+            source = SizedBlocks(source, self._sizes)
         return VerifiedBody(source, headers, self._chain, checksums=checksums)
 
     def _refuse(self, action: str, bucket: str, why: str) -> NoReturn:
@@ -111,7 +119,7 @@ class Gatekeeper:
         ]
         head, claim = RequestHead("POST", b"", digests, peer), sigv4.parse_form(fields)
         caller = await self._identify(head, claim, partial(sigv4.verify_form, fields))
-        caller.sizes = check_policy(fields, self._clock.time_ns() / 1e9)
+        caller.require_policy(fields, self._clock.time_ns() / 1e9)
         return caller
 
     async def _identify(

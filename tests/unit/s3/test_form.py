@@ -73,6 +73,16 @@ async def test_data_after_the_apparent_end_of_the_file_is_not_dropped(rest, code
         await joined((await read_form(POST, Blocks(body, 5))).file)
 
 
+async def test_a_form_without_a_chosen_file_is_refused():
+    async def file(filename, data):
+        body = encoded(("key", "k"), filename=filename).replace(DATA, data)
+        return await joined((await read_form(POST, Blocks(body, 5))).file)
+
+    assert (await file("empty", b""), await file("", DATA)) == (b"", DATA)
+    with refused("InvalidArgument", "has no file"):
+        await file("", b"")
+
+
 async def test_a_condition_in_the_http_headers_is_refused():
     post = replace(POST, headers=POST.headers | {"if-none-match": "*"})
     with refused("NotImplemented"):

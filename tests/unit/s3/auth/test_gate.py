@@ -1,6 +1,7 @@
 """Access keys from their creation to their end, and the grants that they carry."""
 
 import json
+from base64 import b64encode
 from dataclasses import replace
 from pathlib import Path
 
@@ -105,6 +106,13 @@ def test_a_checksum_in_a_presigned_url_is_verified(site):
     assert trio.run(alice.body(source(b"123456789")).read, 9) == b"123456789"
     with refused("BadDigest"):
         trio.run(alice.body(source(b"other")).read, 9)
+
+
+def test_a_form_that_breaks_its_policy_is_audited(site):
+    policy = b64encode(b'{"expiration": "2001-01-01", "conditions": []}').decode()
+    with refused("AccessDenied", "expired"):
+        site.caller().require_policy({"policy": policy, "bucket": "rw"}, 2e9)
+    assert audited("who", "refused", "name") == [("user alice", "s3.PostObject", "rw")]
 
 
 def test_wrong_keys(site):
