@@ -21,10 +21,9 @@ import trio
 from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Attr, Caller, FileSystem
-from dfs.client.posix.acl import ACCESS, DEFAULT, decode, from_mode, grants, is_minimal
+from dfs.client.posix.acl import ACCESS, from_mode, grants
 from dfs.client.posix.attributes import Misled, fs_error, get_attr
 from dfs.client.posix.namespace import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT
-from dfs.client.posix.privileges import CAPABILITY
 from dfs.errors import DfsError, FsError
 from dfs.fuse import binding
 from dfs.fuse.binding import EntryAttributes, FileInfo, FUSEError, StatvfsData
@@ -36,6 +35,7 @@ from dfs.fuse.handlers.file_handles import DOTS, find_by_handle
 from dfs.fuse.handlers.privileges import CAP_FSETID, PrivilegeDropper, has_capability
 from dfs.fuse.handlers.readdir import DirectoryReader
 from dfs.fuse.handlers.wrapper import fuse_handler
+from dfs.fuse.handlers.xattrs import MountXattrs
 from dfs.fuse.killed_callers import KilledCallers
 from dfs.fuse.locking.mount_locks import MountLocks
 from dfs.fuse.processes.visitor import is_visitor
@@ -53,11 +53,7 @@ _ENOSYS = FUSEError(errno.ENOSYS)
 
 
 class Operations(binding.Operations):
-    """The request handlers of one mount; `dfs.fuse.ids` has subclasses that translate IDs.
-
-    The kernel enforces the ACLs that the volume holds, even if the mount cannot set any. The group
-    bits of a file with an ACL are only its mask, so the mode alone would grant too much.
-    """
+    """The request handlers of one mount; `dfs.fuse.ids` has subclasses that translate IDs."""
 
     root_directory: int = ROOT_INO  # the volume's inode that is mounted
     supports_dot_lookup = True  # see `dfs.fuse.handlers.file_handles`
@@ -98,10 +94,8 @@ class Operations(binding.Operations):
         )
         self.before_wait = before_wait
         self.after_reply = fs.files.writeback.start_predicted_commits  # called by the transport
-        self.xattrs = xattrs or acls
-        self.sets_acls = acls
-        self._shown_acls = cache.shown_acls
         self.enable_acl = enforce_acls or acls  # the name that pyfuse3 reads
+        self._xattrs = MountXattrs(fs, cache, xattrs or acls, self.enable_acl, sets_acls=acls)
         # The kernel may own written data, sizes and times if no other client can write.
         self._exclusive = self.enable_writeback_cache = fs.session.exclusive
         self._new_attributes = forms.attributes
@@ -120,6 +114,15 @@ class Operations(binding.Operations):
         """Return whether a request waits for another mount, a helper, or the end of an outage."""
         session = self._fs.session
         return session.awaits_holder or session.in_outage or self.cache.outdated.awaits_helper
+
+    @property
+    def xattrs(self) -> bool:
+        """Whether the mount serves extended attributes besides ACLs."""
+        return self._xattrs.serves_all
+
+    @xattrs.setter
+    def xattrs(self, served: bool) -> None:
+        self._xattrs.serves_all = served
 
     @property
     def reports_targets(self) -> bool:
@@ -480,90 +483,26 @@ class Operations(binding.Operations):
     @fuse_handler
     async def getxattr(self, ino: int, name: bytes, ctx: Any) -> bytes:
         """GETXATTR, with which an open also reads the ACLs on its path."""
-        self._require_served(name)
-        if await self._is_absent_for_kernel(ino, name):
-            raise FUSEError(errno.ENODATA)
         try:
-            value = await self._xattr(ino, name)
+            return await self._xattrs.show(ino, name)
         except FsError as e:
             self._note_estale(e, ctx)
             raise
-        if not self.sets_acls and name in (ACCESS, DEFAULT):
-            self._shown_acls.add(value)
-        return value
-
-    def _require_served(self, name: bytes) -> None:
-        """Refuse the extended attributes that this mount does not serve."""
-        if not self.enable_acl and not self.xattrs:
-            raise _ENOSYS
-        if not self.xattrs and name not in (ACCESS, DEFAULT):  # ENOSYS would also end the ACLs
-            raise FUSEError(errno.EOPNOTSUPP)
-
-    async def _admit_acl(self, ino: int, name: bytes, value: bytes) -> None:
-        """Raise EOPNOTSUPP for a new ACL, but let programs copy and remove the existing ones.
-
-        `setfacl -b` and `cp -p` remove an ACL by setting one that equals the mode. After a refusal
-        they would call chmod and report success, with the named entries still in force.
-        """
-        if self.enable_acl and name in (ACCESS, DEFAULT):
-            if value in self._shown_acls:
-                return
-            if name == ACCESS and is_minimal(decode(value)) and await self._access_list(ino):
-                return
-        raise FUSEError(errno.EOPNOTSUPP)
-
-    async def _is_absent_for_kernel(self, ino: int, name: bytes) -> bool:
-        """Fast path for the kernel's own questions, which must not wait for other clients.
-
-        It asks for the capabilities before a write, for which `PrivilegeDropper` checks again. It
-        asks for the ACL of a shared directory after the GETATTR that has refreshed the permissions.
-        """
-        fs = self._fs
-        if name == CAPABILITY:
-            own_question = fs.files.is_open(ino)
-        else:
-            own_question = name == ACCESS and fs.session.claims.is_shared(ino)
-        if not own_question:
-            return False
-        key = items.xattr_key(ino, name)
-        return await fs.session.peek(lambda txn: txn.get(key)) is None
-
-    async def _xattr(self, ino: int, name: bytes) -> bytes:
-        """Return an extended attribute. A removed inode that is still in use has none."""
-        try:
-            return await self._fs.getxattr(ino, name)
-        except FsError as e:
-            if e.errno != errno.ESTALE:
-                raise
-        await self.cache.replaced.attributes(ino)
-        raise fs_error(errno.ENODATA)
-
-    async def _access_list(self, ino: int) -> bytes | None:
-        """Return the stored ACL of an inode, or None."""
-        try:
-            return await self._xattr(ino, ACCESS)
-        except FsError as e:
-            if e.errno != errno.ENODATA:
-                raise
-        return None
 
     @fuse_handler
     async def listxattr(self, ino: int, _ctx: Any) -> Sequence[bytes]:
-        """LISTXATTR. It always lists ACLs, because a copy without them could grant too much."""
-        if not self.enable_acl and not self.xattrs:
-            raise _ENOSYS
-        try:
-            names = await self._fs.listxattr(ino)
-        except FsError as e:
-            self.cache.removed.attributes_or_raise(e, ino)
-            return []  # as in `_xattr`
-        return names if self.xattrs else [name for name in names if name in (ACCESS, DEFAULT)]
+        """LISTXATTR."""
+        return await self._xattrs.names(ino)
+
+    async def _admit_acl(self, ino: int, name: bytes, value: bytes) -> None:
+        """Called before a mount that cannot set new ACLs stores one."""
+        await self._xattrs.admit_acl(ino, name, value)
 
     @fuse_handler
     async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:
         """SETXATTR; pyfuse3 passes no `flags`, and checks them with a GETXATTR of its own."""
-        self._require_served(name)
-        if name.startswith(b"system.") and not self.sets_acls:
+        self._xattrs.require_served(name)
+        if name.startswith(b"system.") and not self._xattrs.sets_acls:
             await self._admit_acl(ino, name, value)
         limited = name == ACCESS and not (flags & KEEP_SET_GID or self._capable(ctx, CAP_FSETID))
         groups = self._groups_of(ctx) if limited else None
@@ -575,7 +514,7 @@ class Operations(binding.Operations):
     @fuse_handler
     async def removexattr(self, ino: int, name: bytes, _ctx: Any) -> None:
         """REMOVEXATTR."""
-        self._require_served(name)
+        self._xattrs.require_served(name)
         if self._on_target:
             self._on_target(ino)
         await self._fs.removexattr(ino, name)
@@ -689,7 +628,9 @@ class Operations(binding.Operations):
         The caller's groups may be incomplete, so the bits must allow it with and without the file's
         group.
         """
-        if not attr.is_file or (ctx.uid not in (0, attr.uid) and await self._access_list(attr.ino)):
+        if not attr.is_file:
+            return False
+        if ctx.uid not in (0, attr.uid) and await self._xattrs.access_list(attr.ino):
             return False
         wanted = {os.O_RDONLY: 4, os.O_WRONLY: 2}.get(flags & os.O_ACCMODE, 6)
         if flags & os.O_TRUNC:

@@ -159,7 +159,7 @@ class GroupedOperations(MappedOperations):
         """SETATTR."""
         if fields.update_mode or fields.update_uid or fields.update_gid:
             now = await self.cache.replaced.attributes(ino)
-            if now.gid != self.group and (stored := await self._access_list(ino)):
+            if now.gid != self.group and (stored := await self._xattrs.access_list(ino)):
                 # The mode that was shown becomes the mask, and may be wider than the old one.
                 entries = _independent(acl.decode(stored), now.gid)
                 entries = _with_group(entries, self.group, (now.mode & OWNER) >> 6)

@@ -115,8 +115,8 @@ class MappedOperations(Operations):
 
     def _note_shown(self, value: bytes) -> None:
         """Let programs copy an ACL with the machine's IDs, which may map back to other IDs."""
-        if not self.sets_acls:
-            self._shown_acls.add(self._map_acl(value, self.uids.inward, self.gids.inward))
+        if not self._xattrs.sets_acls:
+            self.cache.shown_acls.add(self._map_acl(value, self.uids.inward, self.gids.inward))
 
     @fuse_handler
     async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:

@@ -57,7 +57,7 @@ class SquashedOperations(MappedOperations):
         return ctx.uid != 0 and super()._capable(ctx, capability)
 
     async def _grants(self, attr: Attr, wanted: int) -> bool:
-        stored = await self._access_list(attr.ino)
+        stored = await self._xattrs.access_list(attr.ino)
         entries = acl.decode(stored) if stored else acl.from_mode(attr.mode)
         return acl.grants(entries, (attr.uid, attr.gid), self._me, wanted)
 
@@ -264,7 +264,7 @@ class SquashedOperations(MappedOperations):
     @fuse_handler
     async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:
         """SETXATTR."""
-        self._require_served(name)
+        self._xattrs.require_served(name)
         if not ctx.uid:
             await self._check_xattr(ino, name)
             # PID 0 keeps root's supplementary groups from being read in /proc.
@@ -275,7 +275,7 @@ class SquashedOperations(MappedOperations):
     @fuse_handler
     async def removexattr(self, ino: int, name: bytes, ctx: Any) -> None:
         """REMOVEXATTR."""
-        self._require_served(name)
+        self._xattrs.require_served(name)
         if not ctx.uid:
             await self._check_xattr(ino, name)
         await super().removexattr(ino, name, ctx)
