@@ -11,8 +11,8 @@ import trio
 from dfs.client.connect import Cluster
 from dfs.client.registry import VolumeInfo
 from dfs.client.session.naming import parse_session_name
-from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
-from dfs.errors import DfsError, Forbidden, InvalidArgument, NotFound, UnknownMethod
+from dfs.client.session.router import VolumeRouter
+from dfs.client.session.sessionless import ask_until_answered
 from dfs.volume.evictions import client_id, client_of
 from dfs.volume.lock_requests import SURVEY_WAIT
 from dfs.volume.locks import END, EXCLUSIVE
@@ -148,23 +148,11 @@ async def _ask(
     timeout: float,
     waits: float = 0.0,
 ) -> Any:
-    give_up, attempt = trio.current_time() + timeout, 0
-    while True:
-        try:
-            return await router.ask_any(
-                method, (info.volume_id, *args), timeout=2 * ATTEMPT_TIMEOUT + waits, waits=waits
-            )
-        except UnknownMethod as e:
-            raise UnknownMethod(
-                f"a metadata node of volume {info.name} runs a release before 0.4, which can"
-                " neither list nor evict clients: upgrade all nodes"
-            ) from e
-        except (Forbidden, InvalidArgument, NotFound):
-            raise
-        except DfsError as e:
-            if method != "vol.clients":  # The others need a journal entry.
-                await router.check_disks()
-            if trio.current_time() > give_up:
-                raise router.no_quorum(timeout, e) from e
-            attempt += 1
-            await router.back_off(attempt)
+    return await ask_until_answered(
+        router,
+        method,
+        (info.volume_id, *args),
+        deadline=timeout,
+        waits=waits,
+        writes=method != "vol.clients",
+    )

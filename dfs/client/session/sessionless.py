@@ -10,6 +10,8 @@ from dfs.errors import DfsError, Forbidden, InvalidArgument, NotFound, UnknownMe
 
 log = logging.getLogger(__name__)
 
+TIMEOUT = 2 * ATTEMPT_TIMEOUT  # seconds for one attempt, which may include a commit
+
 
 async def ask_until_answered(
     router: VolumeRouter,
@@ -28,13 +30,14 @@ async def ask_until_answered(
     give_up, attempt, outdated = trio.current_time() + deadline, 0, 0
     while True:
         try:
-            return await router.ask_any(method, args, timeout=waits + ATTEMPT_TIMEOUT, waits=waits)
+            return await router.ask_any(method, args, timeout=waits + TIMEOUT, waits=waits)
         except (NotFound, InvalidArgument):
             raise
         except UnknownMethod as e:
             if (outdated := outdated + 1) >= len(router.replicas()):
                 raise UnknownMethod(
-                    f"the metadata nodes run a release without {method}: upgrade all of them"
+                    f"a metadata node runs a release before 0.4, which lacks {method}: upgrade all"
+                    " nodes"
                 ) from e
         except DfsError as e:
             if isinstance(e, Forbidden) and router.access_denied:

@@ -129,7 +129,7 @@ async def test_older_nodes_cause_a_clear_error(monkeypatch):
     monkeypatch.setattr(UserHistoryService, "handlers", lambda _: {})
     async with past() as p:
         alice, _ = await user(p)
-        with pytest.raises(UnknownMethod, match="upgrade all of them"):
+        with pytest.raises(UnknownMethod, match="upgrade all nodes"):
             await find_history(alice, "v")
 
 
