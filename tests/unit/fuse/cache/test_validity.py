@@ -12,6 +12,7 @@ from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.session.write_lease import LEASE_SECONDS
 from dfs.fuse.cache import validity
 from dfs.fuse.cache.validity import SHORT, CacheValidity, ListingCache
+from tests.support.waiting import wait_until_async
 from tests.unit.client.support import filesystem, new_leader, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
@@ -105,8 +106,7 @@ async def test_a_page_that_is_being_filled_is_waited_for():
             leader.recall(b"v" * 16)
             await trio.sleep(0.7)
             assert not notified.is_set()
-        await trio.sleep(0.01)
-        assert notified.wait(30)  # A thread expires the names, so this waits in real time.
+        await wait_until_async(notified.is_set, 30, interval=0.01)
 
 
 async def test_names_that_cannot_be_tracked_get_the_short_timeout(monkeypatch):
