@@ -240,7 +240,7 @@ async def test_an_evicted_client_does_not_open_the_volume_again():
         operator = world.connect("operator")
         (info,) = await list_volumes(operator)
         (client,) = await list_clients(operator, info, timeout=20)
-        await evict_client(operator, info, bytes.fromhex(client.id[-12:]), timeout=60)
+        await evict_client(operator, info, bytes.fromhex(client.id.rpartition("/")[2]), timeout=60)
         await trio.sleep(2)
         with pytest.raises(DfsError, match="has evicted this client"):
             await keys.put(b"strict/k", b"2")
