@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Sets up .venv and the Debian packages that the tests need, then runs the linters and the tests.
 #
-#   tests/run.sh                     the default tier: every feature end to end (about 4 minutes on 2 cores)
-#   tests/run.sh --full              also the tests marked `full`; CI runs this (40 minutes or more)
+#   tests/run.sh                     the default tier: every feature end to end (4 to 8 minutes on 2 cores)
+#   tests/run.sh --full              also the tests marked `full`; CI runs this (about an hour on slow cores)
 #   tests/run.sh --slow              also soak tests and fresh random seeds (hours)
 #   tests/run.sh PYTEST ARGUMENTS    one pytest run, for example: tests/run.sh tests/unit -x
 #
