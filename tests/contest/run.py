@@ -112,7 +112,7 @@ class Contest:
         return sum(mount.metric("claims_total") for mount in self.metered.values())
 
     def has_worked(self):
-        """Whether there is enough to judge. A busy machine does little in a short run."""
+        """Whether the histories have enough claims, locks and appends to be judged."""
         calls = "".join(path.read_text() for path in self.history.glob("[0-9]*"))
         has_claimed = len(self.mounts) == 1 or self.count_claims() > 0
         return has_claimed and min(map(calls.count, ('"lock"', '"append"'))) > 30
