@@ -1,8 +1,11 @@
 """The assertions for mutant tests accept the named violation and nothing else."""
 
+import operator
+
 import pytest
 
-from tests.support.plugins.pinned import FIND, expect_violation, violates
+from tests.support.plugins import pinned, watchdog
+from tests.support.plugins.pinned import expect_case, expect_violation, violates
 
 FAILED = pytest.fail.Exception
 
@@ -14,23 +17,73 @@ def trial(seed):
 
 
 @pytest.mark.parametrize(
-    ("seed", "seen"), [(0, "no violation"), (1, "KeyError"), (2, "lost write")]
+    ("seed", "expected"), [(3, [3]), (0, [0, 1, 2, 3]), (2, [2, 0, 1, 3]), (77, [77, 0, 1, 2, 3])]
 )
-def test_a_stale_seed_fails_without_a_search(seed, seen, monkeypatch, request):
-    monkeypatch.delenv(FIND, raising=False)
+def test_the_last_good_seed_is_tried_first_and_then_the_range(seed, expected):
     tried = []
-    with pytest.raises(FAILED, match=seen) as caught:
-        expect_violation(lambda s: tried.append(s) or trial(s), seed, "two leaders")
-    assert tried == [seed]
-    assert f"{FIND}=1000 .venv/bin/pytest '{request.node.nodeid}'" in str(caught.value)
+    assert expect_violation(lambda s: tried.append(s) or trial(s), seed, "two leaders") == 3
+    assert tried == expected
 
 
-@pytest.mark.parametrize(("count", "advice"), [("9", "Pin seed 3"), ("3", "No seed below 3")])
-def test_the_printed_command_searches(count, advice, monkeypatch):
-    monkeypatch.setenv(FIND, count)
-    expect_violation(trial, 3, "two leaders")
-    with pytest.raises(FAILED, match=advice):
+def test_other_violations_do_not_pass_and_are_reported_with_their_seeds():
+    with pytest.raises(FAILED, match=r"(?s)seed 1: KeyError.*seed 2: a lost write.*range\(0, 3\)"):
+        expect_violation(trial, 0, "two leaders", seeds=range(3))
+    with pytest.raises(FAILED, match="no violation"):
+        expect_violation(lambda _: [], 0, "two leaders")
+
+
+def test_a_search_ends_with_a_report_before_the_watchdog_ends_it(monkeypatch):
+    assert pinned.CPU_LIMIT < watchdog.LIMIT
+    monkeypatch.setattr(pinned, "CPU_LIMIT", 0)
+    assert expect_violation(trial, 3, "two leaders") == 3
+    with pytest.raises(FAILED, match="the first 1 of seed 0"):
         expect_violation(trial, 0, "two leaders")
+
+
+def press_control_c():
+    raise KeyboardInterrupt
+
+
+def hang():
+    watchdog.Watchdog._fail(None)
+
+
+def in_a_group(interrupt):
+    try:
+        interrupt()
+    except BaseException as error:
+        caught = error
+    raise BaseExceptionGroup("tasks", [KeyError(), caught])
+
+
+def with_a_failing_cleanup(interrupt):
+    try:
+        interrupt()
+    finally:
+        raise KeyError
+
+
+@pytest.mark.parametrize("wrap", [operator.call, in_a_group, with_a_failing_cleanup])
+@pytest.mark.parametrize("interrupt", [press_control_c, hang])
+def test_an_interruption_ends_the_search(interrupt, wrap):
+    tried, errors = [], (KeyboardInterrupt, FAILED, BaseExceptionGroup, KeyError)
+    with pytest.raises(errors):
+        expect_violation(lambda seed: tried.append(seed) or wrap(interrupt), 5, "KeyError")
+    assert tried == [5]
+    with pytest.raises(errors), violates("KeyError"):
+        wrap(interrupt)
+
+
+def test_a_checker_may_use_pytest_fail():
+    expect_violation(lambda seed: seed and pytest.fail("two leaders"), 0, "two leaders")
+
+
+def test_the_search_for_a_case_hides_no_error():
+    assert expect_case(lambda seed: seed == 4, 9, "a failover") == 4
+    with pytest.raises(FAILED, match="a failover"):
+        expect_case(lambda _: False, 0, "a failover")
+    with pytest.raises(ExceptionGroup):
+        expect_case(trial, 0, "a failover")
 
 
 def test_a_raising_checker_is_matched_by_its_function_and_source_line():
