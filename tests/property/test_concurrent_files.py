@@ -689,6 +689,7 @@ MUTANTS = {
 }
 
 
+@pytest.mark.mutant
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda m: m.__name__)
 def test_client_mutants_are_caught(monkeypatch, mutant):

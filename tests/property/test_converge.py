@@ -123,6 +123,7 @@ def test_clients_converge(seed, lossy):
     run_seeded(run, seed, lossy, seed=seed)
 
 
+@pytest.mark.mutant
 def test_clients_that_ignore_conflicts_are_caught(monkeypatch):
     """A client that sends no read set, so that conflicts go undetected."""
     real = Committer._request

@@ -257,6 +257,7 @@ VIOLATIONS = {
 }
 
 
+@pytest.mark.mutant
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_lease_holder_mutants_are_caught(mutant):

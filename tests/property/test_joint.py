@@ -66,6 +66,7 @@ SEEDS = {
 }
 
 
+@pytest.mark.mutant
 @pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "shape"), [(name, shape) for name, mutant in MUTANTS.items() for shape in mutant[3]]

@@ -220,6 +220,7 @@ VIOLATIONS = {
 }
 
 
+@pytest.mark.mutant
 @pytest.mark.parametrize("mutant", VIOLATIONS)
 def test_lock_table_mutants_are_caught(mutant):
     def trial(seed):

@@ -127,6 +127,7 @@ class OneMore(Quota):
         return size + 1, inodes
 
 
+@pytest.mark.mutant
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", [HoldsNothing, HoldsForEver, ForgetsCuts, OneMore])
 def test_a_quota_that_counts_wrongly_is_found(monkeypatch, mutant):

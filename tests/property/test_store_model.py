@@ -299,6 +299,7 @@ def play(seed):
     run_seeded(Driver(seed).run, random_steps(Random(seed)), seed=seed)
 
 
+@pytest.mark.mutant
 @pytest.mark.full
 @pytest.mark.parametrize("name", MUTANTS)
 def test_mutants_are_caught(name, monkeypatch):

@@ -174,6 +174,7 @@ SEEDS = {
 }
 
 
+@pytest.mark.mutant
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_mutants_are_caught(mutant, monkeypatch):

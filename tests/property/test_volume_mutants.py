@@ -172,6 +172,7 @@ MUTANTS = [
 ]
 
 
+@pytest.mark.mutant
 @pytest.mark.full
 @pytest.mark.parametrize(
     ("checker", "where", "name", "mutant", "pin"),

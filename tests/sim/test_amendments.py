@@ -42,6 +42,7 @@ def test_more_runs(seed):
     assert scenario_amendments.run(seed) == []
 
 
+@pytest.mark.mutant
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", scenario_amendments.MUTANTS)
 def test_a_mutant_causes_its_violation(mutant):

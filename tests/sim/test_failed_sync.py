@@ -64,6 +64,7 @@ DAMAGE = {
 }
 
 
+@pytest.mark.mutant
 @pytest.mark.parametrize("life", LIVES)
 def test_a_start_that_trusts_its_cache_is_found(life):
     with trusting_cache():

@@ -62,6 +62,7 @@ def test_all_mutants_are_accounted_for():
     assert FOUND_BY.keys() | ONLY_DIRECTED == MUTANTS.keys()
 
 
+@pytest.mark.mutant
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", sorted(FOUND_BY))
 def test_mutants_are_caught(mutant):

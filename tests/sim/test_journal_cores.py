@@ -54,6 +54,7 @@ def test_the_same_seed_gives_the_same_schedule():
     assert first.history == second.history
 
 
+@pytest.mark.mutant
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", PINS)
 def test_mutants_are_caught(mutant):

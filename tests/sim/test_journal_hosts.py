@@ -51,6 +51,7 @@ PINS = {
 }
 
 
+@pytest.mark.mutant
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", PINS)
 def test_host_mutants_are_caught(mutant):
@@ -62,4 +63,9 @@ def test_the_scenario_plays_both_schedules():
     assert NAME == "journal"
     assert run(1) == []
     assert MUTANTS.keys() - PINS.keys() <= CORE_MUTANTS.keys() < MUTANTS.keys()
+
+
+@pytest.mark.mutant
+@pytest.mark.full
+def test_the_scenario_plays_a_mutant_of_the_cores():
     expect_violation(lambda seed: run(seed, mutant="genesis"), 0, "replicas: agreement")

@@ -356,6 +356,7 @@ CASES = [
 ]
 
 
+@pytest.mark.mutant
 @pytest.mark.full
 @pytest.mark.parametrize(("name", "mutant"), CASES)
 def test_a_mutant_causes_its_violation(name, mutant):

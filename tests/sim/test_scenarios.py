@@ -32,5 +32,6 @@ def test_the_joint_scenario_plays_every_shape():
     assert [scenario_joint.run(seed) for seed in range(3)] == [[], [], []]
 
 
+@pytest.mark.mutant
 def test_the_joint_scenario_plays_a_mutant_by_name():
     expect_violation(lambda seed: scenario_joint.run(seed, mutant="readfenced"), 3, "stale read")

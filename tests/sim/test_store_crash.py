@@ -173,6 +173,7 @@ PINS = {
 }
 
 
+@pytest.mark.mutant
 @pytest.mark.full
 @pytest.mark.parametrize("name", MUTANTS)
 def test_mutants_are_caught(name, monkeypatch):

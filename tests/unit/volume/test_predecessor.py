@@ -62,6 +62,7 @@ def test_many_removed_items_are_passed_over(monkeypatch):
     compare(range(40), removed=0.9, ranges=0)
 
 
+@pytest.mark.mutant
 def test_the_comparison_sees_removed_items_of_the_tree(monkeypatch):
     monkeypatch.setattr(predecessor, "_unchanged", lambda _view, _key: True)
     expect_violation(lambda seed: compare([seed]), 0, "assert last_before(")
@@ -123,6 +124,7 @@ def forgets_what_is_before(self, ranges):
     return [item for a, b in ranges for item in self.sample()[0] if a <= item[0] < b]
 
 
+@pytest.mark.mutant
 @pytest.mark.parametrize("mutant", [looks_at_the_last_range, forgets_what_is_before])
 def test_the_comparison_of_stretches_can_fail(monkeypatch, mutant):
     monkeypatch.setattr(KeyRangeIndex, "near", mutant)

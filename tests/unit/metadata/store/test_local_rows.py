@@ -297,6 +297,7 @@ MUTANTS = {
 }
 
 
+@pytest.mark.mutant
 @pytest.mark.parametrize("name", MUTANTS)
 def test_mutants_are_caught(name, monkeypatch):
     monkeypatch.setattr(*MUTANTS[name], raising=False)
