@@ -20,7 +20,7 @@ from dfs.system.mountinfo import mounts, mounts_at
 from tests.mount.differential import call, raises, user
 from tests.mount.fakeprocess import FakeMount
 from tests.mount.fuse_device import OPEN_DEVICE
-from tests.mount.kernelcaches import drop_caches
+from tests.support.hosts.kernelcaches import drop_caches
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
@@ -241,7 +241,7 @@ def test_reads_of_a_constantly_rewritten_small_file_are_never_stale(mount):
                 if len(content) != 3000 or min(seen) < least or max(seen) > most:
                     wrong.append((path, least, len(content), sorted(seen)))
             if len(reads) % 40 == 0:  # the kernel forgets pages and inodes: they are pushed again
-                drop_caches()
+                drop_caches(m.path)
 
     for path in paths:
         path.write_bytes(body(0))

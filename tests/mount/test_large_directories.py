@@ -5,7 +5,6 @@ import os
 
 import pytest
 
-from tests.mount.kernelcaches import caches_kept
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
@@ -31,7 +30,6 @@ def lookups(m):
 @pytest.mark.full
 @pytest.mark.both_transports
 @NAME_ONLY
-@caches_kept()
 def test_a_plain_listing_returns_names_inode_numbers_and_types(large):
     os.mkdir(large.path / "sub")
     before = lookups(large)
@@ -48,7 +46,6 @@ def test_a_plain_listing_returns_names_inode_numbers_and_types(large):
 
 @pytest.mark.full
 @NAME_ONLY
-@caches_kept()
 def test_a_listing_with_stat_calls_gets_attributes_after_one_page(large):
     before = lookups(large)
     with os.scandir(large.path) as entries:

@@ -25,7 +25,7 @@ from tests.mount.differential import (
     put,
     user,
 )
-from tests.mount.kernelcaches import drop_caches
+from tests.support.hosts.kernelcaches import drop_caches
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
@@ -45,14 +45,14 @@ def test_a_part_of_a_page_can_be_written_without_the_right_to_read(mnt, flags):
     was = bytes(range(256)) * 40
     create(f, was)
     for at in (5000, 0, len(was) - 2):
-        drop_caches()
+        drop_caches(mnt)
         fd = os.open(f, flags)
         assert errno_of(os.read, fd, 1) == errno.EBADF
         os.pwrite(fd, b"new", at)
         os.close(fd)
         at = len(was) if flags & os.O_APPEND else at
         was = was[:at] + b"new" + was[at + 3 :]
-    drop_caches()
+    drop_caches(mnt)
     assert content(f) == was
 
 
@@ -60,7 +60,7 @@ def test_a_file_without_the_right_to_read_can_be_written_in_parts(mnt):
     f = mnt / "f"
     create(f, b"a" * 9000, 0o222)
     os.chown(f, 1234, 1234)
-    drop_caches()
+    drop_caches(mnt)
     top = os.open(mnt, os.O_PATH)  # that user cannot enter the parent directories
     with user(1234):
         fd = os.open("f", os.O_WRONLY, dir_fd=top)
@@ -69,7 +69,7 @@ def test_a_file_without_the_right_to_read_can_be_written_in_parts(mnt):
         with pytest.raises(PermissionError):
             os.open("f", os.O_RDONLY, dir_fd=top)
     os.close(top)
-    drop_caches()
+    drop_caches(mnt)
     assert content(f) == b"a" * 4500 + b"b" + b"a" * 4499
 
 

@@ -10,7 +10,6 @@ import urllib.request
 import pytest
 
 from dfs.client.session.write_lease import LEASE_SECONDS
-from tests.mount.kernelcaches import caches_kept
 from tests.support.clusters.localcluster import free_ports
 from tests.support.waiting import wait_until
 
@@ -74,14 +73,13 @@ def test_a_sole_mount_caches_lookups_until_another_mount_makes_a_change(sides):
         (mnt / "d" / f"f{n}").write_text("x")
     delegated(port)
     names = [mnt / "d" / f"{kind}{n}" for n in range(20) for kind in ("f", "none")]
-    with caches_kept():
-        seen = [look(name) for name in names]
-        before = requests(port)
-        for _ in range(4):
-            time.sleep(0.6)  # it was a second once
-            assert [look(name) for name in names] == seen
-            assert len(os.listdir(mnt / "d")) == 21
-        after = requests(port)
+    seen = [look(name) for name in names]
+    before = requests(port)
+    for _ in range(4):
+        time.sleep(0.6)  # it was a second once
+        assert [look(name) for name in names] == seen
+        assert len(os.listdir(mnt / "d")) == 21
+    after = requests(port)
     for kind in ("lookup", "getattr", "readdirplus"):
         assert after[kind] - before.get(kind, 0) < 10, kind
 
@@ -134,11 +132,10 @@ def test_a_new_writer_beside_an_idle_reader_keeps_its_cached_names_when_it_renam
 
     def renames_use_cached_names():
         """Names time out with the lease that covered their lookup, so a pause spoils a round."""
-        with caches_kept():
-            assert all(map(look, names))
-            before = requests(port)
-            names[:] = [name.rename(name.with_suffix(f".{len(lookups)}")) for name in names]
-            lookups.append(requests(port)["lookup"] - before["lookup"])
+        assert all(map(look, names))
+        before = requests(port)
+        names[:] = [name.rename(name.with_suffix(f".{len(lookups)}")) for name in names]
+        lookups.append(requests(port)["lookup"] - before["lookup"])
         cached = lookups[-1] < 120  # The kernel always looks up the new name.
         assert cached or time.monotonic() > may_time_out, lookups
         return cached

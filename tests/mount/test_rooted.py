@@ -8,6 +8,7 @@ import pytest
 
 from dfs.system.mountinfo import mounts_at
 from tests.mount.differential import raises
+from tests.support.hosts.kernelcaches import sync_mount
 
 pytestmark = pytest.mark.mount
 
@@ -58,7 +59,7 @@ def test_a_folder_that_is_renamed_stays_and_one_that_is_deleted_is_stale(mount):
     (m.path / "file").write_bytes(b"mine")
     assert m.other("read", "moved/file") == "mine"
     os.unlink(m.path / "file")
-    os.sync()
+    sync_mount(m.path)
     assert m.other("rmdir", "moved") == "ok"
     m.other("mkdir", "moved")
     m.other("hear")

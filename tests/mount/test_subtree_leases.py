@@ -15,7 +15,6 @@ import pytest
 from dfs.client.registry import create_volume
 from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.fuse.cache.validity import SHORT
-from tests.mount.kernelcaches import caches_kept
 from tests.support.clusters.meteredmount import (
     MeteredMount,
     acquire_read_lease,
@@ -137,7 +136,7 @@ def test_the_kernel_caches_nothing_stale_after_a_recall(volume, lease):
         acquire_read_lease(holder, "leased/data")
     time.sleep(SHORT)  # Replies from before the lease expire.
 
-    with caches_kept(), open(here / "data", "rb", buffering=0) as file:
+    with open(here / "data", "rb", buffering=0) as file:
         assert os.pread(file.fileno(), PAGES, 0) == b"o" * PAGES
         before = observe(here)
         # Without a lease, each name would be looked up again after this pause.

@@ -18,6 +18,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.hosts.kernelcaches import sync_mount
+
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 
 SHARED, EXCLUSIVE = ("suites",), ("suites-x", "--exclusive")
@@ -328,7 +330,7 @@ def test_a_database_survives_a_kill_of_its_mount(sides, kind, mode):
     place = Place(sides, f"{volume}-{mode.lower()}", *options)
     path = place.path / "db"
     sqlite_database(path)
-    os.sync()
+    sync_mount(place.path)
     for seed in range(3):
 
         def kill(_):

@@ -6,6 +6,7 @@ import os
 import pytest
 
 from tests.support.clusters.localcluster import LocalCluster
+from tests.support.hosts.kernelcaches import sync_mount
 from tests.support.plugins.tiers import tiered
 from tests.support.waiting import GC_TIMEOUT, wait_until
 
@@ -60,7 +61,7 @@ def test_the_replication_factor_changes_while_the_volume_is_mounted(cluster, tmp
     output = cluster.dfs("volume", "set", "v", "--copies", "2").stdout
     assert output == "volume v: quota none, 2 copies\n"
     (mount / "new").write_bytes(os.urandom(30_000))
-    os.sync()
+    sync_mount(mount)
     wait_until(lambda: whole(cluster, "v"), what="every chunk has its copies")
     for _ in range(2):
         cluster.dfs("gc", "run")
