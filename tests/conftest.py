@@ -9,7 +9,6 @@ import gc
 import inspect
 import os
 import random
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -22,6 +21,7 @@ from tests.support.clusters.localcluster import LocalCluster
 from tests.support.plugins import fasttrio, preloaded
 from tests.support.plugins.cputime import CpuTimes
 from tests.support.plugins.randomness import Randomness
+from tests.support.plugins.tiers import TierSelection
 from tests.support.plugins.watchdog import LIMIT, SOAK_LIMIT, Watchdog
 
 # Thousands of processes are started.  If Python may not keep its bytecode, each would
@@ -38,12 +38,12 @@ os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 # A test that selects no cluster must not reach the developer's current context.
 os.environ["DFS_CONTEXT_DIR"] = os.devnull
 
-MARKED_MODULE = re.compile(r"^pytestmark = .*pytest\.mark\.(full|slow)\b", re.MULTILINE)
-
 
 def pytest_addoption(parser):
-    parser.addoption("--quick", action="store_true", help="leave out the tests marked `full`")
+    parser.addoption("--quick", action="store_true", help="run only the default tier")
+    parser.addoption("--gate", action="store_true", help="run only the gate")
     parser.addoption("--slow", action="store_true", help="also run the soak tests")
+    parser.addoption("--files", metavar="LIST", help="collect only the files that LIST names")
     parser.addoption("--cpu-times", metavar="FILE", help="append each test's CPU time to FILE")
 
 
@@ -55,31 +55,13 @@ def pytest_configure(config):
     if not config.getoption("--slow"):
         os.environ.setdefault(preloaded.SWITCH, "1")
     config.addinivalue_line("markers", "realtime: a coroutine test that needs the real clock")
+    config.pluginmanager.register(TierSelection(config), "tier-selection")
     config.pluginmanager.register(Randomness(config), "repeatable-randomness")
     if report := config.getoption("--cpu-times"):
         config.pluginmanager.register(CpuTimes(report), "cputime-recorder")
     if not config.getoption("usepdb"):
         limit = SOAK_LIMIT if config.getoption("--slow") else LIMIT
         config.pluginmanager.register(Watchdog(limit), "watchdog")
-
-
-def pytest_ignore_collect(collection_path, config):
-    """The default tier does not import modules that it leaves out, and may lack their libraries."""
-    if config.getoption("--quick") and collection_path.match("test_*.py"):
-        return bool(MARKED_MODULE.search(collection_path.read_text())) or None
-    return None
-
-
-def pytest_collection_modifyitems(config, items):
-    excluded = set() if config.getoption("--slow") else {"slow"}
-    if config.getoption("--quick"):
-        excluded.add("full")
-    kept, dropped = [], []
-    for item in items:
-        marks = {mark.name for mark in item.iter_markers()}
-        (dropped if marks & excluded else kept).append(item)
-    config.hook.pytest_deselected(items=dropped)
-    items[:] = kept
 
 
 def pytest_collection_finish():

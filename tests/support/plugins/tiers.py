@@ -1,6 +1,42 @@
-"""Splits the parameters of a test between the tiers."""
+"""The tiers in pytest: which tests a run selects, and how a test splits its parameters."""
+
+from pathlib import Path
 
 import pytest
+
+from tests.tiers.membership import ROOT, Tier, tier_of_file, tier_of_test
+
+OPTIONS = {Tier.DEFAULT: "--quick", Tier.GATE: "--gate", Tier.SLOW: "--slow"}  # none: the full tier
+
+
+class TierSelection:
+    """The plugin that leaves out the tests of later tiers, and the files of other lanes."""
+
+    def __init__(self, config):
+        chosen = [tier for tier, option in OPTIONS.items() if config.getoption(option)]
+        if len(chosen) > 1:
+            raise pytest.UsageError(f"give only one of {', '.join(OPTIONS.values())}")
+        self._tier = chosen[0] if chosen else Tier.FULL
+        self._listed = None  # the files of --files, and the directories above them
+        if listing := config.getoption("--files"):
+            files = [ROOT / name for name in Path(listing).read_text().splitlines()]
+            self._listed = {path for file in files for path in (file, *file.parents)}
+
+    def pytest_ignore_collect(self, collection_path):
+        path = collection_path.resolve()
+        if self._listed is not None:
+            return path not in self._listed or None
+        if path.match("test_*.py") and path.is_relative_to(ROOT):
+            return tier_of_file(str(path.relative_to(ROOT))) > self._tier or None
+        return None
+
+    def pytest_collection_modifyitems(self, config, items):
+        kept, dropped = [], []
+        for item in items:
+            marks = {mark.name for mark in item.iter_markers()}
+            (kept if tier_of_test(item.nodeid, marks) <= self._tier else dropped).append(item)
+        config.hook.pytest_deselected(items=dropped)
+        items[:] = kept
 
 
 def tiered(values, default=1, full=None):

@@ -1,0 +1,131 @@
+"""The runner, in a copy of the test machinery that has a few small tests of its own."""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.waiting import wait_until
+from tests.tiers import durations
+from tests.tiers.membership import ROOT
+
+pytestmark = pytest.mark.full
+
+CONFTEST = """
+from tests.support.plugins.cputime import CpuTimes
+from tests.support.plugins.tiers import TierSelection
+
+def pytest_addoption(parser):
+    for name in ("--quick", "--gate", "--slow"):
+        parser.addoption(name, action="store_true")
+    parser.addoption("--files")
+    parser.addoption("--cpu-times")
+
+def pytest_configure(config):
+    config.pluginmanager.register(TierSelection(config))
+    if report := config.getoption("--cpu-times"):
+        config.pluginmanager.register(CpuTimes(report))
+"""
+HEADER = """
+import os, subprocess, time
+import pytest
+
+def note(text):
+    with open("ran", "a") as file:
+        print(text, file=file)
+"""
+
+
+class Project:
+    def __init__(self, root):
+        self.root = root
+        shutil.copytree(ROOT / "tests/tiers", root / "tests/tiers")
+        shutil.copytree(ROOT / "tests/support/plugins", root / "tests/support/plugins")
+        for tier in ("default", "gate", "full"):
+            self.write(f"tests/tiers/durations/{tier}.tsv", "")
+        self.write("pytest.ini", "[pytest]\ntestpaths = tests\npythonpath = .\n")
+        self.write("tests/conftest.py", CONFTEST)
+        self.write("tests/lint.sh", "#!/bin/sh\necho linters >> ran\n").chmod(0o755)
+        self.write("tests/mount/test_posix_io.py", "")
+        self.add("mount/test_posix_files.py", "note(os.getenv('DFS_FUSE_TRANSPORT', 'kernel'))")
+
+    def write(self, name, text):
+        path = self.root / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+        return path
+
+    def add(self, name, body, marks=()):
+        decorators = "".join(f"@pytest.mark.{mark}\n" for mark in marks)
+        self.write(f"tests/{name}", f"{HEADER}\n{decorators}def test_shared():\n    {body}\n")
+
+    def start(self, tier, *arguments):
+        command = [sys.executable, "-m", "tests.tiers.run", "--tier", tier, *arguments]
+        env = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        return subprocess.Popen(command, cwd=self.root, env=env, stdout=subprocess.PIPE, text=True)
+
+    def run(self, tier, *arguments):
+        with self.start(tier, *arguments) as process:
+            output, _ = process.communicate()
+        return process.returncode, output
+
+    def ran(self):
+        path = self.root / "ran"
+        return sorted(path.read_text().split()) if path.exists() else []
+
+
+@pytest.fixture
+def project(tmp_path):
+    return Project(tmp_path)
+
+
+def test_the_gate_runs_each_of_its_parts_once_and_repeats_no_failure(project):
+    project.add("sim/test_scenario.py", "note('scenario')", ["full"])
+    project.add("sim/test_mutant.py", "note('mutant')", ["full", "mutant"])
+    project.add("unit/test_costly.py", "note('costly')", ["full"])
+    project.add("unit/test_red.py", "note('red'); assert 1 == 2")
+    status, output = project.run("gate")
+    assert project.ran() == ["kernel", "linters", "pyfuse3", "red", "scenario"]
+    assert status == 1
+    assert output.count("FAILED tests/unit/test_red.py::test_shared") == 2  # again at the end
+
+
+def test_a_tier_over_its_budget_fails_although_its_tests_pass(project):
+    project.add("unit/test_costly.py", "pass")
+    assert project.run("default", "tests/unit")[0] == 0
+    project.write("tests/tiers/durations/default.tsv", "451\t1\ttests/unit/test_costly.py\n")
+    status, output = project.run("default", "tests/unit")
+    assert status == 1
+    assert "451.0  tests/unit/test_costly.py" in output
+
+
+@pytest.mark.mount  # for root
+def test_recording_counts_detached_processes_and_keeps_the_other_files(project):
+    burn = "import time\\nwhile time.process_time() < 1: pass"
+    project.add(
+        "unit/test_daemon.py",
+        f"subprocess.check_output(['setsid', '--fork', {sys.executable!r}, '-c', '{burn}'])",
+    )
+    project.add("unit/test_light.py", "pass")
+    path = project.write(
+        "tests/tiers/durations/full.tsv", "7\t8\tlinters\n1\t1\ttests/test_gone.py\n"
+    )
+    assert project.run("full", "--record", "tests/unit/test_daemon.py")[0] == 0
+    stored = durations.read(path)
+    assert stored.keys() == {"linters", "tests/unit/test_daemon.py"}
+    assert stored["linters"] == durations.Duration(7, 8)
+    assert stored["tests/unit/test_daemon.py"].cpu > 1
+
+
+def test_a_signal_lets_the_running_test_clean_up(project):
+    body = "try: note('started'); time.sleep(600)\n    finally: note('cleaned')"
+    project.add("unit/test_waits.py", body)
+    with project.start("default", "tests/unit") as process:
+        wait_until(project.ran, 120, "the start of the test")
+        process.terminate()
+        process.communicate()
+    assert process.returncode == 128 + signal.SIGTERM
+    assert project.ran() == ["cleaned", "started"]
