@@ -63,6 +63,11 @@ class Outcome:
     def failed(self) -> bool:
         return self.status not in self.step.good_statuses
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether all parts have run, which a crash or an import error prevents."""
+        return not self.failed or self.status == pytest.ExitCode.TESTS_FAILED
+
 
 def say(text: str) -> None:
     print(f"== {text}", flush=True)
@@ -167,14 +172,18 @@ def store_durations(tier: Tier, outcomes: list[Outcome]) -> None:
     """Replace the stored durations of the parts that ran, and drop those of deleted files."""
     path = durations.path_of(tier)
     table = durations.read(path)
-    for outcome in outcomes:
-        # A step that was cut short has not run all of its parts.
-        if outcome.status in (*outcome.step.good_statuses, pytest.ExitCode.TESTS_FAILED):
-            table |= measured(outcome)
+    complete = [outcome for outcome in outcomes if outcome.is_complete]
+    for outcome in complete:
+        table |= measured(outcome)
     parts = set(durations.parts_of(tier))
     durations.write(path, {part: table[part] for part in table.keys() & parts})
+    details = ROOT / f".pytest_cache/{tier}-tests.tsv"
+    details.parent.mkdir(exist_ok=True)
+    reports = [outcome.step.report for outcome in complete if outcome.step.report]
+    details.write_text("".join(report.read_text() for report in reports))
     cpu = sum(outcome.duration.cpu for outcome in outcomes)
-    say(f"the run took {cpu:.0f} CPU seconds; commit {path.relative_to(ROOT)}")
+    say(f"the run took {cpu:.0f} CPU seconds; {details.relative_to(ROOT)} has each test's time")
+    say(f"commit {path.relative_to(ROOT)}")
 
 
 def summarize(outcomes: list[Outcome]) -> list[str]:
