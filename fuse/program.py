@@ -12,11 +12,11 @@ from typing import Any
 import trio
 
 from dfs.admin.eviction_note import note_eviction
+from dfs.admin.local_waits import reached_under_load
 from dfs.admin.mount_options import MOUNT_OPTIONS, find_conflict, parse_cache_size
 from dfs.admin.mount_outcome import UNFINISHED, MountOutcome
 from dfs.base.idmap import IdMap, parse_anonymous
 from dfs.client.data.recode import recoding
-from dfs.client.diagnosis import reached
 from dfs.client.diskcache.directory import CacheDirectory
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.history.browsing import BrowsingFileSystem
@@ -180,7 +180,7 @@ async def mount(
     mode = "ro" if read_only else "rwx" if arguments.exclusive else "rw"
     sessions_dir = arguments.sessions if arguments.at is None else None
     async with (
-        reached(Path(arguments.cluster), name=name) as cluster,
+        reached_under_load(Path(arguments.cluster), name=name) as cluster,
         trio.open_nursery() as nursery,
     ):
         nursery.start_soon(trim_heap_periodically)

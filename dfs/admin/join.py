@@ -7,6 +7,7 @@ The map determines the node's roles and addresses. The node runs under systemd
 import logging
 import sys
 import tempfile
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -14,6 +15,8 @@ import trio
 from dfs.admin import machine
 from dfs.admin.invitations import Invitation, accept
 from dfs.admin.local import ClusterDir, format_node
+from dfs.admin.local_daemons import daemons_of
+from dfs.admin.local_waits import until_deadline
 from dfs.admin.node_credentials import NodeCredentials, read, store, subject_of
 from dfs.admin.nodes import bootstrap, endpoint, has_journal, served_before, wait_for_ping
 from dfs.admin.processes import LOCK_TIMEOUT, start
@@ -28,11 +31,12 @@ from dfs.cluster.map import METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.daemon.datadir import AMNESIA, DIRECTORIES, MARKER, PROGRAMS
 from dfs.errors import ConfigError, DfsError
 from dfs.system.configfile import DAEMON, find
+from dfs.system.progress import SoftTimeout
 
 log = logging.getLogger(__name__)
 
 OPTIONS = "dfs.env"
-START_TIMEOUT = 30.0  # seconds
+START_TIMEOUT = SoftTimeout(30.0)  # seconds
 ALLOW = "--insecure-listen-any"
 
 
@@ -156,12 +160,17 @@ async def serve_here(newest: ClusterMap, node: ClusterNode, papers: NodeCredenti
     async with endpoint(newest, local) as rpc:
         for unit, role in zip(units, roles, strict=True):
             try:
-                await wait_for_ping(rpc, node, role, timeout=START_TIMEOUT)
+                await until_deadline(partial(wait_for_ping, rpc, node, role), START_TIMEOUT, _pids)
             except DfsError as e:
                 raise DfsError(
                     f"{unit} does not answer ({e}): see `journalctl -u {unit}` for the cause"
                 ) from e
     log.info(f"up: {node.name} ({', '.join(units)})")
+
+
+def _pids() -> list[int]:
+    """Return the daemons that systemd runs on this machine."""
+    return daemons_of(ClusterDir(machine.ETC).file, ROLES)
 
 
 async def complete_cluster(newest: ClusterMap) -> None:
@@ -179,7 +188,7 @@ async def complete_cluster(newest: ClusterMap) -> None:
         if any(answers.values()):
             return
         if len(answers) == len(replicas):
-            await bootstrap(rpc, newest, timeout=START_TIMEOUT)
+            await until_deadline(partial(bootstrap, rpc, newest), START_TIMEOUT, _pids)
             log.info("the cluster is complete: create a file system with `dfs volume create NAME`")
         else:
             missing = ", ".join(newest.node(n).name for n in replicas if n not in answers)

@@ -26,6 +26,7 @@ import sys
 import time
 from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from dfs.admin.disk_paths import check_contents, check_distinct, link_disk
@@ -50,12 +51,13 @@ from dfs.system.configfile import FILE as CONFIG
 from dfs.system.configfile import VARIABLE
 from dfs.system.logs import LOG_VARIABLE
 from dfs.system.mountinfo import KIND, canonical, mounts
+from dfs.system.progress import Pids, ProgressDeadline, SoftTimeout, lock_holders, with_descendants
 from dfs.system.systemd import VARIABLES as NOT_PASSED  # they address our own supervisor
 
 log = logging.getLogger(__name__)
 
-INIT_TIMEOUT = 10.0  # seconds to wait for a concurrent `dfs cluster init`
-STOP_TIMEOUT = 10.0  # seconds from SIGTERM to SIGKILL
+INIT_TIMEOUT = SoftTimeout(10.0)  # seconds to wait for a concurrent `dfs cluster init`
+STOP_TIMEOUT = SoftTimeout(10.0)  # seconds from SIGTERM to SIGKILL
 _POLL = 0.02  # seconds
 BULK = frozenset(("chunkserver", "fuse"))  # programs that move megabytes
 LAUNCH = ("-m", "dfs.launch")  # what comes before `ManagedProcess.command`
@@ -245,8 +247,13 @@ class ClusterDir:
     @contextlib.contextmanager
     def locked(self, timeout: float) -> Iterator[None]:
         """Only one command at a time starts or stops processes; raises `ConfigError`."""
-        with locked(self.path, timeout, "`dfs cluster up` or `down`"):
+        with locked(self.path, timeout, "`dfs cluster up` or `down`", self.pids):
             yield
+
+    def pids(self) -> list[int]:
+        """The running daemons and mount processes that have a pid file here."""
+        processes = [*self.recorded_daemons(), *(process for process, _ in self.mounts())]
+        return [pid for process in processes if (pid := process.pid()) is not None]
 
     def missing(self, node: ClusterNode) -> list[Path]:
         """Return the data directories that a local node should have but lacks."""
@@ -350,19 +357,25 @@ def _directories(place: Path, without: Container[str]) -> list[Path]:
 
 
 @contextlib.contextmanager
-def locked(directory: Path, timeout: float, what: str) -> Iterator[None]:
-    """Hold the lock of a directory, which ends with the process; raises `ConfigError`."""
-    end = time.monotonic() + timeout
+def locked(directory: Path, timeout: float, what: str, awaited: Pids = tuple) -> Iterator[None]:
+    """Hold the lock of a directory, which ends with the process; raises `ConfigError`.
+
+    A `SoftTimeout` pauses while the holder is starved, or a process that it may be waiting for.
+    """
     lock = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
     try:
+        deadline = ProgressDeadline(
+            timeout, lambda: with_descendants([*lock_holders(lock), *awaited()])
+        )
         while True:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
             except BlockingIOError:
-                if time.monotonic() > end:
+                if deadline.expired():
                     raise ConfigError(
                         f"another {what} is running in {directory}: wait for it, or stop it"
+                        f"{deadline.cause()}"
                     ) from None
                 time.sleep(_POLL)
         yield
@@ -417,11 +430,12 @@ def stop(processes: Iterable[ManagedProcess], *, timeout: float = STOP_TIMEOUT) 
     """Stop processes with SIGTERM, then SIGKILL. Return the names of those that were killed.
 
     The wait lasts until the last thread has exited. Until then a process keeps its port and its
-    directory, even if `ps` shows a zombie.
+    directory, even if `ps` shows a zombie. A `SoftTimeout` pauses while a process is starved.
     """
     killed = []
     with contextlib.ExitStack() as stack:
         running = [(process, fd) for process in processes if (fd := _open(process, stack)) >= 0]
+        pids = [pid for process, _ in running if (pid := process.pid()) is not None]
         for process, fd in running:
             try:
                 _send(fd, signal.SIGTERM)
@@ -431,12 +445,12 @@ def stop(processes: Iterable[ManagedProcess], *, timeout: float = STOP_TIMEOUT) 
                     "that user or as root"
                 ) from None
             _send(fd, signal.SIGCONT)  # a stopped process cannot handle SIGTERM
-        end = time.monotonic() + timeout
+        deadline = ProgressDeadline(timeout, partial(with_descendants, pids))
         for process, fd in running:
-            if not _wait_ended(fd, end - time.monotonic()):
+            if not deadline.wait(partial(_wait_ended, fd)):
                 killed.append(process.name)
                 _send(fd, signal.SIGKILL)
-                if not _wait_ended(fd, STOP_TIMEOUT):
+                if not ProgressDeadline(STOP_TIMEOUT, lambda: pids).wait(partial(_wait_ended, fd)):
                     raise DfsError(
                         f"{process.name} (pid {process.pid_file.read_text().strip()}) cannot be "
                         "killed because it is blocked in the kernel: check its disk or mount"

@@ -10,19 +10,22 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping
+from functools import cache, partial
 from pathlib import Path
 from typing import Protocol
 
 from dfs.admin.local import STOP_TIMEOUT, ClusterDir, ManagedProcess, locked, spawn, stop
+from dfs.admin.local_daemons import daemons_of
 from dfs.admin.mount_users import pids
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, from_wire
 from dfs.system.command_line import command_line
 from dfs.system.mountinfo import KIND, canonical, mounts_at
+from dfs.system.progress import ProgressDeadline, SoftTimeout, with_descendants
 
 log = logging.getLogger(__name__)
 
-NAMES_TIMEOUT = 10.0  # seconds to wait for the lock on mount names
-READY_TIMEOUT = 60.0  # seconds a mount may take
+NAMES_TIMEOUT = SoftTimeout(10.0)  # seconds to wait for the lock on mount names
+READY_TIMEOUT = SoftTimeout(60.0)  # seconds a mount may take
 KEPT_LOGS = 100
 _MODULE = ("-m", "fuse")
 
@@ -67,6 +70,7 @@ def start_mount(
     `place` holds its pid file, log and session records. `variables` are added to its environment.
     A process that is `replacing` a running one gets the same pid file and log.
     Raises the mount's error, or `DeadlineExceeded` if it reports nothing within `timeout` seconds.
+    A `SoftTimeout` pauses while the process or a local daemon of the cluster is starved.
     """
     directory = place or runtime_dir_of(file)
     reader, writer = os.pipe()
@@ -82,9 +86,11 @@ def start_mount(
                 _remove_old_logs(directory)
         os.close(writer)
         writer = -1
-        end = time.monotonic() + timeout
+        family = partial(with_descendants, [child.pid])
+        daemons = cache(partial(daemons_of, file))
+        deadline = ProgressDeadline(timeout, lambda: [*family(), *daemons()])
         try:
-            said = _wait_ready(reader, child, end)
+            said = _wait_ready(reader, child, deadline)
         except KeyboardInterrupt:  # otherwise the mount would appear after the interruption
             stop([process])
             forget(process)
@@ -101,17 +107,24 @@ def start_mount(
         if process.pid() in (child.pid, None):  # else the name is another mount's by now
             forget(process)
     if not said:  # an exiting process closes the pipe before it has a status
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            child.wait(max(0.0, end - time.monotonic()))
+        deadline.wait(partial(_has_ended, child))
     status = child.poll()
     code, reason = parse_failure(said) or _unreported_failure(status, process.log, log_start)
+    if status is None and not said:
+        reason += deadline.cause()
     if status is None and replacing is None:  # the mount must not appear after the error
         child.send_signal(signal.SIGTERM)
-        try:
-            child.wait(STOP_TIMEOUT)
-        except subprocess.TimeoutExpired:
+        if not ProgressDeadline(STOP_TIMEOUT, family).wait(partial(_has_ended, child)):
             child.send_signal(signal.SIGKILL)
     raise from_wire(code, f"mounting {volume} on {where} failed: {reason}", ())
+
+
+def _has_ended(child: StartedProcess, seconds: float) -> bool:
+    try:
+        child.wait(seconds)
+    except subprocess.TimeoutExpired:
+        return False
+    return True
 
 
 def _unreported_failure(status: int | None, log: Path, log_start: int) -> tuple[int, str]:
@@ -148,18 +161,21 @@ def upgrade_mount(where: Path) -> None:
     if not supervisor or b"--survive" not in command_line(supervisor) or not servers:
         raise ConfigError(f"no mount on {path} was made with --survive: unmount and mount it again")
     os.kill(supervisor, signal.SIGUSR1)
-    end = time.monotonic() + READY_TIMEOUT
-    while time.monotonic() < end:
+    family = partial(with_descendants, [supervisor])
+    deadline = ProgressDeadline(READY_TIMEOUT, family)
+    while not deadline.expired() and mount_point(supervisor) is not None:
         now = servers_of(supervisor)
         if now and now[-1] not in servers:
             # Use a subprocess, because an access to an unserved mount cannot be interrupted.
             looking = subprocess.Popen(["stat", "--file-system", "--", path], stdout=-3)  # noqa: S603, S607 - the system's
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                if looking.wait(max(1.0, end - time.monotonic())) == 0:
-                    return
+            ended = partial(_has_ended, looking)
+            if (deadline.wait(ended) or ended(1.0)) and looking.returncode == 0:
+                return
             break
         time.sleep(0.05)
-    raise DfsError(f"no new process took over {path}: see the log of the mount for the cause")
+    raise DfsError(
+        f"no new process took over {path}: see the log of the mount for the cause{deadline.cause()}"
+    )
 
 
 def servers_of(supervisor: int) -> list[int]:
@@ -293,17 +309,17 @@ def _process(directory: ClusterDir, volume: str, pid_file: Path | None) -> Manag
         number += 1
 
 
-def _wait_ready(reader: int, child: StartedProcess, end: float) -> str:
+def _wait_ready(reader: int, child: StartedProcess, deadline: ProgressDeadline) -> str:
     """The line that the mount wrote when it was ready or failed; "" if it ended or time is up."""
     line, poll = b"", select.poll()
     poll.register(reader, select.POLLIN)
-    while time.monotonic() < end and not line.endswith(b"\n"):
+    while not line.endswith(b"\n"):
         if poll.poll(100):
             part = os.read(reader, 4096)
             if not part:
                 break
             line += part
-        elif child.poll() is not None:
+        elif child.poll() is not None or deadline.expired():
             break
     return line.decode(errors="replace").strip()
 

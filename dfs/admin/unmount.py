@@ -12,6 +12,7 @@ import shutil
 import signal
 import subprocess
 import time
+from functools import partial
 from pathlib import Path
 
 from dfs.admin.local import ClusterDir, stop
@@ -31,14 +32,15 @@ from dfs.base.formatting import printable
 from dfs.errors import ConfigError, DfsError, InUse
 from dfs.system.command_line import command_line
 from dfs.system.mountinfo import KIND, MountEntry, canonical, mounts_at
+from dfs.system.progress import ProgressDeadline, SoftTimeout, communicate, with_descendants
 
 log = logging.getLogger(__name__)
 
-TIMEOUT = 60.0  # seconds that a mount may take to commit
+TIMEOUT = SoftTimeout(60.0)  # seconds that a mount may take to commit
 LAZY_TIMEOUT = 2.0  # seconds in which a detached mount ends if nothing uses it
 INSPECT_AFTER = 0.5  # seconds before looking for other mounts that keep the process alive
 REPORT_AFTER = 3.0  # seconds before reporting what the command is waiting for
-SYNC_TIMEOUT = 10.0  # seconds to commit by way of another mount of the same file system
+SYNC_TIMEOUT = SoftTimeout(10.0)  # seconds to commit through another mount of the file system
 
 
 def unmount(path: Path, *, lazy: bool = False, force: bool = False) -> None:
@@ -131,11 +133,15 @@ def _terminate(mount: MountEntry, servers: list[int]) -> None:
                 os.kill(pid, signal.SIGTERM)
         except PermissionError:
             raise DfsError(f"{mount.point} is another user's mount: unmount it as root") from None
-    give_up = time.monotonic() + 2 * TIMEOUT  # for the kernel's pages, and for the last commit
+    # There is one timeout for the kernel's pages, and one for the last commit.
+    deadline = _deadline(SoftTimeout(2 * TIMEOUT), servers)
     while left := [pid for pid in servers if mount_point(pid) is not None]:
         _refuse_stopped(f"{mount.point} is not unmounted yet", left)
-        if time.monotonic() > give_up:
-            raise DfsError(f"process {_list(left)} of {mount.point} does not exit: see its log")
+        if deadline.expired():
+            raise DfsError(
+                f"process {_list(left)} of {mount.point} does not exit: see its log"
+                f"{deadline.cause()}"
+            )
         time.sleep(0.02)
     if any(there.device == mount.device for there in mounts_at(mount.point)[-1:]):
         _run_umount(mount, [], lazy=True)
@@ -162,8 +168,9 @@ def _run_umount(mount: MountEntry, servers: list[int], *, lazy: bool) -> None:
     except subprocess.TimeoutExpired:
         _refuse_stopped(f"{mount.point} is not unmounted yet", servers)
         log.warning(f"{mount.point}: waiting for the kernel to flush cached writes")
+        deadline = _deadline(TIMEOUT, [process.pid, *servers])
         try:
-            _, output = process.communicate(timeout=TIMEOUT)
+            _, output = communicate(process, deadline)
         except subprocess.TimeoutExpired:
             if any(map(is_hard, servers)):  # The path is detached, so no later command could do it.
                 _terminate(mount, servers)
@@ -172,6 +179,7 @@ def _run_umount(mount: MountEntry, servers: list[int], *, lazy: bool) -> None:
             raise DfsError(
                 f"{mount.point} is not unmounted after {TIMEOUT:g} s: process {_list(servers)} "
                 "does not accept the writes that the kernel is flushing; see its log"
+                f"{deadline.cause()}"
             ) from None
     if process.returncode == 0:
         return
@@ -191,11 +199,11 @@ def _run_umount(mount: MountEntry, servers: list[int], *, lazy: bool) -> None:
 
 def _wait_for_exit(mount: MountEntry, servers: list[int], *, lazy: bool) -> bool:
     """Wait for the process to exit. Return False, with a warning, if it has a reason to stay."""
-    began = time.monotonic()
+    deadline = _deadline(TIMEOUT, servers)
     looked = reported = False
     # A candidate may serve an earlier, detached mount, so the first exit ends the wait.
     while servers and all(mount_point(pid) is not None for pid in servers):
-        waited = time.monotonic() - began
+        waited = deadline.elapsed
         _refuse_stopped(f"{mount.point} is unmounted", servers)
         if waited > INSPECT_AFTER and not looked:
             looked = True
@@ -216,12 +224,17 @@ def _wait_for_exit(mount: MountEntry, servers: list[int], *, lazy: bool) -> bool
                 f"{mount.point} is unmounted; waiting up to {TIMEOUT:g} s for process "
                 f"{_list(servers)} to commit its writes; check the nodes with `dfs cluster status`"
             )
-        if waited > TIMEOUT:
+        if deadline.expired():
             raise DfsError(
-                f"{mount.point} is unmounted, but its process {_list(servers)} does not exit"
+                f"{mount.point} is unmounted, but its process {_list(servers)} does not exit: "
+                f"see its log{deadline.cause()}"
             )
         time.sleep(0.02)
     return True
+
+
+def _deadline(timeout: float, processes: list[int]) -> ProgressDeadline:
+    return ProgressDeadline(timeout, partial(with_descendants, processes))
 
 
 def _refuse_stopped(state: str, servers: list[int]) -> None:
@@ -247,7 +260,7 @@ def _flush_elsewhere(mount: MountEntry, servers: list[int], elsewhere: list[Moun
         stderr=subprocess.PIPE,
     )
     try:
-        _, output = sync.communicate(timeout=SYNC_TIMEOUT)
+        _, output = communicate(sync, _deadline(SYNC_TIMEOUT, [sync.pid, *servers]))
         why = output.decode(errors="replace").strip()
     except subprocess.TimeoutExpired:
         why = f"no answer in {SYNC_TIMEOUT:g} s"

@@ -17,10 +17,11 @@ from dfs.admin.sharedfile import replace_file
 from dfs.errors import ConfigError
 from dfs.mountservice import nesting
 from dfs.system.mountinfo import MountEntry, mounts, mounts_at
+from dfs.system.progress import ProgressDeadline, SoftTimeout, communicate, with_descendants
 
 log = logging.getLogger(__name__)
 
-REPLACE_TIMEOUT = 30.0  # seconds for replacing the mounts of one namespace
+REPLACE_TIMEOUT = SoftTimeout(30.0)  # seconds for replacing the mounts of one namespace
 
 
 class ContainerMounts:
@@ -94,7 +95,8 @@ class ContainerMounts:
             [sys.executable, "-P", "-m", *words], stderr=subprocess.PIPE, text=True
         )
         try:
-            stderr = helper.communicate(timeout=REPLACE_TIMEOUT)[1].strip()
+            deadline = ProgressDeadline(REPLACE_TIMEOUT, lambda: with_descendants([helper.pid]))
+            stderr = communicate(helper, deadline)[1].strip()
             problem = (stderr or f"exit status {helper.returncode}") if helper.returncode else ""
         except subprocess.TimeoutExpired:
             helper.kill()  # and do not wait: it ends only when the FUSE mount answers

@@ -7,6 +7,7 @@ a socket on which the new supervisor sends first its process ID and finally its 
 import contextlib
 import json
 import os
+import select
 import signal
 import socket
 import subprocess
@@ -19,8 +20,9 @@ from dfs.errors import DfsError
 from dfs.system import systemd
 from dfs.system.command_line import PADDING
 from dfs.system.logs import LOG_VARIABLE
+from dfs.system.progress import ProgressDeadline, SoftTimeout
 
-FORK_TIMEOUT = 60.0  # seconds, which include loading the program on a busy machine
+FORK_TIMEOUT = SoftTimeout(60.0)  # seconds, which include loading the program
 
 
 class ForkedProcess:
@@ -88,9 +90,13 @@ class ForkServerClient:
                 with theirs, process.log.open("ab") as log:
                     passed = [log.fileno(), ready, theirs.fileno()]
                     socket.send_fds(requests, [json.dumps(request).encode()], passed)
-                replies.settimeout(FORK_TIMEOUT)
+                answer = select.poll()
+                answer.register(replies, select.POLLIN)
+                deadline = ProgressDeadline(FORK_TIMEOUT, lambda: [server.pid])
+                deadline.wait(lambda seconds: answer.poll(seconds * 1000))
+                replies.settimeout(0)
                 child = ForkedProcess(int(replies.recv(16)), replies.dup())
-            except (ConnectionError, TimeoutError, ValueError) as e:
+            except (ConnectionError, BlockingIOError, ValueError) as e:
                 server.kill()
                 server.wait()
                 raise DfsError(

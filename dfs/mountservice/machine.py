@@ -40,6 +40,7 @@ from dfs.system import linux
 from dfs.system.forks import is_descendant
 from dfs.system.mountinfo import KIND, canonical, mounts_at
 from dfs.system.mountinfo import MountEntry as MountedThere
+from dfs.system.progress import ProgressDeadline, SoftTimeout, with_descendants
 from dfs.system.usertext import split_pem, with_cluster
 
 log = logging.getLogger(__name__)
@@ -51,7 +52,7 @@ METRICS = ".metrics"  # suffix of the socket at which the mount process offers i
 EVICTED = ".evicted"  # suffix of the file that an evicted mount process creates
 SURVEY_INTERVAL = 3.0  # seconds between scans for the nested mounts of containers
 PROBE_TIMEOUT = 5.0  # seconds for a mount to answer statfs
-EXIT_TIMEOUT = 60.0  # seconds for a mount process to commit and exit
+EXIT_TIMEOUT = SoftTimeout(60.0)  # seconds for a mount process to commit and exit
 THREADS = 64  # mounts that start or end at once
 MAX_ENCRYPTED_STARTS = 8  # at once, because each process needs 32 MiB more for scrypt
 MAX_TAKEOVERS = 4  # at once, so that the pause of each mount stays short
@@ -102,8 +103,12 @@ class MountProcess:
             linux.pidfd_send_signal(self._descriptor, signal.SIGTERM)
         poll = select.poll()
         poll.register(self._descriptor, select.POLLIN)
-        if not poll.poll(EXIT_TIMEOUT * 1000):
-            raise DfsError(f"process {self.pid} still serves an unmounted volume and does not exit")
+        deadline = ProgressDeadline(EXIT_TIMEOUT, partial(with_descendants, [self.pid]))
+        if not deadline.wait(lambda seconds: poll.poll(seconds * 1000)):
+            raise DfsError(
+                f"process {self.pid} still serves an unmounted volume and does not exit: see its"
+                f" log{deadline.cause()}"
+            )
 
     def __del__(self) -> None:
         if hasattr(self, "_descriptor"):

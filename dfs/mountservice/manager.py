@@ -20,6 +20,7 @@ from dfs.errors import AlreadyExists, DeadlineExceeded, DfsError, InUse, NotFoun
 from dfs.mountservice.machine import DEAD, GONE, ProcessHandle
 from dfs.mountservice.mount import SECRETS, MountRequest, MountStatus
 from dfs.mountservice.mount_list import MountList, MountListEntry
+from dfs.system.progress import SoftTimeout
 
 log = logging.getLogger(__name__)
 
@@ -232,8 +233,13 @@ class MountManager:
             else:
                 return
 
-    async def _ensure_mounted(self, target: str, mount: MountRequest, end: float) -> None:
-        """Mount if necessary, and wait until `end` for a response.  The caller holds the lock."""
+    async def _ensure_mounted(
+        self, target: str, mount: MountRequest, end: float, *, soft: bool = False
+    ) -> None:
+        """Mount if necessary, and wait until `end` for a response.  The caller holds the lock.
+
+        With `soft`, no client waits for the result, so a starved process may take longer to start.
+        """
         while problem := await self._backend.probe(target):
             if problem in (GONE, DEAD) and not await self._is_starting(target):
                 if target in self._watches:  # otherwise this is its first start
@@ -241,6 +247,7 @@ class MountManager:
                 known = self._problems.get(target)
                 self._problems[target] = known or f"{problem}; it is being mounted"
                 left = max(POLL, end - trio.current_time())
+                left = SoftTimeout(left) if soft else left
                 try:
                     self._processes[target] = await self._backend.start(target, mount, left)
                 except DfsError as e:
@@ -292,7 +299,7 @@ class MountManager:
             if problem in (GONE, DEAD):
                 log.warning("%r: %s; mounting it again", entry.mount, problem)
                 await self._ensure_mounted(
-                    target, entry.mount, trio.current_time() + REMOUNT_TIMEOUT
+                    target, entry.mount, trio.current_time() + REMOUNT_TIMEOUT, soft=True
                 )
             else:
                 self._note(target, problem)

@@ -25,12 +25,13 @@ from dfs.mountservice.mount_list import MountList
 from dfs.mountservice.mount_logs import MountLogRelay
 from dfs.mountservice.server import Routes, listen, serve
 from dfs.system.allocator import trim_heap_periodically
+from dfs.system.progress import SoftTimeout
 from dfs.system.systemd import READY, notify
 
 log = logging.getLogger(__name__)
 
 SECRETS = Path("/run/dfs/mounts")  # on a tmpfs
-LOCK_TIMEOUT = 10.0  # seconds for the previous service to exit
+LOCK_TIMEOUT = SoftTimeout(10.0)  # seconds for the previous service to exit
 MAX_WAIT = 600.0  # upper limit of a request's `wait`, in seconds
 
 

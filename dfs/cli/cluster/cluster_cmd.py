@@ -394,13 +394,12 @@ def invite(cluster_path: str | None, as_json: bool, valid: float, name: str) -> 
 @click.option(
     "--timeout",
     type=SecondsType(),
-    default="60s",
-    show_default=True,
-    help="How long to wait for the daemons to answer.",
+    help="How long to wait for the daemons to answer. [default: 60s, not counting the time that "
+    "they wait for a CPU or a busy disk]",
 )
 @click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=node_names)
 def up(
-    directory: Path | None, cluster_path: str | None, timeout: float, nodes: tuple[str, ...]
+    directory: Path | None, cluster_path: str | None, timeout: float | None, nodes: tuple[str, ...]
 ) -> JsonObject:
     """Start local nodes and wait until they answer.
 
@@ -414,9 +413,10 @@ def up(
       dfs cluster up node2 node3
     """
     from dfs.admin.local import ClusterDir
-    from dfs.admin.processes import start
+    from dfs.admin.processes import START_TIMEOUT, start
 
     path = _directory(directory, cluster_path)
+    timeout = START_TIMEOUT if timeout is None else timeout
     with ClusterDir(path).locked(timeout), ProgressLine("starting the nodes"):
         return {"nodes": run_async(start, path, nodes, timeout)}
 

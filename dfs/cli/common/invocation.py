@@ -103,11 +103,16 @@ def cluster_file(choice: str | None) -> Path:
     return path
 
 
-def quorum_timeout() -> float:
-    """Seconds to wait for a quorum: `dfs --timeout`."""
+def chosen_timeout() -> float | None:
+    """The seconds of `dfs --timeout`, or None if the user has not set it."""
     ctx = click.get_current_context(silent=True)
     chosen = ctx.find_root().params.get("timeout") if ctx is not None else None
-    return float(chosen) if chosen else DEFAULT_TIMEOUT
+    return float(chosen) if chosen else None
+
+
+def quorum_timeout() -> float:
+    """Seconds to wait for a quorum: `dfs --timeout`."""
+    return chosen_timeout() or DEFAULT_TIMEOUT
 
 
 def run_async(fn: Callable[..., Awaitable[T]], *args: Any) -> T:

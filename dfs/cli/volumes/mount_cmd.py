@@ -22,6 +22,7 @@ from dfs.cli.common.completion import volumes_and_locations
 from dfs.cli.common.invocation import (
     F,
     JsonObject,
+    chosen_timeout,
     cluster_file,
     cluster_option,
     json_result,
@@ -234,11 +235,15 @@ async def _find(file: Path, volume: str, at: str | None) -> "State | None":
 
     The mount process would find the same errors, but later and with a less helpful message.
     """
+    from dfs.admin.local_waits import repeat_if_starved
     from dfs.client.diagnosis import reached
     from dfs.client.opening import find_volume
 
-    async with reached(file) as cluster:
-        return (await find_volume(cluster, volume, at=at, timeout=quorum_timeout()))[1]
+    async def find() -> "State | None":
+        async with reached(file) as cluster:
+            return (await find_volume(cluster, volume, at=at, timeout=quorum_timeout()))[1]
+
+    return await (find() if chosen_timeout() else repeat_if_starved(file, find))
 
 
 @click.command()

@@ -1,0 +1,95 @@
+"""Repeats requests to local daemons that a busy machine has delayed.
+
+`dfs.system.progress` has the rule. This module applies it to requests with fixed timeouts of their
+own, which must be safe to repeat.
+"""
+
+import contextlib
+import functools
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from pathlib import Path
+from typing import TypeVar
+
+import trio
+
+from dfs.admin.local_daemons import daemons_of
+from dfs.client import diagnosis
+from dfs.client.connect import Cluster
+from dfs.errors import Busy, DeadlineExceeded, NoQuorum, Unreachable
+from dfs.system.progress import SAMPLE_INTERVAL, Pids, ProgressDeadline, SoftTimeout
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+CONTACT_TIMEOUT = SoftTimeout(30.0)  # seconds after which no further attempt begins
+MIN_ATTEMPT = 10.0  # seconds for a repeated request, which a starved daemon answers slowly
+MIN_STARVED = 1.0  # seconds; less does not explain why a request has timed out
+_NO_ANSWER = (Unreachable, DeadlineExceeded, Busy, NoQuorum)
+
+
+@contextlib.contextmanager
+def sampled_deadline(timeout: float, pids: Pids) -> Iterator[ProgressDeadline]:
+    """Begin a deadline that keeps watching its processes while the block awaits something.
+
+    A system task does that, because the block may enter nurseries that outlive it.
+    """
+    deadline, scope = ProgressDeadline(timeout, pids, trio.current_time), trio.CancelScope()
+
+    async def sample() -> None:
+        with scope:
+            while True:
+                await trio.sleep(SAMPLE_INTERVAL)
+                deadline.sample()
+
+    trio.lowlevel.spawn_system_task(sample)
+    try:
+        yield deadline
+    finally:
+        scope.cancel()
+
+
+async def until_deadline(request: Callable[..., Awaitable[T]], timeout: float, pids: Pids) -> T:
+    """Await `request(timeout=...)`, and repeat it for the time that a `SoftTimeout` has gained.
+
+    The request itself must keep trying for its timeout. Raises its last error, with the cause.
+    """
+    with sampled_deadline(timeout, pids) as deadline:
+        seconds = float(timeout)
+        while True:
+            try:
+                return await request(timeout=seconds)
+            except _NO_ANSWER as e:
+                if not isinstance(timeout, SoftTimeout) or deadline.expired():
+                    raise type(e)(f"{e}{deadline.cause()}", *e.details) from e
+            await trio.sleep(SAMPLE_INTERVAL)
+            seconds = max(deadline.remaining(), min(timeout, MIN_ATTEMPT))
+
+
+async def repeat_if_starved(file: Path, request: Callable[[], Awaitable[T]]) -> T:
+    """Await `request()`, and repeat it if starved local daemons explain why it got no answer.
+
+    A cluster that is down or has no quorum fails after one attempt, as does one on other machines.
+    """
+    daemons = functools.cache(functools.partial(daemons_of, file))
+    with sampled_deadline(CONTACT_TIMEOUT, daemons) as deadline:
+        while True:
+            began, starved = deadline.elapsed, deadline.starved
+            try:
+                return await request()
+            except _NO_ANSWER as e:
+                enough = max(MIN_STARVED, (deadline.elapsed - began) / 2)
+                if deadline.starved - starved < enough or not daemons_of(file):
+                    raise
+                if deadline.expired():
+                    raise type(e)(f"{e}{deadline.cause()}", *e.details) from e
+                log.info("the machine is busy: still waiting for its daemons")
+
+
+@contextlib.asynccontextmanager
+async def reached_under_load(file: Path, *, name: str = "dfs") -> AsyncIterator[Cluster]:
+    """As `dfs.client.diagnosis.reached`, but wait for local daemons that are starved."""
+    async with contextlib.AsyncExitStack() as stack:
+        yield await repeat_if_starved(
+            file, lambda: stack.enter_async_context(diagnosis.reached(file, name=name))
+        )
