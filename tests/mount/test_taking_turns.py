@@ -10,10 +10,10 @@ import pytest
 
 from dfs.fuse import transport
 from dfs.fuse.cache.validity import SHORT
-from tests.integration.conftest import unpack
 from tests.mount.survivingmount import servers_of
 from tests.support.clusters.localcluster import LocalCluster
 from tests.support.clusters.meteredmount import acquire_read_lease, acquire_write_leases, promptly
+from tests.support.release_trees import unpack
 from tests.turns.run import OPTIONS, taking_turns
 
 pytestmark = pytest.mark.mount

@@ -6,8 +6,8 @@ import pytest
 
 from dfs.client.geo.merge.applier import Contended
 from dfs.testing.geo import scenario_merge
-from tests.integration.conftest import unpack
 from tests.support.plugins.tiers import tiered
+from tests.support.release_trees import unpack
 
 
 @pytest.fixture(scope="module")

@@ -31,6 +31,7 @@ from dfs.metadata.kv.replica import GET, PREFIX, partition_of_row, row_of
 from dfs.metadata.store.engine import Store
 from dfs.system import linux
 from tests.support.plugins import forkserver
+from tests.support.release_trees import is_release
 from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -102,12 +103,11 @@ class LocalCluster:
         """Run `dfs ...`; returns the CompletedProcess (text)."""
         kw.setdefault("text", True)
         words = list(map(str, args))
-        same_program = self.env.get("PYTHONPATH") in (os.environ.get("PYTHONPATH"), str(ROOT))
-        same_program &= kw.get("cwd") in (None, ROOT)  # `python -m` also imports from there
+        tree = self._source_tree(kw.get("cwd"))
         network = re.fullmatch(r"nsenter --net=(\S+)", " ".join(map(str, prefix)))
-        if same_program and (network or not prefix) and kw.keys() <= {"text", "cwd"}:
+        if tree and (network or not prefix) and kw.keys() <= {"text", "cwd"}:
             done = forkserver.run(
-                words, self.env, timeout=timeout, netns=network and network[1], **kw
+                words, self.env, tree=tree, timeout=timeout, netns=network and network[1], **kw
             )
         else:
             done = subprocess.run(
@@ -123,6 +123,19 @@ class LocalCluster:
                 f"dfs {' '.join(map(str, args))}: {done.returncode}\n{done.stdout}{done.stderr}\n{self.logs()}"
             )
         return done
+
+    def _source_tree(self, directory):
+        """The tree from which a command in `directory` imports dfs; None if it is no plain tree."""
+        path = self.env.get("PYTHONPATH")
+        if path in (None, os.environ.get("PYTHONPATH")):
+            path = ROOT
+        tree = Path(path)
+        if tree != ROOT and not is_release(tree):
+            return None
+        # `python -m` imports from its directory first, unless PYTHONSAFEPATH is set.
+        if Path(directory or ROOT) == tree or self.env.get("PYTHONSAFEPATH"):
+            return tree
+        return None
 
     def init(self):
         base = free_ports((1 + max(self.disks, 1)) * len(self.nodes))

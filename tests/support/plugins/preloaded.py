@@ -53,6 +53,11 @@ class Templates:
         self._directory = Path(directory)
         self._owner = owner
 
+    def install(self):
+        """Start this command's daemons and mounts from the templates, if `SWITCH` is set."""
+        if os.environ.get(SWITCH):
+            importlib.import_module("dfs.admin.local").subprocess = self
+
     def Popen(self, command, **options):  # noqa: N802 - the name in `subprocess`
         *launcher, program = command[: len(LAUNCHER) + 1]
         if launcher != LAUNCHER or program not in MODULES or "--survive" in command:
