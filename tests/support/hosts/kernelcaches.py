@@ -4,13 +4,10 @@
 for the stopped mounts of other lanes of tests, and spoil their counts of requests.
 """
 
-import ctypes
 import os
 import subprocess
 
-MS_REMOUNT = 32
-# `statvfs` and `mount` give these flags the same values.
-KEPT_FLAGS = os.ST_RDONLY | os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC
+from dfs.system import linux
 
 
 def sync_mount(path):
@@ -26,7 +23,8 @@ def drop_caches(path):
     point = os.path.realpath(path)
     while not os.path.ismount(point):
         point = os.path.dirname(point)
-    flags = MS_REMOUNT | os.statvfs(point).f_flag & KEPT_FLAGS
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.mount(None, os.fsencode(point), None, ctypes.c_ulong(flags), None):
-        raise OSError(ctypes.get_errno(), f"cannot remount {point}")
+    root = os.open(point, os.O_PATH)
+    try:
+        linux.reconfigure(root)
+    finally:
+        os.close(root)
