@@ -414,18 +414,18 @@ class SimEndpoint:
             address = f"{address[:-1]}{40000 + network._ports}"
         if address in network._listeners:
             raise ConfigError(f"address {address} is in use; choose another port")
-        try:
-            async with trio.open_nursery() as nursery:
+        async with trio.open_nursery() as nursery:
+            try:
                 if not self.closed:
                     self._services[address] = (handlers, nursery)
                     network._listeners[address] = self
                     network._owners[address] = self.name
                     started(address)
                 await trio.Event().wait()
-        finally:
-            if network._listeners.get(address) is self:
-                del network._listeners[address]
-            self._services.pop(address, None)
+            finally:  # before the nursery closes, since a request may arrive in any step
+                if network._listeners.get(address) is self:
+                    del network._listeners[address]
+                self._services.pop(address, None)
         await trio.Event().wait()  # crashed: wait until the node's owner cancels it
 
     def _serve_one(
@@ -462,11 +462,7 @@ class SimEndpoint:
         if isinstance(made, Deferred):
             made.bind(lambda answer: self._made(source, stream, method, answer))
         elif inspect.isawaitable(made):
-            try:
-                nursery.start_soon(self._finish, source, stream, method, made)
-            except RuntimeError:  # the server stopped in this step, so the request is lost
-                if inspect.iscoroutine(made):
-                    made.close()
+            nursery.start_soon(self._finish, source, stream, method, made)
         else:
             self._reply(source, stream, method, made)
 

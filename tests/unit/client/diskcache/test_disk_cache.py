@@ -133,9 +133,6 @@ def test_a_chunk_that_only_the_cache_has_is_not_taken_for_stored(cache):
                     await client.read_encoded(chunk_id)
                 await client.put(DATA)
                 assert sum(node.store.has(chunk_id) for node in cluster.nodes.values()) >= 2
-            # On the real clock, a hedged request could otherwise reach a server that is stopping.
-            for number in list(cluster.nodes):
-                cluster.crash(number)
             nursery.cancel_scope.cancel()
 
     trio.run(main, True)

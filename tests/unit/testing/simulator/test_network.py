@@ -227,3 +227,23 @@ def history(seed):
 def test_the_same_seed_gives_the_same_history():
     assert history(1) == history(1)
     assert history(1) != history(2)
+
+
+async def test_a_cancelled_server_accepts_no_request_while_its_handlers_end():
+    async def lingers(context, args, data):
+        with trio.CancelScope(shield=True):
+            await trio.sleep(5)
+        return (), b""
+
+    async def serve(*, task_status):
+        handlers = {"lingers": lingers, "note": lambda *_: ((), b"")}
+        with scope:
+            await network.endpoint("b").serve("tcp://b:1", handlers, started=task_status.started)
+
+    scope = trio.CancelScope()
+    async with make() as network, trio.open_nursery() as nursery:
+        caller, address = network.endpoint("a"), await nursery.start(serve)
+        caller.cast(address, "lingers")
+        await trio.sleep(1)
+        scope.cancel()
+        assert await tally(network, caller, address, count=1) == {"Unreachable": 1}
