@@ -327,7 +327,7 @@ class VolumeReplica:
         """End the term and start no more tasks, because the nursery is about to close."""
         self._stopped = True
         if self.term is not None:
-            self.term.stop()
+            self.term.end(f"node {self.number} is stopping")
 
     def _on_term_ended(self) -> None:
         self.term = self._feed = None

@@ -109,11 +109,6 @@ class LeaderTerm:
         lost = OwnershipLost(f"volume {self._volume.hex()}: {reason}", *self._journal.members)
         for request in self.core.abandon():
             request.token.set(lost)
-        self.stop()
-
-    def stop(self) -> None:
-        """End the term without answers, as when the node stops and cancels its requests."""
-        self.ended = True
         self.recall.end()
         self._on_end()
 
