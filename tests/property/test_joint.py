@@ -5,8 +5,10 @@ from random import Random
 
 import pytest
 
+from dfs.cluster.joint_quorum import RULES
 from dfs.testing.maps.joint_mutants import MUTANTS
 from dfs.testing.maps.joint_simulation import SHAPES, JointSimulation
+from tests.property.joint_stories import STORIES, ScriptedTransition
 from tests.support.plugins.pinned import expect_violation
 
 TRACES = 300
@@ -40,15 +42,11 @@ def test_no_trace_violates_anything(shape):
     assert ends["acked"] > TRACES / 2
 
 
-# The seed of each mutant in each of its shapes.  `MUTANTS` names the invariant that it violates.
+# The last good seed of each mutant in each of its shapes.  `MUTANTS` names the violated invariant.
 SEEDS = {
-    "fenced": {"disjoint": 462, "five": 746},
     "pushed": {"disjoint": 7},
-    "readfenced": {"disjoint": 3, "write-all": 432},
     "noreadfence": {"disjoint": 3, "five": 73},
     "witnesses": {"disjoint": 59, "write-all": 59},
-    "majority": {"disjoint": 112, "four": 422},
-    "newest": {"disjoint": 172, "five": 175},
     "holds": {"disjoint": 12, "overlapping": 66},
     "since": {"disjoint": 3, "five": 73},
     "nofence": {"disjoint": 0, "five": 73},
@@ -57,21 +55,18 @@ SEEDS = {
     "m3": {"overlapping": 0},
     "begun": {"disjoint": 14, "overlapping": 6},
     "notbegun": {"disjoint": 0},
-    "earlypush": {"disjoint": 462},
-    "lategenesis": {"disjoint": 396},
     "onlyold": {"disjoint": 0},
     "onlynew": {"disjoint": 0},
     "earlyread": {"disjoint": 20},
     "lateread": {"disjoint": 0},
 }
+CASES = [(name, shape) for name, mutant in MUTANTS.items() for shape in mutant[3]]
 
 
 @pytest.mark.mutant
 @pytest.mark.full
-@pytest.mark.parametrize(
-    ("name", "shape"), [(name, shape) for name, mutant in MUTANTS.items() for shape in mutant[3]]
-)
-def test_every_mutant_is_caught(name, shape):
+@pytest.mark.parametrize(("name", "shape"), [case for case in CASES if case[0] not in STORIES])
+def test_every_common_mutant_is_caught(name, shape):
     _, world_class, rules, _, invariant = MUTANTS[name]
 
     def trial(seed):
@@ -79,7 +74,21 @@ def test_every_mutant_is_caught(name, shape):
         world.run()
         return list(world.violations)
 
-    expect_violation(trial, SEEDS[name][shape], invariant)
+    expect_violation(trial, SEEDS[name][shape], invariant, seeds=range(10_000))
+
+
+@pytest.mark.parametrize(("name", "shape"), [case for case in CASES if case[0] in STORIES])
+def test_a_story_keeps_the_invariants_and_exposes_its_rare_mutant(name, shape):
+    _, world_class, rules, _, invariant = MUTANTS[name]
+
+    class Broken(ScriptedTransition, world_class):
+        pass
+
+    correct, broken = ScriptedTransition(shape, RULES), Broken(shape, rules)
+    STORIES[name](correct)
+    STORIES[name](broken)
+    assert not correct.violations
+    assert invariant in broken.violations
 
 
 @pytest.mark.full

@@ -1,20 +1,22 @@
-"""The checkers of each scenario detect each of its mutants, at a pinned seed.
+"""The checkers of each scenario detect each of its mutants.
 
-`dfs sim --list` says what each mutant breaks.  `tests.support.plugins.pinned` explains how to renew a seed.
+`dfs sim --list` says what each mutant breaks.  A stale seed only costs time, because
+`expect_violation` then searches.
 """
 
 import pytest
 
 from dfs.cli.monitoring.sim_cmd import scenarios
 from dfs.testing.kv.directed import SCHEDULES
-from tests.sim import claim_stories
+from dfs.testing.operator.stages import PAIRS
+from tests.sim import claim_stories, keyspace_stories, leader_stories
 from tests.sim.lease_stories import STORIES
-from tests.support.plugins.pinned import expect_violation
+from tests.support.plugins.pinned import SEEDS, expect_violation
 
 SCENARIOS = scenarios()
 
-# Scenario, mutant, and then the seed and a piece of the violation that it must report.  A label such
-# as "C4:" names an invariant from the docstring of the scenario's module.
+# Scenario, mutant, and then the last good seed and a piece of the violation that it must report.
+# A label such as "C4:" names an invariant from the docstring of the scenario's module.
 PINS = {
     "absence": {
         "hasty": (0, "others take over after"),
@@ -60,10 +62,7 @@ PINS = {
         "commits_past": (7, "an entry of another session under a delegation"),
         "opens_past": (1, "an entry of another session under a delegation"),
         "watches_past": (9, "an answer leaves out what the holder acknowledged"),
-        "memory_past": (902, "a view is fresh although another session has the delegation"),
-        "hasty_revoke": (407, "a holder served after it had lost the delegation"),
         "take_over_revokes": (3, "a holder served after it had lost the delegation"),
-        "resend_beats": (143, "a holder served after it had lost the delegation"),
         "grant_at_once": (0, "a view is fresh although another session has the delegation"),
         "take_over_grants": (3, "a holder served after it had lost the delegation"),
         "unclaimed": (39, "a view is fresh although another session has the delegation"),
@@ -106,17 +105,14 @@ PINS = {
     "home": {
         "empty_window": (0, "not serializable: other effects"),
         "local_floor": (11, "not serializable: other effects"),
-        "floor_ignored": (151, "not serializable: other effects"),
         "early_conflict": (0, "a verdict was not final"),
         "no_intra_batch": (0, "not serializable: other effects"),
         "no_intra_request": (2, "not serializable: other effects"),
         "volatile_dedup": (0, "control state is no function of the journal"),
-        "bare_checkpoint": (116, "a verdict was not final"),
         "dedup_at_arrival": (0, "a verdict was not final"),
         "no_group_reads": (34, "not serializable: other effects"),
         "nonce_ignored": (0, "one open made two sessions"),
         "read_unconfirmed": (1, "a live session was ended"),
-        "fenced_unconfirmed": (351, "a live session was ended"),
         "watch_unconfirmed": (0, "a watch missed a commit that was answered before it began"),
         "wall_stamps": (0, "stamps do not grow"),
         "busy_final": (1, "effect of an operation that was answered an error"),
@@ -154,13 +150,6 @@ PINS = {
         "short_receipt": (17, "K3:"),
     },
     "keyspaces": {
-        "resent_increment": (230, "counts an increment twice"),
-        "certain_failure": (230, "has a value that was refused"),
-        "removal_wins": (265, "T2: the set key"),
-        "second_addition": (6684, "T3: the set key"),
-        "clock_only": (91, "T2: the lww key"),
-        "own_clock": (475, "T4:"),
-        "two_clocks": (2867, "T4:"),
         "late_expiry": (0, "T5:"),
         "blank_member": (2, "T7:"),
         "single_scan": (48, "T8:"),
@@ -338,6 +327,9 @@ OWN_TABLES = {
 }
 # Random schedules expose these mutants too rarely, so a fixed sequence of steps does.
 DIRECTED = {
+    "delegation": set(leader_stories.DELEGATION),  # test_rare_mutants.py
+    "home": set(leader_stories.HOME),  # test_rare_mutants.py
+    "keyspaces": set(keyspace_stories.STORIES),  # test_rare_mutants.py
     "kv": set(SCHEDULES),  # test_kv_directed.py
     "spool": set(claim_stories.STORIES),  # test_claim_hazards.py
     "subtrees": set(STORIES),  # test_lease_hazards.py
@@ -360,7 +352,10 @@ CASES = [
 @pytest.mark.full
 @pytest.mark.parametrize(("name", "mutant"), CASES)
 def test_a_mutant_causes_its_violation(name, mutant):
-    expect_violation(lambda seed: SCENARIOS[name].run(seed, mutant=mutant), *PINS[name][mutant])
+    seed, violation = PINS[name][mutant]
+    # The operator's seed selects a pair of troubles, and a mutant shows only with a few of the pairs.
+    seeds = range(seed % len(PAIRS), 50 * len(PAIRS), len(PAIRS)) if name == "operator" else SEEDS
+    expect_violation(lambda s: SCENARIOS[name].run(s, mutant=mutant), seed, violation, seeds=seeds)
 
 
 def test_every_mutant_has_a_test():
