@@ -5,6 +5,7 @@ import functools
 import pytest
 
 from dfs.testing.client import scenario_appends
+from tests.support.plugins.pinned import expect_case
 from tests.support.plugins.tiers import tiered
 
 SEEDS = range(3)
@@ -19,8 +20,12 @@ def test_each_appended_line_appears_once(seed):
 
 @pytest.mark.slow
 def test_seeds_cover_the_intended_situations():
+    def loses(seed):
+        assert traced(seed).violations == []
+        return traced(seed).lost
+
     assert sum(len(traced(seed).synced) for seed in SEEDS) > 100
-    assert sum(traced(seed).lost for seed in SEEDS)
+    expect_case(loses, 0, "a client loses appended lines")
 
 
 @pytest.mark.slow

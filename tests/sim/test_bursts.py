@@ -3,14 +3,17 @@
 import pytest
 
 from dfs.testing.client import scenario_bursts
+from tests.support.plugins.pinned import expect_case
 
 
 @pytest.mark.full
 def test_readers_see_what_the_holder_has_closed():
-    found = scenario_bursts.trace(1)
-    assert found.violations == []
-    assert found.local
-    assert found.recalls
+    def trial(seed):
+        found = scenario_bursts.trace(seed)
+        assert found.violations == [], f"seed {seed}"
+        return found.local and found.recalls
+
+    expect_case(trial, 1, "a lease is used and recalled")
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ import pytest
 from dfs.testing.client.claim_mutants import MUTANTS, broken
 from dfs.testing.simulator.seeded import run_seeded
 from tests.sim.claim_stories import STORIES, WITHOUT_MUTANT
-from tests.support.plugins.pinned import violates
+from tests.support.plugins.pinned import expect_violation
 
 pytestmark = pytest.mark.full
 
@@ -17,8 +17,9 @@ def test_each_hazard_schedule_keeps_the_guarantees(story):
     run_seeded(story, seed=1)
 
 
+@pytest.mark.mutant
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_the_mutant_is_found(mutant):
     story, violation = STORIES[mutant]
-    with broken(mutant), violates(violation):
-        run_seeded(story, seed=1)
+    with broken(mutant):
+        expect_violation(lambda seed: run_seeded(story, seed=seed), 1, violation, seeds=range(20))

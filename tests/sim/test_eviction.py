@@ -34,7 +34,7 @@ from tests.sim.lease_stories import (
     sync_through_witnesses,
 )
 from tests.sim.surviving_mounts import surviving
-from tests.support.plugins.pinned import violates
+from tests.support.plugins.pinned import expect_violation
 from tests.unit.client.support import read_file
 
 pytestmark = pytest.mark.full
@@ -185,20 +185,27 @@ MUTANTS = {
 }
 
 
+def expect_in_a_partition(violation):
+    expect_violation(
+        lambda seed: run_eviction("volume", "partition", seed), 1, violation, seeds=range(20)
+    )
+
+
+@pytest.mark.mutant
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_the_mutant_is_found(mutant):
     broken, violation = MUTANTS[mutant]
-    with broken(), violates(violation):
-        run_eviction("volume", "partition", 1)
+    with broken():
+        expect_in_a_partition(violation)
 
 
+@pytest.mark.mutant
 def test_the_mutant_that_only_closes_the_session_is_found():
     with (
         mock.patch(f"{LEADER}.control.refusal_of_open", return_value=None),
         mock.patch.object(SessionState, "end_if_evicted"),
-        violates("came back"),
     ):
-        run_eviction("volume", "partition", 1)
+        expect_in_a_partition("came back")
 
 
 @simulated

@@ -32,7 +32,7 @@ from tests.sim.lease_stories import (
     two_directories,
 )
 from tests.sim.shared_mounts import ROUND_TRIP, round_trips
-from tests.support.plugins.pinned import violates
+from tests.support.plugins.pinned import expect_violation
 from tests.unit.client.support import read_file, write_file
 
 
@@ -305,9 +305,10 @@ def test_each_hazard_schedule_keeps_the_invariants(story):
     run_seeded(story, seed=1)
 
 
+@pytest.mark.mutant
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_the_mutant_is_found(mutant):
     story, violation = STORIES[mutant]
-    with broken(mutant), violates(violation):
-        run_seeded(story, seed=1)
+    with broken(mutant):
+        expect_violation(lambda seed: run_seeded(story, seed=seed), 1, violation, seeds=range(20))

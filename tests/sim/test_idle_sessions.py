@@ -21,7 +21,7 @@ from dfs.metadata.leader.routing import VolumeDispatcher
 from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
-from tests.support.plugins.pinned import violates
+from tests.support.plugins.pinned import expect_violation
 from tests.unit.client.support import read_file, write_file
 
 THINK = 0.02  # seconds between two files of a writer
@@ -105,11 +105,12 @@ def test_a_following_view_is_not_fresh():
     run_seeded(stalled_holder, seed=1)
 
 
+@pytest.mark.mutant
 @pytest.mark.full
 def test_the_mutant_whose_following_view_is_fresh_is_found(monkeypatch):
     monkeypatch.setattr(Freshness, "follow", Freshness.confirm)
-    with violates("a stale view has answered"):
-        run_seeded(stalled_holder, seed=1)
+    violation = "a stale view has answered"
+    expect_violation(lambda s: run_seeded(stalled_holder, seed=s), 1, violation, seeds=range(20))
 
 
 @pytest.mark.full

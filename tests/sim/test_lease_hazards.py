@@ -22,7 +22,7 @@ from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
 from dfs.testing.client.subtree_mutants import MUTANTS, broken
 from dfs.testing.simulator.seeded import run_seeded
 from tests.sim.lease_stories import STORIES, leader_of, lease, mkdir, subtrees, two_directories
-from tests.support.plugins.pinned import violates
+from tests.support.plugins.pinned import expect_violation
 from tests.unit.client.support import read_file, write_file
 
 # ---------------------------------------------------------------------------- stale readers
@@ -118,12 +118,13 @@ def test_each_hazard_schedule_keeps_the_invariants(story):
     run_seeded(story, seed=1)
 
 
+@pytest.mark.mutant
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_the_mutant_is_found(mutant):
     story, violation = STORIES[mutant]
-    with broken(mutant), violates(violation):
-        run_seeded(story, seed=1)
+    with broken(mutant):
+        expect_violation(lambda seed: run_seeded(story, seed=seed), 1, violation, seeds=range(20))
 
 
 @pytest.mark.parametrize("whole", [False, True])

@@ -13,6 +13,7 @@ from dfs.testing.client import scenario_locks
 from dfs.testing.simulator.seeded import run_seeded
 from tests.sim.lease_stories import lease, try_lock, two_directories
 from tests.sim.shared_mounts import together
+from tests.support.plugins.pinned import expect_case
 from tests.support.plugins.tiers import tiered
 from tests.unit.client.support import read_file
 
@@ -28,8 +29,12 @@ def test_locks_are_mutually_exclusive(seed):
 
 @pytest.mark.full
 def test_seeds_cover_the_intended_situations():
+    def reaches(what, seed):
+        assert traced(seed).violations == []
+        return traced(seed).counts[what]
+
     for what in ("exclusive", "shared", "refused", "local", "lost", "interrupted"):
-        assert sum(traced(seed).counts[what] for seed in SEEDS), what
+        expect_case(functools.partial(reaches, what), 0, what)
 
 
 def test_the_writes_of_a_holder_may_be_lost_before_it_learns_of_the_revocation():

@@ -28,6 +28,7 @@ from dfs.testing.maps import scenario_growth
 from dfs.testing.maps.scenario_growth import DataClient, GrowthRun, whole_machine
 from dfs.testing.simulator.network import SimNetwork
 from dfs.testing.simulator.seeded import run_judged
+from tests.support.plugins.pinned import expect_violation
 
 pytestmark = pytest.mark.full
 CHUNKS = 100  # added to a machine's number, for a chunkserver that is a member of its own
@@ -191,13 +192,15 @@ def test_nothing_is_lost(schedule, seed):
     assert run(schedule, seed) == []
 
 
+@pytest.mark.mutant
 @pytest.mark.slow
 @pytest.mark.parametrize("step", ["_fetch_journals", "_fetch_rows"])
 def test_mutants_that_skip_a_fetch_fail(monkeypatch, step):
     monkeypatch.setattr(MetadataReadiness, step, AsyncMock())
-    assert "a ready node lacks" in str(run(ColdStart, 0))
+    expect_violation(partial(run, ColdStart), 0, "a ready node lacks")
 
 
+@pytest.mark.mutant
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "rule", "violation"),
@@ -217,4 +220,4 @@ def test_mutants_that_are_ready_early_fail(monkeypatch, owner, rule, violation):
 
     if owner is not MetadataReadiness:
         monkeypatch.setattr(CatchUp, "run_once", large_disk)
-    assert violation in str(run(PoolUpgrade, 0))
+    expect_violation(partial(run, PoolUpgrade), 0, violation)

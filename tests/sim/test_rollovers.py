@@ -19,13 +19,21 @@ from dfs.testing.clusters import scenario_rollovers
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator import limits
 from dfs.testing.simulator.limits import LIMITS, choose_limits, shrunk
+from tests.support.plugins.pinned import expect_case
 
 
 @pytest.mark.full
-def test_a_short_run_passes_through_every_kind_of_rollover():
-    trace = scenario_rollovers.trace(1771)
-    assert trace.violations == []
-    assert set(+trace.rollovers) == set(scenario_rollovers.ROLLOVERS)
+def test_short_runs_pass_through_every_kind_of_rollover():
+    missing = set(scenario_rollovers.ROLLOVERS)
+
+    def completes(seed):
+        trace = scenario_rollovers.trace(seed)
+        assert trace.violations == [], f"seed {seed}"
+        missing.difference_update(+trace.rollovers)
+        return not missing
+
+    # Few seeds reach all kinds at once, so further seeds only have to add the missing ones.
+    expect_case(completes, 1771, "every kind of rollover")
 
 
 def test_every_limit_exists_and_is_restored():

@@ -30,6 +30,7 @@ from dfs.s3.store.tree import ObjectTree
 from dfs.s3.store.writing import ObjectDraft
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
+from tests.support.plugins.pinned import expect_violation
 from tests.support.plugins.tiers import tiered
 from tests.unit.s3.store.support import BytesBody, content, get, listed, put, upload
 
@@ -220,6 +221,7 @@ async def keeps_abandoned_uploads(self):
     pass
 
 
+@pytest.mark.mutant
 @pytest.mark.full
 @pytest.mark.parametrize(
     ("owner", "name", "mutant", "invariant"),
@@ -232,4 +234,4 @@ async def keeps_abandoned_uploads(self):
 )
 def test_mutants_are_caught(owner, name, mutant, invariant, monkeypatch):
     monkeypatch.setattr(owner, name, mutant)
-    assert any(v.startswith(invariant) for seed in range(10) for v in Scenario(seed).violations)
+    expect_violation(lambda seed: Scenario(seed).violations, 0, f"{invariant}:")

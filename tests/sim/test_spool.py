@@ -3,14 +3,19 @@
 import pytest
 
 from dfs.testing.client import scenario_spool
+from tests.support.plugins.pinned import expect_case
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", [24, 10, 26], ids=["no faults", "nodes fail", "clients fail"])
 def test_programs_in_shared_directories_keep_the_guarantees(seed):
-    found = scenario_spool.trace(seed)
-    assert found.violations == []
-    assert found.claims > 20
+    def trial(seed):
+        found = scenario_spool.trace(seed)
+        assert found.violations == [], f"seed {seed}"
+        return found.claims > 20
+
+    same_faults = range(seed, 1000, len(scenario_spool.SpoolFaults))
+    expect_case(trial, seed, "many claims", seeds=same_faults)
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@ import functools
 import pytest
 
 from dfs.testing.client import scenario_volume
+from tests.support.plugins.pinned import expect_case
 from tests.support.plugins.tiers import tiered
 
 SEEDS = (4, 1, 2, 3, 5, 6, 7, 8, 16)  # the cheapest come first
@@ -26,9 +27,13 @@ def test_soak(seed):
 
 @pytest.mark.slow
 def test_seeds_cover_the_intended_situations():
+    def loses(seed):
+        assert traced(seed).violations == []
+        return traced(seed).counts["lost"]
+
     histories = [traced(seed) for seed in SEEDS if seed % 2 == 0]
     assert sum(history.counts["delegated"] for history in histories) > 400
-    assert sum(history.counts["lost"] for history in histories)
+    expect_case(loses, SEEDS[0], "a session is lost", seeds=range(2, 1000, 2))
     assert sum(op.volatile for history in histories for op in history.arena.history())
     assert sum(len(history.arena.history()) for history in histories) > 300
     assert sum(len(diary.looks) for history in histories for diary in history.diaries) > 100
