@@ -6,14 +6,15 @@ from pathlib import Path
 
 from dfs.admin.mount_users import pids
 from dfs.cluster.map import METADATA
-from dfs.daemon.datadir import PROGRAMS
 from dfs.system.command_line import command_line
 from dfs.system.mountinfo import canonical
 
 
 def daemons_of(file: Path, roles: Iterable[str] = (METADATA,)) -> list[int]:
     """Return the daemons with these roles whose data directories belong to a cluster file."""
-    from dfs.admin import machine  # It imports trio, which `dfs umount` does not need.
+    # Only a slow start gets here, so the others do not pay for these imports.
+    from dfs.admin import machine
+    from dfs.daemon.datadir import PROGRAMS
 
     directory = canonical(file.absolute().parent)
     nodes = canonical(machine.DATA) if directory == canonical(machine.ETC) else directory
