@@ -18,7 +18,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: bootstrap
-          image: dfs:0.4
+          image: dfs:0.5
           args: [dfs, --cluster, /etc/dfs/cluster.json, cluster, bootstrap, --wait, "300"]
           resources:
             requests: {cpu: 50m, memory: 64Mi}

@@ -86,7 +86,7 @@ spec:
                   matchLabels: {app.kubernetes.io/name: csi-controller}
       containers:
         - name: driver
-          image: dfs:0.4
+          image: dfs:0.5
           args: [dfs, --cluster, /etc/dfs/cluster.json, csi, --endpoint, unix:///csi/csi.sock]
           env:
             - name: NODE_NAME
