@@ -14,6 +14,10 @@ today's code against them.  To record a release, run this script on a checkout o
 | `python dfs.errors FsError` | the name can be imported |
 | `python dfs.client.paths resolve async(fs, path, *, follow=)` | it can be called in this way |
 | `error FsError 30 DfsError` | the error class has this wire code and this base class |
+
+The lists up to release 0.4 have all internal modules, functions and classes, because those manuals
+promise that they stay importable.  A later list has only the Python names that the release's
+reference documents.
 """
 
 import ast
@@ -36,12 +40,14 @@ PUBLIC = {"dfs", "dfs.blocking", "dfs.errors"} | {
     f"dfs.client.{name}"
     for name in (
         *("attributes", "capacity", "chunkio", "chunks.client", "connect", "diagnosis"),
-        *("filesystem", "fsck", "kv", "lifetime", "membership", "opening", "paths"),
+        *("filesystem", "fsck", "keys.keyspace_client", "keys.operations", "keys.store", "kv"),
+        *("lifetime", "locations", "membership", "opening", "paths"),
         *("posix.attributes", "registry", "rollback", "session", "session.session", "snapshots"),
-        *("states", "treeremoval", "volume"),
+        *("states", "treeremoval", "volume", "watch.events"),
     )
 }
 PROGRAMS = ("metadata", "chunkserver", "fuse")
+LAST_WITH_INTERNAL_NAMES = (0, 4)
 
 # Run in this order on a new cluster.  A release skips the commands and flags that it lacks.
 TOUR = """
@@ -88,13 +94,59 @@ backup run --json
 backup list --json
 backup check --json v
 backup restore --json v from-backup
+backup list --json v
+backup add --json --all --to synced
+backup run --json cluster
+backup list --json --from synced
+backup check --json cluster
+backup restore --json cluster from-cluster --volume v
+version --json
+mkdir v:/directory
+cp --json v:/file v:/directory
+find --json v:/directory
+where --json v:/file
+history list --json v
+quota set --json v:/directory --bytes 1M --files 10
+quota list --json v
+du --json --fast v:/directory
+quota remove --json v:/directory
+quota prune --json v
+locks --json v
+snapshot delete --json v first
+volume delete --json --yes --force from-cluster
+kv upgrade --json
+kv create --json counters/ --type counter --level one --ttl 1d --quota 1M
+kv set --json counters/ --ttl 2d
+kv increment --json counters/a
+kv get --json counters/a
+kv create --json sets/ --type set
+kv add --json sets/a x y
+kv discard --json sets/a x
+kv create --json strict/ --type strict
+kv put --json strict/a value
+kv list --json
+kv drop --json --yes sets/
+user add --json alice --grant v:rw+history --keys counters/ --read-keys strict/ --expires 1d
+user grant --json alice clone:ro
+user list --json
+user key add --json alice
+user key list --json
+user revoke --json alice clone
+user delete --json alice
+node list --json
+node ok-to-stop --json node1
+node log-level --json node1 info
+cluster wait --json
+gc pause --json
+gc resume --json
+health explain --json
 """
 # What these fields contain depends on what the background workers have done so far.
 TRANSIENT = re.compile(
     r"gc status: \.round\.|history purge: \.given_up\[|cluster status: .*\.(errors|workers)\["
 )
 # These may be null.
-NULLABLE = (".commit", ".next_in", ".owner")
+NULLABLE = (".commit", ".live_bytes", ".next_in", ".owner", ".readable")
 
 
 def command_lines():
@@ -190,6 +242,42 @@ def python_lines(root):
     yield from error_lines()
 
 
+def documented_names(root):
+    """Module -> the names that the Python reference shows, with `Class.member` for members."""
+    use = "(?:await |async with |with )?"
+    found = {}
+    for page in (root / "docs/reference").glob("python-*.md"):
+        text = page.read_text().replace("## Entry points", "## `dfs`")
+        for module, section in re.findall(r"(?ms)^## `([\w.]+)`$(.*?)(?=^## |\Z)", text):
+            names = set(re.findall(rf"(?m)^{use}(?:dfs\.)?(\w+)\(", section))
+            names.update(re.findall(r"(?m)^\| `(\w+)`", section))  # the table of errors
+            _, *parts = re.split(r"(?m)^(?:### |class )(\w+)", section)
+            for cls, part in zip(parts[::2], parts[1::2], strict=True):
+                members = re.findall(rf"(?m)^(?:    {use}|{use}{cls}\.)(\w+)[(:]", part)
+                for listed in re.findall(
+                    r"(?m)(?:  # .*|^(?:Fields|Methods with).*?: [^.]*)", part
+                ):
+                    members += re.findall(r"\w+", listed.rpartition(": ")[2])
+                names.update([cls], (f"{cls}.{member}" for member in members))
+            found[module] = names
+    return found
+
+
+def promised_python_lines(root):
+    """The `module`, `python` and `error` lines that the manual of the checkout promises."""
+    file = root / "dfs/version.py"  # COMPAT(0.2): the first releases may lack it
+    number = re.search(r'VERSION = "(\d+)\.(\d+)', file.read_text()) if file.exists() else None
+    if not number or tuple(map(int, number.groups())) <= LAST_WITH_INTERNAL_NAMES:
+        yield from (*module_lines(root), *python_lines(root))
+        return
+    documented = documented_names(root)
+    yield from (f"module {module}" for module in documented)
+    for line in python_lines(root):
+        kind, module, name, *_ = line.split()
+        if kind == "error" or name in documented.get(module, ()):
+            yield line
+
+
 def error_lines():
     """The classes of `dfs.errors` with their codes and all their base classes."""
     errors = importlib.import_module("dfs.errors")
@@ -235,8 +323,12 @@ def _call(value):
         return ""
     if inspect.isclass(value) and issubclass(value, dict):
         return ""
+    try:
+        signature = inspect.signature(value)
+    except ValueError:  # the constructor is a built-in one
+        return ""
     parts = []
-    for p in inspect.signature(value).parameters.values():
+    for p in signature.parameters.values():
         if p.kind is p.KEYWORD_ONLY and not any(part[0] == "*" for part in parts):
             parts.append("*")
         stars = {p.VAR_POSITIONAL: "*", p.VAR_KEYWORD: "**"}.get(p.kind, "")
@@ -299,7 +391,7 @@ def main(checkout, base_port="19700"):
         finally:
             run("cluster", "down", "--dir", "cluster")
         fields -= {field.rpartition(" ")[0] for field in fields}  # implied by the typed line
-        lines = {*command_lines(), *fields, *module_lines(root), *python_lines(root)}
+        lines = {*command_lines(), *fields, *promised_python_lines(root)}
         print(*sorted(lines), sep="\n")
 
 

@@ -16,7 +16,7 @@ from tests.support import released
 from tests.support.clusters.localcluster import LocalCluster
 
 ROOT = Path(__file__).resolve().parents[3]
-RELEASES = ("eacc23f", "7bc1a43", "c120a5b")
+RELEASES = ("eacc23f", "7bc1a43", "c120a5b", "289427f")
 
 # Hooks through which the parts of the library called each other.  docs/reference/python-lower-level.md names them.
 WITHDRAWN = {
@@ -152,6 +152,24 @@ def test_the_check_finds_a_broken_name_or_call(line):
 def test_the_manual_lists_the_public_modules():
     page = "".join(file.read_text() for file in (ROOT / "docs/reference").glob("python-*"))
     assert set(re.findall(r"`(dfs[\w.]*)`", page)) >= released.PUBLIC
+    assert released.documented_names(ROOT).keys() <= released.PUBLIC
+
+
+def test_a_release_after_0_4_records_only_documented_python_names():
+    lines = [line.split() for line in released.promised_python_lines(ROOT)]
+    assert {words[1] for words in lines if words[0] == "module"} <= released.PUBLIC
+    names = {f"{words[1]}.{words[2]}" for words in lines if words[0] == "python"}
+    assert names >= {
+        "dfs.open_volume",
+        "dfs.blocking.BlockingVolume.read_bytes",
+        "dfs.client.connect.Cluster.refresh_map",
+        "dfs.client.connect.ClusterRef.seeds",
+        "dfs.client.paths.resolve",
+        "dfs.client.posix.attributes.Attr.size",
+        "dfs.client.volume.Volume.read_bytes",
+        "dfs.errors.FsError",
+    }
+    assert not names & {"dfs.client.kv.KvCall", "dfs.client.session.lease_holder.LeaseHolder"}
 
 
 @pytest.mark.realtime

@@ -21,16 +21,17 @@ INTRODUCTION = """
 
 ## Compatibility
 
-A name is public if it does not begin with an underscore, and a module on this page or one of the
-[lower-level modules](python-lower-level.md) defines it. The same holds for
+The names that this page and the page of [lower-level modules](python-lower-level.md) document are public. So is every
+other name that one of these modules defined in release 0.4 or earlier, unless it begins with an underscore. The same holds for
 the methods and attributes of their classes. Later releases keep public names importable and accept the same arguments.
 They may add names, optional arguments and fields. Some members of `Session` and `FileSystem` have clearer names since
 release 0.3; their earlier names still work.
 
 All other modules are internal, including `dfs.cli`, `dfs.admin`, `dfs.rpc`, `dfs.wire` and the packages of the daemons. To
 automate administration, run the commands with [`--json`](json.md). Commands, flags and JSON fields are as stable as the
-public names. Internal modules, classes and functions remain importable under their released names, but their members
-and arguments can change.
+public names. The internal modules, classes and functions of release 0.4 and earlier remain importable under their
+released names, but their members and arguments can change. A name that is new after 0.4 and is not documented can change
+or disappear in any release, even if a public module defines it.
 
 `tests/data/released-*.txt` list the commands, flags, JSON fields, error codes and signatures of each release, and
 `tests/integration/releases/test_released.py` checks the code against every list.
