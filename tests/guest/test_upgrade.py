@@ -1,4 +1,4 @@
-"""A server that was set up by the manual of release 0.3 is upgraded by today's manual."""
+"""A server that was set up by the manual of an earlier release is upgraded by today's manual."""
 
 import pytest
 
@@ -9,18 +9,24 @@ from tests.guest.server import FSTAB_MOUNTS, UNIT_MOUNT, Server
 from tests.guest.writers import Writers
 
 pytestmark = pytest.mark.slow
-RELEASE = "c120a5b"
+COMMITS = {"0.3": "c120a5b", "0.4": "289427f"}
+
+
+@pytest.fixture(scope="module", params=COMMITS)
+def release(request):
+    return request.param
 
 
 @pytest.fixture(scope="module")
-def guest(tmp_path_factory):
+def guest(release, tmp_path_factory):
     directory = tmp_path_factory.mktemp("upgrade")
-    image.build_server(directory, RELEASE)
+    image.build_server(directory, COMMITS[release])
     with Guest(directory) as guest:
-        old = Server(guest, RELEASE)
-        assert guest.run("dfs --version").startswith("dfs 0.3.")
+        old = Server(guest, COMMITS[release])
+        assert guest.run("dfs --version").startswith(f"dfs {release}.")
         old.create_cluster()
-        guest.run("dfs cluster bootstrap")  # 0.3 needs this on a single machine
+        if release == "0.3":  # it needs this on a single machine
+            guest.run("dfs cluster bootstrap")
         old.mount_with_unit()
         old.add_disk()
         old.mount_with_fstab()
@@ -57,10 +63,10 @@ def server(guest, writers):
     return server
 
 
-def test_all_services_work_after_the_upgrade(guest, server):
+def test_all_services_work_after_the_upgrade(release, guest, server):
     status = guest.run("dfs cluster status")
     assert f"version {VERSION}" in status
-    assert "version 0.3" not in status
+    assert f"version {release}" not in status
     server.check_services()
     server.check_backups()
 

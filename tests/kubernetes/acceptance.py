@@ -22,6 +22,7 @@ from kubernetes.workloads import Claim, Database
 
 RELEASE_0_2 = "7bc1a43"  # COMPAT(0.2): its mount pods cannot hand their mounts over
 RELEASE_0_3 = "c120a5b"
+RELEASE_0_4 = "289427f"
 INSTALL = f"helm install dfs deploy/k8s/chart --wait --set image=dfs:one,{services.VALUES}"
 UPGRADE = "helm upgrade dfs deploy/k8s/chart --reset-then-reuse-values"
 DAEMONS = ("sts/metadata", "sts/chunkserver")
@@ -314,11 +315,17 @@ class TestExistingSecret:
         session.wait("the space of three copies", lambda: stored() <= full - 3 * 60)
 
 
-def test_release_0_3_is_upgraded_under_load(empty, tmp_path):
-    session, tree = empty, images.checkout(RELEASE_0_3, tmp_path / "old")
-    session.cluster.load(images.dfs("dfs:0.3", tree))
+@pytest.mark.parametrize(
+    ("commit", "image"),
+    [(RELEASE_0_3, "dfs:0.3"), (RELEASE_0_4, "dfs:0.4")],
+    ids=["release_0_3", "release_0_4"],
+)
+def test_a_release_is_upgraded_under_load(empty, tmp_path, commit, image):
+    session, tree = empty, images.checkout(commit, tmp_path / "old")
+    session.cluster.load(images.dfs(image, tree))
     session.run(f"helm install dfs {tree}/deploy/k8s/chart --set {services.VALUES_OF_0_3}")
-    start_critical_pods(session)
+    if commit == RELEASE_0_3:
+        start_critical_pods(session)
     session.rollout(*SERVERS, "deploy/setup")
     claim, database = Claim(session), Database(session)
     claim.write(1, "before")

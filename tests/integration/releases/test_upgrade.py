@@ -275,7 +275,11 @@ def used(where):
 @pytest.mark.parametrize("how", ["upgrade", pytest.param("kill", marks=pytest.mark.full)])
 @pytest.mark.parametrize(
     "release",
-    [pytest.param("released_with_survive", marks=pytest.mark.full), "released_with_sites"],
+    [
+        pytest.param("released_with_survive", marks=pytest.mark.full),
+        pytest.param("released_with_sites", marks=pytest.mark.full),
+        "released_with_keyspaces",
+    ],
 )
 def test_a_surviving_mount_of_a_release_is_taken_over(release, request, tmp_path, how):
     """`--upgrade` commits first; after a kill, the old handoff log also has uncommitted changes."""

@@ -1,24 +1,42 @@
-"""What release 0.3 stored with the features that it introduced is usable after a rolling upgrade."""
+"""What releases 0.3 and 0.4 stored with their features is usable after a rolling upgrade."""
 
 import contextlib
+import errno
+import os
 from random import Random
 
 import pytest
 
-from tests.support.clusters.geoclusters import LoopbackSite
+import dfs.blocking
+from dfs.version import VERSION
+from tests.integration.releases.test_upgrade import fill, look
+from tests.mount.test_posix_acls import USER, listed
+from tests.support.clusters.geoclusters import LoopbackSite, running
 from tests.support.clusters.meteredmount import MeteredMount, acquire_write_leases, write_synced
 from tests.support.clusters.mixedversions import ROOT, Versions
 from tests.support.clusters.redundancy import stored_as
 from tests.support.services.s3gateway import GatewayProcess, add_user
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 LARGE = Random(1).randbytes(1 << 20)
 OBJECT = {"Bucket": "objects", "Key": "object"}
 UPLOAD = {"Bucket": "objects", "Key": "upload"}
+ACCESS_ACL, DEFAULT_ACL = "system.posix_acl_access", "system.posix_acl_default"
+ACL = listed(6, 4, 0, (USER, 6, 1234), mask=6)
 
 
 class UpgradedSite(Versions, LoopbackSite):
     """A site whose release can be exchanged."""
+
+    @contextlib.contextmanager
+    def using(self, tree):
+        """Run commands and new mounts with another release for a while."""
+        current, self.tree = self.tree, tree
+        try:
+            yield
+        finally:
+            self.tree = current
 
 
 # Each feature is a context manager that stores data with the old release on entry, and checks it
@@ -66,18 +84,19 @@ def s3_records(cluster):
 @contextlib.contextmanager
 def sites(cluster, peer):
     """The peer runs the current release throughout."""
-    cluster.dfs("volume", "create", "shared")
-    cluster.add("site", "shared", peer)
-    cluster.write("shared", {"kept": LARGE, "changed": b"old"})
-    peer.write("shared", {"remote": b"old"})
-    peer.sync("shared")
+    shared = f"shared-{cluster.name}"
+    cluster.dfs("volume", "create", shared)
+    cluster.add("site", shared, peer)
+    cluster.write(shared, {"kept": LARGE, "changed": b"old"})
+    peer.write(shared, {"remote": b"old"})
+    peer.sync(shared)
     yield
-    cluster.write("shared", {"remote": b"new"})
-    peer.write("shared", {"changed": b"new"})
-    peer.sync("shared")
+    cluster.write(shared, {"remote": b"new"})
+    peer.write(shared, {"changed": b"new"})
+    peer.sync(shared)
     for site in (cluster, peer):
-        assert site.read("shared") == {"kept": LARGE, "changed": b"new", "remote": b"new"}
-        site.assert_sound("shared")
+        assert site.read(shared) == {"kept": LARGE, "changed": b"new", "remote": b"new"}
+        site.assert_sound(shared)
 
 
 @contextlib.contextmanager
@@ -100,19 +119,127 @@ def subtree_leases(cluster, place):
     cluster.assert_sound("leased")
 
 
-def test_the_data_of_release_0_3_survives_a_rolling_upgrade(released_with_sites, seoul, tmp_path):
-    cluster = UpgradedSite(tmp_path, "old", nodes=3)
-    cluster.tree = released_with_sites
+@contextlib.contextmanager
+def keyspaces(cluster):
+    """The old commands keep using a keyspace of each type beside the current library."""
+    old = cluster.tree
+    for kind in ("siblings", "lww", "counter", "set", "strict"):
+        cluster.dfs("kv", "create", f"{kind}/", "--type", kind, "--ttl", "30d", "--quota", "1M")
+    for kind in ("siblings", "lww", "strict"):
+        cluster.dfs("kv", "put", f"{kind}/key", "old")
+    cluster.dfs("kv", "increment", "counter/key", "--by", "5")
+    cluster.dfs("kv", "add", "set/key", "old")
+    definitions, entries = definitions_of_keyspaces(cluster), cluster.json("kv", "scan")
+    assert (len(definitions), len(entries)) == (5, 5)
+    yield
+    assert definitions_of_keyspaces(cluster) == definitions
+    assert cluster.json("kv", "scan") == entries
+    with dfs.blocking.connect(cluster.dir / "cluster.json", timeout=60) as keys:
+        assert keys.increment(b"counter/key", 2) == 7
+        keys.add(b"set/key", b"new")
+        keys.put(b"strict/key", b"new", if_version=keys.get(b"strict/key").version)
+    with cluster.using(old):
+        assert cluster.json("kv", "increment", "counter/key")["value"] == 8
+        assert cluster.dfs("kv", "get", "set/key").stdout.split() == ["new", "old"]
+        assert cluster.dfs("kv", "get", "strict/key").stdout == "new"
+
+
+def definitions_of_keyspaces(cluster):
+    fields = ("prefix", "type", "state", "ttl", "quota")
+    return [[keyspace[field] for field in fields] for keyspace in cluster.json("kv", "list")]
+
+
+@contextlib.contextmanager
+def files_with_acls_and_quotas(cluster, place):
+    """The old mount stays, and shares the volume with a current one after the upgrade."""
+    (place / "original").write_bytes(LARGE)
+    cluster.dfs("volume", "create", "files")
+    old = cluster.mount("files", place / "old-mount")
+    fill(old / "made", place / "original")
+    os.setxattr(old / "made/large", ACCESS_ACL, ACL)
+    (old / "limited").mkdir()
+    os.setxattr(old / "limited", DEFAULT_ACL, ACL)
+    write_synced(old / "limited/before", b"old")
+    cluster.dfs("quota", "set", "files:/limited", "--bytes", "512KiB", "--files", "10")
+    cluster.dfs("snapshot", "create", "--sync", "files", "before")
+    made = look(old / "made")
+    yield
+    new = cluster.mount("files", place / "new-mount")
+    assert look(new / "made") == made
+    assert os.getxattr(new / "made/large", ACCESS_ACL) == ACL
+    assert (new / ".snapshots/before/made/large").read_bytes() == LARGE
+    (quota,) = cluster.json("quota", "list", "files")
+    assert (quota["bytes"], quota["quota_bytes"], quota["quota_files"]) == (3, 512 << 10, 10)
+    for writer, reader in ((old, new), (new, old)):
+        file = f"limited/{writer.name}"
+        write_synced(writer / file, b"after")
+        wait_until((reader / file).exists, what=f"{reader.name} sees {file}")
+        assert (reader / file).read_bytes() == b"after"
+        assert os.getxattr(reader / file, ACCESS_ACL) == ACL
+        with pytest.raises(OSError, match=os.strerror(errno.EDQUOT)):
+            write_synced(writer / f"{file}-large", LARGE)
+    for mount in (old, new):
+        cluster.umount(mount)
+    cluster.assert_sound("files")
+
+
+@contextlib.contextmanager
+def cluster_backup(cluster, place):
+    """A new cluster restores what `keyspaces` and `files_with_acls_and_quotas` have stored."""
+    (target := place / "cluster-backups").mkdir()
+    cluster.dfs("user", "add", "bob", "--read-keys", "set/", "--output", place / "bob.dfs")
+    cluster.dfs("backup", "add", "--all", "--to", target)
+    cluster.dfs("backup", "run", "cluster")
+    definitions = definitions_of_keyspaces(cluster)
+    yield
+    with running(place, "restored") as new:
+        new.dfs("backup", "restore", "cluster", "--all", "--from", target)
+        assert definitions_of_keyspaces(new) == definitions
+        for kind in ("siblings", "lww", "set", "strict"):
+            assert new.dfs("kv", "get", f"{kind}/key").stdout.strip() == "old"
+        assert new.json("kv", "increment", "counter/key")["value"] == 6
+        assert [user["read_keys"] for user in new.json("user", "list")] == [["set/"]]
+        assert [quota["quota_files"] for quota in new.json("quota", "list", "files")] == [10]
+        with new.mounted("files") as restored:
+            assert look(restored / "made") == look(place / "old-mount/made")
+            assert os.getxattr(restored / "made/large", ACCESS_ACL) == ACL
+    cluster.dfs("backup", "run", "--now", "cluster")
+    cluster.dfs("backup", "check", "cluster")
+
+
+@pytest.mark.parametrize(
+    ("release", "programs"),
+    [("0.3", "released_with_sites"), ("0.4", "released_with_keyspaces")],
+    ids=["0.3", "0.4"],
+)
+def test_the_data_of_a_release_survives_a_rolling_upgrade(
+    release, programs, request, seoul, tmp_path
+):
+    def releases():
+        return {n["roles"]["metadata"]["release"] for n in cluster.status()["nodes"]}
+
+    cluster = UpgradedSite(tmp_path, f"old-{release.replace('.', '-')}", nodes=3)
+    cluster.tree = request.getfixturevalue(programs)
+    features = [
+        erasure_coding_and_backups(cluster, tmp_path),
+        s3_records(cluster),
+        sites(cluster, seoul),
+        subtree_leases(cluster, tmp_path),
+    ]
+    if release != "0.3":  # These come first, because one node must be able to restore the backup.
+        features[:0] = (
+            keyspaces(cluster),
+            files_with_acls_and_quotas(cluster, tmp_path),
+            cluster_backup(cluster, tmp_path),
+        )
     try:
         cluster.init().up()
-        assert {n["roles"]["metadata"]["release"] for n in cluster.status()["nodes"]} == {"0.3"}
-        with (
-            erasure_coding_and_backups(cluster, tmp_path),
-            s3_records(cluster),
-            sites(cluster, seoul),
-            subtree_leases(cluster, tmp_path),
-        ):
+        assert releases() == {release}
+        with contextlib.ExitStack() as stack:
+            for feature in features:
+                stack.enter_context(feature)
             for node in cluster.nodes:
                 cluster.exchange(node, ROOT)
+            assert releases() == {VERSION.rpartition(".")[0]}
     finally:
         cluster.destroy()

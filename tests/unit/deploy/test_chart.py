@@ -388,7 +388,8 @@ def test_mount_metrics_reach_only_prometheus(metrics):
 
 
 @pytest.mark.parametrize(
-    "reused", ["", *(pytest.param(c, marks=pytest.mark.full) for c in ("7bc1a43", "c120a5b"))]
+    "reused",
+    ["", *(pytest.param(c, marks=pytest.mark.full) for c in ("7bc1a43", "c120a5b", "289427f"))],
 )
 def test_essential_pods_survive_disk_pressure_and_their_upgrade_preempts_nothing(tmp_path, reused):
     chart = shutil.copytree(CHART, tmp_path / "new")
@@ -411,8 +412,9 @@ def test_essential_pods_survive_disk_pressure_and_their_upgrade_preempts_nothing
 
 
 @pytest.mark.full
-def test_an_upgrade_from_0_3_keeps_immutable_fields_and_chosen_values(tmp_path):
-    old, new = released_chart("c120a5b", tmp_path), shutil.copytree(CHART, tmp_path / "new")
+@pytest.mark.parametrize("release", ["c120a5b", "289427f"], ids=["0.3", "0.4"])
+def test_an_upgrade_keeps_immutable_fields_and_chosen_values(tmp_path, release):
+    old, new = released_chart(release, tmp_path), shutil.copytree(CHART, tmp_path / "new")
     shutil.copy(old / "values.yaml", new)
     values = {"mounts": {"resources": {"requests": {"cpu": "1"}}}}
     values["setup"] = {"priorityClassName": "", "resources": None}
