@@ -8,10 +8,9 @@ import pytest
 
 from dfs.cli.monitoring.sim_cmd import scenarios
 from dfs.testing.kv.directed import SCHEDULES
-from dfs.testing.operator.stages import PAIRS
 from tests.sim import claim_stories, keyspace_stories, leader_stories
 from tests.sim.lease_stories import STORIES
-from tests.support.plugins.pinned import SEEDS, expect_violation
+from tests.support.plugins.pinned import expect_violation
 
 SCENARIOS = scenarios()
 
@@ -352,10 +351,7 @@ CASES = [
 @pytest.mark.full
 @pytest.mark.parametrize(("name", "mutant"), CASES)
 def test_a_mutant_causes_its_violation(name, mutant):
-    seed, violation = PINS[name][mutant]
-    # The operator's seed selects a pair of troubles, and a mutant shows only with a few of the pairs.
-    seeds = range(seed % len(PAIRS), 50 * len(PAIRS), len(PAIRS)) if name == "operator" else SEEDS
-    expect_violation(lambda s: SCENARIOS[name].run(s, mutant=mutant), seed, violation, seeds=seeds)
+    expect_violation(lambda seed: SCENARIOS[name].run(seed, mutant=mutant), *PINS[name][mutant])
 
 
 def test_every_mutant_has_a_test():

@@ -9,7 +9,7 @@ then a fixed range.  A stale seed only costs time, and needs no edit.  A trial m
 it must build its own state, such as directories and counters, and patches go outside of it.
 """
 
-import time
+import os
 import traceback
 from contextlib import contextmanager
 
@@ -78,15 +78,21 @@ def mismatch(found, violation):
     return f"expected a violation with {violation!r}, but got:{seen}"
 
 
+def cpu_seconds():
+    """The CPU time of this process and its ended children, in which some scenarios run."""
+    used = os.times()
+    return used.user + used.system + used.children_user + used.children_system
+
+
 def search(succeeds, last_good, seeds, problem):
     """Return the first seed for which `succeeds(seed)` is true, or fail with `problem()`."""
-    deadline = time.process_time() + CPU_LIMIT
+    deadline = cpu_seconds() + CPU_LIMIT
     candidates = [last_good, *(seed for seed in seeds if seed != last_good)]
     tried = f"seed {last_good} and {seeds}"
     for count, seed in enumerate(candidates, 1):
         if succeeds(seed):
             return seed
-        if time.process_time() >= deadline:
+        if cpu_seconds() >= deadline:
             tried = f"the first {count} of {tried}, in {CPU_LIMIT:.0f} CPU seconds"
             break
     return pytest.fail(f"{problem()}\nTried {tried}.", pytrace=False)
