@@ -2,33 +2,15 @@
 
 import errno
 import os
-import struct
 
 import pytest
 
-from dfs.client.posix.acl import ACCESS, DEFAULT, GROUP, GROUP_OBJ, MASK, OTHER, USER, USER_OBJ
+from dfs.client.posix.acl import ACCESS, DEFAULT, GROUP, USER, USER_OBJ
+from tests.mount.acls import NOBODY, acl, listed
 from tests.mount.differential import content, create, errno_of, put, umask, user
 
 pytestmark = pytest.mark.mount
 ALICE, BOB, TEAM, PODS = 4001, 4002, 5000, 5001
-NOBODY = 2**32 - 1
-
-
-def acl(*entries):
-    return struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *e) for e in entries)
-
-
-def listed(owner, group, other, *named, mask=None):
-    """Build an ACL from permissions; `named` holds (tag, permissions, id) entries."""
-    entries = [
-        (USER_OBJ, owner, NOBODY),
-        *(n for n in named if n[0] == USER),
-        (GROUP_OBJ, group, NOBODY),
-    ]
-    entries += [n for n in named if n[0] == GROUP]
-    if mask is not None:
-        entries.append((MASK, mask, NOBODY))
-    return acl(*entries, (OTHER, other, NOBODY))
 
 
 ALICE_READS = listed(6, 0, 0, (USER, 4, ALICE), mask=4)

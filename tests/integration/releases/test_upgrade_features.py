@@ -8,9 +8,10 @@ from random import Random
 import pytest
 
 import dfs.blocking
+from dfs.client.posix.acl import USER
 from dfs.version import VERSION
-from tests.integration.releases.test_upgrade import fill, look
-from tests.mount.test_posix_acls import USER, listed
+from tests.integration.releases.sample_tree import fill, look
+from tests.mount.acls import listed
 from tests.support.clusters.geoclusters import LoopbackSite, running
 from tests.support.clusters.meteredmount import MeteredMount, acquire_write_leases, write_synced
 from tests.support.clusters.mixedversions import ROOT, Versions
