@@ -160,6 +160,7 @@ async def sweep_before_commit(writer, catalog, real=CatalogWriter.commit_and_swe
     await writer.commit(catalog)
 
 
+@pytest.mark.mutant
 @pytest.mark.parametrize(
     ("owner", "name", "mutant", "violation"),
     [

@@ -64,6 +64,7 @@ VIOLATED = {
 
 
 @pytest.mark.full
+@pytest.mark.mutant
 @pytest.mark.parametrize("mutant", SCHEDULES)
 def test_mutants_are_caught(mutant):
     assert mutant in MUTANTS

@@ -5,6 +5,7 @@ then has often found a real fault.
 """
 
 import argparse
+import contextlib
 import os
 import re
 import shutil
@@ -13,129 +14,76 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
-from contextlib import nullcontext
-from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
 import trio
 
 from tests.support.plugins.cputime import CpuMeter
-from tests.support.plugins.tiers import OPTIONS
 from tests.tiers import durations, lanes
-from tests.tiers.durations import LINTERS, PYFUSE3, Duration
+from tests.tiers.durations import Duration
 from tests.tiers.membership import ROOT, Tier
+from tests.tiers.steps import Outcome, Planner, Step
 
-PYFUSE3_SAMPLE = ["tests/mount/test_posix_files.py", "tests/mount/test_posix_io.py", "-k", "shared"]
-PYFUSE3_ARGUMENTS = {
-    Tier.DEFAULT: ["--quick", *PYFUSE3_SAMPLE],
-    Tier.GATE: ["--quick", *PYFUSE3_SAMPLE],
-    Tier.FULL: ["tests/mount", "-m", "not full or both_transports"],
-    Tier.SLOW: ["tests/mount"],
-}
 # These files drop the caches of the whole machine, so they run after all lanes have ended.
 ALONE = ("tests/integration/cluster/test_benchmarks.py",)
 ERROR_LINE = re.compile(r"^(?:E  |FAILED |ERROR[ :]|INTERNALERROR>|\S+\.py:\d+: ).*", re.MULTILINE)
 REPEATED_LINES = 30  # of each failed step
 
 
-@dataclass(frozen=True)
-class Step:
-    """One command of a lane."""
-
-    name: str
-    command: list[str]
-    parts: list[str]
-    variables: dict[str, str] = field(default_factory=dict)
-    good_statuses: tuple[int, ...] = (0,)
-    report: Path | None = None  # the CPU times of its files, if it has several
-
-
-@dataclass(frozen=True)
-class Outcome:
-    step: Step
-    status: int
-    output: str
-    duration: Duration
-
-    @property
-    def failed(self) -> bool:
-        return self.status not in self.step.good_statuses
-
-    @property
-    def is_complete(self) -> bool:
-        """Whether all parts have run, which a crash or an import error prevents."""
-        return not self.failed or self.status == pytest.ExitCode.TESTS_FAILED
-
-
 def say(text: str) -> None:
     print(f"== {text}", flush=True)
 
 
-def pytest_command(name: str, arguments: Sequence[str]) -> list[str]:
-    # A test that creates a mount namespace copies all mounts and keeps them alive.  Each step
-    # therefore gets a namespace of its own, so that its mounts end when it unmounts them.
-    isolated = ["unshare", "--mount"] if os.geteuid() == 0 else []
-    options = ["-q", "--durations=10", "-o", f"cache_dir=.pytest_cache/{name}"]
-    return [*isolated, sys.executable, "-m", "pytest", *options, *arguments]
-
-
 class TierRun:
-    """One run of a tier.  It keeps its temporary files in `scratch`."""
+    """One run of a tier."""
 
-    def __init__(self, tier: Tier, scratch: Path, *, record: bool) -> None:
-        self._tier = tier
-        self._scratch = scratch
-        self._record = record
+    def __init__(self, planner: Planner) -> None:
+        self._planner = planner
+        self._running: set[trio.Process] = set()
         self.outcomes: list[Outcome] = []
+        self.signal: int | None = None  # the signal that has stopped the run
 
     async def run(self, table: dict[str, Duration], lane_count: int) -> None:
         together = {part: duration for part, duration in table.items() if part not in ALONE}
-        async with trio.open_nursery() as nursery:
-            for number, parts in enumerate(lanes.divide(together, lane_count), start=1):
-                nursery.start_soon(self._run_lane, f"lane-{number}", parts)
-        await self._run_lane("alone", [part for part in table if part in ALONE])
+        async with trio.open_nursery() as listener:
+            await listener.start(self._pass_signals_on)
+            async with trio.open_nursery() as nursery:
+                for number, parts in enumerate(lanes.divide(together, lane_count), start=1):
+                    nursery.start_soon(self._run_lane, f"lane-{number}", parts)
+            await self._run_lane("alone", [part for part in table if part in ALONE])
+            listener.cancel_scope.cancel()
+
+    async def _pass_signals_on(self, task_status: trio.TaskStatus[None]) -> None:
+        """End the steps as Ctrl-C does, so that pytest removes its clusters and shows its failures."""
+        numbers = [signal.SIGINT, signal.SIGTERM]
+        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # `nohup` has set that
+            numbers.append(signal.SIGHUP)
+        with trio.open_signal_receiver(*numbers) as signals:
+            task_status.started()
+            async for self.signal in signals:
+                say("stopping the tests")
+                for process in self._running:
+                    interrupt(process)
 
     async def _run_lane(self, name: str, parts: list[str]) -> None:
-        for step in self.steps(name, parts):
-            outcome = await self.run_step(step)
+        for step in self._planner.steps(name, parts):
+            if self.signal:
+                return
+            outcome = await self._run_step(step)
             self.outcomes.append(outcome)
-            say(f"{step.name} ended with status {outcome.status}")
+            ended = "ended" if outcome.is_complete else "was cut short"
+            say(f"{step.name} {ended} with status {outcome.status}")
             print(outcome.output, end="", flush=True)
 
-    def steps(self, name: str, parts: list[str]) -> list[Step]:
-        """The commands that run the parts of a lane."""
-        steps = []
-        if LINTERS in parts:
-            steps.append(Step(LINTERS, [str(ROOT / "tests/lint.sh")], [LINTERS]))
-        if files := [part for part in parts if part not in (LINTERS, PYFUSE3)]:
-            steps.append(self._step_of_files(name, files))
-        if PYFUSE3 in parts:
-            command = pytest_command(PYFUSE3, PYFUSE3_ARGUMENTS[self._tier])
-            steps.append(Step(PYFUSE3, command, [PYFUSE3], {"DFS_FUSE_TRANSPORT": "pyfuse3"}))
-        return steps
-
-    def _step_of_files(self, name: str, files: list[str]) -> Step:
-        listing = self._scratch / f"{name}.files"
-        listing.write_text("\n".join(files))
-        arguments = [f"--files={listing}"]
-        if self._tier in OPTIONS:
-            arguments.append(OPTIONS[self._tier])
-        report = self._scratch / f"{name}.tsv"
-        if self._record:
-            arguments.append(f"--cpu-times={report}")
-        # All tests of a short lane may belong to later tiers.
-        good = (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED)
-        return Step(name, pytest_command(name, arguments), files, good_statuses=good, report=report)
-
-    async def run_step(self, step: Step) -> Outcome:
-        log = self._scratch / f"{step.name}.log"
+    async def _run_step(self, step: Step) -> Outcome:
+        log = self._planner.scratch / f"{step.name}.log"
         span = f" ({step.parts[0]} to {step.parts[-1]})" if len(step.parts) > 1 else ""
         say(f"started: {step.name}{span}, which writes to {log}")
         start = time.monotonic()
-        with log.open("wb") as output, CpuMeter() if self._record else nullcontext() as meter:
-            done = await trio.run_process(
+        metering = CpuMeter() if self._planner.record else contextlib.nullcontext()
+        with log.open("wb") as output, metering as meter:
+            process = await trio.lowlevel.open_process(
                 meter.wrap(step.command) if meter else step.command,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
@@ -143,29 +91,20 @@ class TierRun:
                 cwd=ROOT,
                 env=os.environ | step.variables,
                 process_group=0,
-                check=False,
-                deliver_cancel=interrupt,
             )
+            self._running.add(process)
+            if self.signal:  # It arrived while the process was starting.
+                interrupt(process)
+            status = await process.wait()
+            self._running.remove(process)
             cpu = meter.seconds() if meter else 0
         duration = Duration(cpu, time.monotonic() - start)
-        return Outcome(step, done.returncode, log.read_text(errors="replace"), duration)
+        return Outcome(step, status, log.read_text(errors="replace"), duration)
 
 
-async def interrupt(process: trio.Process) -> None:
-    """End a step as Ctrl-C does, so that pytest removes its clusters and mounts."""
-    os.killpg(process.pid, signal.SIGINT)
-
-
-def measured(outcome: Outcome) -> dict[str, Duration]:
-    """The duration of each part of a step.  The parts share the start and the end of its process."""
-    step = outcome.step
-    reported = durations.read(step.report) if step.report else {}
-    known = sum(reported.values(), Duration())
-    share = Duration(
-        cpu=(outcome.duration.cpu - known.cpu) / len(step.parts),
-        elapsed=(outcome.duration.elapsed - known.elapsed) / len(step.parts),
-    )
-    return {part: reported.get(part, Duration()) + share for part in step.parts}
+def interrupt(process: trio.Process) -> None:
+    with contextlib.suppress(ProcessLookupError):  # It has just ended.
+        os.killpg(process.pid, signal.SIGINT)
 
 
 def store_durations(tier: Tier, outcomes: list[Outcome]) -> None:
@@ -174,12 +113,12 @@ def store_durations(tier: Tier, outcomes: list[Outcome]) -> None:
     table = durations.read(path)
     complete = [outcome for outcome in outcomes if outcome.is_complete]
     for outcome in complete:
-        table |= measured(outcome)
+        table |= outcome.measured()
     parts = set(durations.parts_of(tier))
     durations.write(path, {part: table[part] for part in table.keys() & parts})
     details = ROOT / f".pytest_cache/{tier}-tests.tsv"
     details.parent.mkdir(exist_ok=True)
-    reports = [outcome.step.report for outcome in complete if outcome.step.report]
+    reports = [outcome.step.times for outcome in complete if outcome.step.times]
     details.write_text("".join(report.read_text() for report in reports))
     cpu = sum(outcome.duration.cpu for outcome in outcomes)
     say(f"the run took {cpu:.0f} CPU seconds; {details.relative_to(ROOT)} has each test's time")
@@ -188,7 +127,7 @@ def store_durations(tier: Tier, outcomes: list[Outcome]) -> None:
 
 def summarize(outcomes: list[Outcome]) -> list[str]:
     """Print the end of the output, and return the names of the failed checks."""
-    failed = [outcome for outcome in outcomes if outcome.failed]
+    failed = [outcome for outcome in outcomes if not outcome.passed]
     # A CI service may keep only the end of the output, so the errors are repeated there.
     for outcome in failed:
         for line in ERROR_LINE.findall(outcome.output)[-REPEATED_LINES:]:
@@ -202,24 +141,6 @@ def summarize(outcomes: list[Outcome]) -> list[str]:
             print(problem)
             names.append(f"the budget of the {tier} tier")
     return names
-
-
-async def run_until_signal(run: TierRun, table: dict[str, Duration], lane_count: int) -> int | None:
-    """Run the tier.  Returns the number of the signal that has ended it early, if one has."""
-    received = None
-
-    async def cancel_on_signal() -> None:
-        nonlocal received
-        received = await anext(signals)
-        say("stopping the tests")
-        nursery.cancel_scope.cancel()
-
-    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(cancel_on_signal)
-            await run.run(table, lane_count)
-            nursery.cancel_scope.cancel()
-    return received
 
 
 def select(table: dict[str, Duration], paths: list[str]) -> dict[str, Duration]:
@@ -252,14 +173,17 @@ def main() -> int:
     start = time.monotonic()
     scratch = Path(tempfile.mkdtemp(prefix="dfs-tests-"))
     try:
-        run = TierRun(tier, scratch, record=arguments.record)
-        if received := trio.run(run_until_signal, run, table, lanes.lane_count()):
-            return 128 + received
+        run = TierRun(Planner(tier, scratch, record=arguments.record))
+        trio.run(run.run, table, lanes.lane_count())
         if arguments.record:
             store_durations(tier, run.outcomes)
+        failed = summarize(run.outcomes)
     finally:
         shutil.rmtree(scratch)
-    if failed := summarize(run.outcomes):
+    if run.signal:
+        say(f"stopped by {signal.Signals(run.signal).name}")
+        return 128 + run.signal
+    if failed:
         say(f"FAILED: {', '.join(failed)}")
         return 1
     say(f"all checks of the {tier} tier passed in {time.monotonic() - start:.0f} s")

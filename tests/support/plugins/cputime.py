@@ -58,14 +58,20 @@ class CpuMeter:
 
     def close(self):
         """Remove the cgroup.  Its remaining processes move to the parent."""
-        # A process that is exiting cannot move, and keeps the cgroup busy until it is gone.
-        deadline = time.monotonic() + 60
-        while (pids := self._members.read_text().split()) and time.monotonic() < deadline:
-            for pid in pids:
-                with contextlib.suppress(ProcessLookupError):  # It has ended meanwhile.
-                    (self._cgroup.parent / "cgroup.procs").write_text(pid)
-            time.sleep(0.01)
-        self._cgroup.rmdir()
+        _dissolve(self._cgroup)
+
+
+def _dissolve(cgroup):
+    for child in filter(Path.is_dir, cgroup.iterdir()):  # A killed pytest leaves its own behind.
+        _dissolve(child)
+    # A process that is exiting cannot move, and keeps the cgroup busy until it is gone.
+    deadline = time.monotonic() + 60
+    while (pids := (cgroup / "cgroup.procs").read_text().split()) and time.monotonic() < deadline:
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):  # It has ended meanwhile.
+                (cgroup.parent / "cgroup.procs").write_text(pid)
+        time.sleep(0.01)
+    cgroup.rmdir()
 
 
 class CpuTimes:

@@ -281,6 +281,7 @@ def test_an_upgrade_never_changes_a_claim_template(tmp_path):
 @pytest.mark.full
 @pytest.mark.parametrize("reuse_values", [False, True])
 @pytest.mark.parametrize("generated", [False, True])
+@pytest.mark.old_release
 def test_an_installation_of_the_released_chart_upgrades_in_place(tmp_path, generated, reuse_values):
     old, new = released_chart("7bc1a43", tmp_path), shutil.copytree(CHART, tmp_path / "new")
     (old / "generated").mkdir()
@@ -391,6 +392,7 @@ def test_mount_metrics_reach_only_prometheus(metrics):
     "reused",
     ["", *(pytest.param(c, marks=pytest.mark.full) for c in ("7bc1a43", "c120a5b", "289427f"))],
 )
+@pytest.mark.old_release
 def test_essential_pods_survive_disk_pressure_and_their_upgrade_preempts_nothing(tmp_path, reused):
     chart = shutil.copytree(CHART, tmp_path / "new")
     if reused:
@@ -413,6 +415,7 @@ def test_essential_pods_survive_disk_pressure_and_their_upgrade_preempts_nothing
 
 @pytest.mark.full
 @pytest.mark.parametrize("release", ["c120a5b", "289427f"], ids=["0.3", "0.4"])
+@pytest.mark.old_release
 def test_an_upgrade_keeps_immutable_fields_and_chosen_values(tmp_path, release):
     old, new = released_chart(release, tmp_path), shutil.copytree(CHART, tmp_path / "new")
     shutil.copy(old / "values.yaml", new)

@@ -120,12 +120,24 @@ def test_recording_counts_detached_processes_and_keeps_the_other_files(project):
     assert stored["tests/unit/test_daemon.py"].cpu > 1
 
 
-def test_a_signal_lets_the_running_test_clean_up(project):
+@pytest.mark.mount  # for root
+@pytest.mark.parametrize("end", ["os._exit(0)", "os.kill(os.getpid(), 9)"])
+def test_a_lane_that_ends_early_fails_and_is_not_recorded(project, end):
+    project.add("unit/test_ends.py", end)
+    status, output = project.run("default", "--record", "tests/unit")
+    assert (status, "was cut short" in output) == (1, True)
+    assert (project.root / "tests/tiers/durations/default.tsv").read_text() == ""
+
+
+def test_a_signal_lets_the_running_test_clean_up_and_shows_earlier_failures(project):
     body = "try: note('started'); time.sleep(600)\n    finally: note('cleaned')"
     project.add("unit/test_waits.py", body)
+    project.write("tests/tiers/durations/default.tsv", "0\t0\ttests/unit/test_red.py\n")
+    project.add("unit/test_red.py", "assert 1 == 2")
     with project.start("default", "tests/unit") as process:
         wait_until(project.ran, 120, "the start of the test")
         process.terminate()
-        process.communicate()
+        output, _ = process.communicate()
     assert process.returncode == 128 + signal.SIGTERM
+    assert "FAILED tests/unit/test_red.py" in output
     assert project.ran() == ["cleaned", "started"]
