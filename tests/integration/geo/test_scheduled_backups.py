@@ -110,7 +110,7 @@ def test_an_encrypted_volume_goes_through_s3_to_another_cluster(seoul, busan, s3
     subprocess.run(["age-keygen", "-o", identity], check=True, capture_output=True)
     recipient = subprocess.check_output(["age-keygen", "-y", identity], text=True)
     (tmp_path / "key").write_text("the key of the volume")
-    keyed = {"prefix": ("env", f"DFS_KEY_FILE={tmp_path}/key")}
+    keyed = {"variables": {"DFS_KEY_FILE": f"{tmp_path}/key"}}
     seoul.dfs("volume", "create", "vault", "--encrypt", **keyed)
     add = ("backup", "add", "vault", "--to", target, "--encrypt-to", recipient, "--keep", 2)
     seoul.dfs(*add)

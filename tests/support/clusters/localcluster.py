@@ -36,6 +36,7 @@ from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).resolve().parents[3]
 ROLES = ("metadata", "chunkserver")
+PACKAGES = ("dfs", *ROLES, "fuse")
 COPIES = 3
 RECONNECT_PAUSE = 1.0  # seconds for which a 0.1 mount considers a restarted server down
 
@@ -99,20 +100,21 @@ class LocalCluster:
         self.mounts = []
         self.env = {**os.environ, "DFS_CLUSTER": str(self.dir / "cluster.json"), "NO_COLOR": "1"}
 
-    def dfs(self, *args, check=True, timeout=120, prefix=(), **kw):
-        """Run `dfs ...`; returns the CompletedProcess (text)."""
+    def dfs(self, *args, check=True, timeout=120, prefix=(), variables=None, **kw):
+        """Run `dfs ...` with these further environment `variables`; returns the CompletedProcess."""
         kw.setdefault("text", True)
         words = list(map(str, args))
+        env = self.env | (variables or {})
         tree = self._source_tree(kw.get("cwd"))
         network = re.fullmatch(r"nsenter --net=(\S+)", " ".join(map(str, prefix)))
         if tree and (network or not prefix) and kw.keys() <= {"text", "cwd"}:
             done = forkserver.run(
-                words, self.env, tree=tree, timeout=timeout, netns=network and network[1], **kw
+                words, env, tree=tree, timeout=timeout, netns=network and network[1], **kw
             )
         else:
             done = subprocess.run(
                 [*prefix, sys.executable, "-m", "dfs.cli.main", *words],
-                env=self.env,
+                env=env,
                 capture_output=True,
                 timeout=timeout,
                 check=False,
@@ -133,9 +135,9 @@ class LocalCluster:
         if tree != ROOT and not is_release(tree):
             return None
         # `python -m` imports from its directory first, unless PYTHONSAFEPATH is set.
-        if Path(directory or ROOT) == tree or self.env.get("PYTHONSAFEPATH"):
-            return tree
-        return None
+        directory = Path(directory or ROOT)
+        shadows = directory != tree and any((directory / name).exists() for name in PACKAGES)
+        return None if shadows and not self.env.get("PYTHONSAFEPATH") else tree
 
     def init(self):
         base = free_ports((1 + max(self.disks, 1)) * len(self.nodes))
