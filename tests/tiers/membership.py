@@ -1,11 +1,10 @@
 """The rules that put each test into a tier.  A tier includes all tiers before it.
 
-| Tier | It adds |
-|---|---|
-| default | the tests without the mark `full` or `slow` |
-| gate | the tests marked `full` that are in `GATE_PATHS` or in `losses.toml`, except mutants |
-| full | the other tests marked `full` |
-| slow | the tests marked `slow` |
+- The default tier has the tests without the mark `full` or `slow`, except those in `SIMULATED`.
+- The gate adds those, and the tests in `losses.toml`.  It also adds the scenarios, the tests in
+  `GATE_PATHS` and the tests that run an old release, but not their mutants and later seeds.
+- The full tier adds all other tests marked `full`.
+- The slow tier adds the tests marked `slow`.
 """
 
 import enum
@@ -18,8 +17,25 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 LOSSES = Path(__file__).with_name("losses.toml")
 
-GATE_PATHS = (
+# Most tests here simulate nodes or clusters. The default tier runs these features on real ones.
+SIMULATED = (
+    "tests/property/",
     "tests/sim/",
+    "tests/unit/admin/",
+    "tests/unit/chunkserver/",
+    "tests/unit/client/",
+    "tests/unit/cluster/",
+    "tests/unit/metadata/",
+)
+GATE_PATHS = (
+    # Seeded models and written schedules. `SCENARIO_IMPORT` finds the scenarios of `dfs sim`.
+    "tests/property/",
+    "tests/sim/test_claim_hazards.py",
+    "tests/sim/test_fanout_hazards.py",
+    "tests/sim/test_journal_cores.py",
+    "tests/sim/test_kv_directed.py",
+    "tests/sim/test_lease_hazards.py",
+    "tests/sim/test_s3_store.py",
     # Compatibility with the releases.
     "tests/integration/releases/",
     "tests/unit/compat/",
@@ -27,7 +43,14 @@ GATE_PATHS = (
     "tests/unit/test_structure.py",
     "tests/unit/tiers/",
 )
-MODULE_MARKS = re.compile(r"^pytestmark = (.*)", re.MULTILINE)
+SCENARIO_IMPORT = re.compile(r"^from dfs\.testing\b.*\bscenario_", re.MULTILINE)
+GATE_SEEDS = 1 / 3  # the share of a test's seeds that the gate runs, rounded up
+
+# Besides the marks, these two facts decide a test's tier.
+OLD_RELEASE = "old_release"  # It has this mark, or uses one of the fixtures `released*`.
+LATER_SEED = "later seed"  # Its parameter `seed` is not among the first `GATE_SEEDS`.
+
+MODULE_MARKS = re.compile(r"^pytestmark = ([^#\n]*)", re.MULTILINE)
 
 
 class Tier(enum.IntEnum):
@@ -46,16 +69,28 @@ def loss_tests() -> frozenset[str]:
     return frozenset(tomllib.loads(LOSSES.read_text())["losses"].values())
 
 
+@functools.cache
+def scenario_files() -> frozenset[str]:
+    """The files in `tests/sim` that run a scenario of `dfs sim`."""
+    paths = (ROOT / "tests/sim").glob("test_*.py")
+    found = [path for path in paths if SCENARIO_IMPORT.search(path.read_text())]
+    return frozenset(str(path.relative_to(ROOT)) for path in found)
+
+
 def tier_of_test(test_id: str, marks: Container[str]) -> Tier:
     """The first tier that runs a test."""
     if "slow" in marks:
         return Tier.SLOW
     if "full" not in marks:
-        return Tier.DEFAULT
-    if "mutant" in marks:
-        return Tier.FULL
+        return Tier.GATE if test_id.startswith(SIMULATED) else Tier.DEFAULT
     function_id = test_id.partition("[")[0]
-    if test_id.startswith(GATE_PATHS) or loss_tests() & {test_id, function_id}:
+    if loss_tests() & {test_id, function_id}:
+        return Tier.GATE
+    if "mutant" in marks or LATER_SEED in marks:
+        return Tier.FULL
+    if test_id.startswith(GATE_PATHS) or OLD_RELEASE in marks:
+        return Tier.GATE
+    if test_id.partition("::")[0] in scenario_files():
         return Tier.GATE
     return Tier.FULL
 
@@ -63,12 +98,12 @@ def tier_of_test(test_id: str, marks: Container[str]) -> Tier:
 def tier_of_file(name: str) -> Tier:
     """The first tier that may run a test of a file.
 
-    The rule reads the file's text, because an earlier tier may lack the libraries to import it.
+    The rule reads the file's text, because the default tier may lack the libraries to import it.
     """
     declaration = MODULE_MARKS.search((ROOT / name).read_text())
     marks = re.findall(r"pytest\.mark\.(\w+)", declaration[1]) if declaration else []
-    listed = [test_id for test_id in loss_tests() if test_id.startswith(f"{name}::")]
-    return min(tier_of_test(test_id, marks) for test_id in (name, *listed))
+    tier = tier_of_test(name, marks)
+    return Tier.GATE if tier is Tier.FULL else tier  # Only single tests show what the gate takes.
 
 
 def files_of(tier: Tier) -> list[str]:

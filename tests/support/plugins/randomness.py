@@ -1,9 +1,9 @@
 """A pytest plugin that makes the tests repeatable, except with `--slow`.
 
-In the default and full tiers Hypothesis derives its examples from the test alone and keeps no example
+In the other tiers, Hypothesis derives its examples from the test alone and keeps no example
 database, and each test starts with the `random` module seeded by its ID.  A test therefore fails
-because of a change, and not by chance.  `--quick` also runs fewer examples.  `--slow` draws fresh
-seeds, to find new failures.
+because of a change, and not by chance.  The default tier and the gate run fewer examples.  `--slow`
+draws fresh seeds, to find new failures.
 """
 
 import random
@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-QUICK_DIVISOR = 10  # `--quick` runs this fraction of the examples of a test
+QUICK_DIVISOR = 10  # the default tier and the gate run this fraction of the examples of a test
 QUICK_MINIMUM = 5
 
 
@@ -21,7 +21,7 @@ class Randomness:
 
     def __init__(self, config):
         self.fresh = config.getoption("--slow")
-        self.quick = config.getoption("--quick")
+        self.quick = config.getoption("--quick") or config.getoption("--gate")
         source = {"derandomize": False} if self.fresh else {"derandomize": True, "database": None}
         # The time that an example takes depends on the load of the machine, so it is not judged.
         settings.register_profile(

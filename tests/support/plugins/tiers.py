@@ -1,10 +1,20 @@
 """The tiers in pytest: which tests a run selects, and how a test splits its parameters."""
 
+import math
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
 
-from tests.tiers.membership import ROOT, Tier, tier_of_file, tier_of_test
+from tests.tiers.membership import (
+    GATE_SEEDS,
+    LATER_SEED,
+    OLD_RELEASE,
+    ROOT,
+    Tier,
+    tier_of_file,
+    tier_of_test,
+)
 
 OPTIONS = {Tier.DEFAULT: "--quick", Tier.GATE: "--gate", Tier.SLOW: "--slow"}  # none: the full tier
 
@@ -31,12 +41,31 @@ class TierSelection:
         return None
 
     def pytest_collection_modifyitems(self, config, items):
+        later = with_later_seeds(items)
         kept, dropped = [], []
         for item in items:
             marks = {mark.name for mark in item.iter_markers()}
+            if item in later:
+                marks.add(LATER_SEED)
+            if any(name.startswith("released") for name in item.fixturenames):
+                marks.add(OLD_RELEASE)
             (kept if tier_of_test(item.nodeid, marks) <= self._tier else dropped).append(item)
         config.hook.pytest_deselected(items=dropped)
         items[:] = kept
+
+
+def with_later_seeds(items):
+    """The tests whose parameter `seed` is not among the first `GATE_SEEDS` of their function."""
+    functions = defaultdict(lambda: defaultdict(list))  # function -> seed -> tests
+    for item in items:
+        parameters = item.callspec.params if hasattr(item, "callspec") else {}
+        if "seed" in parameters and not item.get_closest_marker("slow"):
+            functions[item.nodeid.partition("[")[0]][parameters["seed"]].append(item)
+    later = set()
+    for seeds in functions.values():
+        first = math.ceil(len(seeds) * GATE_SEEDS)
+        later.update(*list(seeds.values())[first:])
+    return later
 
 
 def tiered(values, default=1, full=None):

@@ -1,13 +1,24 @@
 """Each test is in the tier that the rules name, and no test is in none."""
 
+import re
 import subprocess
 import sys
 
 import pytest
 
-from tests.tiers.membership import ROOT, Tier, files_of, loss_tests, tier_of_file, tier_of_test
+from tests.tiers.membership import (
+    LATER_SEED,
+    OLD_RELEASE,
+    ROOT,
+    Tier,
+    files_of,
+    loss_tests,
+    scenario_files,
+    tier_of_file,
+    tier_of_test,
+)
 
-SCENARIO = "tests/sim/test_x.py::test_x"
+SCENARIO = "tests/sim/test_home.py::test_x"
 OTHER = "tests/integration/cluster/test_x.py::test_x"
 
 
@@ -17,7 +28,11 @@ OTHER = "tests/integration/cluster/test_x.py::test_x"
         (OTHER, {"mount"}, Tier.DEFAULT),
         (OTHER, {"full"}, Tier.FULL),
         (OTHER, {"full", "slow"}, Tier.SLOW),
+        (OTHER, {"full", OLD_RELEASE}, Tier.GATE),
+        ("tests/sim/test_no_scenario.py::test_x", {"full"}, Tier.FULL),
+        (SCENARIO, set(), Tier.GATE),
         (SCENARIO, {"full"}, Tier.GATE),
+        (SCENARIO, {"full", LATER_SEED}, Tier.FULL),
         (SCENARIO, {"full", "mutant"}, Tier.FULL),
         (SCENARIO, {"slow"}, Tier.SLOW),
         ("tests/integration/releases/test_x.py::test_x[a]", {"full"}, Tier.GATE),
@@ -35,14 +50,25 @@ def test_a_listed_loss_brings_its_test_into_the_gate(monkeypatch):
     assert tier_of_test(f"{OTHER}_one[b]", {"full"}) is Tier.FULL
 
 
-def test_a_file_with_a_listed_loss_is_imported_by_the_gate(monkeypatch, tmp_path):
-    monkeypatch.setattr("tests.tiers.membership.ROOT", tmp_path)
-    monkeypatch.setattr("tests.tiers.membership.loss_tests", lambda: frozenset({"a.py::test_x"}))
-    for name in ("a.py", "b.py"):
-        (tmp_path / name).write_text("pytestmark = [pytest.mark.mount, pytest.mark.full]\n")
-    (tmp_path / "c.py").write_text("@pytest.mark.full\ndef test_x(): ...\n")
-    tiers = [tier_of_file(name) for name in ("a.py", "b.py", "c.py")]
-    assert tiers == [Tier.GATE, Tier.FULL, Tier.DEFAULT]
+@pytest.mark.parametrize(
+    ("text", "tier"),
+    [
+        ("pytestmark = [pytest.mark.mount, pytest.mark.full]", Tier.GATE),
+        ("pytestmark = pytest.mark.slow", Tier.SLOW),
+        ("pytestmark = pytest.mark.mount  # not pytest.mark.slow", Tier.DEFAULT),
+        ("@pytest.mark.full", Tier.DEFAULT),
+    ],
+)
+def test_only_the_marks_of_a_whole_file_keep_a_tier_from_importing_it(tmp_path, text, tier):
+    (path := tmp_path / "test_x.py").write_text(text)
+    assert tier_of_file(str(path)) is tier
+
+
+def test_every_scenario_is_in_a_file_of_the_gate():
+    text = "".join((ROOT / name).read_text() for name in scenario_files())
+    modules = [path.stem for path in (ROOT / "dfs/testing").rglob("scenario_*.py")]
+    assert modules
+    assert [name for name in modules if not re.search(rf"import .*\b{name}\b", text)] == []
 
 
 def test_the_last_tier_has_every_file_with_tests():

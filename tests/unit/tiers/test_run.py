@@ -33,6 +33,9 @@ HEADER = """
 import os, subprocess, time
 import pytest
 
+@pytest.fixture
+def released(): ...
+
 def note(text):
     with open("ran", "a") as file:
         print(text, file=file)
@@ -58,9 +61,11 @@ class Project:
         path.write_text(text)
         return path
 
-    def add(self, name, body, marks=()):
+    def add(self, name, body, marks=(), arguments=""):
         decorators = "".join(f"@pytest.mark.{mark}\n" for mark in marks)
-        self.write(f"tests/{name}", f"{HEADER}\n{decorators}def test_shared():\n    {body}\n")
+        self.write(
+            f"tests/{name}", f"{HEADER}\n{decorators}def test_shared({arguments}):\n    {body}\n"
+        )
 
     def start(self, tier, *arguments):
         command = [sys.executable, "-m", "tests.tiers.run", "--tier", tier, *arguments]
@@ -83,12 +88,14 @@ def project(tmp_path):
 
 
 def test_the_gate_runs_each_of_its_parts_once_and_repeats_no_failure(project):
-    project.add("sim/test_scenario.py", "note('scenario')", ["full"])
-    project.add("sim/test_mutant.py", "note('mutant')", ["full", "mutant"])
+    seeds = "parametrize('seed', [7, 8, 9, 10])"
+    project.add("property/test_model.py", "note(f'seed{seed}')", ["full", seeds], "seed")
+    project.add("unit/test_old.py", "note('old')", ["full"], "released")
+    project.add("property/test_mutant.py", "note('mutant')", ["full", "mutant"])
     project.add("unit/test_costly.py", "note('costly')", ["full"])
     project.add("unit/test_red.py", "note('red'); assert 1 == 2")
     status, output = project.run("gate")
-    assert project.ran() == ["kernel", "linters", "pyfuse3", "red", "scenario"]
+    assert project.ran() == ["kernel", "linters", "old", "pyfuse3", "red", "seed7", "seed8"]
     assert status == 1
     assert output.count("FAILED tests/unit/test_red.py::test_shared") == 2  # again at the end
 
