@@ -16,6 +16,8 @@ from urllib.parse import quote
 
 import trio
 
+from dfs.admin.local_daemons import LocalDaemons
+from dfs.admin.local_waits import move_on_at_expiry, sampled_deadline
 from dfs.base.formatting import printable
 from dfs.base.idmap import IDENTITY, IdMap
 from dfs.base.ids import ROOT_INO
@@ -49,6 +51,7 @@ from dfs.fuse.transport import KERNEL, FuseTransport, default_transport
 from dfs.fuse.writeback import write_back
 from dfs.system.extras import extra_advice
 from dfs.system.mountinfo import mounts_at
+from dfs.system.progress import Pids, ProgressDeadline, SoftTimeout
 from dfs.system.python_gc import freeze_startup_objects
 from dfs.system.shutdown_phase import (
     POLL,
@@ -325,6 +328,9 @@ async def serve(
     An exclusive mount also ends when it loses its session, because the kernel's cached writes would
     overwrite the later changes of other clients.
 
+    The timeouts for the last writes pause while a local daemon of the cluster is starved, because
+    giving up discards those writes.
+
     `governor` runs beside the mount and limits its memory. `on_unmounted` precedes the last commit.
     With `then_exits`, stop signals are ignored afterwards. Otherwise the caller's handlers return.
 
@@ -335,12 +341,13 @@ async def serve(
     if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # a login session ends with this one
         expected.append(signal.SIGHUP)
     receiver = _last_signal_receiver if then_exits else trio.open_signal_receiver
-    with receiver(*expected) as signals:
+    daemons = LocalDaemons(fs.session.cluster.get_map().cluster_id)
+    with receiver(*expected) as signals, contextlib.ExitStack() as stack:
         async with (
             mounted(fs, options, recovery) as (transport, cache),
             trio.open_nursery() as nursery,
         ):
-            nursery.start_soon(_until_signal, signals, fs, options, transport, cache)
+            nursery.start_soon(_until_signal, signals, fs, options, transport, cache, daemons)
             fs.session.on_flush(
                 partial(_collect_dirty_pages, options.mountpoint, transport, cache), first=True
             )
@@ -367,15 +374,16 @@ async def serve(
                 recovery.serving()
             with trio.CancelScope() as serving:
                 if fs.session.hard:
-                    nursery.start_soon(_end_hard_mount, fs, transport, serving)
+                    nursery.start_soon(_end_hard_mount, fs, transport, serving, daemons)
                 await transport.serve()
-            fs.outages.limit_waiting()
-            give_up = trio.current_time() + fs.session.deadline
+            fs.outages.limit_waiting(daemons)
+            timeout = SoftTimeout(fs.session.deadline)
+            give_up = stack.enter_context(sampled_deadline(timeout, daemons))
             on_unmounted()
             nursery.cancel_scope.cancel()
         if options.exclusive and fs.session.over and not fs.session.gave_up:
             raise FsError(str(fs.session.eviction or _LOST), errno.EIO) from fs.session.eviction
-        with trio.move_on_after(FLUSH_TIMEOUT) as limit:
+        with _move_on_unless_starved(FLUSH_TIMEOUT, daemons) as limit:
             await _commit_last_writes(fs, give_up)
         if limit.cancelled_caught:
             raise FsError("written data could not be committed before the unmount", errno.EIO)
@@ -383,19 +391,46 @@ async def serve(
             raise FsError(lost, errno.EIO)
 
 
-async def _commit_last_writes(fs: FileSystem, give_up: float) -> None:
-    """Repeat the last commit of a soft mount, which fails at once while chunkservers restart."""
-    with trio.CancelScope() as retries:
-        while True:
-            try:
-                return await fs.shut_down()
-            except FsError as e:
-                final = e.errno != errno.EIO or fs.session.hard or fs.session.over
-                if final or not fs.files.errors.uncommitted():
-                    raise
-                error, retries.deadline = e, give_up
+def _move_on_unless_starved(
+    seconds: float, daemons: Pids
+) -> contextlib.AbstractContextManager[trio.CancelScope]:
+    """As `trio.move_on_after`, without counting the time in which one of `daemons` is starved."""
+    return move_on_at_expiry(ProgressDeadline(SoftTimeout(seconds), daemons, trio.current_time))
+
+
+async def _commit_last_writes(fs: FileSystem, give_up: ProgressDeadline) -> None:
+    """Repeat the last commit of a soft mount until `give_up`.
+
+    An attempt fails at once while chunkservers restart, and after the session's fixed deadline
+    while daemons are starved.
+    """
+    error = await _try_last_commit(fs)
+    with move_on_at_expiry(give_up):
+        while error is not None:
             await trio.sleep(COMMIT_PAUSE)
-    raise error
+            error = await _try_last_commit(fs)
+    if error is not None:
+        raise error
+
+
+async def _try_last_commit(fs: FileSystem) -> FsError | None:
+    """Commit everything. Return an error that another attempt may overcome, and raise any other.
+
+    An EIO does not mean that writes are lost. They may wait in their files or in the session's
+    batches. The error may also be that of an earlier write-back, whose data this attempt has
+    committed. Real losses are in the loss report, which `serve` checks even after a success.
+    """
+    try:
+        await fs.shut_down()
+    except FsError as e:
+        if e.errno != errno.EIO or fs.session.hard or fs.session.over:
+            raise
+        errors = fs.files.errors
+        unfinished = errors.uncommitted() or fs.session.has_pending
+        if errors.report.summary() and not unfinished:
+            raise
+        return e
+    return None
 
 
 @contextlib.contextmanager
@@ -469,14 +504,17 @@ async def _until_lost(fs: FileSystem, transport: FuseTransport) -> None:
 
 
 async def _end_hard_mount(
-    fs: FileSystem, transport: FuseTransport, serving: trio.CancelScope
+    fs: FileSystem, transport: FuseTransport, serving: trio.CancelScope, daemons: Pids
 ) -> None:
     """Limit the waits after an unmount, because the transport serves until its handlers return."""
     while not (is_disconnected(transport.device) or fs.session.gave_up):  # noqa: ASYNC110 - the transport waits on the device
         await trio.sleep(UNMOUNT_POLL)
-    fs.outages.limit_waiting()
+    fs.outages.limit_waiting(daemons)
     # Reads of `.snapshots` wait in sessions of their own, which do not give up.
-    serving.relative_deadline = UNMOUNT_POLL + (0 if fs.session.gave_up else DEADLINE)
+    if not fs.session.gave_up:
+        with _move_on_unless_starved(DEADLINE, daemons):
+            await trio.sleep_forever()
+    serving.relative_deadline = UNMOUNT_POLL
 
 
 async def _report_ready(
@@ -518,6 +556,7 @@ async def _until_signal(
     options: MountOptions,
     transport: FuseTransport,
     cache: KernelCache,
+    daemons: Pids,
 ) -> None:
     group = control_group()  # a shutdown moves the process
     number = await anext(signals)
@@ -529,9 +568,9 @@ async def _until_signal(
             await trio.sleep(POLL)
     log.info("%s: unmounting", signal.Signals(number).name)
     notify(STOPPING)
-    fs.outages.limit_waiting()
+    fs.outages.limit_waiting(daemons)
     try:  # the mount must still be serving to receive the kernel's dirty pages
-        with trio.move_on_after(FLUSH_TIMEOUT):
+        with _move_on_unless_starved(FLUSH_TIMEOUT, daemons):
             if not options.read_only:
                 await _collect_last_pages(fs, options.mountpoint, transport, cache)
             await fs.shut_down()

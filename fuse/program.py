@@ -12,11 +12,12 @@ from typing import Any
 import trio
 
 from dfs.admin.eviction_note import note_eviction
-from dfs.admin.local_waits import reached_under_load
+from dfs.admin.local_waits import entered_under_load
 from dfs.admin.mount_options import MOUNT_OPTIONS, find_conflict, parse_cache_size
 from dfs.admin.mount_outcome import UNFINISHED, MountOutcome
 from dfs.base.idmap import IdMap, parse_anonymous
 from dfs.client.data.recode import recoding
+from dfs.client.diagnosis import reached
 from dfs.client.diskcache.directory import CacheDirectory
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.history.browsing import BrowsingFileSystem
@@ -179,8 +180,9 @@ async def mount(
     name = f"fuse {os.uname().nodename}:{where}"
     mode = "ro" if read_only else "rwx" if arguments.exclusive else "rw"
     sessions_dir = arguments.sessions if arguments.at is None else None
+    file = Path(arguments.cluster)
     async with (
-        reached_under_load(Path(arguments.cluster), name=name) as cluster,
+        entered_under_load(file, partial(reached, file, name=name)) as cluster,
         trio.open_nursery() as nursery,
     ):
         nursery.start_soon(trim_heap_periodically)
@@ -192,7 +194,8 @@ async def mount(
             await recovery.cache_timeout.wait()
         session_file = None if recovery is None else recovery.session_file
         with session_files(sessions_dir, arguments.volume, session_file) as succession:
-            async with open_volume(
+            opening = partial(
+                open_volume,
                 cluster,
                 arguments.volume,
                 mode=mode,
@@ -211,7 +214,11 @@ async def mount(
                 durable_close=arguments.durable_close,
                 warm=True,
                 make=make if recovery is None else recovery.wrap_factory(make),
-            ) as volume:
+            )
+            # A successor's attempt consumes the state of its predecessor, so only the supervisor
+            # can repeat that attempt, with a new process.
+            is_successor = handoff is not None and handoff.device >= 0
+            async with opening() if is_successor else entered_under_load(file, opening) as volume:
                 session = volume.fs.session
                 session.on_fenced(lambda _discard, _inos: note_eviction(session.eviction))
                 if outcome is not None:

@@ -170,7 +170,7 @@ async def serve_here(newest: ClusterMap, node: ClusterNode, papers: NodeCredenti
 
 def _pids() -> list[int]:
     """Return the daemons that systemd runs on this machine."""
-    return daemons_of(ClusterDir(machine.ETC).file, ROLES)
+    return daemons_of(ClusterDir(machine.ETC).file)
 
 
 async def complete_cluster(newest: ClusterMap) -> None:

@@ -112,12 +112,21 @@ class ManagedProcess:
             for i in range(len(arguments) - len(wanted) + 1)
         )
 
-    def log_tail(self, lines: int = 8) -> str:
-        """The end of the log."""
+    def log_size(self) -> int:
+        """The bytes in the log, or 0 if there is none."""
         try:
-            text = self.log.read_text(errors="replace")
+            return self.log.stat().st_size
+        except OSError:
+            return 0
+
+    def log_tail(self, lines: int = 8, *, since: int = 0) -> str:
+        """The end of the log, without what it held when its `log_size` was `since`."""
+        try:
+            data = self.log.read_bytes()
         except OSError:
             return f"(no log {self.log})"
+        rotated = len(data) < since
+        text = data[0 if rotated else since :].decode(errors="replace")
         return "\n".join(f"  {line}" for line in text.splitlines()[-lines:])
 
 
@@ -426,11 +435,14 @@ def spawn(
     return child
 
 
-def stop(processes: Iterable[ManagedProcess], *, timeout: float = STOP_TIMEOUT) -> list[str]:
+def stop(
+    processes: Iterable[ManagedProcess], *, timeout: float = STOP_TIMEOUT, awaited: Pids = tuple
+) -> list[str]:
     """Stop processes with SIGTERM, then SIGKILL. Return the names of those that were killed.
 
     The wait lasts until the last thread has exited. Until then a process keeps its port and its
-    directory, even if `ps` shows a zombie. A `SoftTimeout` pauses while a process is starved.
+    directory, even if `ps` shows a zombie. A `SoftTimeout` pauses while a process is starved,
+    or one of the `awaited` processes that it needs in order to stop.
     """
     killed = []
     with contextlib.ExitStack() as stack:
@@ -445,7 +457,7 @@ def stop(processes: Iterable[ManagedProcess], *, timeout: float = STOP_TIMEOUT) 
                     "that user or as root"
                 ) from None
             _send(fd, signal.SIGCONT)  # a stopped process cannot handle SIGTERM
-        deadline = ProgressDeadline(timeout, partial(with_descendants, pids))
+        deadline = ProgressDeadline(timeout, lambda: [*with_descendants(pids), *awaited()])
         for process, fd in running:
             if not deadline.wait(partial(_wait_ended, fd)):
                 killed.append(process.name)

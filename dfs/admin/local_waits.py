@@ -1,11 +1,10 @@
-"""Repeats requests to local daemons that a busy machine has delayed.
+"""Waits in trio for local daemons that a busy machine has delayed.
 
-`dfs.system.progress` has the rule. This module applies it to requests with fixed timeouts of their
-own, which must be safe to repeat.
+`dfs.system.progress` has the rule. This module applies it to cancel scopes, and to requests with
+fixed timeouts of their own, which must be safe to repeat.
 """
 
 import contextlib
-import functools
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
@@ -13,9 +12,7 @@ from typing import TypeVar
 
 import trio
 
-from dfs.admin.local_daemons import daemons_of
-from dfs.client import diagnosis
-from dfs.client.connect import Cluster
+from dfs.admin.local_daemons import LocalDaemons
 from dfs.errors import Busy, DeadlineExceeded, NoQuorum, Unreachable
 from dfs.system.progress import SAMPLE_INTERVAL, Pids, ProgressDeadline, SoftTimeout
 
@@ -29,24 +26,45 @@ _NO_ANSWER = (Unreachable, DeadlineExceeded, Busy, NoQuorum)
 
 
 @contextlib.contextmanager
-def sampled_deadline(timeout: float, pids: Pids) -> Iterator[ProgressDeadline]:
-    """Begin a deadline that keeps watching its processes while the block awaits something.
+def _sampling(look: Callable[[], None]) -> Iterator[None]:
+    """Call `look` every `SAMPLE_INTERVAL` while the block awaits something.
 
     A system task does that, because the block may enter nurseries that outlive it.
     """
-    deadline, scope = ProgressDeadline(timeout, pids, trio.current_time), trio.CancelScope()
+    scope = trio.CancelScope()
 
-    async def sample() -> None:
+    async def repeat() -> None:
         with scope:
             while True:
                 await trio.sleep(SAMPLE_INTERVAL)
-                deadline.sample()
+                look()
 
-    trio.lowlevel.spawn_system_task(sample)
+    trio.lowlevel.spawn_system_task(repeat)
     try:
-        yield deadline
+        yield
     finally:
         scope.cancel()
+
+
+@contextlib.contextmanager
+def sampled_deadline(timeout: float, pids: Pids) -> Iterator[ProgressDeadline]:
+    """Begin a deadline that keeps watching its processes while the block awaits something."""
+    deadline = ProgressDeadline(timeout, pids, trio.current_time)
+    with _sampling(deadline.sample):
+        yield deadline
+
+
+@contextlib.contextmanager
+def move_on_at_expiry(deadline: ProgressDeadline) -> Iterator[trio.CancelScope]:
+    """As `trio.move_on_at`, for a deadline that moves while its processes are starved."""
+    scope = trio.CancelScope()
+
+    def cancel_if_expired() -> None:
+        if deadline.expired():
+            scope.cancel()
+
+    with scope, _sampling(cancel_if_expired):
+        yield scope
 
 
 async def until_deadline(request: Callable[..., Awaitable[T]], timeout: float, pids: Pids) -> T:
@@ -66,20 +84,23 @@ async def until_deadline(request: Callable[..., Awaitable[T]], timeout: float, p
             seconds = max(deadline.remaining(), min(timeout, MIN_ATTEMPT))
 
 
-async def repeat_if_starved(file: Path, request: Callable[[], Awaitable[T]]) -> T:
+async def repeat_if_starved(
+    file: Path, request: Callable[[], Awaitable[T]], timeout: float = CONTACT_TIMEOUT
+) -> T:
     """Await `request()`, and repeat it if starved local daemons explain why it got no answer.
 
     A cluster that is down or has no quorum fails after one attempt, as does one on other machines.
+    No attempt begins after `timeout` seconds.
     """
-    daemons = functools.cache(functools.partial(daemons_of, file))
-    with sampled_deadline(CONTACT_TIMEOUT, daemons) as deadline:
+    daemons = LocalDaemons(file)
+    with sampled_deadline(timeout, daemons) as deadline:
         while True:
             began, starved = deadline.elapsed, deadline.starved
             try:
                 return await request()
             except _NO_ANSWER as e:
                 enough = max(MIN_STARVED, (deadline.elapsed - began) / 2)
-                if deadline.starved - starved < enough or not daemons_of(file):
+                if deadline.starved - starved < enough or not daemons():
                     raise
                 if deadline.expired():
                     raise type(e)(f"{e}{deadline.cause()}", *e.details) from e
@@ -87,9 +108,9 @@ async def repeat_if_starved(file: Path, request: Callable[[], Awaitable[T]]) -> 
 
 
 @contextlib.asynccontextmanager
-async def reached_under_load(file: Path, *, name: str = "dfs") -> AsyncIterator[Cluster]:
-    """As `dfs.client.diagnosis.reached`, but wait for local daemons that are starved."""
+async def entered_under_load(
+    file: Path, opening: Callable[[], contextlib.AbstractAsyncContextManager[T]]
+) -> AsyncIterator[T]:
+    """Enter `opening()` for the block, with the attempts of `repeat_if_starved`."""
     async with contextlib.AsyncExitStack() as stack:
-        yield await repeat_if_starved(
-            file, lambda: stack.enter_async_context(diagnosis.reached(file, name=name))
-        )
+        yield await repeat_if_starved(file, lambda: stack.enter_async_context(opening()))

@@ -10,12 +10,12 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
 from dfs.admin.local import STOP_TIMEOUT, ClusterDir, ManagedProcess, locked, spawn, stop
-from dfs.admin.local_daemons import daemons_of
+from dfs.admin.local_daemons import LocalDaemons
 from dfs.admin.mount_users import pids
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, from_wire
 from dfs.system.command_line import command_line
@@ -87,7 +87,7 @@ def start_mount(
         os.close(writer)
         writer = -1
         family = partial(with_descendants, [child.pid])
-        daemons = cache(partial(daemons_of, file))
+        daemons = LocalDaemons(file)
         deadline = ProgressDeadline(timeout, lambda: [*family(), *daemons()])
         try:
             said = _wait_ready(reader, child, deadline)

@@ -148,8 +148,13 @@ async def majority_runs(rpc: Rpc, cluster: ClusterMap, running: Iterable[Cluster
     )
 
 
-async def waits_for_others(rpc: Rpc, cluster: ClusterMap, node: ClusterNode) -> str:
-    """Return why a starting metadata daemon waits for more daemons, or "" if it reports none."""
+async def waits_for_others(
+    rpc: Rpc, cluster: ClusterMap, node: ClusterNode, running: Iterable[ClusterNode] = ()
+) -> str:
+    """Return why a starting metadata daemon waits for more daemons, or "" if it reports none.
+
+    The daemons of `running` are known to run, even if they do not answer in time.
+    """
     try:
         (status,), _ = await rpc.call(node.metadata_addr, "node.status", timeout=JOURNAL_TIMEOUT)
     except DfsError:
@@ -158,8 +163,9 @@ async def waits_for_others(rpc: Rpc, cluster: ClusterMap, node: ClusterNode) -> 
     needed = status.get("needs_nodes", 0)
     if 2 * (needed - 1) <= len(others) + 1:  # a plain majority, which the caller has seen running
         return ""
-    running = 1 + len(others) - len(await ping_all(rpc, others))
-    return str(status["unhealthy"]) if running < needed else ""
+    unknown = others - {x.metadata_addr for x in running}
+    available = 1 + len(others) - len(await ping_all(rpc, unknown))
+    return str(status["unhealthy"]) if available < needed else ""
 
 
 async def statuses(

@@ -6,13 +6,15 @@ import os
 import re
 import subprocess
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 import trio
 
 from dfs.admin.local import ClusterDir, ManagedProcess, stop
-from dfs.admin.local_waits import sampled_deadline, until_deadline
+from dfs.admin.local_waits import move_on_at_expiry, until_deadline
+from dfs.admin.mount_users import is_stopped
 from dfs.admin.nodes import (
     bootstrap,
     endpoint,
@@ -31,17 +33,95 @@ from dfs.daemon.datadir import AMNESIA
 from dfs.env import Rpc
 from dfs.errors import LOST_DISK, MUST_NOT_VOTE, ConfigError, DfsError, Unreachable
 from dfs.system import linux
-from dfs.system.progress import SAMPLE_INTERVAL, SoftTimeout
+from dfs.system.progress import ProgressDeadline, SoftTimeout
 
 log = logging.getLogger(__name__)
 
-Child = subprocess.Popen[bytes] | None
-Started = tuple[ClusterNode, str, ManagedProcess, Child]
 Failure = tuple[str, str]  # the process or node, what is wrong with it
 
 START_TIMEOUT = SoftTimeout(60.0)  # seconds for each step of `up`
 LOCK_TIMEOUT = SoftTimeout(60.0)  # seconds that `down` waits for a running `up`
 EXIT_TIMEOUT = SoftTimeout(10.0)  # seconds a process is given to notice that its port is taken
+GRACE = 5.0  # seconds after a daemon's death in which `up` waits for the outcome of the others
+
+
+@dataclass(frozen=True, slots=True)
+class _AwaitedDaemon:
+    """A daemon that `up` has started, or has found running."""
+
+    node: ClusterNode
+    role: str
+    process: ManagedProcess
+    child: subprocess.Popen[bytes] | None  # None if an earlier command started the daemon
+    log_start: int  # the size of its log before this command
+
+    def pids(self) -> list[int]:
+        """Return its pid, unless it has ended."""
+        if self.child is not None:
+            return [self.child.pid] if self.child.poll() is None else []
+        pid = self.process.pid()
+        return [] if pid is None else [pid]
+
+
+class _StartupWatch:
+    """Watches all daemons for the whole of `up`, and collects their failures."""
+
+    def __init__(self, daemons: list[_AwaitedDaemon]) -> None:
+        self.daemons = daemons
+        self.failures: dict[str, str] = {}  # by the name of the process
+        self._steps: dict[str, trio.CancelScope] = {}  # the current step of each process
+
+    async def run(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Await `work()`, but for at most `GRACE` seconds after the latest death of a daemon.
+
+        Daemons often fail for a common reason, and the grace lets the error name them all. It is
+        fixed, so that a starved daemon does not delay the report. A death replaces the `DfsError`
+        of `work`, which it has probably caused.
+        """
+        error: DfsError | None = None
+        async with trio.open_nursery() as nursery:
+            for daemon in self.daemons:
+                nursery.start_soon(self._watch, daemon, nursery.cancel_scope)
+            try:
+                await work()
+            except DfsError as e:  # re-raised below, without an exception group
+                error = e
+            nursery.cancel_scope.cancel()
+        # A daemon may have died just as the work finished, before its watcher could run.
+        for daemon in self.daemons:
+            if not daemon.pids():
+                self._note_death(daemon)
+        if error is not None and not self.failures:
+            raise error
+
+    async def for_each(
+        self, daemons: list[_AwaitedDaemon], step: Callable[[_AwaitedDaemon], Awaitable[str]]
+    ) -> None:
+        """Run `step` for all daemons at once. It returns what is wrong with a daemon, or ""."""
+
+        async def run_step(daemon: _AwaitedDaemon) -> None:
+            name = daemon.process.name
+            if name in self.failures:  # its watcher ran first, and found no step to cancel
+                return
+            with trio.CancelScope() as self._steps[name]:
+                if why := await step(daemon):
+                    self.failures.setdefault(name, why)
+
+        async with trio.open_nursery() as nursery:
+            for daemon in daemons:
+                nursery.start_soon(run_step, daemon)
+
+    async def _watch(self, daemon: _AwaitedDaemon, command: trio.CancelScope) -> None:
+        for pid in daemon.pids():
+            await _wait_ended(pid)
+        self._note_death(daemon)
+        if step := self._steps.get(daemon.process.name):
+            step.cancel()
+        command.relative_deadline = GRACE
+
+    def _note_death(self, daemon: _AwaitedDaemon) -> None:
+        self.failures[daemon.process.name] = _describe_death(daemon)
+        daemon.process.pid_file.unlink(missing_ok=True)
 
 
 async def start(path: Path, names: tuple[str, ...], timeout: float) -> list[str]:
@@ -52,26 +132,33 @@ async def start(path: Path, names: tuple[str, ...], timeout: float) -> list[str]
     daemon is starved.  Returns the names of the nodes.
 
     Raises `DfsError` that names every process that failed, after all others have been started.
+    Once a daemon has died, the others have `GRACE` seconds left to answer or to fail.
     """
     directory = ClusterDir(path)
     cluster = directory.load_map()
     directory.become_owner(cluster)
     nodes = _choose(directory, cluster, names)
     failures = _refuse_blank(directory, nodes)
-    started: list[Started] = []
-    for node in nodes:
-        for process, role in zip(directory.processes(node), directory.roles(node), strict=True):
-            started.append((node, role, process, directory.start(node, role)))
+    started = [_launch(directory, node, role) for node in nodes for role in directory.roles(node)]
+    watch = _StartupWatch(started)
+
+    async def wait_until_up(rpc: Rpc) -> None:
+        await watch.for_each(started, partial(_wait_for_answer, rpc, timeout))
+        if failures or watch.failures:
+            return
+        if await majority_runs(rpc, cluster, _running_here(directory, cluster)):
+            metadata = [daemon for daemon in started if daemon.role == METADATA]
+            serves = partial(_wait_for_service, rpc, cluster, directory, timeout)
+            await watch.for_each(metadata, serves)
+        if not watch.failures and not names:
+            await until_deadline(partial(bootstrap, rpc, cluster), timeout, directory.pids)
+
     async with endpoint(cluster, directory) as rpc:
-        failures += await _wait_for_answers(rpc, started, timeout)
-        metadata = [entry for entry in started if entry[1] == METADATA]
-        if not failures and await majority_runs(rpc, cluster, (node for node, *_ in metadata)):
-            failures += await _wait_for_service(rpc, cluster, metadata, timeout, directory)
-        if not failures and not names:
-            failures += await _bootstrap(rpc, cluster, started, timeout, directory)
+        await watch.run(partial(wait_until_up, rpc))
+    failures += watch.failures.items()
     if failures:
         raise ExceptionGroup("up", [DfsError(f"{name}: {why}") for name, why in sorted(failures)])
-    new = sum(child is not None for *_, child in started)
+    new = sum(daemon.child is not None for daemon in started)
     log.info(
         f"up: {', '.join(node.name for node in nodes)} "
         f"({count(new, 'process')} started, {len(started) - new} already running)"
@@ -95,126 +182,76 @@ def _remedy(node: ClusterNode) -> str:
     return f"Mount the disk, or run `dfs node disk replace {node.name}` if it is lost"
 
 
-async def _wait_for_answers(rpc: Rpc, started: list[Started], timeout: float) -> list[Failure]:
-    """Wait until each daemon answers a ping or has ended."""
-    failures: list[Failure] = []
+def _launch(directory: ClusterDir, node: ClusterNode, role: str) -> _AwaitedDaemon:
+    process = directory.process(node, role)
+    log_start = process.log_size()
+    child = directory.start(node, role)
+    return _AwaitedDaemon(node, role, process, child, log_start)
 
-    async def wait(entry: Started) -> None:
-        node, role, process, child = entry
-        pids = partial(_pids, process)
 
-        async def answers() -> None:
-            try:
-                await until_deadline(partial(wait_for_ping, rpc, node, role), timeout, pids)
-            except DfsError as e:
-                if child is not None:  # if its port is taken, it exits with an error
-                    soft = isinstance(timeout, SoftTimeout)
-                    grace = EXIT_TIMEOUT if soft else float(EXIT_TIMEOUT)
-                    with sampled_deadline(grace, pids) as deadline:
-                        while not deadline.expired():  # noqa: ASYNC110 - its end cancels this
-                            await trio.sleep(SAMPLE_INTERVAL)
-                failures.append(_unresponsive(entry, "answer", e))
+def _running_here(directory: ClusterDir, cluster: ClusterMap) -> list[ClusterNode]:
+    """Return the local nodes whose metadata daemon runs. A ping would miss a starved daemon."""
+    running = []
+    for node in directory.local_nodes(cluster):
+        pid = directory.process(node, METADATA).pid() if node.metadata_addr else None
+        if pid is not None and not is_stopped(pid):
+            running.append(node)
+    return running
 
-        failures.extend(await _unless_ended([entry], answers))
 
-    async with trio.open_nursery() as nursery:
-        for entry in started:
-            nursery.start_soon(wait, entry)
-    return failures
+async def _wait_for_answer(rpc: Rpc, timeout: float, daemon: _AwaitedDaemon) -> str:
+    """Wait until a daemon answers a ping. Return what is wrong with it, or ""."""
+    request = partial(wait_for_ping, rpc, daemon.node, daemon.role)
+    try:
+        await until_deadline(request, timeout, daemon.pids)
+    except DfsError as e:
+        if daemon.child is not None:  # if its port is taken, it exits with a better explanation
+            seconds = EXIT_TIMEOUT if isinstance(timeout, SoftTimeout) else float(EXIT_TIMEOUT)
+            with move_on_at_expiry(ProgressDeadline(seconds, daemon.pids, trio.current_time)):
+                await trio.sleep_forever()
+        return _unresponsive(daemon, "answer", e)
+    return ""
 
 
 async def _wait_for_service(
-    rpc: Rpc, cluster: ClusterMap, metadata: list[Started], timeout: float, directory: ClusterDir
-) -> list[Failure]:
-    """Wait until each metadata daemon serves or has ended, or until too few of them are left."""
-    failures: list[Failure] = []
-    running = [node for node, *_ in metadata]
-
-    async def wait(entry: Started) -> None:
-        node = entry[0]
-
-        async def serves() -> None:
-            if why := await waits_for_others(rpc, cluster, node):
-                log.warning(f"{node.name} does not serve yet: {why}")
-                return
-            try:  # it needs a majority, so every daemon here may be what delays it
-                request = partial(wait_until_serving, rpc, node)
-                await until_deadline(request, timeout, directory.pids)
-            except DfsError as e:
-                failures.append(_unresponsive(entry, "serve", e))
-
-        if ended := await _unless_ended([entry], serves):
-            failures.extend(ended)
-            running.remove(node)
-            if not await majority_runs(rpc, cluster, running):
-                nursery.cancel_scope.cancel()
-
-    async with trio.open_nursery() as nursery:
-        for entry in metadata:
-            nursery.start_soon(wait, entry)
-    return failures
+    rpc: Rpc, cluster: ClusterMap, directory: ClusterDir, timeout: float, daemon: _AwaitedDaemon
+) -> str:
+    """Wait until a metadata daemon serves. Return what is wrong with it, or ""."""
+    node = daemon.node
+    if why := await waits_for_others(rpc, cluster, node, _running_here(directory, cluster)):
+        log.warning(f"{node.name} does not serve yet: {why}")
+        return ""
+    try:  # it needs a majority, so every daemon here may be what delays it
+        await until_deadline(partial(wait_until_serving, rpc, node), timeout, directory.pids)
+    except DfsError as e:
+        return _unresponsive(daemon, "serve", e)
+    return ""
 
 
-async def _bootstrap(
-    rpc: Rpc, cluster: ClusterMap, started: list[Started], timeout: float, directory: ClusterDir
-) -> list[Failure]:
-    """Create the system volume of a new cluster, unless a daemon ends first."""
-    request = partial(bootstrap, rpc, cluster)
-    return await _unless_ended(started, partial(until_deadline, request, timeout, directory.pids))
-
-
-async def _unless_ended(
-    started: list[Started], work: Callable[[], Awaitable[object]]
-) -> list[Failure]:
-    """Await `work()`. If one of the daemons ends first, cancel it and return that failure."""
-    failures: list[Failure] = []
-
-    async def watch(entry: Started) -> None:
-        failures.append(await _wait_ended(*entry))
-        nursery.cancel_scope.cancel()
-
-    error: DfsError | None = None
-    async with trio.open_nursery() as nursery:
-        for entry in started:
-            nursery.start_soon(watch, entry)
+async def _wait_ended(pid: int) -> None:
+    """Wait until a process has ended, even one that an earlier command started."""
+    with contextlib.suppress(ProcessLookupError):
+        ended = linux.pidfd_open(pid)
         try:
-            await work()
-        except DfsError as e:  # re-raised below, without an exception group
-            error = e
-        nursery.cancel_scope.cancel()
-    if error is not None and not failures:
-        raise error
-    return failures
+            await trio.lowlevel.wait_readable(ended)
+        finally:
+            os.close(ended)
 
 
-async def _wait_ended(
-    node: ClusterNode, role: str, process: ManagedProcess, child: Child
-) -> Failure:
-    """Wait until a daemon has ended, even one that an earlier command started, and say why."""
-    pid = process.pid() if child is None else child.pid if child.poll() is None else None
-    if pid is not None:
-        with contextlib.suppress(ProcessLookupError):
-            ended = linux.pidfd_open(pid)
-            try:
-                await trio.lowlevel.wait_readable(ended)
-            finally:
-                os.close(ended)
-    status = "" if child is None else f" with status {child.wait()}"
-    # the last line is the daemon's reason, after its own name
-    said = re.sub(r"^ *dfs \w+: ", "", process.log_tail(1))
-    process.pid_file.unlink(missing_ok=True)
-    return process.name, f"ended{status}: {said}{replacement_advice(said, node, role)}"
+def _describe_death(daemon: _AwaitedDaemon) -> str:
+    status = "" if daemon.child is None else f" with status {daemon.child.wait()}"
+    # The last line is the daemon's reason, after its own name.
+    last_line = daemon.process.log_tail(1, since=daemon.log_start)
+    said = re.sub(r"^ *(dfs \w+: )?", "", last_line)
+    if not said:
+        return f"ended{status} without a message; see {daemon.process.log}"
+    return f"ended{status}: {said}{replacement_advice(said, daemon.node, daemon.role)}"
 
 
-def _unresponsive(entry: Started, verb: str, error: DfsError) -> Failure:
-    node, role, process, _ = entry
-    address = node.address(role)
+def _unresponsive(daemon: _AwaitedDaemon, verb: str, error: DfsError) -> str:
+    address = daemon.node.address(daemon.role)
     why = f"runs, but at {address} it does not {verb}: {reason(error, address)}"
-    return process.name, f"{why}; see {process.log}"
-
-
-def _pids(process: ManagedProcess) -> list[int]:
-    return [] if (pid := process.pid()) is None else [pid]
+    return f"{why}; see {daemon.process.log}"
 
 
 def replacement_advice(said: str, node: ClusterNode, role: str) -> str:

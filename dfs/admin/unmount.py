@@ -12,10 +12,10 @@ import shutil
 import signal
 import subprocess
 import time
-from functools import partial
 from pathlib import Path
 
 from dfs.admin.local import ClusterDir, stop
+from dfs.admin.local_daemons import LocalDaemons
 from dfs.admin.mount_outcome import UNFINISHED, open_outcomes
 from dfs.admin.mount_users import (
     MountCopy,
@@ -83,7 +83,8 @@ def unmount_all(directory: ClusterDir) -> None:
             except DfsError as e:
                 log.warning(f"{e}")
         # While it is mounted, the process can still collect the kernel's dirty pages.
-        if stop([process], timeout=TIMEOUT):
+        daemons = LocalDaemons(directory.file)
+        if stop([process], timeout=TIMEOUT, awaited=daemons):
             message = f"dfs: the mount on {where} did not end within {TIMEOUT:g} s and was killed"
             log.warning(message)
         if _is_volume(where):
@@ -234,7 +235,9 @@ def _wait_for_exit(mount: MountEntry, servers: list[int], *, lazy: bool) -> bool
 
 
 def _deadline(timeout: float, processes: list[int]) -> ProgressDeadline:
-    return ProgressDeadline(timeout, partial(with_descendants, processes))
+    """Begin a wait for a mount's processes, which in turn wait for the cluster's local daemons."""
+    daemons = LocalDaemons.of_mount(processes)
+    return ProgressDeadline(timeout, lambda: [*with_descendants(processes), *daemons()])
 
 
 def _refuse_stopped(state: str, servers: list[int]) -> None:

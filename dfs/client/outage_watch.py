@@ -9,6 +9,7 @@ from dfs.client.data.handles import HandleTable
 from dfs.client.data.write_errors import WriteErrors
 from dfs.client.outages import DEADLINE
 from dfs.client.session.session import Session
+from dfs.system.progress import Pids, ProgressDeadline, SoftTimeout
 
 log = logging.getLogger(__name__)
 
@@ -29,14 +30,20 @@ class OutageWatch:
         self._handles = handles
         self._kernel_writes = kernel_writes
         self._closing_since = inf
+        self._daemons: Pids | None = None
 
-    def limit_waiting(self) -> None:
-        """From now on, give up after `DEADLINE` further seconds of an outage."""
+    def limit_waiting(self, daemons: Pids | None = None) -> None:
+        """From now on, give up after `DEADLINE` further seconds of an outage.
+
+        The time in which one of the local `daemons` is starved does not count.
+        """
+        self._daemons = self._daemons or daemons
         self._closing_since = min(self._closing_since, trio.current_time())
 
     async def run(self) -> None:
         """Watch until cancelled, or until the session has given up."""
         since, logged = inf, False
+        soft_limit: ProgressDeadline | None = None
         while True:
             await trio.sleep(INTERVAL)
             now = trio.current_time()
@@ -44,11 +51,17 @@ class OutageWatch:
                 if logged:
                     log.warning("the cluster is available again after %.0f s", now - since)
                 since, logged = inf, False
+                soft_limit = None
                 continue
             since = min(since, now)
             if not logged and now >= since + LOG_AFTER:
                 logged = True
                 log.warning("the cluster is unavailable, and operations wait: run `dfs health`")
+            if soft_limit is None and self._daemons is not None:
+                timeout = SoftTimeout(DEADLINE)
+                soft_limit = ProgressDeadline(timeout, self._daemons, trio.current_time)
+            if soft_limit is not None and not soft_limit.expired():
+                continue
             if now >= max(since, self._closing_since) + DEADLINE:
                 self._give_up()
                 return

@@ -24,6 +24,7 @@ import trio
 from dfs.admin.eviction_note import NOTE_VARIABLE
 from dfs.admin.fstab import program_arguments
 from dfs.admin.local import ClusterDir, ManagedProcess
+from dfs.admin.local_daemons import LocalDaemons
 from dfs.admin.mount_points import release, try_to_protect
 from dfs.admin.mount_users import copies
 from dfs.admin.mounts import check_mount_point, forget_dead, serving, start_mount
@@ -103,7 +104,9 @@ class MountProcess:
             linux.pidfd_send_signal(self._descriptor, signal.SIGTERM)
         poll = select.poll()
         poll.register(self._descriptor, select.POLLIN)
-        deadline = ProgressDeadline(EXIT_TIMEOUT, partial(with_descendants, [self.pid]))
+        family = partial(with_descendants, [self.pid])
+        daemons = LocalDaemons.of_mount([self.pid])
+        deadline = ProgressDeadline(EXIT_TIMEOUT, lambda: [*family(), *daemons()])
         if not deadline.wait(lambda seconds: poll.poll(seconds * 1000)):
             raise DfsError(
                 f"process {self.pid} still serves an unmounted volume and does not exit: see its"

@@ -235,15 +235,24 @@ async def _find(file: Path, volume: str, at: str | None) -> "State | None":
 
     The mount process would find the same errors, but later and with a less helpful message.
     """
-    from dfs.admin.local_waits import repeat_if_starved
+    import trio
+
+    from dfs.admin.local_waits import CONTACT_TIMEOUT, repeat_if_starved
     from dfs.client.diagnosis import reached
     from dfs.client.opening import find_volume
 
-    async def find() -> "State | None":
-        async with reached(file) as cluster:
-            return (await find_volume(cluster, volume, at=at, timeout=quorum_timeout()))[1]
+    chosen = chosen_timeout()
+    began = trio.current_time()
 
-    return await (find() if chosen_timeout() else repeat_if_starved(file, find))
+    async def find() -> "State | None":
+        timeout = quorum_timeout()
+        if chosen:  # all attempts share the user's timeout
+            spent = int(trio.current_time() - began)  # whole seconds, because errors show the rest
+            timeout = max(chosen - spent, min(chosen, 1.0))
+        async with reached(file) as cluster:
+            return (await find_volume(cluster, volume, at=at, timeout=timeout))[1]
+
+    return await repeat_if_starved(file, find, chosen or CONTACT_TIMEOUT)
 
 
 @click.command()

@@ -163,6 +163,11 @@ class Session(OldSessionNames):
         self._state.give_up(why)
 
     @property
+    def has_pending(self) -> bool:
+        """Whether `commit_pending` has changes to wait for."""
+        return bool(self._state.lease.batches) or self._state.stranded is not None
+
+    @property
     def gave_up(self) -> bool:
         """Whether `give_up` was called."""
         return self._state.gave_up

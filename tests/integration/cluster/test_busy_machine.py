@@ -4,6 +4,7 @@ A CPU quota starves only the processes of the test, and the timeouts are shorten
 """
 
 import contextlib
+import gc
 import os
 import signal
 import subprocess
@@ -14,8 +15,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from dfs.admin import local, mounts, processes
+from dfs.admin import local, mounts, processes, unmount
 from dfs.admin.local import ClusterDir, ManagedProcess
+from dfs.admin.local_daemons import daemons_of
 from dfs.cli import runner
 from dfs.errors import DfsError, leaves
 from dfs.system.progress import SoftTimeout
@@ -24,10 +26,19 @@ from tests.support.clusters.localcluster import LocalCluster
 # The commands run in this process, and leave their daemons running on purpose.
 pytestmark = pytest.mark.filterwarnings(r"ignore:subprocess \d+ is still running:ResourceWarning")
 
-CPU = Path("/sys/fs/cgroup/cpu")
+CGROUP_V1, CGROUP_V2 = Path("/sys/fs/cgroup/cpu"), Path("/sys/fs/cgroup")
 # A program that needs a little CPU time after SIGTERM, or before it reports that it is ready.
 WORK = "import os, signal, sys, time\n"
 WORK += "def work():\n  end = time.process_time() + 0.1\n  while time.process_time() < end: pass\n"
+# The mount program with shorter timeouts. Its arguments begin with `-m fuse`.
+HURRIED_MOUNT = """
+import sys
+from dfs.client import outage_watch
+from dfs.fuse import mount, program
+program.DEADLINE = mount.DEADLINE = outage_watch.DEADLINE = 5.0
+mount.FLUSH_TIMEOUT = 6.0
+sys.exit(program.main(sys.argv[3:]))
+"""
 
 
 class Starvation:
@@ -35,27 +46,35 @@ class Starvation:
 
     def __init__(self, path):
         self._path = path
+        self.members = path / "cgroup.procs"
         self._timers = []
-        (path / "cpu.cfs_period_us").write_text("1000000")
-        (path / "cpu.cfs_quota_us").write_text("1000")
+        self.ended = False
+        self._is_v1 = path.parent == CGROUP_V1
+        if self._is_v1:
+            (path / "cpu.cfs_period_us").write_text("1000000")
+            (path / "cpu.cfs_quota_us").write_text("1000")
+        else:
+            (path / "cpu.max").write_text("1000 1000000")
 
     def add(self, *pids):
         for pid in pids:
-            (self._path / "cgroup.procs").write_text(str(pid))
+            self.members.write_text(str(pid))
 
     def end_after(self, seconds):
         self._timers.append(threading.Timer(seconds, self._end))
         self._timers[-1].start()
 
     def _end(self):
-        (self._path / "cpu.cfs_quota_us").write_text("-1")
+        file, unlimited = ("cpu.cfs_quota_us", "-1") if self._is_v1 else ("cpu.max", "max")
+        (self._path / file).write_text(unlimited)
+        self.ended = True
 
     def close(self):
         for timer in self._timers:
             timer.cancel()
             timer.join()
         self._end()
-        while pids := (self._path / "cgroup.procs").read_text().split():
+        while pids := self.members.read_text().split():
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):
                     (self._path.parent / "cgroup.procs").write_text(pid)
@@ -67,13 +86,24 @@ def cluster(tmp_path):
     made = LocalCluster(tmp_path, nodes=1).init()
     yield made
     made.destroy()
+    gc.collect()  # Tracebacks keep `Popen` objects, whose warnings are only ignored in this module.
+
+
+def cpu_controller():
+    """The cgroup whose children can have a CPU quota."""
+    if os.access(CGROUP_V1 / "cpu.cfs_quota_us", os.W_OK):
+        return CGROUP_V1
+    enabled = CGROUP_V2 / "cgroup.subtree_control"
+    # Only the real root, which has no `cgroup.type`, can take the processes back afterwards.
+    is_root = not (CGROUP_V2 / "cgroup.type").exists()
+    if is_root and os.access(enabled, os.W_OK) and "cpu" in enabled.read_text().split():
+        return CGROUP_V2
+    return pytest.skip("needs a writable CPU controller of cgroup v1 or v2")
 
 
 @pytest.fixture
 def starvation():
-    if not os.access(CPU / "cpu.cfs_quota_us", os.W_OK):
-        pytest.skip("needs the CPU controller of cgroup v1")
-    (path := CPU / f"dfs-starved-{os.getpid()}").mkdir()
+    (path := cpu_controller() / f"dfs-starved-{os.getpid()}").mkdir()
     made = Starvation(path)
     yield made
     made.close()
@@ -138,6 +168,161 @@ def test_up_reports_a_daemon_that_died_before_the_wait_began(cluster, monkeypatc
     with pytest.raises(ExceptionGroup) as caught:
         trio.run(processes.start, cluster.dir, (), 60.0)
     assert all("ended with status -9" in str(error) for error in leaves(caught.value))
+
+
+@pytest.mark.full
+def test_up_reports_a_death_after_the_ping_while_another_daemon_is_awaited(cluster, monkeypatch):
+    cluster.up().down()
+
+    async def never_serves(*_arguments, timeout):
+        os.kill(cluster.pid("node1", "chunkserver"), signal.SIGKILL)
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(processes, "wait_until_serving", never_serves)
+    monkeypatch.setattr(processes, "GRACE", 0.1)
+    with pytest.raises(ExceptionGroup) as caught:
+        trio.run(processes.start, cluster.dir, ("node1",), SoftTimeout(60))
+    (error,) = leaves(caught.value)
+    assert str(error).startswith("node1-chunkserver: ended with status -9")
+
+
+@pytest.mark.full
+def test_up_reports_a_death_without_waiting_for_a_starved_daemon_or_quoting_an_old_log(
+    cluster, starvation, monkeypatch, capfd
+):
+    def spawn(process, _options):
+        code = f"{WORK}while True: work()" if "metadata" in process.name else f"{WORK}sys.exit(3)"
+        children.append(subprocess.Popen([sys.executable, "-Sc", code]))
+        if "metadata" in process.name:
+            starvation.add(children[-1].pid)
+        return children[-1]
+
+    children = []
+    (cluster.dir / "log" / "node1-chunkserver.log").write_text("a previous run\n")
+    monkeypatch.setattr(local, "spawn", spawn)
+    monkeypatch.setattr(processes, "GRACE", 0.1)
+    try:
+        assert up(cluster) == 1
+    finally:
+        children[0].kill()
+        children[0].wait()
+    said = capfd.readouterr().err
+    assert "node1-chunkserver: ended with status 3 without a message" in said
+    assert "node1-metadata" not in said
+
+
+@pytest.mark.full
+def test_up_of_one_node_waits_until_it_serves_while_its_peers_are_starved(starvation, tmp_path):
+    cluster = LocalCluster(tmp_path, nodes=3).init()
+    try:
+        cluster.up().dfs("cluster", "down", "--dir", cluster.dir, "node1")
+        starvation.add(cluster.pid("node2", "metadata"), cluster.pid("node3", "metadata"))
+        starvation.end_after(6)
+        assert up(cluster, "node1") == 0
+        node = ClusterDir(cluster.dir).load_map().nodes[0]
+        # A node holds this request back until it serves, which needs a peer.
+        assert starvation.ended or cluster.ask(
+            lambda client: client.rpc.call(node.metadata_addr, "node.members", timeout=1)
+        )
+    finally:
+        cluster.destroy()
+
+
+def hurried_mount(cluster, where, *options, prelude=""):
+    """Mount the volume `v` with `HURRIED_MOUNT`, after the code `prelude`."""
+
+    def launch(process, arguments, ready, _variables):
+        command = [sys.executable, "-c", prelude + HURRIED_MOUNT, *process.command]
+        command += ["--ready-fd", str(ready), *arguments]
+        with process.log.open("ab") as log:
+            child = subprocess.Popen(command, stderr=log, pass_fds=[ready])
+        process.pid_file.write_text(str(child.pid))
+        return child
+
+    where.mkdir()
+    cluster.mounts.append(where)
+    mounts.start_mount(cluster.dir / "cluster.json", "v", where, list(options), launch=launch)
+    return where
+
+
+def write_unsynced(where, disturb):
+    """Call `disturb`, and then write and close the files 0 to 2."""
+    files = [(where / str(number)).open("wb", buffering=0) for number in range(3)]
+    for file in files:
+        os.fsync(file.fileno())
+    disturb()
+    for file in files:
+        file.write(b"closed")
+    for file in files:
+        with contextlib.suppress(OSError):  # Without a write lease, `close` tries to commit.
+            file.close()
+
+
+@pytest.mark.full
+@pytest.mark.mount
+@pytest.mark.parametrize("kind", ["soft", "hard", "forced"])
+def test_umount_commits_closed_files_while_the_daemons_are_starved(
+    cluster, starvation, tmp_path, monkeypatch, kind
+):
+    cluster.up().dfs("volume", "create", "v")
+    where = hurried_mount(cluster, tmp_path / "mnt", *(["--hard"] if kind == "hard" else []))
+    daemons = daemons_of(cluster.dir / "cluster.json")
+
+    def starve():
+        starvation.add(*daemons)
+        starvation.end_after(14)
+
+    write_unsynced(where, starve)
+    monkeypatch.setattr(unmount, "TIMEOUT", SoftTimeout(8))
+    unmount.unmount(where, force=kind == "forced")
+    assert cluster.dfs("cat", "v:/0", "v:/1", "v:/2").stdout == 3 * "closed"
+
+
+@pytest.mark.full
+@pytest.mark.mount
+def test_umount_gives_up_on_a_cluster_that_is_down(cluster, tmp_path):
+    cluster.up().dfs("volume", "create", "v")
+    where = hurried_mount(cluster, tmp_path / "mnt")
+    write_unsynced(where, lambda: cluster.kill("node1", ["metadata"], signal.SIGKILL))
+    with pytest.raises(DfsError, match="its last writes did not reach the cluster"):
+        unmount.unmount(where)
+
+
+@pytest.mark.full
+@pytest.mark.mount
+def test_mount_waits_for_daemons_that_starve_after_the_first_contact(cluster, starvation, tmp_path):
+    cluster.up().dfs("volume", "create", "v")
+    pid = cluster.pid("node1", "metadata")
+    prelude = f"""
+import pathlib
+from dfs.fuse import program
+def starve_first(*arguments, proceed=program.session_files):
+    pathlib.Path({str(starvation.members)!r}).write_text("{pid}")
+    return proceed(*arguments)
+program.session_files = starve_first
+"""
+    starvation.end_after(10)
+    assert hurried_mount(cluster, tmp_path / "mnt", prelude=prelude).is_mount()
+
+
+@pytest.mark.full
+@pytest.mark.mount
+def test_mount_with_a_long_timeout_and_a_credential_file_waits_for_starved_daemons(
+    cluster, starvation, tmp_path
+):
+    cluster.up().dfs("volume", "create", "v")
+    (elsewhere := tmp_path / "elsewhere").mkdir()
+    cluster.dfs("user", "add", "alice", "--grant", "v:rw", cwd=elsewhere)
+    file = elsewhere / "alice.dfs"
+    pid = cluster.pid("node1", "metadata")
+    assert pid in daemons_of(file)
+    assert pid not in daemons_of(bytes(16))
+    (where := tmp_path / "mnt").mkdir()
+    starvation.add(pid)
+    starvation.end_after(9)
+    cluster.mounts.append(where)
+    cluster.dfs("--timeout", "300", "--cluster", file, "mount", "v", where)
+    cluster.umount(where)
 
 
 @pytest.mark.mount
