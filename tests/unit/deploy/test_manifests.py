@@ -1,5 +1,6 @@
 """Kubernetes, Compose and systemd files: valid against schemas, and consistent with each other."""
 
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -8,7 +9,10 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from dfs.admin.shutdown import MOUNTS_TIMEOUT
 from dfs.csi.identity import NAME
+from dfs.fuse.mount import FLUSH_TIMEOUT, TIDY_TIMEOUT
+from dfs.mountservice.container_main import HANDOVER_TIMEOUT
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
 BASE = DEPLOY / "k8s" / "base"
@@ -218,6 +222,27 @@ def test_kustomize_renders(tmp_path, secrets):
     assert {name for d in rendered if d["kind"] == "Secret" for name in d["data"]} == secrets
     for d in rendered:
         kubernetes_validate.validate(d, KUBERNETES[-1], strict=True)
+
+
+def test_stop_timeouts_exceed_the_longest_last_commit_of_a_mount():
+    # A stopping mount commits while it still serves, cleans up, and commits again.
+    last_commit = FLUSH_TIMEOUT + TIDY_TIMEOUT + FLUSH_TIMEOUT
+    after_handover = HANDOVER_TIMEOUT + last_commit
+    needs = {
+        "systemd/dfs-mount@.service": last_commit,
+        "systemd/dfs-mounts.service": last_commit,
+        "k8s/base/mount.yaml": last_commit,
+        "k8s/chart/templates/mount-default.yaml": last_commit,
+        "k8s/base/csi-node.yaml": after_handover,
+        "k8s/chart/templates/mounts.yaml": after_handover,
+    }
+    setting = re.compile(r"(?m)^ *(?:TimeoutStopSec=|terminationGracePeriodSeconds: )(\d+)\b")
+    for name, needed in needs.items():
+        (seconds,) = setting.findall((DEPLOY / name).read_text())
+        assert int(seconds) > needed, name
+    compose = yaml.safe_load((DEPLOY / "docker" / "compose.yaml").read_text())
+    assert int(compose["services"]["mount"]["stop_grace_period"].removesuffix("s")) > last_commit
+    assert last_commit < MOUNTS_TIMEOUT
 
 
 def test_compose_names_nodes_and_volumes_consistently():

@@ -80,6 +80,8 @@ class Site:
                     self.run(attributes.set_attr, self.ino(path), self.now(), mode=int(*more, 8))
                 case "chown":
                     self.run(attributes.set_attr, self.ino(path), self.now(), uid=int(*more))
+                case "touch":
+                    self.run(attributes.set_attr, self.ino(path), self.now(), mtime=int(*more))
                 case _:
                     raise ValueError(command)
 

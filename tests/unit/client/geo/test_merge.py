@@ -139,6 +139,16 @@ def test_different_attributes_combine_and_the_later_of_equal_ones_wins():
     assert a.run(attributes.get_xattr, a.ino("f"), b"user.both") == b"user.b"
 
 
+def test_a_remote_touch_does_not_backdate_a_write_that_is_not_captured_yet():
+    a, b = make_sites("write f 0")
+    mtime = b.inode("f").mtime
+    a.run(attributes.set_attr, a.ino("f"), a.now(), mtime=5)
+    a.cycle()
+    b.cycle(a.root, before_applying=f"write f 1; touch f {mtime}")  # as `cp -p` can
+    assert b.inode("f").mtime == mtime
+    assert converge(a, b) == "f=1"
+
+
 def test_a_new_site_does_not_reset_the_root_directory():
     assert [site.inode("").mode for site in make_sites("chmod / 1777")] == [0o1777] * 2
 

@@ -15,7 +15,7 @@ from dfs.client.posix.namespace import Caller
 from dfs.client.reintegration import conflict_copies, reintegrator, replay
 from dfs.client.session.session import Session
 from dfs.errors import FsError
-from dfs.volume import entries, extents
+from dfs.volume import entries, extents, items
 from dfs.volume.check import check
 from tests.property.fileoracle import Disk
 from tests.unit.client.session.lease_holders import delegating, holder
@@ -247,6 +247,16 @@ async def test_nothing_is_written_into_a_volume_that_was_rolled_back(caplog):
             o.leader.volumes[VOLUME].params[entries.TIMELINE] = 9
         assert await o.files() == {"old": b"old"}
         assert "lost changes to /top/new: the volume was rolled back" in caplog.text
+
+
+async def test_a_sync_reports_an_abandoned_operation_that_changes_no_inode():
+    async with outage() as o:
+        key, value = items.xattr_key(o.old, b"user.a"), items.encode_xattr(b"a")
+        await o.fs.session.transact(lambda txn: txn.put(key, value))
+        async with o.takeover():
+            o.leader.volumes[VOLUME].params[entries.TIMELINE] = 9
+        with pytest.raises(FsError, match="changes were lost in /top/old"):
+            await o.fs.sync()
 
 
 async def test_a_client_that_stops_without_a_quorum_logs_its_files(caplog):

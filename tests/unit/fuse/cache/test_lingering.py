@@ -68,6 +68,21 @@ async def test_lingering_files_are_purged_at_unmount():
         assert await used(fs) == 0
 
 
+async def test_an_open_by_a_reassigned_name_does_not_get_the_old_file_that_is_still_open():
+    leader = new_leader()
+    async with mounted(leader) as (fs, operations, old), filesystem(leader, seed=1) as other:
+        await operations.open(old, os.O_RDONLY, CALLER)
+        new = await write_file(other, 1, b"new", b"new")
+        await other.rename(1, b"new", 1, b"f")
+        await fs.session.refresh()
+        assert fs.is_orphan(old)
+        with pytest.raises(FUSEError) as caught:
+            await operations.open(old, os.O_WRONLY, CALLER)
+        assert caught.value.errno == errno.ESTALE
+        assert (await operations.lookup(1, b"f", CALLER)).st_ino == new
+        await operations.open(new, os.O_WRONLY, CALLER)
+
+
 async def test_an_open_by_an_outdated_name_does_not_truncate_the_file_that_had_it():
     leader = new_leader()
     async with mounted(leader) as (fs, operations, ino), filesystem(leader, seed=1) as other:

@@ -180,6 +180,35 @@ async def test_some_requests_do_not_recall_the_lease():
         assert not (await a.watch(wait=0))[4][2]
 
 
+async def test_a_late_request_of_a_dead_process_does_not_recall_the_lease_of_its_successor():
+    async with cluster() as c:
+        dead, successor = await Client(c, "dead").open(), Client(c, "successor")
+        epoch, _ = await dead.hold()
+
+        async def late_watch(delay):
+            await trio.sleep(delay)
+            with contextlib.suppress(Busy, Fenced):
+                await dead.watch(wait=0)
+
+        async with trio.open_nursery() as nursery:
+            for n in range(40):  # Some arrive while the entry that closes the session is in flight.
+                nursery.start_soon(late_watch, n * 0.001)
+            reply = await successor.ask("succeed", "rw", nonce("successor"), "", (nonce("dead"),))
+        successor.sid, successor.seq = reply[:2]
+        *_, state = await successor.watch(wait=0)
+        assert state == (epoch + 1, successor.sid, False)
+
+
+async def test_a_watch_without_a_lease_gets_all_entries_after_the_one_that_it_names():
+    async with cluster() as c:
+        a = await Client(c, "a").open()
+        named = a.seq
+        for ino in (7, 8):  # The second commit tells the leader that the session has the first.
+            _, a.seq, *_ = await a.commit(txn(ino))
+        _, found, *_ = await a.watch(wait=0, have=named)
+        assert [seq for seq, _ in found] == [named + 1, named + 2]
+
+
 async def test_a_forwarding_replica_does_not_treat_a_recall_wait_as_a_failure():
     async with cluster() as c:
         a, b = await two(c)
