@@ -18,6 +18,7 @@ import trio
 from dfs.admin import local, mounts, processes, unmount
 from dfs.admin.local import ClusterDir, ManagedProcess
 from dfs.admin.local_daemons import daemons_of
+from dfs.admin.nodes import wait_until_serving
 from dfs.cli import runner
 from dfs.errors import DfsError, leaves
 from dfs.system.progress import SoftTimeout
@@ -48,7 +49,6 @@ class Starvation:
         self._path = path
         self.members = path / "cgroup.procs"
         self._timers = []
-        self.ended = False
         self._is_v1 = path.parent == CGROUP_V1
         if self._is_v1:
             (path / "cpu.cfs_period_us").write_text("1000000")
@@ -67,7 +67,6 @@ class Starvation:
     def _end(self):
         file, unlimited = ("cpu.cfs_quota_us", "-1") if self._is_v1 else ("cpu.max", "max")
         (self._path / file).write_text(unlimited)
-        self.ended = True
 
     def close(self):
         for timer in self._timers:
@@ -212,18 +211,22 @@ def test_up_reports_a_death_without_waiting_for_a_starved_daemon_or_quoting_an_o
 
 
 @pytest.mark.full
-def test_up_of_one_node_waits_until_it_serves_while_its_peers_are_starved(starvation, tmp_path):
+def test_up_of_one_node_waits_until_it_serves_while_its_peers_are_starved(
+    starvation, tmp_path, monkeypatch
+):
+    async def feed_peers_and_wait(rpc, node, *, timeout):
+        starvation.end_after(0)
+        await wait_until_serving(rpc, node, timeout=timeout)
+        serving.append(node.name)
+
+    serving = []
+    monkeypatch.setattr(processes, "wait_until_serving", feed_peers_and_wait)
     cluster = LocalCluster(tmp_path, nodes=3).init()
     try:
         cluster.up().dfs("cluster", "down", "--dir", cluster.dir, "node1")
         starvation.add(cluster.pid("node2", "metadata"), cluster.pid("node3", "metadata"))
-        starvation.end_after(6)
         assert up(cluster, "node1") == 0
-        node = ClusterDir(cluster.dir).load_map().nodes[0]
-        # A node holds this request back until it serves, which needs a peer.
-        assert starvation.ended or cluster.ask(
-            lambda client: client.rpc.call(node.metadata_addr, "node.members", timeout=1)
-        )
+        assert serving == ["node1"]
     finally:
         cluster.destroy()
 
@@ -296,12 +299,14 @@ def test_mount_waits_for_daemons_that_starve_after_the_first_contact(cluster, st
     prelude = f"""
 import pathlib
 from dfs.fuse import program
-def starve_first(*arguments, proceed=program.session_files):
-    pathlib.Path({str(starvation.members)!r}).write_text("{pid}")
-    return proceed(*arguments)
-program.session_files = starve_first
+# The daemon is starved for the first attempt, and leaves the cgroup for the second one.
+cgroups = [{str(starvation.members)!r}, {str(cpu_controller() / "cgroup.procs")!r}]
+def open_volume(*arguments, proceed=program.open_volume, **options):
+    if cgroups:
+        pathlib.Path(cgroups.pop(0)).write_text("{pid}")
+    return proceed(*arguments, **options)
+program.open_volume = open_volume
 """
-    starvation.end_after(10)
     assert hurried_mount(cluster, tmp_path / "mnt", prelude=prelude).is_mount()
 
 
