@@ -8,6 +8,7 @@ import contextlib
 import errno
 import json
 import os
+import re
 import signal
 import subprocess
 import time
@@ -17,6 +18,7 @@ from threading import Event
 
 import pytest
 
+from tests.integration.cluster.corruption import flip_a_byte
 from tests.support.clusters.localcluster import ROLES
 from tests.support.clusters.netcluster import NetCluster, entered, run
 from tests.support.services.dashboardserver import DashboardServer
@@ -170,11 +172,21 @@ def test_a_slow_disk_raises_its_health_codes(net):
 def test_a_lost_chunk_raises_its_health_codes(net, tmp_path):
     (tmp_path / "report").write_bytes(data := Random(1).randbytes(100_000))
     net.dfs("put", tmp_path / "report", "v:/report")
-    net.dfs("fsck", "v", "--all-copies", "--repair", check=False)  # waits for the third replica
-    for segment in net.dir.glob("node*/chunks/**/*.seg"):
-        if (at := segment.read_bytes().find(data[50_000:50_032])) >= 0:
-            with open(segment, "r+b") as file:
-                os.pwrite(file.fileno(), b"bit rot", at)
+
+    def replicas(node):
+        """Every place in the segments that has the chunk, because any of them may be read."""
+        pattern = re.escape(data[50_000:50_032])
+        for segment in net.dir.glob(f"{node}/chunks/**/*.seg"):
+            for match in re.finditer(pattern, segment.read_bytes()):
+                yield segment, match.start()
+
+    def is_on_all_nodes():  # `put` waits only for two replicas
+        net.dfs("fsck", "v", "--all-copies", "--repair", check=False)
+        return all(any(replicas(node)) for node in net.nodes)
+
+    wait_until(is_on_all_nodes, TIMEOUT, "each node has stored its replica")
+    for segment, offset in list(replicas("node*")):
+        flip_a_byte(segment, offset)
     assert net.dfs("get", "v:/report", tmp_path / "out", check=False).returncode == 1
     net.expect(2, DATA_LOST="v:/report")
     net.dfs("put", "--force", tmp_path / "report", "v:/report")
