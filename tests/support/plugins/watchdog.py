@@ -106,7 +106,7 @@ STEPS = (interrupt, abort_mounts, kill)
 
 
 def fair_time(pid):
-    """A clock that excludes the time spent waiting for a CPU, which is long for lanes under `nice`."""
+    """A clock that excludes the time spent waiting for a CPU, which is long on a busy machine."""
     try:
         starved = int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
     except OSError:  # not every kernel counts it
