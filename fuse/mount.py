@@ -417,13 +417,14 @@ async def _try_last_commit(fs: FileSystem) -> FsError | None:
     """Commit everything. Return an error that another attempt may overcome, and raise any other.
 
     An EIO does not mean that writes are lost. They may wait in their files or in the session's
-    batches. The error may also be that of an earlier write-back, whose data this attempt has
-    committed. Real losses are in the loss report, which `serve` checks even after a success.
+    batches, or for a new session after a lost lease. The error may also be that of an earlier
+    write-back, whose data this attempt has committed. Real losses are in the loss report, which
+    `serve` checks even after a success.
     """
     try:
         await fs.shut_down()
     except FsError as e:
-        if e.errno != errno.EIO or fs.session.hard or fs.session.over:
+        if e.errno != errno.EIO or fs.session.hard or fs.session.has_ended:
             raise
         errors = fs.files.errors
         unfinished = errors.uncommitted() or fs.session.has_pending

@@ -163,6 +163,11 @@ class Session(OldSessionNames):
         self._state.give_up(why)
 
     @property
+    def has_ended(self) -> bool:
+        """Whether the session has ended for good.  One that is only `over` gets a successor."""
+        return bool(self._state.end_reason)
+
+    @property
     def has_pending(self) -> bool:
         """Whether `commit_pending` has changes to wait for."""
         return bool(self._state.lease.batches) or self._state.stranded is not None

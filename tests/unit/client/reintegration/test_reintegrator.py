@@ -15,6 +15,8 @@ from dfs.client.posix.namespace import Caller
 from dfs.client.reintegration import conflict_copies, reintegrator, replay
 from dfs.client.session.session import Session
 from dfs.errors import FsError
+from dfs.fuse.mount import _commit_last_writes
+from dfs.system.progress import ProgressDeadline
 from dfs.volume import entries, extents, items
 from dfs.volume.check import check
 from tests.property.fileoracle import Disk
@@ -257,6 +259,19 @@ async def test_a_sync_reports_an_abandoned_operation_that_changes_no_inode():
             o.leader.volumes[VOLUME].params[entries.TIMELINE] = 9
         with pytest.raises(FsError, match="changes were lost in /top/old"):
             await o.fs.sync()
+
+
+async def test_the_last_commit_of_a_mount_goes_on_while_its_lost_session_is_replaced():
+    async with outage() as o:
+        await write_file(o.fs, o.top, b"new", b"new")
+        o.fs.session.lose("the lease was revoked")
+        async with trio.open_nursery() as nursery:
+            give_up = ProgressDeadline(600, tuple, trio.current_time)
+            nursery.start_soon(_commit_last_writes, o.fs, give_up)
+            await trio.sleep(100)  # Several attempts fail.
+            async with o.takeover():
+                assert o.fs.session.over
+        assert await o.files() == {"old": b"old", "new": b"new"}
 
 
 async def test_a_client_that_stops_without_a_quorum_logs_its_files(caplog):
