@@ -58,6 +58,7 @@ class FakeNode(NamedTuple):
 class FakeMap:
     """The part of `ClusterMap` that a client uses."""
 
+    cluster_id = b"in-memory-fake-1"
     epoch = 1
     nodes: tuple[Any, ...] = ()
 
