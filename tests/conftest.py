@@ -17,6 +17,7 @@ import pytest
 import trio
 import trio.testing
 
+from dfs.errors import leaves
 from tests.support.clusters.localcluster import LocalCluster
 from tests.support.plugins import fasttrio, preloaded
 from tests.support.plugins.cputime import CpuTimes
@@ -62,6 +63,13 @@ def pytest_configure(config):
     if not config.getoption("usepdb"):
         limit = SOAK_LIMIT if config.getoption("--slow") else LIMIT
         config.pluginmanager.register(Watchdog(limit), "watchdog")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_makereport(item, call):
+    """Ctrl-C also ends the run if a nursery has wrapped it, which pytest takes for a failure."""
+    if call.excinfo and any(isinstance(e, KeyboardInterrupt) for e in leaves(call.excinfo.value)):
+        item.session.shouldstop = "interrupted"
 
 
 def pytest_collection_finish():

@@ -61,10 +61,10 @@ class Starvation:
             self.members.write_text(str(pid))
 
     def end_after(self, seconds):
-        self._timers.append(threading.Timer(seconds, self._end))
+        self._timers.append(threading.Timer(seconds, self.end))
         self._timers[-1].start()
 
-    def _end(self):
+    def end(self):
         file, unlimited = ("cpu.cfs_quota_us", "-1") if self._is_v1 else ("cpu.max", "max")
         (self._path / file).write_text(unlimited)
 
@@ -72,7 +72,7 @@ class Starvation:
         for timer in self._timers:
             timer.cancel()
             timer.join()
-        self._end()
+        self.end()
         while pids := self.members.read_text().split():
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):
@@ -278,6 +278,7 @@ def test_umount_commits_closed_files_while_the_daemons_are_starved(
     write_unsynced(where, starve)
     monkeypatch.setattr(unmount, "TIMEOUT", SoftTimeout(8))
     unmount.unmount(where, force=kind == "forced")
+    starvation.end()  # The kernel throttles with a delay, so the unmount may have been faster.
     assert cluster.dfs("cat", "v:/0", "v:/1", "v:/2").stdout == 3 * "closed"
 
 
