@@ -17,15 +17,20 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 LOSSES = Path(__file__).with_name("losses.toml")
 
-# Most tests here simulate nodes or clusters. The default tier runs these features on real ones.
+# Most tests here simulate their surroundings. The default tier runs that code on real clusters.
 SIMULATED = (
     "tests/property/",
     "tests/sim/",
     "tests/unit/admin/",
     "tests/unit/chunkserver/",
+    "tests/unit/cli/",
     "tests/unit/client/",
     "tests/unit/cluster/",
+    "tests/unit/fuse/",
     "tests/unit/metadata/",
+    "tests/unit/rpc/",
+    "tests/unit/s3/",
+    "tests/unit/volume/",
 )
 GATE_PATHS = (
     # Seeded models and written schedules. `SCENARIO_IMPORT` finds the scenarios of `dfs sim`.
