@@ -9,6 +9,7 @@ import gc
 import inspect
 import os
 import random
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -17,7 +18,7 @@ import pytest
 import trio
 import trio.testing
 
-from dfs.errors import leaves
+from dfs.system.interrupt import is_interrupt
 from tests.support.clusters.localcluster import LocalCluster
 from tests.support.plugins import fasttrio, preloaded
 from tests.support.plugins.cputime import CpuTimes
@@ -68,8 +69,13 @@ def pytest_configure(config):
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_makereport(item, call):
     """Ctrl-C also ends the run if a nursery has wrapped it, which pytest takes for a failure."""
-    if call.excinfo and any(isinstance(e, KeyboardInterrupt) for e in leaves(call.excinfo.value)):
+    if call.excinfo and is_interrupt(call.excinfo.value):
         item.session.shouldstop = "interrupted"
+
+
+def pytest_runtest_teardown():
+    """A command that has run in this process leaves Ctrl-C ignored, also for later children."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_collection_finish():
