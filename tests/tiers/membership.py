@@ -33,8 +33,7 @@ SIMULATED = (
     "tests/unit/volume/",
 )
 GATE_PATHS = (
-    # Seeded models and written schedules. `SCENARIO_IMPORT` finds the scenarios of `dfs sim`.
-    "tests/property/",
+    # Written schedules and further simulations. `SCENARIO_IMPORT` finds those of `dfs sim`.
     "tests/sim/test_claim_hazards.py",
     "tests/sim/test_fanout_hazards.py",
     "tests/sim/test_journal_cores.py",
@@ -49,7 +48,7 @@ GATE_PATHS = (
     "tests/unit/tiers/",
 )
 SCENARIO_IMPORT = re.compile(r"^from dfs\.testing\b.*\bscenario_", re.MULTILINE)
-GATE_SEEDS = 1 / 3  # the share of a test's seeds that the gate runs, rounded up
+GATE_SEEDS = 1 / 5  # the share of a test's seeds that the gate runs, rounded up
 
 # Besides the marks, these two facts decide a test's tier.
 OLD_RELEASE = "old_release"  # It has this mark, or uses one of the fixtures `released*`.

@@ -88,14 +88,14 @@ def project(tmp_path):
 
 
 def test_the_gate_runs_each_of_its_parts_once_and_repeats_no_failure(project):
-    seeds = "parametrize('seed', [7, 8, 9, 10])"
-    project.add("property/test_model.py", "note(f'seed{seed}')", ["full", seeds], "seed")
+    seeds = "parametrize('seed', range(3, 9))"
+    project.add("sim/test_lease_hazards.py", "note(f'seed{seed}')", ["full", seeds], "seed")
     project.add("unit/test_old.py", "note('old')", ["full"], "released")
-    project.add("property/test_mutant.py", "note('mutant')", ["full", "mutant"])
+    project.add("sim/test_claim_hazards.py", "note('mutant')", ["full", "mutant"])
     project.add("unit/test_costly.py", "note('costly')", ["full"])
     project.add("unit/test_red.py", "note('red'); assert 1 == 2")
     status, output = project.run("gate")
-    assert project.ran() == ["kernel", "linters", "old", "pyfuse3", "red", "seed7", "seed8"]
+    assert project.ran() == ["kernel", "linters", "old", "pyfuse3", "red", "seed3", "seed4"]
     assert status == 1
     assert output.count("FAILED tests/unit/test_red.py::test_shared") == 2  # again at the end
 
