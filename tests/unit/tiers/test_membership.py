@@ -68,7 +68,7 @@ def test_every_scenario_is_in_a_file_of_the_gate():
     text = "".join((ROOT / name).read_text() for name in scenario_files())
     modules = [path.stem for path in (ROOT / "dfs/testing").rglob("scenario_*.py")]
     assert modules
-    assert [name for name in modules if not re.search(rf"import .*\b{name}\b", text)] == []
+    assert [name for name in modules if not re.search(rf"from dfs.*\b{name}\b", text)] == []
 
 
 def test_the_last_tier_has_every_file_with_tests():
