@@ -189,6 +189,7 @@ def test_removing_while_reading_removes_everything(mnt):
     assert os.listdir(mnt) == []
 
 
+@pytest.mark.full
 def test_two_readers_of_one_directory_have_independent_positions(crowd):
     a, b = Dir(crowd), Dir(crowd)
     first = [a.read() for _ in range(3000)]

@@ -74,6 +74,7 @@ def make_archive(path, seed):
     return files | {f"d{n}": None for n in range(10)}
 
 
+@pytest.mark.full
 def test_two_mounts_untar_into_their_own_directories_with_few_commits(volume, tmp_path):
     writers = {"a": volume.mount(), "b": volume.mount()}
     wanted = {name: make_archive(tmp_path / f"{name}.tar", name) for name in writers}

@@ -1,8 +1,9 @@
 """The rules that put each test into a tier.  A tier includes all tiers before it.
 
-- The default tier has the tests without the mark `full` or `slow`, except those in `SIMULATED`.
-- The gate adds those, and the tests in `losses.toml`.  It also adds the scenarios, the tests in
-  `GATE_PATHS` and the tests that run an old release, but not their mutants and later seeds.
+- The default tier has the tests in `END_TO_END` that lack the marks `full` and `slow`.
+- The gate adds all other tests without these marks, and those in `losses.toml`.  It also adds the
+  scenarios, the tests in `GATE_PATHS` and the tests that run an old release, but not their mutants
+  and later seeds.
 - The full tier adds all other tests marked `full`.
 - The slow tier adds the tests marked `slow`.
 """
@@ -17,20 +18,13 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 LOSSES = Path(__file__).with_name("losses.toml")
 
-# Most tests here simulate their surroundings. The default tier runs that code on real clusters.
-SIMULATED = (
-    "tests/property/",
-    "tests/sim/",
-    "tests/unit/admin/",
-    "tests/unit/chunkserver/",
-    "tests/unit/cli/",
-    "tests/unit/client/",
-    "tests/unit/cluster/",
-    "tests/unit/fuse/",
-    "tests/unit/metadata/",
-    "tests/unit/rpc/",
-    "tests/unit/s3/",
-    "tests/unit/volume/",
+# The default tier has the tests that run the product as its users do, and those of its manifests.
+END_TO_END = (
+    "tests/guest/",
+    "tests/integration/",
+    "tests/manual/",
+    "tests/mount/",
+    "tests/unit/deploy/",
 )
 GATE_PATHS = (
     # Written schedules and further simulations. `SCENARIO_IMPORT` finds those of `dfs sim`.
@@ -86,7 +80,7 @@ def tier_of_test(test_id: str, marks: Container[str]) -> Tier:
     if "slow" in marks:
         return Tier.SLOW
     if "full" not in marks:
-        return Tier.GATE if test_id.startswith(SIMULATED) else Tier.DEFAULT
+        return Tier.DEFAULT if test_id.startswith(END_TO_END) else Tier.GATE
     function_id = test_id.partition("[")[0]
     if loss_tests() & {test_id, function_id}:
         return Tier.GATE

@@ -72,6 +72,7 @@ def test_commands_and_flags_still_exist():
     assert not recorded("command", "flag") - set(released.command_lines())
 
 
+@pytest.mark.full
 def test_json_fields_still_exist_with_their_types(cluster, tmp_path, monkeypatch, capfd):
     def run(*words):  # in this process: starting Python would take most of the time
         status = runner.run(list(words))

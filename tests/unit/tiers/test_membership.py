@@ -59,7 +59,10 @@ def test_a_listed_loss_brings_its_test_into_the_gate(monkeypatch):
         ("@pytest.mark.full", Tier.DEFAULT),
     ],
 )
-def test_only_the_marks_of_a_whole_file_keep_a_tier_from_importing_it(tmp_path, text, tier):
+def test_only_the_marks_of_a_whole_file_keep_a_tier_from_importing_it(
+    monkeypatch, tmp_path, text, tier
+):
+    monkeypatch.setattr("tests.tiers.membership.END_TO_END", (str(tmp_path),))
     (path := tmp_path / "test_x.py").write_text(text)
     assert tier_of_file(str(path)) is tier
 

@@ -101,50 +101,50 @@ def test_the_gate_runs_each_of_its_parts_once_and_repeats_no_failure(project):
 
 
 def test_a_tier_over_its_budget_fails_although_its_tests_pass(project):
-    project.add("unit/test_costly.py", "pass")
-    assert project.run("default", "tests/unit")[0] == 0
-    project.write("tests/tiers/durations/default.tsv", "451\t1\ttests/unit/test_costly.py\n")
-    status, output = project.run("default", "tests/unit")
+    project.add("integration/test_costly.py", "pass")
+    assert project.run("default", "tests/integration")[0] == 0
+    project.write("tests/tiers/durations/default.tsv", "451\t1\ttests/integration/test_costly.py\n")
+    status, output = project.run("default", "tests/integration")
     assert status == 1
-    assert "451.0  tests/unit/test_costly.py" in output
+    assert "451.0  tests/integration/test_costly.py" in output
 
 
 @pytest.mark.mount  # for root
 def test_recording_counts_detached_processes_and_keeps_the_other_files(project):
     burn = "import time\\nwhile time.process_time() < 1: pass"
     project.add(
-        "unit/test_daemon.py",
+        "integration/test_daemon.py",
         f"subprocess.check_output(['setsid', '--fork', {sys.executable!r}, '-c', '{burn}'])",
     )
-    project.add("unit/test_light.py", "pass")
+    project.add("integration/test_light.py", "pass")
     path = project.write(
         "tests/tiers/durations/full.tsv", "7\t8\tlinters\n1\t1\ttests/test_gone.py\n"
     )
-    assert project.run("full", "--record", "tests/unit/test_daemon.py")[0] == 0
+    assert project.run("full", "--record", "tests/integration/test_daemon.py")[0] == 0
     stored = durations.read(path)
-    assert stored.keys() == {"linters", "tests/unit/test_daemon.py"}
+    assert stored.keys() == {"linters", "tests/integration/test_daemon.py"}
     assert stored["linters"] == durations.Duration(7, 8)
-    assert stored["tests/unit/test_daemon.py"].cpu > 1
+    assert stored["tests/integration/test_daemon.py"].cpu > 1
 
 
 @pytest.mark.mount  # for root
 @pytest.mark.parametrize("end", ["os._exit(0)", "os.kill(os.getpid(), 9)"])
 def test_a_lane_that_ends_early_fails_and_is_not_recorded(project, end):
-    project.add("unit/test_ends.py", end)
-    status, output = project.run("default", "--record", "tests/unit")
+    project.add("integration/test_ends.py", end)
+    status, output = project.run("default", "--record", "tests/integration")
     assert (status, "was cut short" in output) == (1, True)
     assert (project.root / "tests/tiers/durations/default.tsv").read_text() == ""
 
 
 def test_a_signal_lets_the_running_test_clean_up_and_shows_earlier_failures(project):
     body = "try: note('started'); time.sleep(600)\n    finally: note('cleaned')"
-    project.add("unit/test_waits.py", body)
-    project.write("tests/tiers/durations/default.tsv", "0\t0\ttests/unit/test_red.py\n")
-    project.add("unit/test_red.py", "assert 1 == 2")
-    with project.start("default", "tests/unit") as process:
+    project.add("integration/test_waits.py", body)
+    project.write("tests/tiers/durations/default.tsv", "0\t0\ttests/integration/test_red.py\n")
+    project.add("integration/test_red.py", "assert 1 == 2")
+    with project.start("default", "tests/integration") as process:
         wait_until(project.ran, 120, "the start of the test")
         process.terminate()
         output, _ = process.communicate()
     assert process.returncode == 128 + signal.SIGTERM
-    assert "FAILED tests/unit/test_red.py" in output
+    assert "FAILED tests/integration/test_red.py" in output
     assert project.ran() == ["cleaned", "started"]
