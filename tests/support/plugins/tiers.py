@@ -69,7 +69,7 @@ def with_later_seeds(items):
 
 
 def tiered(values, default=1, full=None):
-    """Parameters for `parametrize`, of which the default tier runs the first `default`.
+    """Parameters for `parametrize`, of which the first `default` have no mark of a later tier.
 
     The full tier runs the first `full`, or all if that is None.  The rest runs only with `--slow`.
     """
