@@ -87,7 +87,7 @@ async def cancelled_move(monkeypatch):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("mutant", [False, True])
+@pytest.mark.parametrize("mutant", [False, pytest.param(True, marks=pytest.mark.mutant)])
 async def test_an_undecided_move_of_a_journal_is_not_chosen_after_the_cancellation(
     monkeypatch, mutant
 ):
@@ -105,7 +105,7 @@ async def test_an_undecided_move_of_a_journal_is_not_chosen_after_the_cancellati
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("mutant", [False, True])
+@pytest.mark.parametrize("mutant", [False, pytest.param(True, marks=pytest.mark.mutant)])
 async def test_a_node_with_the_abandoned_map_does_not_move_a_journal(monkeypatch, mutant):
     async with cancelled_move(monkeypatch) as (cluster, abandoned, leader):
         if mutant:

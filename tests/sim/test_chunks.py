@@ -21,6 +21,6 @@ def test_invariants_hold_for_many_seeds(seed):
     assert scenario.run(seed) == [], f"replay with scenario_chunks.run({seed})"
 
 
-@pytest.mark.full
+@pytest.mark.full_only
 def test_one_seed_gives_one_run():
     assert scenario.fingerprint(3) == scenario.fingerprint(3)

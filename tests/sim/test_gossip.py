@@ -45,7 +45,7 @@ def test_seeds(seed):
     assert run(seed) == []
 
 
-@pytest.mark.full
+@pytest.mark.full_only
 def test_the_failure_of_a_member_that_all_probe_last_is_detected_later():
     assert run(375489533532) == []
 

@@ -11,7 +11,7 @@ def test_invariants_hold_under_faults(seed):
     assert scenario_growth.run(seed) == []
 
 
-@pytest.mark.full
+@pytest.mark.full_only
 def test_the_first_node_dies_before_it_announces_the_last_map():
     assert scenario_growth.run(28) == []
 

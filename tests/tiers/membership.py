@@ -2,9 +2,9 @@
 
 - The default tier has the tests in `END_TO_END` that lack the marks `full` and `slow`.
 - The gate adds all other tests without these marks, and those in `losses.toml`.  It also adds the
-  scenarios, the tests in `GATE_PATHS` and the tests that run an old release, but not their mutants
-  and later seeds.
-- The full tier adds all other tests marked `full`.
+  scenarios, the tests in `GATE_PATHS` and the tests that run an old release, but not their later
+  seeds.
+- The full tier adds the other tests marked `full`, and all those marked `mutant` or `full_only`.
 - The slow tier adds the tests marked `slow`.
 """
 
@@ -79,12 +79,14 @@ def tier_of_test(test_id: str, marks: Container[str]) -> Tier:
     """The first tier that runs a test."""
     if "slow" in marks:
         return Tier.SLOW
+    if "mutant" in marks or "full_only" in marks:
+        return Tier.FULL
     if "full" not in marks:
         return Tier.DEFAULT if test_id.startswith(END_TO_END) else Tier.GATE
     function_id = test_id.partition("[")[0]
     if loss_tests() & {test_id, function_id}:
         return Tier.GATE
-    if "mutant" in marks or LATER_SEED in marks:
+    if LATER_SEED in marks:
         return Tier.FULL
     if test_id.startswith(GATE_PATHS) or OLD_RELEASE in marks:
         return Tier.GATE
