@@ -59,6 +59,7 @@ _READS = _OPENS | {
     "vol.flushed",
     "vol.lock",
     "vol.granted",
+    "vol.reclaim",
     "vol.clients",
     "vol.locks",
     "vol.surveyed",

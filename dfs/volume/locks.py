@@ -15,7 +15,7 @@ programs. The rules are:
 """
 
 from bisect import insort
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from dfs.base.ids import Ino, SessionId
@@ -23,6 +23,7 @@ from dfs.base.ids import Ino, SessionId
 SHARED, EXCLUSIVE = 0, 1  # F_RDLCK and F_WRLCK of Linux
 END = (1 << 63) - 1  # the last byte of a lock that reaches to the end of the file, however it grows
 MAX_LOCKS = 4096  # locks on one file, and files with locks times 16
+APPEND_LOCK_BIT = 1 << 63  # turns an inode number into the target of the file's append lock
 
 Owner = tuple[SessionId, int]  # the number is the session's own: a process, or an open file
 Ticket = tuple[SessionId, int]
@@ -59,7 +60,9 @@ class LockTable:
     after a deadlock. The table's user removes these entries.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_grant: Callable[[LockTarget, RangeLock], None] | None = None) -> None:
+        """`on_grant` is called for each lock that this table grants."""
+        self._on_grant = on_grant
         self.decided: dict[Ticket, bool] = {}
         self._held: dict[LockTarget, list[RangeLock]] = {}
         self._queues: dict[LockTarget, dict[Ticket, RangeLock]] = {}
@@ -107,7 +110,7 @@ class LockTable:
         found = next(self.conflicts(target, want), None)
         if found is None:
             self._check_capacity(target)
-            self._put(target, want)
+            self._grant(target, want)
             self._serve(target)
         elif target.flock:
             self.free(target, want)
@@ -202,6 +205,11 @@ class LockTable:
         left.sort()
         self._keep(target, left)
 
+    def _grant(self, target: LockTarget, lock: RangeLock) -> None:
+        self._put(target, lock)
+        if self._on_grant is not None:
+            self._on_grant(target, lock)
+
     def _put(self, target: LockTarget, lock: RangeLock) -> None:
         """Add a lock, and merge it with the owner's adjacent locks of the same kind."""
         self._cut(target, lock)
@@ -240,7 +248,7 @@ class LockTable:
             for ticket, want in [*self._queues.get(target, {}).items()]:
                 if next(self.conflicts(target, want), None) is None:
                     self._dequeue(ticket, target)
-                    self._put(target, want)
+                    self._grant(target, want)
                     self.decided[ticket] = granted = True
         if not target.flock:
             for ticket, want in [*self._queues.get(target, {}).items()]:

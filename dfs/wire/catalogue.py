@@ -711,6 +711,21 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "in `vol.lock`.",
             needed=5,
         ),
+        "vol.reclaim": RpcMethod(
+            PROGRAM,
+            (_VOLUME, _SID, ("lost", COUNT), ("asks", many("asks")), _HOPS),
+            "(uncontested, owner)",
+            "Asks whether it is certain that no lock which conflicts with `asks` was granted since the session `lost` "
+            "ended. The asks have the form of a complete list in `vol.lock`, and the session has already reported them.",
+            needed=4,
+        ),
+        "vol.awaited": RpcMethod(
+            NODE,
+            (_VOLUME, _HOPS),
+            "(awaited, owner)",
+            "Asks whether the leader expects a `vol.reclaim`, which another leader could not answer.",
+            needed=1,
+        ),
         "vol.sync": RpcMethod(
             PROGRAM,
             (_VOLUME, _HOPS),

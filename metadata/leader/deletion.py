@@ -34,6 +34,7 @@ _OF_SESSIONS = frozenset(
         "vol.lease",
         "vol.lock",
         "vol.granted",
+        "vol.reclaim",
         "vol.rollback",
     ]
 )

@@ -1,4 +1,4 @@
-"""The leader's implementation of `vol.lock` and `vol.granted`.
+"""The leader's implementation of `vol.lock`, `vol.granted`, `vol.reclaim` and `vol.awaited`.
 
 `LeaderLockTable` makes the decisions, and this module does the waiting. A grant is returned when:
 
@@ -26,7 +26,7 @@ from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.metadata.leader.term import LeaderTerm
 from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
-from dfs.volume.lock_requests import GRANTING, LockRequestTuple, check
+from dfs.volume.lock_requests import GRANTING, LockRequestTuple, check, parts
 
 CloseSessions = Callable[[LeaderTerm, tuple[SessionRecord, ...], str], Awaitable[None]]
 
@@ -108,6 +108,27 @@ class LockService:
         await self._confirm_decision(term, sid, core.batches_proposed)
         return found, core.seq, replica.entries_for(sid, have, core.seq) or (), replica.number
 
+    async def reclaim(
+        self, sid: SessionId, lost: SessionId, asks: Sequence[LockRequestTuple]
+    ) -> tuple[Any, ...]:
+        """Serve `vol.reclaim`: whether these locks were uncontested since the end of `lost`.
+
+        Session `sid` has already reported them as its own, so no later grant can conflict.
+        """
+        check(asks, whole=True)
+        term = self._replica.current_term()
+        await self._confirm_decision(term, sid, term.core.batches_proposed)
+        history = term.locks.history
+        uncontested = history.is_uncontested(lost, [parts(lost, asked) for asked in asks])
+        history.stop_awaiting(lost)
+        return uncontested, self._replica.number
+
+    async def awaited(self) -> tuple[Any, ...]:
+        """Serve `vol.awaited`: whether a client may still return and ask `vol.reclaim`."""
+        term = self._replica.current_term()
+        term.locks.retain(term.core.sessions)
+        return term.locks.history.is_awaiting, self._replica.number
+
     async def _wait_may_answer(self, term: LeaderTerm, sid: SessionId, deadline: float) -> None:
         """Wait until `sid` may see the current state, and drop the locks of closed sessions."""
         if sid not in term.core.sessions:
@@ -180,9 +201,15 @@ def _lend(term: LeaderTerm, sid: SessionId) -> int | tuple[int, ...]:
     in them, except those that other sessions use, and reports before it returns a lease.
     """
     leases, table = term.core.leases, term.locks
-    if sid not in leases.writers or not table.has_reported(sid):
+    if sid not in leases.writers or not table.has_reported(sid) or table.history.is_awaiting:
         return 0
     if leases.holder:
-        return leases.epoch if not term.recall.recalled and table.lend(sid) else 0
+        if term.recall.recalled or not table.lend(sid):
+            return 0
+        table.history.note_gap()
+        return leases.epoch
     excluded = table.locked_by_others(sid)
-    return 0 if excluded is None else excluded
+    if excluded is None:
+        return 0
+    table.history.note_gap()
+    return excluded

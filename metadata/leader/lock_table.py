@@ -5,13 +5,14 @@ each would cost too much. A new leader therefore grants nothing until every sess
 locks or is closed. A lease holder that has borrowed the table must report in the same way.
 
 A session numbers its lock requests and sends one at a time. A resent request gets the same
-outcomes, and an outdated one changes nothing. This module does no I/O and reads no clock.
+outcomes, and an outdated one changes nothing. This module does no I/O.
 """
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 
 from dfs.base.ids import SessionId
 from dfs.errors import InvalidArgument
+from dfs.metadata.leader.lock_history import LockHistory
 from dfs.volume.lock_requests import GRANTING, LockRequestTuple, LockResult, apply_request, parts
 from dfs.volume.locks import LockTable
 
@@ -22,14 +23,17 @@ Outcomes = tuple[LockResult, ...]
 class LeaderLockTable:
     """The locks of all sessions, and the sessions whose locks are still unknown."""
 
-    def __init__(self, sessions: Iterable[SessionId], number: int = 1) -> None:
+    def __init__(
+        self, sessions: Iterable[SessionId], number: int = 1, now: Callable[[], float] = float
+    ) -> None:
         """`sessions` must report; sessions that open later start without locks.
 
         `number` identifies this table. A delayed report that was meant for an earlier leader's
-        table can still be forwarded here, and must be recognised.
+        table can still be forwarded here, and must be recognised. `now` is a monotonic clock.
         """
         self.number = number
-        self.table = LockTable()
+        self.history = LockHistory(now)
+        self.table = LockTable(self.history.note_grant)
         self._unreported = set(sessions)
         self._last: dict[SessionId, tuple[int, Outcomes]] = {}
 
@@ -44,13 +48,15 @@ class LeaderLockTable:
     def retain(self, sessions: Container[SessionId]) -> None:
         """Forget the locks and requests of all other sessions."""
         # A successor has locks before its first request.
-        for sid in (*self._last, *sorted(self._unreported)):
+        known = dict.fromkeys((*self._last, *sorted(self._unreported)))
+        for sid in known:
             if sid not in sessions:
                 self._forget(sid)
 
     def _forget(self, sid: SessionId) -> None:
         self._unreported.discard(sid)
         self._last.pop(sid, None)
+        self.history.note_end(sid)
         self.table.end(sid)
 
     def succeed(self, old: SessionId, successor: SessionId, *, tells: bool) -> None:
@@ -65,6 +71,7 @@ class LeaderLockTable:
                 self.table.put(place, lock._replace(owner=(successor, lock.owner[1])))
             self._unreported.add(successor)
         self._forget(old)
+        self.history.stop_awaiting(old)
 
     def known_outcomes(self, sid: SessionId, no: int) -> Outcomes | None:
         """The outcomes of a resent request, or None if the request is new."""

@@ -220,6 +220,8 @@ class VolumeDispatcher:
             "vol.replay": self._replay,
             "vol.lock": self._lock,
             "vol.granted": self._granted,
+            "vol.reclaim": self._reclaim,
+            "vol.awaited": self._awaited,
             "vol.close": self._close,
             "vol.withdraw": self._withdraw,
             "vol.usage": self._usage,
@@ -451,7 +453,7 @@ class VolumeDispatcher:
             ctx, "vol.lease", volume, own, hops, lambda s: s.leases.change_subtrees(*own)
         )
 
-    async def _lead(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _lead(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         """Handle `vol.lead`: become the leader, because the lease holder is near this node."""
         (volume,) = args
         service = self._find(volume)
@@ -464,10 +466,36 @@ class VolumeDispatcher:
                     f"the leader of volume {volume.hex()} moved to this node less than {STAYS:g} s"
                     " ago"
                 )
+            if await self._leader_awaits_client(ctx, volume):
+                raise Busy(f"the leader of volume {volume.hex()} waits for a client to return")
             route.stays_until = now + STAYS
             await service.replica.take_over(prepared=True)
             route.reset()
         return (self._number,), b""
+
+    async def _leader_awaits_client(self, ctx: RequestContext, volume: bytes) -> bool:
+        """Whether a change of the leader would lose a `LockHistory` that is still needed."""
+        try:
+            (awaited, _), _ = await self._awaited(ctx, (volume,), memoryview(b""))
+        except UnknownMethod:  # COMPAT(0.4): that leader has no history.
+            return False
+        return bool(awaited)
+
+    async def _awaited(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        volume, own, hops = _parse(args, 0)
+        return await self._serve(ctx, "vol.awaited", volume, own, hops, lambda s: s.locks.awaited())
+
+    async def _reclaim(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        volume, own, hops = _parse(args, 3)
+
+        async def local(service: VolumeService) -> tuple[Any, ...]:
+            return await service.locks.reclaim(*own)
+
+        return await self._serve(ctx, "vol.reclaim", volume, own, hops, local)
 
     async def _permit(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 1)

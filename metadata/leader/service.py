@@ -111,6 +111,9 @@ class VolumeService:
             await self._close_by_nonce(term, request.nonce)
             raise Fenced("the client has closed this session already: open another one")
         term.recall.touch(sid)
+        if request.mode == "rwx":  # An exclusive mount leaves its locks to the kernel.
+            term.locks.retain(term.core.sessions)
+            term.locks.history.note_gap()
         outcomes = tuple([await term.execute(Succeed(sid, old)) for old in request.before])
         core = term.core
         flushed = True
@@ -414,10 +417,12 @@ class VolumeService:
     async def close(self, sids: tuple[SessionId, ...]) -> tuple[Any, ...]:
         """Serve `vol.close`, which is idempotent."""
         term = self.replica.current_term()
-        self._closed_nonces.extend(
-            term.core.sessions[s].nonce for s in sids if s in term.core.sessions
-        )
+        closing = [term.core.sessions[sid] for sid in sids if sid in term.core.sessions]
+        self._closed_nonces.extend(session.nonce for session in closing)
         await term.execute(Close(sids))
+        term.locks.retain(term.core.sessions)
+        for session in closing:
+            term.locks.history.stop_awaiting(session.sid)
         return ()
 
     async def evict(self, client: bytes, *, force: bool, forget_oldest: bool) -> tuple[Any, ...]:
@@ -450,6 +455,7 @@ class VolumeService:
         if now >= self._expiry_check_at:
             self._expiry_check_at = now + EXPIRY_LOOK
             term.recall.recall_abandoned()
+            term.locks.retain(term.core.sessions)  # This starts the wait for returning clients.
             if _expired(term, now):
                 self._nursery.start_soon(self._expire, term)
         self._checkpoints.tick(now)

@@ -81,7 +81,9 @@ class LeaderTerm:
         self.claims = ClaimService(core, self.recall, clock)
         self.open_orphans = OpenOrphanReports()
         self.locks = LeaderLockTable(
-            (s.sid for s in core.sessions.values() if s.reports_locks), clock.time_ns()
+            (s.sid for s in core.sessions.values() if s.reports_locks),
+            clock.time_ns(),
+            clock.monotonic,
         )
         core.on_succeeded.append(self._succeeded)
         core.intents.inherit(core)

@@ -44,6 +44,7 @@ def requests_for(sid, seq):
         "vol.lease": (sid, seq, 1, (5,), ()),
         "vol.lock": (sid, 1, seq, 1, ()),
         "vol.granted": (sid, seq, (), 0.0),
+        "vol.reclaim": (sid, 1, ()),
         "vol.flushed": (sid, 1),
         "vol.surveyed": (sid, 1, (), ""),
         "vol.close": (sid,),
