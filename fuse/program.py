@@ -23,6 +23,7 @@ from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.history.browsing import BrowsingFileSystem
 from dfs.client.opening import open_volume
 from dfs.client.outages import OUTAGE_ERRORS
+from dfs.client.reintegration.crash import AfterConflict
 from dfs.client.session.session import DEADLINE
 from dfs.daemon.metrics import parse_listen
 from dfs.daemon.metrics_socket import SOCKET_VARIABLE
@@ -212,6 +213,7 @@ async def mount(
                 kernel_times=arguments.exclusive,
                 copy_writes=False,  # the transport never reuses the buffer of a write
                 durable_close=arguments.durable_close,
+                after_conflict=AfterConflict(arguments.after_conflict),
                 warm=True,
                 make=make if recovery is None else recovery.wrap_factory(make),
             )
@@ -254,14 +256,19 @@ async def mount(
 def _publish_losses(fs: FileSystem, outcome: MountOutcome) -> None:
     """Keep `outcome` up to date, because a lazy unmount reads it while the process still runs."""
     errors = fs.files.errors
-    outcome.set(errors.report.summary())
-    errors.listeners.append(lambda _ino: outcome.set(errors.report.summary()))
+
+    def publish(*_ino: int) -> None:
+        outcome.set(fs.session.fence_reason or errors.report.summary())
+
+    publish()
+    errors.listeners.append(publish)
+    fs.crashes.listeners.append(publish)
 
 
 def _publish_unfinished(fs: FileSystem, outcome: MountOutcome | None) -> None:
     """Make `dfs umount` fail if this process, which has no successor, is killed from now on."""
     if outcome is not None and not fs.read_only:
-        outcome.set(fs.files.errors.report.summary() or UNFINISHED)
+        outcome.set(fs.session.fence_reason or fs.files.errors.report.summary() or UNFINISHED)
 
 
 def _detach() -> ReadyNotifier:

@@ -134,6 +134,14 @@ MOUNT_OPTIONS = (
         " EIO within 30 s.",
         negative="soft",
     ),
+    MountOptionSpec(
+        "after-conflict",
+        "What works after the mount has lost unsynced changes or locks to another client: nothing"
+        " until it is mounted again (fence), or everything but the files that were open (reopen)."
+        " Use reopen only for mounts that people use by hand.",
+        choices=("fence", "reopen"),
+        default="fence",
+    ),
     _switch("xattrs", "Support extended attributes, which is the default.", passes_negative=True),
     _switch(
         "acls",

@@ -6,7 +6,8 @@ bytes, times are nanoseconds, and errors are `FsError`.
 
 An operation on names or attributes is committed before it returns. Under the write lease that
 commit is local, and `fsync` makes it durable (`dfs.client.session.write_lease`). File data is
-buffered, and committed by `flush`, `fsync` or `release`, or after one second (`dfs.client.data`).
+buffered, and committed by `flush`, `fsync` or `release`, before a `rename` or `link` of the file,
+before any unlock, or after one second (`dfs.client.data`).
 `lookup`, `open` and `opendir` see everything that any client had completed before the call
 (`dfs.client.lookups`). Other reads use the session's view, which is at most 1.5 s old.
 """
@@ -25,10 +26,11 @@ from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.cache import BUDGET
 from dfs.client.data.contents import find_data
+from dfs.client.data.earlier_writes import EarlierWrites
 from dfs.client.data.filelocks import FileLocks, LockClaim
 from dfs.client.data.files import Files
 from dfs.client.data.handles import DirHandle, FileHandle, HandleTable
-from dfs.client.data.openfile import OpenFile
+from dfs.client.data.openfile import OpenFile, WriteFate
 from dfs.client.data.quota import Quota
 from dfs.client.data.ranges import RangeOperations
 from dfs.client.data.removal import PendingRemoval, PendingRemovals
@@ -38,6 +40,7 @@ from dfs.client.posix import attributes, listing, namespace, privileges
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.listing import Entry, Name
 from dfs.client.posix.namespace import Caller, Namespace
+from dfs.client.reintegration.crash import AfterConflict, ClientCrashes
 from dfs.client.reintegration.reintegrator import Reintegrator
 from dfs.client.session.change_recorder import ChangeRecorder
 from dfs.client.session.session import Session
@@ -76,6 +79,7 @@ class FileSystem:
     - `copy_writes`: `write` and `append` copy mutable buffers. A caller that turns this off must
       pass flat byte buffers and never change them afterwards.
     - `durable_close`: `flush` of a writable handle also waits until the changes are durable.
+    - `after_conflict`: what still works once changes or locks were lost to another client.
     - `capacity`: returns the cluster's (total, free) bytes for `statfs`.
     - `recorder`, `purge_after`: for crash recovery; see `ChangeRecorder` and `OrphanPurger.run`.
     """
@@ -90,6 +94,7 @@ class FileSystem:
         kernel_times: bool = False,
         copy_writes: bool = True,
         durable_close: bool = False,
+        after_conflict: AfterConflict = AfterConflict.FENCE_IF_LOCKED,
         hash_bits: int = items.HASH_BITS,
         capacity: Callable[[], tuple[int, int]] = lambda: (0, 0),
         recorder: ChangeRecorder | None = None,
@@ -113,7 +118,8 @@ class FileSystem:
             clear_privileges=clear_privileges,
             kernel_times=kernel_times,
         )
-        self._reintegrator = Reintegrator(session, self.files, self.namespace, chunks)
+        self.crashes = ClientCrashes(session, self.files, self.handles, after_conflict)
+        self._reintegrator = Reintegrator(session, self.files, self.namespace, chunks, self.crashes)
         self.ranges = RangeOperations(session, self.files)
         self.locks = FileLocks(session, self.files, self.handles)
         self._writeback = self.files.writeback
@@ -274,11 +280,12 @@ class FileSystem:
         """
         self._require_writable(ino)
         if size is not None:
-            h = None if through is None else self.handles.file(through)
-            if h is not None and h.loss_unreported:
-                self._errors.raise_handle_loss(h)
-            self._errors.raise_inode_loss(ino)
-            check = partial(self.locks.check, h) if h else None
+            check = None
+            if through is not None:
+                h = self.handles.file(through)
+                self._errors.check(h)
+                check = h.require_valid
+            self._errors.check_inode(ino)
             await self.files.truncator.truncate(ino, size, check)
             if mode is uid is gid is atime is mtime is ctime is None:
                 return await self.getattr(ino)
@@ -431,8 +438,7 @@ class FileSystem:
         """Create a hard link, or give a file from `create_unnamed` its first name."""
         self._require_writable(ino, parent)
         now, unnamed = self._time_ns(), self.files.is_unnamed(ino)
-        if unnamed and self.quota.by_directory:  # The link must know the size that it brings.
-            await self._commits.commit_inode(ino)
+        await self._commits.commit_inode(ino)  # see `dfs.client.data.earlier_writes`
         attr = await self.session.transact(
             lambda txn: self.namespace.link(txn, ino, parent, name, now, unnamed=unnamed)
         )
@@ -489,16 +495,19 @@ class FileSystem:
             whiteout = whiteout or (await self.session.allocate_ino(), ROOT)
         now = self._time_ns()
         removal = PendingRemoval(self._removals)
+        earlier = EarlierWrites(self.files.dirty, self._commits)
 
         def op(txn: Txn) -> tuple[int, int]:
             is_open, rename = partial(removal.may_be_open, txn), self.namespace.rename
             found = rename(txn, parent, name, new_parent, new_name, now, is_open, flags, known)
+            exchanged = flags & namespace.RENAME_EXCHANGE and found[1]
+            earlier.require_committed(txn, found if exchanged else found[:1])
             if whiteout is not None:
                 self.namespace.leave_whiteout(txn, parent, name, *whiteout, now)
             return found
 
         try:
-            moved, other = await self.session.transact(op)
+            moved, other = await earlier.precede(partial(self.session.transact, op))
             if other and not flags & namespace.RENAME_EXCHANGE:
                 await self.files.check_unlinked(other)
             return moved, other
@@ -626,9 +635,9 @@ class FileSystem:
         if not attr.nlink and not self.files.is_open(ino):  # it may be purged at any moment
             raise fs_error(errno.ESTALE, f"inode {ino:x} was unlinked")
         if truncate:
-            self._errors.raise_inode_loss(ino)
+            self._errors.check_inode(ino)
         h = FileHandle(self.files.open(ino), readable=readable, writable=writable)
-        h.loss_unreported = writable and ino in self._errors.lost_inodes
+        self._errors.opened(h)
         handle = self.handles.add(h)
         if truncate:  # even an empty file, because its times change
             try:
@@ -647,11 +656,8 @@ class FileSystem:
         h = self.handles.file(handle)
         if not h.readable:
             raise fs_error(errno.EBADF, "not open for reading")
-        if h.locks_lost:
-            self.locks.check(h)
         data = await self.files.read(h, offset, length)
-        if h.locks_lost:  # during the read
-            self.locks.check(h)
+        h.require_valid()
         return data
 
     def read_whole_nowait(self, handle: int, limit: int, held: int = 0) -> Buffer | None:
@@ -668,29 +674,15 @@ class FileSystem:
     async def write(self, handle: int, offset: int, data: Buffer, *, cached: bool = False) -> int:
         """Buffer all of `data` and return its length. The caller may then reuse the buffer.
 
-        Raises the error of an earlier write-back of the file, once. With `cached`, the error of an
-        outage stays pending instead: the data comes from a page cache, which would discard it.
+        A write that fails has no effect. It fails once after a failed write-back of the file. With
+        `cached`, an outage does not cause that: the data comes from a page cache, which would
+        discard it.
         """
-        h = self.handles.file(handle)
-        if not h.writable:
-            raise fs_error(errno.EBADF, "not open for writing")
-        if h.locks_lost:
-            self.locks.check(h)
-        if h.loss_unreported:
-            self._errors.raise_handle_loss(h)
+        h = self._writable(handle)
         if self._copy_writes:
             data = immutable(data)
-        try:
-            written = await self._writeback.write(h.file, offset, data, cached)
-        except FsError:
-            h.loss_unreported = (
-                False  # this error also reports a loss that occurred during the write
-            )
-            raise
-        if h.locks_lost:  # during the write; another client may own the range now
-            self._errors.discard_writes(h.file.ino)
-            self.locks.check(h)
-        return written
+        check = partial(self._errors.check, h)
+        return await self._writeback.write(h.file, offset, data, cached, check)
 
     async def append(self, handle: int, data: Buffer, *, at: int = -1, more: bool = False) -> int:
         """`write` to the end of the file, and return the provisional offset of the data.
@@ -700,21 +692,18 @@ class FileSystem:
         pass the offset as `at`. `more`: the next call may continue the same piece, so a commit
         briefly waits for it.
         """
-        h = self.handles.file(handle)
-        if not h.writable:
-            raise fs_error(errno.EBADF, "not open for writing")
-        if h.locks_lost:
-            self.locks.check(h)
-        if h.loss_unreported:
-            self._errors.raise_handle_loss(h)
+        h = self._writable(handle)
         if self._copy_writes:
             data = immutable(data)
         h.file.appender = h
-        try:
-            return await self._writeback.append(h.file, data, at=at, more=more)
-        except FsError:
-            h.loss_unreported = False  # as in `write`
-            raise
+        check = partial(self._errors.check, h)
+        return await self._writeback.append(h.file, data, at=at, more=more, check=check)
+
+    def _writable(self, handle: int) -> FileHandle:
+        h = self.handles.file(handle)
+        if not h.writable:
+            raise fs_error(errno.EBADF, "not open for writing")
+        return h
 
     # ------------------------------------------------------------------ parts of files
 
@@ -759,8 +748,6 @@ class FileSystem:
         h = self.handles.file(source)
         if not h.readable:
             raise fs_error(errno.EBADF, "not open for reading")
-        if h.locks_lost:
-            self.locks.check(h)
         file, check = self._file_to_change(handle)
         if (
             few := await self.ranges.cheaper_to_rewrite(h.file, start, file, at, length)
@@ -777,13 +764,9 @@ class FileSystem:
         return await self.ranges.find_hole(self.handles.file(handle).file, start)
 
     def _file_to_change(self, handle: int) -> tuple[OpenFile, Callable[[], None]]:
-        """Return the file of a writable handle, and a check that its locks are not lost."""
-        h = self.handles.file(handle)
-        if not h.writable:
-            raise fs_error(errno.EBADF, "not open for writing")
-        if h.locks_lost:
-            self.locks.check(h)
-        return h.file, partial(self.locks.check, h)
+        """Return the file of a writable handle, and a check that the handle is not revoked."""
+        h = self._writable(handle)
+        return h.file, h.require_valid
 
     async def flush(self, handle: int, *, owner: int | None = None) -> None:
         """Commit the file's writes for close(2), and raise any write error.
@@ -799,12 +782,12 @@ class FileSystem:
             if not self._commits.commit_nowait(h.file):
                 await self._writeback.flush(h.file)
             if self.durable_close and h.writable:
-                await self._sync_session(h.file.ino)
-        except FsError:
-            self._errors.mark_handle_reported(h)
+                await self._sync_session()
+        except FsError as e:
+            self._note_failed_sync(h, e)
             raise
-        if h.loss_unreported and h.writable:
-            self._errors.raise_handle_loss(h)
+        if h.writable:
+            self._errors.check(h)
 
     async def fsync(self, handle: int) -> None:
         """Commit the file's writes, and wait until they are durable on a majority of the replicas.
@@ -816,13 +799,16 @@ class FileSystem:
         try:
             if not committed:
                 await self._writeback.flush(h.file)
-            await self._sync_session(h.file.ino)
-        except FsError:
-            self._errors.mark_handle_reported(h)
+            await self._sync_session()
+        except FsError as e:
+            self._note_failed_sync(h, e)
             raise
-        if h.loss_unreported:
-            self._errors.raise_handle_loss(h)
-        self._errors.raise_inode_loss(h.file.ino)
+        self._errors.check(h)
+
+    def _note_failed_sync(self, h: FileHandle, error: FsError) -> None:
+        if h.writable and not h.revoked:
+            self._errors.acknowledge(h)
+            self._writeback.note_reported_failure(h.file, error)
 
     def fsync_with_callback(self, handle: int, then: Callable[[bool], None]) -> bool:
         """Fast path of `fsync` that needs no task, for inline data under the write lease.
@@ -833,24 +819,21 @@ class FileSystem:
         h = self.handles.file(handle)
 
         def synced(result: bool | DfsError) -> None:
-            lost = h.loss_unreported or h.file.ino in self._errors.lost_inodes
-            then(result is True and not lost)
+            then(result is True and not self._errors.is_pending(h))
 
         return self._begin_fsync(h) and self.session.sync_with_callback(synced)
 
     def _begin_fsync(self, h: FileHandle) -> bool:
         """Do the part of an fsync that needs no wait. Returns whether the writes are committed."""
-        self.locks.check(h)
         h.file.end_append()
         self.files.predictor.synced(h.file)
         return self._commits.commit_nowait(h.file, syncing=True)
 
-    async def _sync_session(self, ino: int) -> None:
-        """Wait until all local commits are durable. An error counts as the inode's loss report."""
+    async def _sync_session(self) -> None:
+        """Wait until all local commits are durable."""
         try:
             await self.session.sync()
         except FsError as e:
-            self._errors.mark_reported(ino)
             will_retry = self.session.statistics()["pending"]
             if e.errno != errno.ENOSPC and self.quota.full and will_retry:
                 raise fs_error(errno.ENOSPC, self.quota.full) from e
@@ -859,12 +842,19 @@ class FileSystem:
     async def release(self, handle: int) -> None:
         """Close a handle and commit the remaining writes. Errors are logged, not raised."""
         h = self.handles.pop(handle)
-        if isinstance(h, FileHandle):
-            try:
-                if h.locks:
-                    await self.locks.handle_closed(h)
-            finally:
-                await self.files.close(h.file)
+        if not isinstance(h, FileHandle):
+            return
+        if h.file.fate is WriteFate.FAILED:
+            self._drop_failed_writes(h)
+        self._errors.closed(h.ino)
+        await (self.locks.close(h) if h.locks else self.files.close(h.file))
+
+    def _drop_failed_writes(self, closed: FileHandle) -> None:
+        """Give up the writes whose failure was reported, once no writer is left to sync them."""
+        others = self.handles.of_inode(closed.ino)
+        if not any(isinstance(other, FileHandle) and other.writable for other in others):
+            self._errors.discard_writes(closed.file, "the file was closed after its commit failed")
+            self._errors.mark_reported(closed.ino)
 
     async def lock(
         self, handle: int, claim: LockClaim, *, shared: bool = False, wait: bool = True
@@ -877,7 +867,7 @@ class FileSystem:
         return self.locks.unlock_nowait(self.handles.file(handle), claim)
 
     async def unlock(self, handle: int, claim: LockClaim) -> None:
-        """Commit the file's writes, then unlock; see `FileLocks.unlock`."""
+        """Commit the buffered writes, then unlock; see `FileLocks.unlock`."""
         await self.locks.unlock(self.handles.file(handle), claim)
 
     async def find_lock(
@@ -890,26 +880,28 @@ class FileSystem:
 
     async def opendir(self, ino: int) -> int:
         """Update the view, then open a directory. Raises ENOENT or ENOTDIR."""
-        return self.handles.add(DirHandle(ino, *await self._names.open_directory(ino)))
+        h = DirHandle(ino, *await self._names.open_directory(ino))
+        self._errors.opened(h)
+        return self.handles.add(h)
 
     async def releasedir(self, handle: int) -> None:
         """Close a directory."""
-        self.handles.pop(handle)
+        if (h := self.handles.pop(handle)) is not None:
+            self._errors.closed(h.ino)
 
     async def fsyncdir(self, handle: int) -> None:
         """Wait until all operations on names are durable on a majority of the replicas.
 
-        Raises EIO once if acknowledged changes to the directory were lost.
+        Raises EIO if acknowledged changes to the directory were lost.
         """
         h = self.handles.directory(handle)
-        if h.loss_unreported:
-            self._errors.raise_handle_loss(h)
-        self._errors.raise_inode_loss(h.ino)
+        self._errors.check(h)
         try:
-            await self._sync_session(h.ino)
+            await self._sync_session()
         except FsError:
-            self._errors.mark_handle_reported(h)
+            self._errors.acknowledge(h)
             raise
+        self._errors.check(h)
 
     async def readdir(
         self, handle: int, cookie: int = 0, limit: int = SCAN

@@ -312,10 +312,6 @@ class Volume:
                 handle = await self.fs.open(attr.ino, writable="+" in kind)
             else:
                 attr, handle = await self._create(os.fsencode(path), kind)
-                if "w" in kind and self.fs.handles.file(handle).file.handles == 1:
-                    # A pending error concerns data that was just truncated, and whose `close`
-                    # has failed already. It must not fail the retry as well.
-                    self.fs.files.errors.mark_reported(attr.ino)
             file = File(
                 self.fs,
                 handle,

@@ -5,7 +5,6 @@ gets a lock must see what the previous owner wrote. The session's view has those
 lock is granted, and `LockBarrier` passes them on to the kernel before the program continues.
 """
 
-import errno
 import fcntl
 from typing import NamedTuple
 
@@ -78,15 +77,10 @@ class MountLocks:
         with trio.CancelScope(shield=True):
             try:
                 await self._barrier.cross(ino, lock.pid)
-                self._require_locks_held(handle)
+                self._fs.open_file(handle)  # It raises EIO if the lock was lost meanwhile.
             except FsError:
                 await self._fs.unlock(handle, claim)
                 raise
-
-    def _require_locks_held(self, handle: int) -> None:
-        """Raise EIO if the session was lost since the grant: another client may have the lock."""
-        if self._fs.open_file(handle)[1].locks_lost:
-            raise FsError("the session was lost while the lock was taken: try again", errno.EIO)
 
     def has_no_locks(self, handle: int) -> bool:
         """Return whether closing the handle ends no lock, which is the common case."""

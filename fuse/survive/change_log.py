@@ -8,7 +8,7 @@ It then replays the file data that no commit carried.  The data keeps its record
 belongs to the new session by then, because this process may commit a part and die as well.
 
 If the leader no longer knows the dead session, other clients may have changed the volume.  Unsynced
-changes are then lost, and each affected file returns EIO once from `fsync`, `close` or `write`.
+changes are then lost, which counts as a crash (`dfs.client.reintegration.crash`).
 """
 
 import logging
@@ -16,8 +16,10 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from itertools import takewhile
 from struct import Struct
+from typing import Any
 
 from dfs.base.codec import Buffer, pack, unpack
+from dfs.client.data.write_errors import LossAudience
 from dfs.client.filesystem import FileSystem
 from dfs.client.session.change_recorder import ChangeRecorder, Ranges
 from dfs.client.session.commit_trace import was_committed
@@ -26,7 +28,7 @@ from dfs.client.session.write_lease import inodes_of
 from dfs.errors import DfsError
 from dfs.fuse.survive.handoff_log import HandoffLog, HandoffLogFull
 from dfs.fuse.survive.record_kinds import RecordKind
-from dfs.volume.items import inode_key
+from dfs.volume.items import ENTRY, inode_key
 
 log = logging.getLogger(__name__)
 
@@ -139,19 +141,10 @@ class LoggedChanges(ChangeRecorder):
         if record is not None:
             self._handoff.drop(*record)
 
-    def data_truncated(self, ino: int, size: int) -> int:
+    def data_truncated(self, ino: int, size: int) -> None:
         """Record the truncation if the file has data in the log."""
-        if not self._recording or ino not in self._written:
-            return 0
-        number = self._put(_WRITE, _PIECE.pack(ino, size, True))
-        self._written[ino].append(number)
-        return number
-
-    def truncation_undone(self, ino: int, number: int) -> None:
-        """Drop the truncation's record."""
-        if number in self._written.get(ino, ()):
-            self._written[ino].remove(number)
-            self._handoff.drop(_WRITE, number)
+        if self._recording and ino in self._written:
+            self._written[ino].append(self._put(_WRITE, _PIECE.pack(ino, size, True)))
 
     def data_committed(self, ino: int, upto: int) -> None:
         """Drop the file's records up to this position."""
@@ -173,12 +166,17 @@ class LoggedChanges(ChangeRecorder):
     # ------------------------------------------------------------------ recovery
 
     async def restore(
-        self, fs: FileSystem, last_commit: LastCommit, on_resolved: Callable[[bool], None]
+        self,
+        fs: FileSystem,
+        last_commit: LastCommit,
+        on_resolved: Callable[[bool], None],
+        on_lost: Callable[[], None] = lambda: None,
     ) -> bool:
         """Redo the previous process's changes or report them as lost, then begin to record.
 
         `last_commit` is that of its session, or () if unknown.  Returns whether the recovery is
         complete.  `on_resolved` gets that result as soon as no record refers to the old session.
+        `on_lost` is called before the records of lost changes are dropped.
         """
         handoff = self._handoff
         sent = [(n, _NUMBER.unpack(no)[0]) for n, no in handoff.records(_BATCH_SENT)]
@@ -190,7 +188,8 @@ class LoggedChanges(ChangeRecorder):
             for number, data in handoff.records(_WRITE)
             if number > committed.get((piece := _decode_piece(number, data))[1], 0)
         ]
-        complete = bool(last_commit) and not handoff.numbers(RecordKind.OVERFLOW)
+        overflowed = bool(handoff.numbers(RecordKind.OVERFLOW))
+        complete = bool(last_commit) and not overflowed
         missing = [operation for number, operation in operations if number > journaled]
         self.redone = bool(missing)
         if complete:
@@ -199,8 +198,6 @@ class LoggedChanges(ChangeRecorder):
             except DfsError as e:
                 log.warning("cannot replay the operations of the previous mount process: %s", e)
                 complete = False
-        if unknown:  # the appended data may or may not be in these files
-            fs.files.errors.record_loss(drop_dirty=False, inos=unknown)
         if missing or pieces:
             log.info(
                 "the previous mount process left %d operations and %d writes uncommitted",
@@ -208,12 +205,10 @@ class LoggedChanges(ChangeRecorder):
                 len(pieces),
             )
         if not complete:
-            await self._replay_writes(fs, pieces)  # first, so that these files report the loss
-            durable = dict(sent).get(WITNESSED, 0)
-            lost = inodes_of(k for n, (*_, items) in operations if n > durable for k, _ in items)
-            known = (item for _, (*_, items) in operations for item in items)
-            fs.files.errors.report_losses(lost, "the previous mount process died", known)
-            fs.session.report_inherited_loss(lost, dirty=bool(operations) or fs.session.exclusive)
+            durable = max(journaled, dict(sent).get(WITNESSED, 0))
+            written = unknown | _apply_truncations(pieces).keys()
+            if _report_losses(fs, operations, durable, written) or overflowed:
+                on_lost()
         for ino, upto in committed.items():  # while the commit records still cover them
             self._drop_writes(ino, upto)
         for kind in (_APPEND_COMMIT, _DATA_COMMIT, RecordKind.LEASED_APPEND):
@@ -257,6 +252,21 @@ class LoggedChanges(ChangeRecorder):
                 ino, upto, _, _ = _COMMIT.unpack(data)
                 committed[ino] = upto
         return committed, unknown
+
+
+def _report_losses(
+    fs: FileSystem, operations: Sequence[tuple[int, Any]], durable: int, written: set[int]
+) -> bool:
+    """Report the operations after number `durable` and these files; False if there are none."""
+    errors = fs.files.errors
+    why = "the previous mount process died"
+    keys = [key for number, (*_, items) in operations if number > durable for key, _ in items]
+    known = (item for _, (*_, items) in operations for item in items)
+    lost = inodes_of(keys) | written
+    errors.report_losses(lost, why, known, LossAudience.NO_HANDLE)
+    for directory in sorted(inodes_of(key for key in keys if key[8] == ENTRY)):
+        errors.record(directory, why, audience=LossAudience.EVERY_CALL)
+    return bool(lost)
 
 
 async def _exists(fs: FileSystem, ino: int) -> bool:

@@ -18,6 +18,7 @@ from dfs.client.history.inode_numbers import HistoryInode
 from dfs.client.states import State
 from dfs.fuse.handles import OpenInodes
 from dfs.fuse.survive.handoff_log import HandoffLog
+from dfs.fuse.survive.loss_log import INHERITED
 from dfs.fuse.survive.record_kinds import RecordKind
 
 _HANDLE = RecordKind.HANDLE
@@ -122,11 +123,23 @@ class LoggedHandles(OpenInodes):
             file = fs.files.open(old.ino)
             file.unnamed = file.unnamed or old.unnamed
             handles[old.number] = FileHandle(file, readable=readable, writable=mode != os.O_RDONLY)
-        fs.handles.resume(handles, self._base, self)
+        fs.handles.resume(handles, self._base)
+        self._restore_losses(handles)
+        fs.handles.listener = self
+
+    def _restore_losses(self, handles: dict[int, FileHandle | DirHandle]) -> None:
+        """Let exactly the handles report a loss that had yet to do so."""
+        errors = self._fs.files.errors
         for number in self._handoff.numbers(RecordKind.UNREPORTED_LOSS):
             if number in handles:
-                handles[number].loss_unreported = True
                 self._unreported[number] = handles[number]
+        for handle in self._unreported.values():
+            if handle.ino not in errors.losses:  # Another handle has reported it.
+                errors.record(handle.ino, INHERITED)
+                errors.mark_reported(handle.ino)
+        for number, handle in handles.items():
+            if number not in self._unreported:
+                errors.opened(handle)
 
     async def reopen_history(self) -> None:
         """Open the handles in `.snapshots`, once the file system runs."""
@@ -173,6 +186,7 @@ class LoggedHandles(OpenInodes):
     def answered(self) -> None:
         """Drop the record of each loss that the latest answer has reported."""
         if self._unreported:
-            for number in [n for n, h in self._unreported.items() if not h.loss_unreported]:
+            is_pending = self._fs.files.errors.is_pending
+            for number in [n for n, h in self._unreported.items() if not is_pending(h)]:
                 del self._unreported[number]
                 self._handoff.drop(RecordKind.UNREPORTED_LOSS, number)

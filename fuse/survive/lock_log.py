@@ -19,7 +19,7 @@ from dfs.volume.locks import LockTarget
 if TYPE_CHECKING:
     from dfs.client.session.session import Session
 
-# The LOST_LOCKS and LOCK_PIDS records of a file have the number of its LOCKS record.
+# The LOCK_PIDS record of a file has the number of its LOCKS record.
 _LOCKS, _HANDLE_LOCKS = RecordKind.LOCKS, RecordKind.HANDLE_LOCKS
 _LOST_LOCKS, _LOCK_PIDS = RecordKind.LOST_LOCKS, RecordKind.LOCK_PIDS
 EncodedLock = tuple[bool, int, int, int, int]  # flock, start, end, kind, owner
@@ -39,12 +39,15 @@ class LoggedLocks(MountLocks):
         self._numbers = {unpack(data)[0]: number for number, data in handoff.records(_LOCKS)}
         self._last = max(self._numbers.values(), default=0)
         self._files: dict[int, tuple[Session, int]] = {}  # inode -> its session, its number there
-        fs.session.on_fenced(self._fenced)
+        fs.crashes.listeners.append(self._record_all)
 
-    def restore(self, inodes: dict[int, int]) -> None:
-        """Take over the inherited locks; `inodes` maps each inherited handle to its inode."""
+    def restore(self, inodes: dict[int, int], *, inherited: bool = True) -> bool:
+        """Take over the logged locks, and return whether some are lost.
+
+        `inodes` maps each inherited handle to its inode. `inherited` says whether the leader has
+        passed the locks of the dead process's session on to this one.
+        """
         handoff, claims = self._handoff, set()
-        lost = {number: unpack(data) for number, data in handoff.records(_LOST_LOCKS)}
         handles = {handle & ~HISTORY_INO: handle for handle in inodes}
         for number, owners in handoff.records(_HANDLE_LOCKS):
             if number not in handles:  # it was being closed, which ends its locks
@@ -53,7 +56,6 @@ class LoggedLocks(MountLocks):
             ino = inodes[handles[number]]
             session, handle = self._fs.open_file(handles[number])
             handle.locks = frozenset(unpack(owners))
-            handle.locks_lost = self._numbers.get(ino) in lost  # each use checks that again
             claims |= {(ino, *claim) for claim in handle.locks}
             self._files[ino] = session, handle.file.ino
         held: dict[Session, _Locks] = {self._fs.session: []}
@@ -66,46 +68,39 @@ class LoggedLocks(MountLocks):
                 if (ino, flock, owner) in claims
             ]
 
-        for number, data in handoff.records(_LOCKS):
+        for _, data in handoff.records(_LOCKS):
             ino, encoded = unpack(data)
             if ino in self._files:
                 held.setdefault(self._files[ino][0], []).extend(claimed(ino, encoded))
-                for target, lock in claimed(ino, lost.get(number, ())):
-                    self._fs.session.locks.lost.put(target, lock)
+        lost = not inherited and bool(held.pop(self._fs.session))
         for session, locks in held.items():
             session.locks.adopt(locks)
         for _, data in handoff.records(_LOCK_PIDS):
             self._pids.update(unpack(data))
+        return lost or bool(handoff.numbers(_LOST_LOCKS))
 
-    def _fenced(self, _held: bool, _inos: set[int]) -> None:
+    def _record_all(self) -> None:
+        self._handoff.drop(_LOST_LOCKS, *self._handoff.numbers(_LOST_LOCKS))
         for ino in list(self._files):
             self._record(ino)
 
     def _record(self, ino: int) -> None:
         held: tuple[EncodedLock, ...] = ()
-        lost: tuple[EncodedLock, ...] = ()
         if ino in self._files:
             session, session_ino = self._files[ino]
             held = tuple(_encode(*entry) for entry in session.locks.locks_on(session_ino))
-            if all_lost := session.locks.lost:
-                targets = LockTarget(session_ino, flock=False), LockTarget(session_ino, flock=True)
-                lost = tuple(_encode(each, lock) for each in targets for lock in all_lost.at(each))
         handoff, number = self._handoff, self._numbers.get(ino)
-        if not (held or lost):
+        if not held:
             self._files.pop(ino, None)
             if number is not None:
                 del self._numbers[ino]
-                for kind in (_LOST_LOCKS, _LOCK_PIDS, _LOCKS):
+                for kind in (_LOCK_PIDS, _LOCKS):
                     handoff.drop(kind, number)
             return
         if number is None:
             self._last += 1
             number = self._numbers[ino] = self._last
-        if lost:
-            handoff.put(_LOST_LOCKS, number, pack(lost))
         handoff.put(_LOCKS, number, pack((ino, held)))
-        if not lost:
-            handoff.drop(_LOST_LOCKS, number)
         owners = {lock[-1] for lock in held}
         handoff.put(_LOCK_PIDS, number, pack(tuple((o, self._pids.get(o, 0)) for o in owners)))
 

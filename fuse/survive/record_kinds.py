@@ -44,7 +44,7 @@ class RecordKind(IntEnum):
     # lock_log
     LOCKS = 20  # the locks on one file
     HANDLE_LOCKS = 21  # the lock owners that have used one handle
-    LOST_LOCKS = 45  # locks that were lost with a session and are not yet unlocked
+    LOST_LOCKS = 45  # COMPAT(0.4): locks that were lost with a session and are not yet unlocked
     LOCK_PIDS = 46  # the process IDs of the lock owners
     # inode_log
     OLD_RETRY_PIN = 24  # COMPAT(0.2): a RETRY_PIN whose record number is the inode
@@ -56,6 +56,8 @@ class RecordKind(IntEnum):
     # loss_log
     LOSS_SUMMARY = 50  # how many files have lost changes, and the first of them
     LOST_INODE = 51  # an inode whose loss no call has reported
+    CRASHED_INODE = 52  # the same for a loss in a crash, with its `LossAudience`
+    CRASH = 53  # the last crash: its message, the last revoked handle, and whether it fenced
     # cache_log
     CACHED_UNTIL = 55  # when the kernel's names under read leases time out
     # key_log

@@ -7,7 +7,7 @@ steps of `MountRecovery`, which find nothing to recover in the first process:
 2. `wrap_factory` reopens the inherited files before the file system could purge them.
 3. `root`, `transport`, `hooks` and `locks` supply the parts from which the mount is built.
 4. `adopt` takes over the existing mount, or `mounted` hands a new one to the supervisor.
-5. `restore` takes over the locks and redoes the uncommitted changes.
+5. `restore` takes over the locks and redoes the uncommitted changes, or fences the mount.
 6. `serving` notifies the supervisor, and the request loop replays the unanswered requests.
 """
 
@@ -39,7 +39,7 @@ from dfs.fuse.survive.handle_log import LoggedHandles
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.inode_log import LoggedInodes
 from dfs.fuse.survive.lock_log import LoggedLocks
-from dfs.fuse.survive.loss_log import LoggedLosses
+from dfs.fuse.survive.loss_log import LoggedCrashes, LoggedLosses
 from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.request_log import LoggedRequestBuffer, TracedChanges
 from dfs.fuse.survive.session_log import LoggedSessions
@@ -57,6 +57,7 @@ class MountRecovery:
 
     _sessions: LoggedSessions  # from step 1 on
     _inodes: LoggedInodes  # from step 2 on
+    _crashes: LoggedCrashes  # likewise
 
     def __init__(self, handoff: SupervisorHandoff) -> None:
         self._supervisor = handoff
@@ -91,6 +92,7 @@ class MountRecovery:
         def make_recorded(*args: Any, **options: Any) -> FileSystem:
             fs = make(*args, recorder=self._changes, purge_after=self._restored, **options)
             LoggedLosses(self.log, fs.files.errors)
+            self._crashes = LoggedCrashes(self.log, fs)
             if self.device >= 0:
                 self.cache_timeout.delay_recalls(fs.session)
             self.handles.reopen(fs)
@@ -154,8 +156,12 @@ class MountRecovery:
         await self.handles.reopen_history()
         self._inodes.restore(cache)
         if self._locks is not None:
-            self._locks.restore({handle.number: handle.ino for handle in self.handles.inherited})
-        await self._changes.restore(fs, last_commit, self._changes_resolved)
+            inodes = {handle.number: handle.ino for handle in self.handles.inherited}
+            if self._locks.restore(inodes, inherited=bool(last_commit)):
+                self._crashes.note_loss()
+        await self._changes.restore(
+            fs, last_commit, self._changes_resolved, self._crashes.note_loss
+        )
         self._sessions.finish_recovery()
         fs.session.locks.wake()
         if self.device >= 0:
@@ -166,6 +172,7 @@ class MountRecovery:
                 await fs.files.check_unlinked(handle.ino)
         self.handles.inherited.clear()
         await self._inodes.repin(cache)
+        self._crashes.restore()
         self._restored.set()
 
     def _changes_resolved(self, complete: bool) -> None:

@@ -52,7 +52,7 @@ def test_the_writes_of_a_holder_may_be_lost_before_it_learns_of_the_revocation()
     run_seeded(story, seed=1)
 
 
-def test_a_lost_lock_has_no_owner_in_the_next_session():
+def test_a_lock_has_its_owner_in_the_next_session_until_the_handle_is_revoked():
     async def story():
         async with two_directories() as (_, a, _b, fs, _other):
             _, handle = await fs.create(a, b"file", 0o644)
@@ -62,6 +62,8 @@ def test_a_lost_lock_has_no_owner_in_the_next_session():
             fs.session.lose("the leader has closed it")
             await fs.session.refresh()
             assert fs.session.fresh
+            assert record.is_owned(shared=True)
+            fs.crashes.stop_programs()
             assert not record.is_owned(shared=True)
 
     run_seeded(story, seed=1)

@@ -251,6 +251,8 @@ PINS = {
         "repeat_own": (11, "R4:"),
         "unfenced": (1, "R6:"),
         "silent": (1, "R5:"),
+        "partial": (1, "R7:"),
+        "timid": (1, "R8:"),
     },
     "rollback": {
         "delegated": (12, "not serializable: other effects"),

@@ -16,13 +16,13 @@ import logging
 import sys
 from bisect import bisect_right
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 from typing import TypeVar
 
 import trio
 
+from dfs.client.data.change_queue import ChangeQueues
 from dfs.client.data.compaction import Compactor
 from dfs.client.data.contents import (
     INLINE,
@@ -34,21 +34,23 @@ from dfs.client.data.contents import (
 )
 from dfs.client.data.dirty import DirtyFiles
 from dfs.client.data.file_table import FileTable
-from dfs.client.data.openfile import CommitInDoubt, OpenFile, append_offset
+from dfs.client.data.openfile import CommitInDoubt, OpenFile, WriteFate, append_offset
 from dfs.client.data.quota import Quota
-from dfs.client.data.tasks import BackgroundTasks
+from dfs.client.data.tasks import WaitingCaller
 from dfs.client.data.uploads import ChunkUploader
 from dfs.client.data.write_errors import WriteErrors
 from dfs.client.data.writebuffer import ChunkUpload, DirtySegment, WriteBuffer
-from dfs.client.posix.attributes import FLAG_XATTRS, REPLACED_XATTR, fs_error, get_inode
+from dfs.client.posix.attributes import FLAG_XATTRS, REPLACED_XATTR, get_inode
 from dfs.client.session.commit_trace import CommitTrace
+from dfs.client.session.recovery import LastCommit
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError, Outdated
-from dfs.volume import items
+from dfs.volume import extents, items
 from dfs.volume.commitsize import TooLarge
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.lock_requests import WAIT
-from dfs.volume.locks import END, EXCLUSIVE, LockTarget, RangeLock
+from dfs.volume.locks import APPEND_LOCK_BIT, END, EXCLUSIVE, LockTarget, RangeLock
+from dfs.volume.tree import Missing
 from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
@@ -61,7 +63,6 @@ LOG_SYNCS = 2  # fsyncs after which a file counts as such
 SCAN_EVERY = 32  # under the write lease, one commit in so many checks for fragmentation
 APPEND_REST_TIMEOUT = 0.25  # seconds that a commit waits for the rest of a split append
 APPEND_LOCK_TIMEOUT = 2.0  # seconds
-APPEND_LOCK_BIT = 1 << 63  # turns an inode number into the target of the file's append lock
 _APPEND_LOCK = RangeLock(0, END, EXCLUSIVE, (0, 1))
 
 _Result = tuple[int, bool]  # (the file's new size, whether the written range is fragmented)
@@ -72,6 +73,10 @@ T = TypeVar("T")
 
 class _Dropped(FsError):
     """The writes of a commit were dropped before its transaction ran."""
+
+
+class _Superseded(FsError):
+    """Another client has changed a file whose writes are `WriteFate.GUARDED`."""
 
 
 class FileCommitter:
@@ -87,10 +92,11 @@ class FileCommitter:
         uploads: ChunkUploader,
         errors: WriteErrors,
         compactor: Compactor,
+        queues: ChangeQueues,
     ) -> None:
         self.count = 0  # of successful commits
-        self.tasks = BackgroundTasks()  # They finish the commits of cancelled callers.
         self._inline = True
+        self._in_flight: dict[OpenFile, CommitInDoubt] = {}
         self._session = session
         self._contents = contents
         self._quota = quota
@@ -99,6 +105,7 @@ class FileCommitter:
         self._uploads = uploads
         self._errors = errors
         self._compactor = compactor
+        self._queues = queues
         self._clock = session.cluster.clock
 
     def disable_inline(self) -> None:
@@ -113,13 +120,12 @@ class FileCommitter:
         """
         buffer = file.buffer
         if not buffer.size:
-            return file.error is None and file.truncating_to < 0
+            return file.truncating_to < 0
         if (
             not self._session.has_write_lease(file.ino)
-            or file.error is not None
             or file.in_doubt is not None
             or file.orphan
-            or file.lock.locked()
+            or file.queued
             or file.append_rest is not None
             or not self._inline
             or (buffer.size > INLINE_LEASED and not self._is_log_write(file))
@@ -164,26 +170,35 @@ class FileCommitter:
 
         `change` may fail only if the inode is gone.
         """
-        file, results = self._dirty.files.get(ino), []
+        file = self._dirty.files.get(ino)
+        results: list[T] = []
+
+        async def commit_both(file: OpenFile, caller: WaitingCaller) -> bool:
+            def then(txn: Txn) -> None:
+                if not caller.abandoned:
+                    results.append(change(txn))
+
+            return await self.commit_in_turn(file, then)
+
         if file is None or self._session.has_write_lease(ino):
             await self.commit_inode(ino)
         else:
             file.end_append()
-            async with file.lock:
-                if await self.commit_locked(file, lambda txn: results.append(change(txn))):
-                    return results[-1]
+            if await self._queues.run(file, partial(commit_both, file)):
+                return results[-1]
         return await self._session.transact(change)
 
     async def commit(self, file: OpenFile) -> None:
-        """Commit the file's buffered writes. Raises `FsError`, but not the file's pending error."""
-        async with file.lock:
-            await self.commit_locked(file)
+        """Commit the file's buffered writes, after its earlier changes. Raises `FsError`."""
+        await self._queues.run(file, lambda _caller: self.commit_in_turn(file))
 
-    async def commit_locked(self, file: OpenFile, then: _Then | None = None) -> bool:
-        """`commit` for a caller that holds `file.lock`; returns whether it committed anything.
+    async def commit_in_turn(self, file: OpenFile, then: _Then | None = None) -> bool:
+        """`commit` for the change that runs in the file's queue; returns whether there were writes.
 
         `then` runs at the end of the last transaction.
         """
+        if file.buffer and file.base_version is None:
+            file.base_version = self._cached_version(file.ino)
         if file.in_doubt is not None:
             await self._resolve_doubt(file, file.in_doubt)
         if not file.buffer:
@@ -207,8 +222,13 @@ class FileCommitter:
                     log.debug("storing the data of inode %x again: %s", file.ino, e)
         except _Dropped:  # the code that dropped the writes has recorded any loss
             return False
+        except _Superseded as e:
+            if file.buffer is buffer:
+                self._errors.discard_writes(file, str(e))
+            return False
         except FsError as e:
-            if e.errno == errno.ESTALE:  # the file was deleted
+            if e.errno == errno.ESTALE:
+                self._errors.record(file.ino, "the file was deleted")
                 self._dirty.drop(file)
                 raise self._errors.translate_stale(file, e) from e
             raise
@@ -219,6 +239,19 @@ class FileCommitter:
         self._dirty.recorder.data_committed(file.ino, position)
         return True
 
+    def _cached_version(self, ino: int) -> int:
+        """The version of a file's content in the view, or -1, which matches no version."""
+        try:
+            value = self._session.view.get(items.inode_key(ino))
+        except Missing:
+            return -1
+        return -1 if value is None else items.Inode.decode(value).dataver
+
+    async def store(self, buffer: WriteBuffer) -> tuple[list[extents.Extent], int]:
+        """Store a buffer in chunks; returns its extents and their oldest GC epoch."""
+        segments, oldest = await self._upload(buffer)
+        return extents_of(segments), oldest
+
     async def _store_chunks(self, ino: int, buffer: WriteBuffer) -> tuple[list[DirtySegment], int]:
         """Make the buffered data durable on the chunkservers, unless it can be stored inline.
 
@@ -227,6 +260,9 @@ class FileCommitter:
         limit = INLINE_LEASED if self._session.has_write_lease(ino) else INLINE
         if self._inline and buffer.size <= limit and not buffer.has_uploads:
             return buffer.segments(), 0
+        return await self._upload(buffer)
+
+    async def _upload(self, buffer: WriteBuffer) -> tuple[list[DirtySegment], int]:
         self._start_uploads(buffer)
         # Commit the buffer as it is now, even if parts are overwritten during the upload. The
         # result is then a state that the file really had, and a busy file still makes progress.
@@ -280,6 +316,7 @@ class FileCommitter:
             if last:
                 return part, done
             self._remove_segments(file, part)
+            file.note_own_change()
             file.cached_extents, file.size, file.rewritten = None, done[0], True
             self._quota.committed(file, done[0])
             if done[1]:
@@ -315,6 +352,9 @@ class FileCommitter:
             if file.buffer is not buffer:  # the transaction may have waited for a new session
                 raise _Dropped("the written data was discarded", errno.EIO)
             inode, placed = get_inode(txn, ino), new
+            if file.fate is not WriteFate.COMMIT and inode.dataver != file.base_version:
+                why = "their commit had failed, and another client has changed the file since"
+                raise _Superseded(why, errno.EIO)
             if not inode.nlink and inode.flags & FLAG_XATTRS:
                 mark = txn.get(items.xattr_key(ino, REPLACED_XATTR))
                 file.replaced_path = items.decode_xattr(mark) if mark else b""
@@ -347,36 +387,28 @@ class FileCommitter:
                     log.debug("cannot get the append lock of inode %x: %s", file.ino, e)
 
         turn = take_append_lock if attempt.has_appends else None
+        self._in_flight[file] = attempt
         try:
             return await self._session.transact(op, oldest=oldest, kept=True, sent=trace, turn=turn)
-        except (DfsError, trio.Cancelled) as e:
-            if file.buffer is buffer:
-                self.keep_in_doubt(file, attempt, cancelled=isinstance(e, trio.Cancelled))
+        except DfsError:
+            if file.buffer is buffer and (trace.in_doubt or trace.committed):
+                file.in_doubt = attempt
             raise
         finally:
+            del self._in_flight[file]
             if requested:
                 locks.unlock(target, _APPEND_LOCK)
 
-    def keep_in_doubt(self, file: OpenFile, attempt: CommitInDoubt, *, cancelled: bool) -> None:
-        """Remember that the attempt's segments must leave the buffer if it has taken effect."""
+    def has_landed(self, file: OpenFile, last_commit: LastCommit) -> bool:
+        """Whether all buffered writes are in a commit that took effect, but got no reply.
 
-        async def resolve() -> None:
-            async with file.lock:
-                if file.in_doubt is attempt:
-                    with suppress(FsError):  # The write-back tries again and reports the error.
-                        await self._resolve_doubt(file, attempt)
-
-        def resolve_soon() -> None:
-            with suppress(RuntimeError):  # The file system has stopped before its session.
-                self.tasks.start_soon(resolve)
-
+        `last_commit` is that of the session that was just lost.
+        """
+        attempt = file.in_doubt or self._in_flight.get(file)
+        if attempt is None or not file.buffer.consists_of(attempt.segments):
+            return False
         trace = attempt.trace
-        if trace.in_doubt or trace.committed:  # A cancelled caller may just have missed the result.
-            file.in_doubt = attempt
-            if cancelled and trace.committed:
-                resolve_soon()
-            elif cancelled:  # Reads must not show the segments on top of the committed result.
-                trace.on_commit = resolve_soon
+        return bool(trace.result_from(last_commit) if trace.in_doubt else trace.committed)
 
     async def _resolve_doubt(self, file: OpenFile, doubt: CommitInDoubt) -> None:
         """Find out whether an earlier commit took effect, and finish it if so.
@@ -391,7 +423,7 @@ class FileCommitter:
         if committed is False or (committed is None and not doubt.has_appends):
             file.in_doubt = None
             return
-        try:  # The doubt must outlast a cancellation or an outage during this read.
+        try:  # The doubt must outlast an outage during this read.
             size = (await self._session.read(lambda txn: get_inode(txn, file.ino))).size
         except FsError as e:
             if e.errno == errno.ESTALE:  # The file was deleted.
@@ -404,8 +436,7 @@ class FileCommitter:
                 recorder.data_committed(file.ino, recorder.position(file.ino))
             self._finish(file, doubt.segments, self._clock.monotonic(), size, fragmented=False)
             if committed is None:
-                what = f"inode {file.ino:x}: the outcome of an append is unknown"
-                self._errors.record_file_loss(file, fs_error(errno.EIO, what))
+                self._errors.report_losses((file.ino,), "the outcome of an append is unknown")
 
     def _remove_segments(self, file: OpenFile, segments: list[DirtySegment]) -> None:
         before = file.buffer.size
@@ -427,12 +458,10 @@ class FileCommitter:
         if file.buffer.size:
             file.dirty_since = began
             self._dirty.files[file.ino] = file
-        elif file.error is not None and not file.error.data_lost:
-            file.error = None  # the retry has succeeded
+        file.forget_failures()
         if file.replaced_path:
             why = "the version of another site has replaced the open file; open it again"
-            self._errors.report_loss(file.ino, file.replaced_path, why)
-            self._errors.record_file_loss(file, fs_error(errno.EIO, why))
+            self._errors.record(file.ino, why, self._errors.report.add(file.replaced_path, why))
         self.count += 1
         file.cached_extents, file.size, file.rewritten = None, size, True
         if fragmented:

@@ -1,6 +1,6 @@
 """The set of files with uncommitted writes, and the limit on their total size."""
 
-from collections.abc import Callable
+import sys
 
 import trio
 
@@ -53,15 +53,16 @@ class DirtyFiles:
             self._wake = trio.Event()
             await self._wake.wait()
 
-    def resize(self, file: OpenFile, change: Callable[[], None]) -> None:
-        """Call `change`, which cuts or restores a part of the file's buffer, and account for it."""
+    def cut(self, file: OpenFile, size: int) -> bool:
+        """Drop the file's writes beyond `size`, and return whether there were any."""
         before = file.buffer.size
-        change()
-        self.size += file.buffer.size - before
+        file.buffer.cut(size, sys.maxsize)
+        self.size -= before - file.buffer.size
+        self.recorder.data_truncated(file.ino, size)
         if not file.buffer:
             self.files.pop(file.ino, None)
-        elif file.ino not in self.files:
-            self.add(file)
+            file.forget_failures()
+        return file.buffer.size < before
 
     def drop(self, file: OpenFile) -> None:
         """Drop the file's uncommitted writes. A running commit notices the new buffer and stops."""
@@ -70,7 +71,10 @@ class DirtyFiles:
                 listener.writes_discarded(file.ino)
         self.size -= file.buffer.size
         self._quota.release(file)
-        file.buffer, file.append_start, file.in_doubt = WriteBuffer(), -1, None
+        file.buffer = WriteBuffer()
+        file.append_start = -1
+        file.in_doubt = None
+        file.forget_failures()
         self.files.pop(file.ino, None)
         self.recorder.data_committed(file.ino, self.recorder.position(file.ino))
         self._table.remove_if_unused(file)

@@ -40,8 +40,8 @@ class FileTable:
         return file is not None and file.handles > 0
 
     def remove_if_unused(self, file: OpenFile) -> None:
-        """Remove the file from the table unless it is open, pinned or dirty."""
-        if not (file.handles or file.pins or file.buffer) and self.files.get(file.ino) is file:
+        """Remove the file from the table unless it is open, being changed or dirty."""
+        if not (file.handles or file.queued or file.buffer) and self.files.get(file.ino) is file:
             del self.files[file.ino]
 
     def mark_orphan(self, file: OpenFile) -> None:

@@ -1,29 +1,34 @@
 """flock(2) and fcntl(2) locks on open files, and the guarantees that they give for data.
 
-An unlock first commits the file's writes, so the next owner sees them. Writes that cannot be
-committed are discarded, because they could later overwrite the next owner's data. The unlock
-reports that loss once.
+A lock may protect any file. An unlock therefore first commits the writes to all files of this
+client, so that the next owner sees them. Writes that cannot be committed must not overwrite the
+next owner's data later:
 
-When the session is lost, the uncommitted writes to locked files are discarded too. The owner still
-believes that it has the lock, so its handle fails with EIO until it unlocks.
+- Those to the locked file are discarded, and the unlock reports that loss.
+- Those to other files stay buffered, but only until another client changes their file.
 
-A lock ends at the latest when the handle through which it was taken is closed.
+A lock ends at the latest when the handle through which it was taken is closed. If the session is
+lost, `dfs.client.reintegration` takes the locks again or revokes the handles.
 """
 
 import errno
+import logging
+from functools import partial
 from typing import NamedTuple
 
 import trio
 
 from dfs.client.data.files import Files
 from dfs.client.data.handles import FileHandle, HandleTable
+from dfs.client.data.openfile import OpenFile
+from dfs.client.data.tasks import WaitingCaller
 from dfs.client.posix.attributes import fs_error
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.volume.lock_requests import DONE, TAKE, TEST, WAIT
 from dfs.volume.locks import END, EXCLUSIVE, SHARED, LockTarget, RangeLock
 
-_LOST = "the session was lost, and its locks were released: unlock or close the file"
+log = logging.getLogger(__name__)
 
 
 class LockClaim(NamedTuple):
@@ -43,24 +48,22 @@ class FileLocks:
         self._files = files
         self._errors = files.errors
         self._handles = handles
-        session.on_fenced(self._on_session_lost)
+        self._closing: dict[FileHandle, trio.Event] = {}  # whose locks wait for commits
 
     async def lock(self, handle: FileHandle, claim: LockClaim, *, shared: bool, wait: bool) -> None:
         """Take a lock. Afterwards this client sees everything that was committed before.
 
         A conflict raises EAGAIN without `wait`, and EDEADLK if waiting would deadlock.
         """
-        self.check(handle)
         if not (claim.flock or (handle.readable if shared else handle.writable)):
             raise fs_error(errno.EBADF, "the file is not open in the mode that this lock requires")
         target, lock = _to_request(handle, claim, shared=shared)
-        # These requests may release an exclusive lock that the owner has.
-        if (shared or claim.flock) and (error := await self._commit(handle, target, claim.owner)):
-            raise error
-        # Recorded before the request, so that a loss of the session during it is noticed.
+        await self._wait_for_closing(handle)
+        if shared or claim.flock:  # These requests may release an exclusive lock of the owner.
+            await self._commit(handle, target, claim.owner)
         handle.locks = (handle.locks or frozenset()) | {(claim.flock, claim.owner)}
         outcome = await self._locks.request(WAIT if wait else TAKE, target, lock)
-        self.check(handle)
+        handle.require_valid()
         if outcome != DONE:
             assert isinstance(outcome, int)  # noqa: S101 - only TEST returns a lock
             raise fs_error(outcome)
@@ -68,29 +71,25 @@ class FileLocks:
     def unlock_nowait(self, handle: FileHandle, claim: LockClaim) -> bool:
         """Fast path of `unlock`. False: use `unlock`, which has to wait or to raise an error."""
         target, lock = _to_request(handle, claim, shared=True)
-        must_report = handle.unlock_error or handle.locks_lost
-        if must_report or not self._commit_nowait(handle, target, claim.owner):
+        if not self._commit_nowait(handle, target, claim.owner):
             return False
         self._locks.unlock(target, lock)
         return True
 
     async def unlock(self, handle: FileHandle, claim: LockClaim) -> None:
-        """Commit the file's writes, then unlock. A cancelled call keeps the lock."""
+        """Commit the buffered writes, then unlock. A cancelled call keeps the lock."""
         target, lock = _to_request(handle, claim, shared=True)
-        error = await self._commit(handle, target, claim.owner)
+        try:
+            await self._commit(handle, target, claim.owner)
+        except FsError:
+            if not handle.revoked:  # Otherwise the owner may have a newer lock by now.
+                self._locks.unlock(target, lock)
+            raise
         self._locks.unlock(target, lock)
-        was_lost = handle.locks_lost
-        handle.locks_lost = was_lost and self._has_lost_locks(handle)
-        if error is not None:
-            raise error
-        if was_lost and not handle.locks_lost:
-            handle.loss_unreported = False
-            self._errors.mark_reported(handle.ino)
-            raise fs_error(errno.EIO, _LOST)
 
     async def find(self, handle: FileHandle, claim: LockClaim, *, shared: bool) -> RangeLock | None:
         """Return the first conflicting lock. Its owner is (0, number) or (0, `OTHER_SESSION`)."""
-        self.check(handle)
+        await self._wait_for_closing(handle)
         outcome = await self._locks.request(TEST, *_to_request(handle, claim, shared=shared))
         if isinstance(outcome, int):
             return None
@@ -103,81 +102,98 @@ class FileLocks:
         if taken_here or self._locks.holds(LockTarget(handle.file.ino, False), owner):
             await self.unlock(handle, LockClaim(owner))
 
-    async def handle_closed(self, handle: FileHandle) -> None:
-        """Release the locks that only this handle has. Cancellation discards the file's writes."""
-        cancelled: trio.Cancelled | None = None
-        for flock, owner in sorted(handle.locks or ()):
-            target = LockTarget(handle.file.ino, flock)
-            shared = any((flock, owner) in (other.locks or ()) for other in self._siblings(handle))
-            if not shared and (handle.locks_lost or self._locks.holds(target, owner)):
-                try:
-                    await self._commit(handle, target, owner)
-                except trio.Cancelled as e:
-                    self._errors.discard_writes(target.ino)
-                    cancelled = e  # The other locks must be released too.
-                finally:
-                    self._locks.unlock(target, RangeLock(0, END, SHARED, (0, owner)))
-        if cancelled is not None:
-            raise cancelled
+    async def close(self, handle: FileHandle) -> None:
+        """End the locks of a handle that has left the table, and close its file.
 
-    def check(self, handle: FileHandle) -> None:
-        """Raise EIO if a lock that was taken through this handle is lost and not yet unlocked."""
-        handle.locks_lost = handle.locks_lost and self._has_lost_locks(handle)
-        if handle.locks_lost:
-            raise fs_error(errno.EIO, _LOST)
-
-    async def _commit(self, handle: FileHandle, target: LockTarget, owner: int) -> FsError | None:
-        """Commit the file's writes before `owner` unlocks, or discard them and return the error."""
-        error, handle.unlock_error = handle.unlock_error, None
-        if error is not None:
-            handle.end_append()
-            handle.loss_unreported = False
-            return error
-        if self._commit_nowait(handle, target, owner):
-            return None
-        buffer = handle.file.buffer
+        The locks end after the earlier writes, even if the caller is cancelled. Errors are logged.
+        """
+        claims = self._held_only_by(handle)
+        claims = [claim for claim in claims if not self.unlock_nowait(handle, claim)]
+        if not claims:
+            await self._files.close(handle.file)
+            return
+        self._closing[handle] = trio.Event()
+        work = partial(self._unlock_and_close, handle, claims)
         try:
-            await self._files.writeback.flush(handle.file)
+            await self._files.tasks.run_for_caller(work, lambda: self._closing.pop(handle).set())
         except FsError as e:
-            error = e
-        lost = handle.loss_unreported or not self._locks.holds(target, owner)
-        if lost and handle.file.buffer is not buffer:
-            # The writes were dropped during the wait, and another call may have taken the file's
-            # error. The new buffer belongs to later owners.
-            error = error or fs_error(errno.EIO, "the written data was discarded")
-        elif error is not None:
-            self._errors.discard_writes(handle.ino)
-            for other in self._siblings(handle):  # their writes were in the same buffer
-                if other.locks:
-                    other.unlock_error = error
-        if error is not None:
-            self._errors.mark_reported(handle.ino)
-            handle.loss_unreported, handle.unlock_error = False, None
-        return error
+            log.warning("closing inode %x: %s", handle.ino, e)
+
+    async def _unlock_and_close(
+        self, handle: FileHandle, claims: list[LockClaim], _caller: WaitingCaller
+    ) -> None:
+        for claim in claims:
+            try:
+                await self.unlock(handle, claim)
+            except FsError as e:
+                log.warning("unlocking inode %x at its close: %s", handle.ino, e)
+        await self._files.close(handle.file)
+
+    async def _wait_for_closing(self, handle: FileHandle) -> None:
+        """Wait until the locks of the file's closed handles have ended.
+
+        The kernel does not wait for the release of a handle. The program that has closed it may
+        thus ask for the same lock while that release still commits, and must not get EAGAIN.
+        """
+        for closed, done in [*self._closing.items()]:
+            if closed.file is handle.file:
+                await done.wait()
+        handle.require_valid()
+
+    def _held_only_by(self, handle: FileHandle) -> list[LockClaim]:
+        if handle.revoked or not handle.locks:
+            return []
+        claims = set(handle.locks)
+        for other in self._handles.of_inode(handle.ino):
+            if isinstance(other, FileHandle) and not other.revoked:
+                claims -= other.locks or frozenset()
+        return [
+            LockClaim(owner, flock)
+            for flock, owner in sorted(claims)
+            if self._locks.holds(LockTarget(handle.ino, flock), owner)
+        ]
+
+    def _files_to_commit(self, handle: FileHandle) -> list[OpenFile]:
+        if self._locks.is_local:  # No other client can be the next owner.
+            return [handle.file]
+        others = (file for file in self._files.dirty.files.values() if file is not handle.file)
+        return [handle.file, *others]
 
     def _commit_nowait(self, handle: FileHandle, target: LockTarget, owner: int) -> bool:
         """Fast path of `_commit`. A local commit suffices; see `LockClient`."""
         handle.end_append()
-        file, commits = handle.file, self._files.commits
-        if not file.buffer.size and commits.commit_nowait(file):  # nothing to commit or to report
+        if not (self._files.dirty.files or self._errors.losses or handle.file.queued):
             return True
-        return not self._locks.holds(target, owner) or commits.commit_nowait(file)
+        if not self._locks.holds(target, owner):
+            return True
+        if handle.writable and self._errors.is_pending(handle):
+            return False
+        return all(map(self._files.commits.commit_nowait, self._files_to_commit(handle)))
 
-    def _siblings(self, handle: FileHandle) -> list[FileHandle]:
-        return [h for h in self._handles.files() if h.file is handle.file and h is not handle]
-
-    def _on_session_lost(self, _had_lease: bool, _inos: set[int]) -> None:
-        for handle in self._handles.files():
-            handle.locks_lost = handle.locks_lost or self._has_lost_locks(handle)
-        for target, _ in self._locks.lost.held():  # includes handles that are being closed
-            self._errors.discard_writes(target.ino)
-
-    def _has_lost_locks(self, handle: FileHandle) -> bool:
-        return any(
-            lock.owner[1] == owner
-            for flock, owner in handle.locks or ()
-            for lock in self._locks.lost.at(LockTarget(handle.file.ino, flock))
-        )
+    async def _commit(self, handle: FileHandle, target: LockTarget, owner: int) -> None:
+        """Commit the writes that precede an unlock by `owner`."""
+        if self._commit_nowait(handle, target, owner):
+            return
+        locked = handle.file
+        buffer = locked.buffer
+        failures = await self._files.writeback.commit_each(self._files_to_commit(handle))
+        handle.require_valid()
+        own_error = failures.pop(locked, None)
+        for file in failures:
+            if not file.only_appends:
+                file.guard_writes()
+        if own_error is not None:
+            # A new buffer belongs to later owners: the old one was dropped during the wait.
+            if locked.buffer is buffer:
+                why = f"an unlock could not commit them: {own_error}"
+                self._errors.discard_writes(locked, why, own_error.errno)
+            self._errors.acknowledge(handle)
+            raise own_error
+        if handle.writable:  # Another owner's unlock may have discarded this owner's writes too.
+            self._errors.check(handle)
+        for error in failures.values():
+            if error.errno == errno.EIO:  # Other errors concern one file, which reports them.
+                raise error
 
 
 def _to_request(

@@ -13,6 +13,7 @@ import trio
 from dfs.base.codec import Buffer
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.cache import ChunkCache
+from dfs.client.data.change_queue import ChangeQueues
 from dfs.client.data.commits import FileCommitter
 from dfs.client.data.compaction import Compactor
 from dfs.client.data.contents import FileContents
@@ -60,7 +61,7 @@ class Files:
         kernel_times: bool,
     ) -> None:
         self._session = session
-        self._tasks = tasks = BackgroundTasks()
+        self.tasks = tasks = BackgroundTasks()
         self.table = table = FileTable(session)
         self.is_open = table.is_open
         self.orphans = orphans = OrphanPurger(session, namespace, table)
@@ -72,15 +73,16 @@ class Files:
         self.dirty = dirty = DirtyFiles(session.cluster.clock, table, quota, recorder)
         self.errors = errors = WriteErrors(session, table, dirty, handles)
         self._uploads = uploads = ChunkUploader(session, chunks, quota, tasks)
+        queues = ChangeQueues(table, tasks)
         self.commits = commits = FileCommitter(
-            session, contents, quota, table, dirty, uploads, errors, self._compactor
+            session, contents, quota, table, dirty, uploads, errors, self._compactor, queues
         )
         self.predictor = SyncPredictor(times_follow=kernel_times)
         self.writeback = WriteBack(
-            session, quota, orphans, dirty, uploads, commits, errors, self.predictor, kernel_times
+            session, quota, orphans, dirty, uploads, commits, self.predictor, kernel_times
         )
         self.truncator = Truncator(
-            session, contents, quota, orphans, table, dirty, commits, kernel_times
+            session, contents, quota, orphans, table, dirty, commits, queues, errors, kernel_times
         )
 
     def add_listener(self, listener: DataListener) -> None:
@@ -90,8 +92,7 @@ class Files:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run write-back, uploads, read-ahead and compaction until cancelled."""
         async with trio.open_nursery() as nursery:
-            self._tasks.attach(nursery)
-            self.commits.tasks.attach(nursery)
+            self.tasks.attach(nursery)
             self._session.before_commit(self._spiller.before_commit)
             nursery.start_soon(self.table.run_orphan_checks)
             task_status.started()
@@ -149,7 +150,6 @@ class Files:
         """
         try:
             if file.buffer and not file.orphan and not self.commits.commit_nowait(file):
-                # not `flush`: a pending error belongs to the handles that stay open
                 await self.commits.commit(file)
         except FsError as e:
             log.warning("data of inode %x is not committed yet: %s", file.ino, e)
@@ -210,10 +210,18 @@ class Files:
             length = max(0, MAX_SIZE - offset)
             offset = min(offset, MAX_SIZE)
         file = handle.file
-        if 0 <= file.append_start < offset + length and (self._session.has_peers or file.size < 0):
-            await self.writeback.try_commit(file)  # another client may have appended first
+        # Another client may append first, so appended data has no offset until it is committed. A
+        # reader that got it at the provisional one would skip that client's data, and then read
+        # its own a second time. The read therefore commits the earlier appends, and leaves out
+        # those that arrive while it waits.
+        hides_appends = self._session.has_peers
+        if file.append_start >= 0 and (hides_appends or file.size < 0):
+            reaches_appends = file.append_start < offset + length
+            if reaches_appends and (error := await self.writeback.try_commit(file)):
+                log.debug("inode %x is read with provisional offsets: %s", file.ino, error)
+                hides_appends = False
         try:
-            return await self.reader.read(handle, offset, length)
+            return await self.reader.read(handle, offset, length, hides_appends=hides_appends)
         except FsError as e:
             if e.errno != errno.ESTALE:
                 raise
@@ -229,7 +237,7 @@ class Files:
                 else:
                     await self.writeback.write(file, offset, data)
         except FsError as e:
-            self.errors.record_file_loss(file, e)
+            self.errors.report_losses((ino,), str(e))
         finally:
             file.handles -= 1
             self.table.remove_if_unused(file)

@@ -2,35 +2,45 @@
 
 import errno
 from collections.abc import Collection
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from dfs.client.data.openfile import OpenFile
 from dfs.client.posix.attributes import fs_error
 from dfs.volume.items import Inode
 
-if TYPE_CHECKING:
-    from dfs.errors import FsError
-
 READAHEAD_MIN, READAHEAD_MAX = 1 << 20, 16 << 20
 SLACK = 2 << 20  # bytes by which the kernel's own read-ahead may deliver reads out of order
 
 
-class FileHandle:
+class OpenHandle:
+    """What the handles of files and of directories have in common."""
+
+    __slots__ = ("last_loss", "revoked")
+
+    def __init__(self) -> None:
+        self.last_loss = 0  # the last that it has reported; see `dfs.client.data.write_errors`
+        self.revoked = ""  # why all calls fail; see `dfs.client.reintegration.crash`
+
+    def require_valid(self) -> None:
+        """Raise EIO if the handle is revoked."""
+        if self.revoked:
+            raise fs_error(errno.EIO, self.revoked)
+
+
+class FileHandle(OpenHandle):
     """One open of a file: its access mode, its locks and its read-ahead state."""
 
     __slots__ = (
-        "file", "locks", "locks_lost", "loss_unreported", "next_read", "prefetched_to", "readable",
-        "sequential_reads", "unlock_error", "window", "writable",
+        "file", "locks", "next_read", "prefetched_to", "readable", "sequential_reads", "window",
+        "writable",
     )  # fmt: skip
 
     def __init__(self, file: OpenFile, *, readable: bool, writable: bool) -> None:
+        super().__init__()
         self.file = file
         self.readable = readable
         self.writable = writable
-        self.loss_unreported = False  # see `dfs.client.data.write_errors`
         self.locks: frozenset[tuple[bool, int]] | None = None  # (flock, owner) of those it took
-        self.locks_lost = False  # some of them ended with a lost session
-        self.unlock_error: FsError | None = None  # writes under these locks were discarded
         self.next_read = 0  # the offset at which a sequential reader continues
         self.sequential_reads = 0
         self.prefetched_to = 0
@@ -65,24 +75,24 @@ class FileHandle:
         return (start, stop) if stop > start else None
 
 
-class DirHandle:
+class DirHandle(OpenHandle):
     """One open of a directory, with the position of its reader.
 
     A cookie identifies a bucket of names with the same hash. `names` are those of the bucket that
     were already returned, so that a listing can resume inside a bucket.
     """
 
-    __slots__ = ("confirmed", "cookie", "ino", "inode", "loss_unreported", "names")
+    __slots__ = ("confirmed", "cookie", "ino", "inode", "names")
 
     def __init__(
         self, ino: int, confirmed: set[int] | None = None, inode: Inode | None = None
     ) -> None:
+        super().__init__()
         self.ino = ino
         self.inode = inode  # as of the open; None if an earlier mount process opened it
         self.confirmed = confirmed or set()  # see `dfs.client.lookups`
         self.cookie = 0
         self.names: set[bytes] = set()
-        self.loss_unreported = False  # see `dfs.client.data.write_errors`
 
     def advance(self, name: bytes, cookie: int) -> None:
         """Record that the reader has consumed an entry."""
@@ -101,7 +111,7 @@ class HandleLossListener(Protocol):
     """Keeps unreported losses across a restart of the mount process."""
 
     def handle_lost(self, number: int, handle: FileHandle | DirHandle) -> None:
-        """The handle's `loss_unreported` was just set."""
+        """A loss was just recorded for the handle's inode."""
 
 
 class HandleTable:
@@ -110,7 +120,7 @@ class HandleTable:
     def __init__(self) -> None:
         self._handles: dict[int, FileHandle | DirHandle] = {}
         self._next = 1
-        self._listener: HandleLossListener | None = None
+        self.listener: HandleLossListener | None = None
 
     def __len__(self) -> int:
         return len(self._handles)
@@ -127,39 +137,53 @@ class HandleTable:
         self._next += 1
         return self._next - 1
 
-    def resume(
-        self, inherited: dict[int, FileHandle | DirHandle], after: int, listener: HandleLossListener
-    ) -> None:
+    def resume(self, inherited: dict[int, FileHandle | DirHandle], after: int) -> None:
         """Adopt the handles of an earlier mount process. New handles get numbers above `after`."""
         self._handles.update(inherited)
         self._next = after + 1
-        self._listener = listener
 
     def file(self, number: int) -> FileHandle:
-        """Return a file handle. Raises EBADF."""
+        """Return a file handle. Raises EBADF, or EIO if it is revoked."""
         handle = self._handles.get(number)
         if type(handle) is not FileHandle:
             raise fs_error(errno.EBADF, f"handle {number}")
+        if handle.revoked:
+            handle.require_valid()
         return handle
 
     def directory(self, number: int) -> DirHandle:
-        """Return a directory handle. Raises EBADF."""
+        """Return a directory handle. Raises EBADF, or EIO if it is revoked."""
         handle = self._handles.get(number)
         if type(handle) is not DirHandle:
             raise fs_error(errno.EBADF, f"handle {number}")
+        handle.require_valid()
         return handle
 
     def pop(self, number: int) -> FileHandle | DirHandle | None:
         """Remove a handle and return it, or None if the number is not open."""
         return self._handles.pop(number, None)
 
-    def mark_loss(self, inos: set[int]) -> None:
-        """Set `loss_unreported` on all handles of these inodes."""
+    def of_inode(self, ino: int) -> list[FileHandle | DirHandle]:
+        """Return all handles of an inode."""
+        return [handle for handle in self._handles.values() if handle.ino == ino]
+
+    def note_loss(self, ino: int) -> None:
+        """Tell the listener of each handle of an inode that has just lost changes."""
+        if self.listener is not None:
+            for number, handle in self._handles.items():
+                if handle.ino == ino and not handle.revoked:
+                    self.listener.handle_lost(number, handle)
+
+    @property
+    def last_number(self) -> int:
+        """The number of the newest handle."""
+        return self._next - 1
+
+    def revoke(self, upto: int, why: str) -> None:
+        """Make all calls fail on the handles up to this number, except their release."""
         for number, handle in self._handles.items():
-            if handle.ino in inos:
-                handle.loss_unreported = True
-                if self._listener is not None:
-                    self._listener.handle_lost(number, handle)
+            if number <= upto:
+                handle.revoked = why
 
     def opened_directory(self, ino: int) -> Inode | None:
         """Return a directory's inode as its newest handle saw it, or None if it is not open."""

@@ -1,23 +1,28 @@
 """The client's state of one regular file that is open or has uncommitted writes."""
 
 from collections.abc import Sequence
+from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
 from dfs.client.data.writebuffer import DirtySegment, WriteBuffer
 from dfs.client.session.commit_trace import CommitTrace
-from dfs.errors import FsError
 
 if TYPE_CHECKING:
+    from dfs.errors import FsError
     from dfs.volume.extents import Extent
 
 
-class PendingError(NamedTuple):
-    """A write-back error that has not been raised yet; see `dfs.client.data.write_errors`."""
+class WriteFate(Enum):
+    """What may still become of the buffered writes of a file."""
 
-    error: FsError
-    data_lost: bool  # False: the data is still buffered, and a successful retry clears the error
+    COMMIT = auto()  # They are committed, like any write that races with another client's.
+    # A call has reported that their commit failed, or an unlock has gone ahead of them. They are
+    # committed only if no other client has changed the file since the first attempt.
+    GUARDED = auto()
+    # As GUARDED, and the failure of every one was reported. They end with the last writer.
+    FAILED = auto()
 
 
 class CommitInDoubt(NamedTuple):
@@ -32,16 +37,18 @@ class OpenFile:
     """The state that all handles of one file share. `FileTable` owns these objects."""
 
     __slots__ = (
-        "append_rest", "append_start", "appender", "buffer", "cached_extents", "commit_count",
-        "dirty_since", "error", "expected_writes", "handles", "in_doubt", "ino", "lock", "mtime",
-        "orphan", "pins", "previous_writes", "quotas", "replaced_path", "reserved",
-        "reserved_from", "rewritten", "size", "sync_count", "truncating_to", "unnamed", "writes",
+        "append_rest", "append_start", "appender", "base_version", "buffer", "cached_extents",
+        "commit_count", "dirty_since", "error", "expected_writes", "fate", "handles", "in_doubt",
+        "ino", "mtime", "orphan", "previous_writes", "queued", "quotas", "replaced_path",
+        "reserved", "reserved_from", "rewritten", "size", "sync_count", "truncating_to", "turn",
+        "unnamed", "writes",
     )  # fmt: skip
 
     def __init__(self, ino: int) -> None:
         self.ino = ino
         self.handles = 0
-        self.pins = 0  # running operations that keep this object in the table
+        self.queued = 0  # changes that run or wait; see `dfs.client.data.change_queue`
+        self.turn = trio.Semaphore(1)  # held for the change that runs
         self.orphan = False  # the file has no name, so its last close purges it
         self.unnamed = False  # it was created with O_TMPFILE, so `link` may still give it a name
         self.replaced_path = b""  # see `REPLACED_XATTR`; only a commit reads it
@@ -51,12 +58,13 @@ class OpenFile:
         self.rewritten = False  # this client has committed since a read last looked up extents
         # Write-back.
         self.buffer = WriteBuffer()
-        self.lock = trio.Lock()  # serializes commits and truncations
         self.mtime = 0  # of the newest uncommitted write
         self.dirty_since = 0.0
         self.commit_count = 0
         self.in_doubt: CommitInDoubt | None = None
-        self.error: PendingError | None = None
+        self.error: FsError | None = None  # of a background commit; it refuses the next write
+        self.fate = WriteFate.COMMIT
+        self.base_version: int | None = None  # `Inode.dataver` when the unfinished commits began
         self.truncating_to = -1  # the size that a running truncation sets; -1: none is running
         self.reserved = 0  # bytes of quota for uncommitted growth
         self.quotas: tuple[int, ...] = ()  # the directories against whose quotas they count
@@ -77,9 +85,26 @@ class OpenFile:
             self.append_rest.set()
             self.append_rest = None
 
-    def has_writes_below(self, size: int) -> bool:
-        """Whether a truncation to `size` would leave uncommitted data."""
-        return bool(self.buffer) and (self.append_start >= 0 or self.buffer.start < size)
+    @property
+    def only_appends(self) -> bool:
+        """Whether the buffer has writes, and they overwrite nothing."""
+        return bool(self.buffer) and 0 <= self.append_start <= self.buffer.start
+
+    def guard_writes(self) -> None:
+        """Keep the writes of a failed commit from landing on another client's newer data."""
+        if self.base_version is not None and self.fate is WriteFate.COMMIT:
+            self.fate = WriteFate.GUARDED
+
+    def note_own_change(self) -> None:
+        """Record that this client has changed the content, and has left writes buffered."""
+        if self.base_version is not None:
+            self.base_version += 1
+
+    def forget_failures(self) -> None:
+        """Record that the writes of all earlier attempts have left the buffer."""
+        self.error = None
+        self.fate = WriteFate.COMMIT
+        self.base_version = None
 
     def place_appended(self, size: int) -> int:
         """Return the offset of the appended data if the committed size is `size`."""

@@ -34,13 +34,16 @@ class FileReader:
         self._session = session
         self._cache = cache
 
-    async def read(self, handle: FileHandle, offset: int, length: int) -> Buffer:
+    async def read(
+        self, handle: FileHandle, offset: int, length: int, *, hides_appends: bool = False
+    ) -> Buffer:
         """Read up to `length` bytes at `offset`. The result is shorter only at the end of the file.
 
-        This does not yield if the view is fresh and the bytes are in memory.
+        This does not yield if the view is fresh and the bytes are in memory. `hides_appends` leaves
+        out the appended data that is not committed.
         """
         file = handle.file
-        if file.buffer:
+        if file.buffer and offset + length <= _visible_end(file, hides_appends):
             dirty = file.buffer.overlapping(offset, offset + length)
             if len(dirty) == 1 and dirty[0].start <= offset and dirty[0].end >= offset + length:
                 return join(dirty[0].read(offset, length), length)
@@ -58,10 +61,12 @@ class FileReader:
         # Nothing yields from here to the fetch, so the buffer and the extents are consistent.
         if file.truncating_to >= 0:
             size, committed = file.truncating_to, truncate_extents(committed, file.truncating_to)
-        length = min(length, max(size, file.buffer.end) - offset)
+        visible_end = _visible_end(file, hides_appends)
+        length = min(length, max(size, visible_end) - offset)
         if length <= 0:
             return b""
-        dirty = file.buffer.overlapping(offset, offset + length)
+        dirty_end = min(offset + length, visible_end)
+        dirty = file.buffer.overlapping(offset, dirty_end)
         if ahead is not None and ahead[0] < size:
             start, end = ahead[0], min(ahead[1], size)
             coming = extents.plan_read(committed, start, end - start)
@@ -78,12 +83,12 @@ class FileReader:
             _, now = await self._find_committed(file, offset, end, reach=end, random_access=True)
             if extents.plan_read(now, offset, length) == plan:
                 raise
-            return await self.read(handle, offset, length)
+            return await self.read(handle, offset, length, hides_appends=hides_appends)
         if not dirty:
             return join(found, length)
         whole = bytearray(b"".join(found))
         for s in dirty:
-            begin, end = max(s.start, offset), min(s.end, offset + length)
+            begin, end = max(s.start, offset), min(s.end, dirty_end)
             whole[begin - offset : end - offset] = b"".join(s.read(begin, end - begin))
         return whole
 
@@ -206,6 +211,13 @@ class FileReader:
                     piece.chunk_length,
                     small=piece.chunk_id in by_block,
                 )
+
+
+def _visible_end(file: OpenFile, hides_appends: bool) -> int:
+    """Return the end of the buffered writes that a read shows."""
+    if hides_appends and file.append_start >= 0:
+        return file.place_appended(0)
+    return file.buffer.end
 
 
 def barely_used(plan: Sequence[extents.Piece]) -> set[bytes]:

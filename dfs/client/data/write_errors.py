@@ -1,29 +1,24 @@
-"""Reporting failed and lost writes to the programs that made them.
+"""The one record of lost changes, and their reports to the programs that made them.
 
-A write is acknowledged before it is committed, so a later call has to report its failure. An error
-waits in one of three places and is raised once:
-
-- `OpenFile.error`: a write-back failed, or the file's data was lost. The next write, flush or fsync
-  of the file raises the error. If the data is still buffered, a successful retry clears the error.
-  A loss is always raised, because other clients may have seen different contents in between.
-- `loss_unreported` of a handle: changes to its inode were lost. Each open handle reports this once.
-- `WriteErrors.lost_inodes`: no call has reported the loss yet. The next fsync or truncation of the
-  inode fails, and a handle that is opened for writing starts with `loss_unreported`.
+A write is acknowledged before it is committed, so a later call has to report its loss. As in Linux,
+each loss has a number, and each handle remembers the highest number that it has reported. Every
+handle that was open at the time therefore reports the loss once. So does a handle that is opened
+before any call has reported it.
 
 `LossReport` also logs each loss by path, and remembers it for the unmount.
-`dfs.client.data.filelocks` reports the loss of locks.
 """
 
 import errno
 from collections.abc import Callable, Iterable
-from typing import NoReturn
+from dataclasses import dataclass
+from enum import IntEnum
 
 from dfs.client.data.dirty import DirtyFiles
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.handles import DirHandle, FileHandle, HandleTable
 from dfs.client.data.inode_paths import InodePaths
 from dfs.client.data.loss_report import LossReport, summarize_losses
-from dfs.client.data.openfile import OpenFile, PendingError
+from dfs.client.data.openfile import OpenFile
 from dfs.client.posix.attributes import fs_error
 from dfs.client.session.session import Session
 from dfs.errors import FsError
@@ -31,131 +26,167 @@ from dfs.volume.items import ADMIN_INO
 from dfs.volume.localtxn import LocalTxn
 
 
+class LossAudience(IntEnum):
+    """The calls that report a loss. `dfs.fuse.survive.loss_log` stores the numbers."""
+
+    EACH_HANDLE = 0  # once
+    NO_HANDLE = 1  # After a crash, the old handles are revoked, and new ones start afresh.
+    # A program renames by path and opens the directory only to sync it. After a crash, any later
+    # `fsync` of that directory may thus be meant to confirm a name that was lost.
+    EVERY_CALL = 2
+
+
+@dataclass(slots=True)
+class InodeLoss:
+    """The latest loss of an inode."""
+
+    number: int
+    message: str  # of the error that reports it
+    description: str  # from `LossReport`, or "" if an unmount need not fail because of it
+    audience: LossAudience
+    errno: int = errno.EIO
+    reported: bool = False  # by at least one call
+
+
 class WriteErrors:
-    """Records the write errors of one client, and raises each of them once."""
+    """Records the losses of one client."""
 
     def __init__(
         self, session: Session, table: FileTable, dirty: DirtyFiles, handles: HandleTable
     ) -> None:
-        self.lost_inodes: dict[int, str] = {}  # with the description from `report`, or ""
+        self.losses: dict[int, InodeLoss] = {}  # until they are reported and have no handle
         self.report = LossReport()
-        self.listeners: list[Callable[[int], None]] = []  # for changes of `lost_inodes`
+        self.listeners: list[Callable[[int], None]] = []  # for changes of an inode's loss
+        self._last_number = 0
         self._session = session
         self._table = table
         self._dirty = dirty
         self._handles = handles
 
-    def record_failure(self, file: OpenFile, error: FsError) -> None:
-        """Record a failed write-back, unless an earlier error is still pending."""
-        file.error = file.error or PendingError(error, data_lost=False)
+    # ------------------------------------------------------------------ recording
 
-    def record_file_loss(self, file: OpenFile, error: FsError) -> None:
-        """Record that acknowledged writes to the file are lost, or may be."""
-        file.error = PendingError(error, data_lost=True)
-        self._handles.mark_loss({file.ino})
-        self.report_losses((file.ino,), str(error))
-
-    def record_loss(self, drop_dirty: bool, inos: set[int]) -> None:
-        """Record that the session was lost, and with it acknowledged changes to `inos`.
-
-        With `drop_dirty`, all uncommitted writes are lost too. They were made under a write lease
-        and must not overwrite what other clients have written since.
-        """
-        self._table.request_orphan_check()
-        uncommitted = self.uncommitted()
-        for ino in uncommitted:
-            self._table.files[ino].error = _session_lost()
-        lost = inos | uncommitted if drop_dirty else inos
-        self.report_losses(lost, "the session was lost")
-        self.fail_next_calls(lost, drop_dirty=drop_dirty)
-
-    def fail_next_calls(self, inos: set[int], *, drop_dirty: bool = True) -> None:
-        """Make the next calls on these inodes report a loss, and drop their buffered writes."""
-        self._handles.mark_loss(inos)
-        for ino in sorted(inos):
-            self._set_lost(ino, self.lost_inodes.get(ino, ""))
-            if file := self._table.files.get(ino):
-                file.error = _session_lost()
-                if drop_dirty:
-                    self._dirty.drop(file)
-
-    def report_loss(
-        self, ino: int, path: bytes, why: str, copy: bytes = b"", *, whole: bool = True
-    ) -> None:
-        """Log a loss and keep it for `raise_unreported`; see `LossReport.add`."""
-        self._set_lost(ino, self.report.add(path, why, copy, whole=whole))
+    def record(
+        self,
+        ino: int,
+        message: str,
+        description: str = "",
+        audience: LossAudience = LossAudience.EACH_HANDLE,
+    ) -> InodeLoss:
+        """Record that acknowledged changes of an inode are lost, or may be."""
+        earlier = self.losses.get(ino)
+        if earlier is not None and not earlier.reported:
+            description = description or earlier.description
+        if earlier is not None and earlier.audience is LossAudience.EVERY_CALL:
+            audience = earlier.audience
+        self._last_number += 1
+        loss = InodeLoss(self._last_number, message, description, audience)
+        self.losses[ino] = loss
+        self._handles.note_loss(ino)
+        self._notify(ino)
+        return loss
 
     def report_losses(
-        self, inos: Iterable[int], why: str, known: Iterable[tuple[bytes, bytes | None]] = ()
+        self,
+        inos: Iterable[int],
+        why: str,
+        known: Iterable[tuple[bytes, bytes | None]] = (),
+        audience: LossAudience = LossAudience.EACH_HANDLE,
     ) -> None:
-        """`report_loss` with the paths that the cached view has; see `InodePaths` for `known`."""
-        paths, txn = InodePaths(known), LocalTxn(self._session.view)
-        for ino in sorted(inos):
-            if ino != ADMIN_INO and not self.lost_inodes.get(ino):
-                self.report_loss(ino, paths.path(ino, txn, cached=True), why)
+        """`record` losses, and log them with their cached paths; see `InodePaths` for `known`."""
+        paths = InodePaths(known)
+        txn = LocalTxn(self._session.view)
+        for ino in sorted(set(inos) - {ADMIN_INO}):
+            earlier = self.losses.get(ino)
+            description = ""
+            if earlier is None or earlier.reported or not earlier.description:
+                description = self.report.add(paths.path(ino, txn, cached=True), why)
+            self.record(ino, why, description, audience)
 
-    def _set_lost(self, ino: int, description: str) -> None:
-        self.lost_inodes[ino] = description
-        for listener in self.listeners:
-            listener(ino)
+    def record_loss(self, drop_dirty: bool, inos: set[int]) -> None:
+        """Record that the session has ended without a reintegration, and lost changes to `inos`.
+
+        With `drop_dirty`, all uncommitted writes are lost too.
+        """
+        self._table.request_orphan_check()
+        dropped = self.uncommitted() if drop_dirty else set()
+        self.report_losses(inos | dropped, "the session was lost")
+        for ino in sorted(dropped):
+            self._dirty.drop(self._table.files[ino])
+
+    def discard_writes(self, file: OpenFile, why: str, number: int = errno.EIO) -> None:
+        """Drop a file's writes, which could overwrite newer data, and record the loss."""
+        if file.buffer:
+            self.report_losses((file.ino,), why)
+            self.losses[file.ino].errno = number
+            self._dirty.drop(file)
 
     def uncommitted(self) -> set[int]:
         """The files that have writes in this client's buffers."""
-        return {ino for ino, file in self._table.files.items() if self._has_uncommitted(file)}
+        return set(self._dirty.files)
 
-    def discard_writes(self, ino: int) -> None:
-        """Drop a file's writes, which could overwrite newer data, and record the loss."""
-        file = self._table.files.get(ino)
-        if file is not None and self._has_uncommitted(file):
-            self.record_file_loss(file, fs_error(errno.EIO, "the written data was discarded"))
-            self._dirty.drop(file)
+    def _notify(self, ino: int) -> None:
+        for listener in self.listeners:
+            listener(ino)
 
-    def _has_uncommitted(self, file: OpenFile) -> bool:
-        # A running truncation counts, because it restores the writes that it has cut if it fails.
-        return file.ino in self._dirty.files or file.truncating_to >= 0
+    # ------------------------------------------------------------------ reporting
 
-    def is_only_delayed(self, file: OpenFile) -> bool:
-        """Whether the file's pending error is that of an outage, which has discarded no write."""
-        failed = file.error is not None and file.error.error.errno == errno.EIO
-        return failed and file.ino not in self.lost_inodes
+    def opened(self, handle: FileHandle | DirHandle) -> None:
+        """Spare a new handle the loss that another call has already reported."""
+        loss = self.losses.get(handle.ino)
+        if loss is not None and loss.reported:
+            handle.last_loss = loss.number
 
-    def raise_file_error(self, file: OpenFile) -> None:
-        """Raise the file's pending error, if there is one."""
-        if file.error is not None:
-            pending, file.error = file.error, None
-            if pending.data_lost:
-                self.mark_reported(file.ino)
-            raise pending.error
+    def closed(self, ino: int) -> None:
+        """Forget a loss that no handle is left to report."""
+        loss = self.losses.get(ino)
+        if loss is None or loss.audience is not LossAudience.EACH_HANDLE:
+            return
+        if loss.reported and not self._handles.of_inode(ino):
+            del self.losses[ino]
 
-    def raise_handle_loss(self, handle: FileHandle | DirHandle) -> NoReturn:
-        """Raise EIO for a handle whose `loss_unreported` is set."""
-        self.mark_handle_reported(handle)
-        raise _loss_error(handle.ino)
+    def is_pending(self, handle: FileHandle | DirHandle) -> bool:
+        """Whether `check` would raise an error."""
+        if handle.revoked:
+            return True
+        loss = self.losses.get(handle.ino)
+        if loss is None or loss.audience is LossAudience.NO_HANDLE:
+            return False
+        return loss.number > handle.last_loss or loss.audience is LossAudience.EVERY_CALL
 
-    def raise_inode_loss(self, ino: int) -> None:
-        """Raise EIO if the inode is in `lost_inodes`."""
-        if ino in self.lost_inodes:
+    def check(self, handle: FileHandle | DirHandle) -> None:
+        """Raise EIO if the handle is revoked, or has not yet reported its inode's latest loss."""
+        if self.is_pending(handle):
+            handle.require_valid()
+            error = _loss_error(handle.ino, self.losses[handle.ino])
+            self.acknowledge(handle)
+            raise error
+
+    def acknowledge(self, handle: FileHandle | DirHandle) -> None:
+        """Count the error that the caller is about to raise as the handle's report of a loss."""
+        if (loss := self.losses.get(handle.ino)) is not None:
+            handle.last_loss = loss.number
+            self.mark_reported(handle.ino)
+
+    def check_inode(self, ino: int) -> None:
+        """Raise EIO for a loss that no call has reported, before a truncation would hide it."""
+        loss = self.losses.get(ino)
+        if loss is not None and not loss.reported and loss.audience is LossAudience.EACH_HANDLE:
             self.mark_reported(ino)
-            raise _loss_error(ino)
+            raise _loss_error(ino, loss)
+
+    def mark_reported(self, ino: int) -> None:
+        """Record that a call has reported the inode's loss, if it has one."""
+        loss = self.losses.get(ino)
+        if loss is not None and not loss.reported and loss.audience is not LossAudience.NO_HANDLE:
+            loss.reported = True
+            self._notify(ino)
+        self.closed(ino)
 
     def raise_unreported(self) -> None:
         """Raise EIO if files have lost changes, and no call has reported that."""
-        if found := [text for text in self.lost_inodes.values() if text]:
+        unreported = (loss for loss in self.losses.values() if not loss.reported)
+        if found := [loss.description for loss in unreported if loss.description]:
             raise FsError(summarize_losses(found, len(found)), errno.EIO)
-
-    def mark_handle_reported(self, handle: FileHandle | DirHandle) -> None:
-        """Count the error that the caller is about to raise as the report of the handle's loss."""
-        if handle.loss_unreported:
-            handle.loss_unreported = False
-            self.mark_reported(handle.ino)
-
-    def mark_reported(self, ino: int) -> None:
-        """Clear the inode's pending errors, because the caller is about to raise another one."""
-        if self.lost_inodes.pop(ino, None) is not None:
-            for listener in self.listeners:
-                listener(ino)
-        if file := self._table.files.get(ino):
-            file.error = None
 
     def translate_stale(self, file: OpenFile, error: FsError) -> FsError:
         """Return the error for an open file that was deleted. Programs do not expect ESTALE."""
@@ -164,9 +195,5 @@ class WriteErrors:
         return fs_error(errno.EIO, f"inode {file.ino:x} was removed while the session was lost")
 
 
-def _session_lost() -> PendingError:
-    return PendingError(fs_error(errno.EIO, "the session was lost"), data_lost=True)
-
-
-def _loss_error(ino: int) -> FsError:
-    return fs_error(errno.EIO, f"changes to inode {ino:x} were lost with the session")
+def _loss_error(ino: int, loss: InodeLoss) -> FsError:
+    return fs_error(loss.errno, f"changes to inode {ino:x} were lost: {loss.message}")

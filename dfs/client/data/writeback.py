@@ -3,24 +3,26 @@
 A complete 4 MiB window of a file is uploaded at once, in the background. The rest is uploaded when
 the file is committed: on flush or fsync, when it is `MAX_AGE` old or has `MAX_SEGMENTS`, or when
 the client has too much uncommitted data. After a failure the data stays buffered and is retried.
+
+A write that fails is never buffered. `WriteFate` says what becomes of the buffered writes once
+`fsync` or `close` has reported that their commit failed.
 """
 
 import errno
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import trio
 
 from dfs.base.codec import Buffer
 from dfs.client.data.commits import INLINE_LEASED, FileCommitter
 from dfs.client.data.dirty import MAX_DIRTY, DirtyFiles
-from dfs.client.data.openfile import OpenFile
+from dfs.client.data.openfile import OpenFile, WriteFate
 from dfs.client.data.orphans import OrphanPurger
 from dfs.client.data.quota import Quota
 from dfs.client.data.sync_prediction import SyncPredictor
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.data.uploads import ChunkUploader
-from dfs.client.data.write_errors import WriteErrors
 from dfs.client.data.writebuffer import WINDOW
 from dfs.client.posix.attributes import MAX_SIZE, fs_error, get_inode
 from dfs.client.session.session import Session
@@ -35,6 +37,10 @@ MAX_SEGMENTS = 2000  # more are committed early, because building their commit b
 APPENDED = (1 << 64) - 1  # the offset that `ChangeRecorder` gets for appended data
 
 
+def _accept() -> None:
+    """The default `check` of a write."""
+
+
 class WriteBack:
     """Accepts the writes of one client and schedules their commits."""
 
@@ -46,7 +52,6 @@ class WriteBack:
         dirty: DirtyFiles,
         uploads: ChunkUploader,
         commits: FileCommitter,
-        errors: WriteErrors,
         predictor: SyncPredictor,
         kernel_times: bool,
     ) -> None:
@@ -56,19 +61,28 @@ class WriteBack:
         self._dirty = dirty
         self._uploads = uploads
         self._commits = commits
-        self._errors = errors
         self._predictor = predictor
         self._tasks = BackgroundTasks()
         self._stalled: set[int] = set()  # inodes whose commits `_try_commits` no longer waits for
         self._kernel_times = kernel_times
         self._clock = session.cluster.clock
 
-    async def write(self, file: OpenFile, offset: int, data: Buffer, cached: bool = False) -> int:
-        """Buffer a write and return its length. Normally this does not wait."""
+    async def write(
+        self,
+        file: OpenFile,
+        offset: int,
+        data: Buffer,
+        cached: bool = False,
+        check: Callable[[], None] = _accept,
+    ) -> int:
+        """Buffer a write and return its length. Normally this does not wait.
+
+        `check` may still refuse the write after all waits.
+        """
         if (gaps := self._session.view.gaps) and gaps.absent(keys := [inode_key(file.ino)]):
             await self._session.fetch(keys)  # Reintegration needs the version that is overwritten.
-        if file.error is not None and not (cached and self._errors.is_only_delayed(file)):
-            self._errors.raise_file_error(file)
+        if file.error is not None and not (cached and file.error.errno == errno.EIO):
+            _raise_write_back_error(file)
         self._session.check()
         length = len(data)
         if offset < 0:
@@ -78,29 +92,42 @@ class WriteBack:
         if not length:
             return 0
         file.end_append()
+        if not cached and self._must_wait():
+            await self._throttle(file)
         while 0 <= file.append_start < offset + length:  # appended data needs its final offset
             if not self._commits.commit_nowait(file):
                 await self._commits.commit(file)
         if self._quota.limited:
             await self._reserve(file, offset + length)
+        check()
         self._buffer(file, offset, data)
-        if self._must_wait():
+        if cached and self._must_wait():  # A page cache would discard data that is refused.
             await self._throttle(file)
         return length
 
     async def append(
-        self, file: OpenFile, data: Buffer, *, at: int = -1, more: bool = False
+        self,
+        file: OpenFile,
+        data: Buffer,
+        *,
+        at: int = -1,
+        more: bool = False,
+        check: Callable[[], None] = _accept,
     ) -> int:
         """Buffer an append and return its provisional offset; see `FileSystem.append`."""
-        self._errors.raise_file_error(file)
+        if file.error is not None:
+            _raise_write_back_error(file)
         self._session.check()
+        if self._must_wait():
+            file.end_append()
+            await self._throttle(file)
         length, reserved_to = len(data), -1
         while True:  # the end of the file may move during each wait
             if (end := _known_end(file)) < 0:
                 file.size = (await self._session.read(lambda txn: get_inode(txn, file.ino))).size
                 continue
             if at not in (-1, end):
-                await self.write(file, at, data)
+                await self.write(file, at, data, check=check)
                 return at
             if end + length > MAX_SIZE:
                 raise fs_error(errno.EFBIG)
@@ -109,13 +136,12 @@ class WriteBack:
             reserved_to = end + length
             await self._reserve(file, reserved_to)
         if length:
+            check()
             if file.append_start < 0:
                 file.append_start = end
             self._buffer(file, end, data)
             file.end_append()
-            if self._must_wait():
-                await self._throttle(file)
-            elif more:
+            if more:
                 file.append_rest = trio.Event()
         return end
 
@@ -136,6 +162,8 @@ class WriteBack:
         before = buffer.size
         if not before:
             dirty.add(file)
+        elif file.fate is WriteFate.FAILED:
+            file.fate = WriteFate.GUARDED
         buffer.write(offset, data)
         may_move = 0 <= file.append_start <= offset and self._session.has_peers
         dirty.recorder.data_written(file.ino, APPENDED if may_move else offset, data)
@@ -155,8 +183,7 @@ class WriteBack:
     async def _throttle(self, file: OpenFile) -> None:
         """Commit the writer's file, then the oldest ones, until the client is below its limit.
 
-        If other files fail and the limit is still exceeded, the writer gets an error too. Its data
-        stays buffered, but it should stop writing.
+        If other files fail and the limit is still exceeded, the writer gets an error too.
         """
         await self._commits.commit(file)
         while self._dirty.over_limit and (others := self._unstalled()):
@@ -170,17 +197,27 @@ class WriteBack:
         await self._uploads.wait_below(min(MAX_DIRTY, self._dirty.allowance.limit))
 
     async def flush(self, file: OpenFile) -> None:
-        """Commit the file's writes. Raises the error of this commit or the file's pending error."""
+        """Commit the file's writes. Raises the error of this commit."""
         if file.buffer or file.truncating_to >= 0:
             await self._commits.commit(file)
-        self._errors.raise_file_error(file)
+
+    def note_reported_failure(self, file: OpenFile, error: FsError) -> None:
+        """Record that a writer's `fsync` or `close` has failed with this error."""
+        file.error = None
+        file.guard_writes()
+        # Writes are not given up for lack of space. An exclusive session has no other writer to
+        # harm, and its kernel would go on showing the data.
+        may_give_up = error.errno == errno.EIO and not self._session.exclusive
+        if may_give_up and file.fate is WriteFate.GUARDED:
+            file.fate = WriteFate.FAILED
 
     async def try_commit(self, file: OpenFile) -> FsError | None:
-        """Commit the file's writes. An error is returned, and recorded for the file's next user."""
+        """Commit the file's writes. An error is returned, and kept for the file's next write."""
         try:
             await self._commits.commit(file)
         except FsError as e:
-            self._errors.record_failure(file, e)
+            if file.buffer:
+                file.error = file.error or e
             file.dirty_since = self._clock.monotonic() + MAX_AGE  # delays the retry
             log.warning("write-back of inode %x: %s", file.ino, e)
             return e
@@ -236,23 +273,30 @@ class WriteBack:
             raise error
 
     async def commit_all(self) -> None:
-        """Commit the files that are dirty now, and raise the first error.
-
-        Unlike `flush_all`, this leaves each error pending, so that a later fsync does not miss it.
-        """
-        failures: list[FsError] = []
-        slots = trio.Semaphore(PARALLEL)
-
-        async def commit(file: OpenFile) -> None:
-            async with slots:
-                if error := await self.try_commit(file):
-                    failures.append(error)
-
-        async with trio.open_nursery() as nursery:
-            for file in list(self._dirty.files.values()):
-                nursery.start_soon(commit, file)
-        for error in failures:
+        """Commit the files that are dirty now, and raise the first error."""
+        failures = await self.commit_each(self._dirty.files.values())
+        for error in failures.values():
             raise error
+
+    async def commit_each(self, files: Iterable[OpenFile]) -> dict[OpenFile, FsError]:
+        """`try_commit` the files concurrently, and return their errors."""
+        failures: dict[OpenFile, FsError] = {}
+        left = [file for file in [*files] if not self._commits.commit_nowait(file)]
+        left.reverse()
+
+        async def work() -> None:
+            while left:
+                file = left.pop()
+                if error := await self.try_commit(file):
+                    failures[file] = error
+
+        if len(left) == 1:
+            await work()
+            return failures
+        async with trio.open_nursery() as nursery:
+            for _ in range(min(PARALLEL, len(left))):
+                nursery.start_soon(work)
+        return failures
 
     def start_predicted_commits(self) -> None:
         """Start the commits for which an fsync is expected. A mount calls this after each reply."""
@@ -281,6 +325,14 @@ class WriteBack:
                 await trio.sleep(MAX_AGE / 4)
 
 
+def _raise_write_back_error(file: OpenFile) -> None:
+    """Refuse one write after a failed background commit, so that the program stops in time."""
+    error = file.error
+    file.error = None
+    if error is not None:
+        raise error
+
+
 def _may_pack(file: OpenFile, window: int) -> bool:
     """Whether no unfinished transaction has to recognize its segments in this window.
 
@@ -288,7 +340,7 @@ def _may_pack(file: OpenFile, window: int) -> bool:
     """
     if file.in_doubt is not None:
         return False
-    appending = file.append_start >= 0 and file.lock.locked()
+    appending = file.append_start >= 0 and file.queued > 0
     return not appending or window * WINDOW >= file.append_start + INLINE_LEASED
 
 

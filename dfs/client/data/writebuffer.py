@@ -311,16 +311,9 @@ class WriteBuffer:
             skipped = max(0, start - s.start)
             self._place(s.start + skipped + by, s.length - skipped, s.source, s.at + skipped)
 
-    def restore(self, start: int, segments: Sequence[DirtySegment]) -> None:
-        """Undo a cut from `start` on, except where newer data has been written."""
-        for segment in segments:
-            at = max(start, segment.start)
-            for now in [*self.overlapping(at, segment.end), None]:
-                end = segment.end if now is None else now.start
-                if at < end:
-                    skipped = at - segment.start
-                    self._place(at, end - at, segment.source, segment.at + skipped)
-                at = at if now is None else max(at, now.end)
+    def consists_of(self, segments: Sequence[DirtySegment]) -> bool:
+        """Whether nothing was written since these segments, given in order, were in the buffer."""
+        return not _written_since(self.segments(), segments)
 
     def remove_committed(self, committed: Sequence[DirtySegment]) -> None:
         """Remove the committed segments, given in order, except where newer data was written."""

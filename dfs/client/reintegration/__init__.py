@@ -1,1 +1,1 @@
-"""Applying or saving the acknowledged changes of a client that has lost its write lease."""
+"""What a client does after losing its session: it applies everything, or counts as crashed."""

@@ -1,173 +1,235 @@
-"""Saving this client's version of the files whose changes were rejected.
+"""Saving the unsynced files of a crashed client in `/lost+found`.
 
-A copy lies beside the original as NAME.recovered-ID. A directory that the volume lacks is copied in
-the same way, with its permissions, and the files in it keep their names. A copy of a file has only
-its owner's permissions, because another client may have restricted the original in the meantime.
+Each owner gets a directory of its own there, such as `/lost+found/20260131T120000Z-uid1000-1f`,
+with the original paths below it. Only the owner has access, because another client may have
+restricted the originals in the meantime. No program finds a copy beside the working names.
 """
 
 import logging
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.chunks.store import ChunkStore
+from dfs.client.data.commits import FileCommitter
 from dfs.client.data.inode_paths import InodePaths
+from dfs.client.data.writebuffer import WriteBuffer
 from dfs.client.posix.attributes import FLAG_XATTRS, get_inode, patch_inode
 from dfs.client.posix.namespace import Namespace
-from dfs.client.reintegration.merge import find_inode
+from dfs.client.reintegration.merge import find_inode, write_extents
 from dfs.client.reintegration.old_view import read_view
 from dfs.client.reintegration.replay import renew_extents
 from dfs.client.session.session import Session
+from dfs.client.session.stranded import StrandedChanges
 from dfs.errors import DfsError, NotFound
 from dfs.volume import effects as fx
 from dfs.volume import extents, items
 from dfs.volume.items import DIR, LNK, REG, Inode
-from dfs.volume.view import Txn, View
+from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
-Step = Callable[[Txn], None]
 
+LOST_AND_FOUND = b"lost+found"
 PARALLEL = 64  # files that are copied at once, and so share commits
 PAGE = 128  # extents per transaction
+_PRIVATE = 0o700
 
 
 class SavedCopy(NamedTuple):
     """A copy in the volume."""
 
     ino: int
-    whole: bool  # False: garbage collection had deleted a part of the data
+    whole: bool  # False: a part of the data is missing
+
+
+class _CopyPlan(NamedTuple):
+    """An empty copy that does not exist yet."""
+
+    ino: int
+    inode: Inode
+    extras: list[tuple[bytes, bytes]]  # its extended attributes, or the target of a link
+    names: list[bytes]  # the original's path
 
 
 class ConflictCopies:
     """Copies inodes from a lost session's view. Every step can be repeated without harm."""
 
     def __init__(
-        self, view: View, paths: InodePaths, namespace: Namespace, chunks: ChunkStore
+        self,
+        stranded: StrandedChanges,
+        paths: InodePaths,
+        namespace: Namespace,
+        chunks: ChunkStore,
+        commits: FileCommitter,
     ) -> None:
         self.saved: dict[int, SavedCopy] = {}  # by the original inode
+        self._finished: set[int] = set()
         self._numbers: dict[int, int] = {}  # original inode -> that of its copy
-        self._view = view
+        self._sid = stranded.sid
+        self._view = stranded.view
+        self._now = 0
         self._paths = paths
         self._namespace = namespace
         self._chunks = chunks
+        self._commits = commits
 
-    async def save(self, session: Session, inos: Sequence[int]) -> None:
-        """Copy these inodes, as far as their data exists. Raises `DfsError`."""
+    async def save(
+        self, session: Session, inos: Sequence[int], buffers: Mapping[int, WriteBuffer]
+    ) -> None:
+        """Copy these inodes with their buffered writes, as far as possible. Raises `DfsError`."""
+        self._now = self._now or session.cluster.clock.time_ns()
         for original, copy in [*self._numbers.items()]:  # from an interrupted attempt
             inode = await session.read(partial(find_inode, ino=copy))
             if inode is None or not inode.nlink:  # A user may have removed it.
                 del self._numbers[original]
-        left = [ino for ino in reversed(inos) if ino not in self.saved]
+        left = [ino for ino in reversed(inos) if ino not in self._finished]
         failures: list[DfsError] = []
 
         async def work() -> None:
             while left and not failures:
                 ino = left.pop()
                 try:
-                    await self._save(session, ino)
+                    await self._save(session, ino, buffers.get(ino))
                 except NotFound as e:
                     log.warning("inode %x cannot be saved whole: %s", ino, e)
                 except DfsError as e:
-                    self.saved.pop(ino, None)
                     failures.append(e)
+                    continue
+                self._finished.add(ino)
 
+        if left:  # The first creates the directories, for which all others would conflict.
+            rest = left[:-1]
+            del left[:-1]
+            await work()
+            left += rest
         async with trio.open_nursery() as nursery:
             for _ in range(min(PARALLEL, len(left))):
                 nursery.start_soon(work)
         for error in failures:
             raise error
 
-    async def _save(self, session: Session, ino: int) -> None:
-        """Copy one inode. The copy grows in steps, of which the first also creates it."""
+    async def _save(self, session: Session, ino: int, buffer: WriteBuffer | None) -> None:
+        plan = await self._plan(session, ino)
         size = (await read_view(session, self._view, partial(get_inode, ino=ino))).size
-        whole, after, copied, group = True, b"", 0, items.group(ino, items.EXTENT)
+        group = items.group(ino, items.EXTENT)
+        whole = True
+        created = False
+        after = b""
+        copied = 0
         while True:
             scan = partial(Txn.scan, group=group, after=after, limit=PAGE)
             page = await read_view(session, self._view, scan)
-            found, last = extents.decode(page), len(page) < PAGE
+            found = extents.decode(page)
+            is_last = len(page) < PAGE
             oldest, gone = await renew_extents(session, self._chunks, found)
             whole = whole and not gone
             kept = [extent for extent in found if extent.chunk_id not in gone]
-            if kept or whole:
-                steps = [] if ino in self.saved else await self._plan_creation(session, ino)
-                copy, end = self._numbers[ino], size if last else found[-1].end
-                steps.append(partial(self._extend, copy, copied, end, kept))
-                await session.transact(partial(_run_all, steps), oldest=oldest)
-                self.saved[ino], copied = SavedCopy(copy, whole and last), end
-            if last:
-                return
+            if kept or whole or buffer:
+                end = size if is_last else found[-1].end
+                step = partial(self._extend, session, plan, copied, end, kept)
+                await session.transact(step, oldest=oldest)
+                self.saved[ino] = SavedCopy(plan.ino, whole=False)
+                created = True
+                copied = end
+            if is_last:
+                break
             after = page[-1][0]
+        if buffer:
+            written, oldest = await self._commits.store(buffer)
+            for at in range(0, len(written), PAGE):
+                step = partial(self._overwrite, plan.ino, written[at : at + PAGE])
+                await session.transact(step, oldest=oldest)
+        if created:
+            self.saved[ino] = SavedCopy(plan.ino, whole)
 
-    async def _plan_creation(self, session: Session, ino: int) -> list[Step]:
-        """Return the steps that create an empty copy, and the directories that it lacks."""
-        missing: list[tuple[int, bytes]] = []
-        while not missing or not await session.read(partial(find_inode, ino=ino)):
-            parent, name = await read_view(session, self._view, partial(self._paths.place, ino))
-            missing.append((ino, name))
-            ino = parent
-        parent, now = ino, session.cluster.clock.time_ns()
-        steps: list[Step] = []
-        for original, name in reversed(missing):
-            inode, extras = await read_view(session, self._view, partial(_attributes, original))
-            copy = self._numbers.setdefault(original, await session.allocate_ino())
-            place = parent, name if steps else _copy_name(name, copy)
-            steps.append(partial(self._insert, place, copy, inode, extras, now))
-            parent = copy
-        return steps
+    async def _plan(self, session: Session, ino: int) -> _CopyPlan:
+        inode, extras = await read_view(session, self._view, partial(_attributes, ino))
+        path = await read_view(session, self._view, partial(self._paths.path, ino))
+        if ino not in self._numbers:
+            self._numbers[ino] = await session.allocate_ino()
+        names = [name for name in path.split(b"/") if name]
+        return _CopyPlan(self._numbers[ino], inode, extras, names)
 
-    def _extend(self, ino: int, size: int, end: int, new: list[extents.Extent], txn: Txn) -> None:
-        """Extend a copy from `size` to `end`, unless an earlier attempt or a user changed it."""
-        inode = get_inode(txn, ino)
-        if inode.kind == REG and inode.size == size < end and (size or not inode.dataver):
-            txn.extend([extent.put(ino) for extent in new])
-            patch_inode(txn, ino, (items.F_SIZE, fx.SET, end), (items.F_DATAVER, fx.ADD, 1))
-            self._namespace.charge(txn, end - size, 0, admitted=True)
-
-    def _insert(
+    def _extend(
         self,
-        place: tuple[int, bytes],
-        ino: int,
-        inode: Inode,
-        extras: list[tuple[bytes, bytes]],
-        now: int,
+        session: Session,
+        plan: _CopyPlan,
+        size: int,
+        end: int,
+        new: list[extents.Extent],
         txn: Txn,
     ) -> None:
-        if find_inode(txn, ino) is None:
-            parent, name = place
-            while self._namespace.find(txn, parent, name) is not None:
-                name = _copy_name(b"_" + name, ino)
-            self._namespace.adopt(txn, parent, name, ino, inode, now, admitted=True)
-            for key, value in extras:
-                txn.put(ino.to_bytes(8) + key[8:], value)
+        """Extend a copy from `size` to `end`, unless an earlier attempt or a user changed it."""
+        if not size and find_inode(txn, plan.ino) is None:
+            self._insert(session, plan, txn)
+        inode = get_inode(txn, plan.ino)
+        if inode.kind == REG and inode.size == size < end and (size or not inode.dataver):
+            txn.extend([extent.put(plan.ino) for extent in new])
+            self._resize(txn, plan.ino, size, end)
+
+    def _overwrite(self, ino: int, new: list[extents.Extent], txn: Txn) -> None:
+        size = get_inode(txn, ino).size
+        write_extents(txn, ino, new)
+        self._resize(txn, ino, size, max(size, new[-1].end))
+
+    def _resize(self, txn: Txn, ino: int, before: int, after: int) -> None:
+        patch_inode(txn, ino, (items.F_SIZE, fx.SET, after), (items.F_DATAVER, fx.ADD, 1))
+        self._namespace.charge(txn, after - before, 0, admitted=True)
+
+    def _insert(self, session: Session, plan: _CopyPlan, txn: Txn) -> None:
+        root = get_inode(txn, ROOT_INO)
+        top = self._new_directory(0o755, root)
+        parent = self._directory(session, txn, ROOT_INO, LOST_AND_FOUND, top)
+        stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(self._now // 10**9))
+        own = f"{stamp}-uid{plan.inode.uid}-{self._sid:x}".encode()
+        for name in (own, *plan.names[:-1]):
+            private = self._new_directory(_PRIVATE, plan.inode)
+            parent = self._directory(session, txn, parent, name, private)
+        name = plan.names[-1]
+        while self._namespace.find(txn, parent, name) is not None:
+            name = _other_name(name)
+        self._namespace.adopt(txn, parent, name, plan.ino, plan.inode, self._now, admitted=True)
+        for key, value in plan.extras:
+            txn.put(plan.ino.to_bytes(8) + key[8:], value)
+
+    def _new_directory(self, mode: int, owner: Inode) -> Inode:
+        now = self._now
+        return Inode(DIR, mode, owner.uid, owner.gid, nlink=2, atime=now, mtime=now, btime=now)
+
+    def _directory(self, session: Session, txn: Txn, parent: int, name: bytes, new: Inode) -> int:
+        """Find or create a directory. A name that is taken by anything else is passed over."""
+        while (entry := self._namespace.find(txn, parent, name)) is not None:
+            _, ino, kind = entry
+            if kind == DIR and (new.mode != _PRIVATE or get_inode(txn, ino).uid == new.uid):
+                return ino
+            name = _other_name(name)
+        ino = session.mint_ino()
+        self._namespace.adopt(txn, parent, name, ino, new, self._now, admitted=True)
+        return ino
 
 
-def _copy_name(name: bytes, ino: int) -> bytes:
-    suffix = b".recovered-%x" % ino
-    end = items.MAX_NAME - len(suffix)
-    while 0 < end < len(name) and name[end] & 0xC0 == 0x80:  # Do not cut a UTF-8 character.
-        end -= 1
-    return name[:end] + suffix
+def _other_name(name: bytes) -> bytes:
+    """Return the next name to try, which is different and not too long."""
+    return name + b"~" if len(name) < items.MAX_NAME else b"~"
 
 
 def _attributes(ino: int, txn: Txn) -> tuple[Inode, list[tuple[bytes, bytes]]]:
-    """The inode for a copy, and the items that go with it."""
+    """The inode for an empty copy, and the items that go with it."""
     inode = get_inode(txn, ino)
-    extras = txn.scan(items.group(ino, items.XATTR)) if inode.flags & FLAG_XATTRS else []
-    if inode.kind == DIR:
-        inode.nlink = 2
-    else:
-        extras = [item for item in extras if item[0].startswith(items.xattr_key(ino, b"user."))]
-        inode.mode, inode.nlink = inode.mode & (0o777 if inode.kind == LNK else 0o700), 1
-    inode.flags, inode.dataver = FLAG_XATTRS if extras else 0, 0
+    extras = []
+    if inode.flags & FLAG_XATTRS:
+        xattrs = txn.scan(items.group(ino, items.XATTR))
+        extras = [item for item in xattrs if item[0].startswith(items.xattr_key(ino, b"user."))]
+    inode.flags = FLAG_XATTRS if extras else 0
+    inode.dataver = 0
+    inode.nlink = 1
     if inode.kind == LNK:
         extras += txn.scan(items.group(ino, items.SYMLINK))
     else:
+        inode.mode &= _PRIVATE
         inode.size = 0
     return inode, extras
-
-
-def _run_all(steps: list[Step], txn: Txn) -> None:
-    for step in steps:
-        step(txn)

@@ -1,31 +1,66 @@
-"""Finding out how much of what a lost session sent has reached the journal."""
+"""Reading from the journal what happened while a client had no session."""
 
+from collections.abc import Container, Iterator
+from typing import NamedTuple
+
+from dfs.client.session.recovery import LastCommit
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.session import Session
 from dfs.volume import entries
+from dfs.volume.effects import Effect
+
+NO_COMMIT: LastCommit = (0, 0, ())
 
 
-async def last_commit_of(
-    sid: int, since: int, session: Session, router: VolumeRouter
-) -> int | None:
-    """Return the number of the last commit of session `sid` after entry `since`, or 0 for none.
+class JournaledCommit(NamedTuple):
+    """One session's part of a DATA entry."""
 
-    That session must have been closed before `session` was opened. Returns None if the leader has
-    dropped the entries that would tell. Raises `DfsError`.
+    seq: int
+    sid: int
+    number: int
+    results: tuple[bool, ...]
+    effects: tuple[Effect, ...]
+
+
+class RecentCommits(NamedTuple):
+    """The commits after entry `since`, which is later than requested if the leader dropped some."""
+
+    since: int
+    commits: list[JournaledCommit]
+
+    def by_others(self, own: Container[int], after: int) -> Iterator[bytes]:
+        """The keys that sessions other than `own` have changed after an entry."""
+        for commit in self.commits:
+            if commit.seq > after and commit.sid not in own:
+                yield from (effect[1] for effect in commit.effects)
+
+
+async def read_commits(session: Session, router: VolumeRouter, since: int) -> RecentCommits:
+    """Read the commits after entry `since`, up to the session's view or beyond.
+
+    Raises `DfsError`.
     """
-    last: int | None = 0
-    while True:
+    found = RecentCommits(since, [])
+    wanted = session.view.seq
+    while since < wanted:
         args = (session.volume, session.sid, since, 0.0)
-        newest, received, reset, *_ = await router.ask_any(
-            "vol.watch", args, timeout=ATTEMPT_TIMEOUT
-        )
+        _, received, reset, *_ = await router.ask_any("vol.watch", args, timeout=ATTEMPT_TIMEOUT)
         if reset is not None:
-            last, since = None, reset[0]
-        for seq, data in received:
-            entry, since = entries.decode(data), seq
+            since = reset[0]
+            found = RecentCommits(since, [])
+        for since, data in received:
+            entry = entries.decode(data)
             if entry.kind == entries.DATA:
-                last = max((no for by, no, *_ in entry.body[0] if by == sid), default=last)
-            elif sid in entries.closed(entry):
-                return last
-        if since >= newest:
-            return last
+                found.commits.extend(JournaledCommit(since, *part) for part in entry.body[0])
+    return found
+
+
+def last_commit_of(sid: int, since: int, recent: RecentCommits) -> LastCommit:
+    """Return the last commit of a closed session after entry `since`, or `NO_COMMIT`.
+
+    Returns () if the leader has dropped the entries that would tell.
+    """
+    for commit in reversed(recent.commits):
+        if commit.sid == sid and commit.seq > since:
+            return commit.number, commit.seq, commit.results
+    return NO_COMMIT if recent.since <= since else ()

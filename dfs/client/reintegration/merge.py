@@ -1,12 +1,12 @@
 """Merging stranded operations into a volume that other clients may have changed. It does no I/O.
 
-An operation has the values of the items before and after it. It is applied, as a whole, if its
-names and files are still as it found them. Directories only have to exist, because their counters
+An operation has the values of the items before and after it. It can be applied if its names and
+files are still as it found them. Directories only have to exist, because their counters
 and times commute. README.md has the rules and their reasons.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from dfs.base.ids import ROOT_INO
@@ -21,6 +21,16 @@ from dfs.volume.view import Txn
 
 _COUNTERS = (items.F_SIZE, items.F_NLINK)
 _TIMES = (items.F_ATIME, items.F_MTIME, items.F_CTIME)
+
+CHANGED = "another client has changed"
+
+
+class ReplayConflict(Exception):
+    """Not all of a lost session's work can be applied. `why` is followed by the path of `ino`."""
+
+    def __init__(self, why: str, *inos: int) -> None:
+        self.why = why
+        self.ino = min(inos, default=0)
 
 
 class InodeChange(NamedTuple):
@@ -122,22 +132,13 @@ def left_no_mark(txn: Txn, op: StrandedOperation) -> bool:
     )
 
 
-def merge(
-    txn: Txn, namespace: Namespace, operations: Sequence[StrandedOperation], barred: Iterable[int]
-) -> set[int]:
-    """Apply operations in order, and return the numbers of those that are rejected.
-
-    An operation on or below an inode in `barred` is rejected. A rejection bars more inodes.
-    """
-    rejected, barred = set(), set(barred)
+def merge(txn: Txn, namespace: Namespace, operations: Sequence[StrandedOperation]) -> None:
+    """Apply operations in order. Raises `ReplayConflict`, after which `txn` must be discarded."""
     for op in operations:
         changes = inode_changes(op)
-        if op.locked or _is_barred(txn, changes, barred) or conflicts(txn, op, changes):
-            rejected.add(op.number)
-            barred |= subjects(op)
-        else:
-            _apply(txn, namespace, op, changes)
-    return rejected
+        if conflicts(txn, op, changes):
+            raise ReplayConflict(CHANGED, *(subjects(op) or (change.ino for change in changes)))
+        _apply(txn, namespace, op, changes)
 
 
 def _ancestry(txn: Txn, ino: int) -> set[int]:
@@ -146,11 +147,6 @@ def _ancestry(txn: Txn, ino: int) -> set[int]:
         found.add(ino)
         ino = inode.parent if (inode := find_inode(txn, ino)) else ROOT_INO
     return found
-
-
-def _is_barred(txn: Txn, changes: list[InodeChange], barred: set[int]) -> bool:
-    # Ancestors count, because a rejected chmod may have been meant to protect what follows it.
-    return bool(barred) and any(not barred.isdisjoint(_ancestry(txn, c.ino)) for c in changes)
 
 
 def conflicts(txn: Txn, op: StrandedOperation, changes: list[InodeChange]) -> bool:
@@ -207,12 +203,17 @@ def _apply(
     # Compaction moves the borders of extents and leaves the inode alone, so writes are planned
     # again. An extent that the operation deletes lies in one of its ranges or new extents.
     for ino, new in written_extents(op).items():
-        for run in nearby_runs(new):
-            old = _extents_near(txn, ino, run[0].offset, run[-1].end)
-            txn.extend(extents.plan_write(ino, old, run))
+        write_extents(txn, ino, new)
     for key, value in op.txn.changes.items():
         if key[8] not in (items.INODE, items.EXTENT, items.USAGE):
             txn.extend([(fx.DELETE, key) if value is None else (fx.PUT, key, value)])
+
+
+def write_extents(txn: Txn, ino: int, new: Sequence[extents.Extent]) -> None:
+    """Write sorted extents over those of a file, and leave its inode alone."""
+    for run in nearby_runs(new):
+        old = _extents_near(txn, ino, run[0].offset, run[-1].end)
+        txn.extend(extents.plan_write(ino, old, run))
 
 
 def _bytes(inode: Inode | None) -> int:

@@ -13,12 +13,12 @@ from dfs.rpc.blobs import BELOW_QUORUM
 from dfs.volume.gaps import is_gap
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.tree import Missing
-from dfs.volume.view import Txn, View
+from dfs.volume.view import View
 
 T = TypeVar("T")
 
 
-async def read_view(session: Session, view: View, op: Callable[[Txn], T]) -> T:
+async def read_view(session: Session, view: View, op: Callable[[LocalTxn], T]) -> T:
     """Run a read on an old view. Raises `NotFound` if its tree or its journal was deleted."""
     while True:
         try:

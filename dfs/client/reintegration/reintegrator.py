@@ -1,46 +1,62 @@
-"""The course of a reintegration, from the loss of a session to the report."""
+"""The course of a reintegration, from the loss of a session to the next one or to a crash."""
 
 import errno
 import logging
+import os
 from functools import partial
+from typing import TYPE_CHECKING
 
+from dfs.base.formatting import printable
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.files import Files
 from dfs.client.data.inode_paths import InodePaths
+from dfs.client.data.openfile import WriteFate
+from dfs.client.data.write_errors import LossAudience
 from dfs.client.posix.namespace import Namespace
 from dfs.client.reintegration import merge
 from dfs.client.reintegration.conflict_copies import ConflictCopies
+from dfs.client.reintegration.crash import ClientCrashes
+from dfs.client.reintegration.helper_sessions import HelperSessions
+from dfs.client.reintegration.journal_search import RecentCommits, last_commit_of, read_commits
+from dfs.client.reintegration.merge import CHANGED, ReplayConflict
 from dfs.client.reintegration.old_view import items_of, read_view
 from dfs.client.reintegration.replay import StrandedReplay
-from dfs.client.session import closing
 from dfs.client.session.router import VolumeRouter
-from dfs.client.session.session import Session, open_session
+from dfs.client.session.session import Session
 from dfs.client.session.state import timeline_of
-from dfs.client.session.stranded import StrandedChanges
+from dfs.client.session.stranded import ReintegrationResult, StrandedChanges
 from dfs.client.session.write_lease import inodes_of
-from dfs.errors import DfsError, InvalidArgument, NotFound
+from dfs.errors import DfsError, FsError, InvalidArgument, NotFound
 from dfs.volume import items
 from dfs.volume.localtxn import LocalTxn
-from dfs.volume.view import Txn
+from dfs.volume.view import View
+
+if TYPE_CHECKING:
+    from dfs.client.data.writebuffer import WriteBuffer
+    from dfs.client.session.recovery import LastCommit
 
 log = logging.getLogger(__name__)
 
 MAX_FAILURES = 100  # attempts that fail although the leader responds
-CONFLICT = "the write lease was lost, and the changes could not be applied safely afterwards"
-LOCKED = "the changes were made under a file lock, and the session was lost"
 
 
 class Reintegrator:
     """Handles the lost sessions of one file system."""
 
     def __init__(
-        self, session: Session, files: Files, namespace: Namespace, chunks: ChunkStore
+        self,
+        session: Session,
+        files: Files,
+        namespace: Namespace,
+        chunks: ChunkStore,
+        crashes: ClientCrashes,
     ) -> None:
         self._session = session
         self._errors = files.errors
-        self._begin = partial(Reintegration, session, files, namespace, chunks)
+        self._begin = partial(Reintegration, session, files, namespace, chunks, crashes)
         self._current: Reintegration | None = None
         session.on_fenced(self._on_fenced)
+        session.on_opened(self._on_opened)
         session.set_reintegrator(self._run)
 
     def _on_fenced(self, discard: bool, inos: set[int]) -> None:
@@ -50,12 +66,13 @@ class Reintegrator:
         else:
             self._current = self._begin(stranded)
 
-    async def _run(self) -> bool:
-        losses = self._errors.report.count
-        if self._current is not None:
-            await self._current.attempt()
-            self._current = None
-        return self._errors.report.count == losses
+    def _on_opened(self) -> None:
+        self._current = None
+
+    async def _run(self) -> ReintegrationResult:
+        if self._current is None:
+            return ReintegrationResult(complete=False)
+        return await self._current.attempt()
 
     def report_unfinished(self) -> None:
         """Log the changes that are not durable, because the file system stops."""
@@ -64,13 +81,14 @@ class Reintegrator:
         self._errors.report_losses(self._errors.uncommitted() | self._session.volatile_inodes, why)
 
     def _abandon(self, why: str) -> None:
-        current, self._current = self._current, None
+        current = self._current
+        self._current = None
         if current is not None:
             current.abandon(why)
 
 
 class Reintegration:
-    """The state of one reintegration, across its attempts."""
+    """The state of one reintegration, across its attempts. README.md has the steps."""
 
     def __init__(
         self,
@@ -78,66 +96,139 @@ class Reintegration:
         files: Files,
         namespace: Namespace,
         chunks: ChunkStore,
+        crashes: ClientCrashes,
         stranded: StrandedChanges,
     ) -> None:
         self._lost = session
         self._files = files
         self._errors = files.errors
+        self._crashes = crashes
         self._stranded = stranded
         self._router = VolumeRouter(session.cluster, session.volume)
+        self._sessions = HelperSessions(session, stranded, self._router)
         self._paths = InodePaths(items_of(stranded))
         self._replay = StrandedReplay(stranded, namespace, chunks)
-        self._copies = ConflictCopies(stranded.view, self._paths, namespace, chunks)
+        self._copies = ConflictCopies(stranded, self._paths, namespace, chunks, files.commits)
+        self._last_commit: LastCommit = ()
         self._failures = 0
-        self._last_sid = stranded.sid  # of the last session, which may commit until it is fenced
+        self._conflict = ""  # why nothing more is applied
+        self._buffers: dict[int, WriteBuffer] = {}  # which the conflict has taken from their files
+        self._reported = False  # The losses are in the report, and nothing is left to do.
         files.table.request_orphan_check()
-        if stranded.locked:  # A lock on one file may protect any other.
-            self._errors.record_loss(True, set())
-        self._dirty = self._errors.uncommitted()
 
-    async def attempt(self) -> None:
-        """Apply, save or report everything. After a `DfsError`, the caller tries again."""
-        lost, replay = self._lost, self._replay
-        if not (replay.waiting or replay.rejected or self._dirty):
+    async def attempt(self) -> ReintegrationResult:
+        """Apply everything, or crash. After a `DfsError`, the caller tries again."""
+        at_stake = self._replay.waiting or self._stranded.locks or self._errors.uncommitted()
+        if (at_stake or self._conflict) and not self._reported:
+            async with self._sessions.open() as session:
+                await self._attempt_in(session)
+        keeper = self._sessions.nonce if self._sessions.keeps_locks else b""
+        return ReintegrationResult(not self._reported, self._last_commit, keeper)
+
+    async def _attempt_in(self, session: Session) -> None:
+        self._last_commit = self._last_commit or self._sessions.lost_commit
+        if timeline_of(session.params) != timeline_of(self._lost.params):
+            self._stop_programs(session, "the volume was rolled back")
+            self._crash_without_saving()
             return
-        await closing.fence(self._router, lost.volume, self._last_sid)
-        opening = open_session(lost.cluster, lost.volume, name=lost.name, deadline=lost.deadline)
-        async with opening as session:
-            self._last_sid = session.sid
-            if timeline_of(session.params) != timeline_of(lost.params):
-                self.abandon("the volume was rolled back")
-                return
-            session.end_on_loss()  # Its replacement would not notice a rollback.
+        try:
+            if not self._conflict:
+                try:
+                    await self._apply_all(session)
+                except ReplayConflict as conflict:
+                    self._stop_programs(session, self._describe(conflict))
+            if self._conflict:
+                await self._save_and_crash(session)
+        except DfsError as e:
+            self._failures += session.in_touch
+            refused = isinstance(e.__cause__, InvalidArgument) and e.errno != errno.ENOSPC
+            if not refused and self._failures < MAX_FAILURES:
+                raise
+            self._stop_programs(session, f"its changes could not be applied: {e}")
+            self._crash_without_saving()
+
+    # ------------------------------------------------------------------ applying everything
+
+    async def _apply_all(self, session: Session) -> None:
+        """Raises `ReplayConflict` if another client's work is in the way."""
+        stranded = self._stranded
+        replay = self._replay
+        locks_are_safe = await self._retake_locks(session)
+        if replay.waiting or self._errors.uncommitted():
+            await session.refresh()
+            scratch = await _copy_of_view(session)
+            recent = await read_commits(session, self._router, stranded.since)
+            if not self._last_commit:
+                self._last_commit = last_commit_of(stranded.sid, stranded.since, recent)
+            await replay.resolve(session, recent)
+            if locks_are_safe:
+                await replay.rehearse(session, scratch)
+                replay.require_names_unused(recent, self._sessions.sids)
+                await self._require_buffers_current(session, scratch, recent)
+        # Locks that are released by now matter only if work from under them is still to come.
+        relies_on_locks = replay.waiting or self._errors.uncommitted() or self._lost.locks.any_held
+        if relies_on_locks and not locks_are_safe:
+            target, _ = stranded.locks[0]
+            why = "another client may have had one of its locks, such as that on"
+            raise ReplayConflict(why, target.ino)
+        await replay.apply(session)
+        log.info("the session was replaced without a loss of changes or locks")
+
+    async def _retake_locks(self, session: Session) -> bool:
+        """Return whether no other client has had one of the locks, which `session` now holds."""
+        if not self._stranded.locks or self._sessions.inherited_locks:
+            return True
+        return await session.locks.is_uncontested(self._stranded.sid)
+
+    async def _require_buffers_current(
+        self, session: Session, scratch: View, recent: RecentCommits
+    ) -> None:
+        """Check that the buffered writes will overwrite nothing that another client wrote."""
+        known = self._stranded.view
+        keys = recent.by_others(self._sessions.sids, known.seq)
+        foreign = {int.from_bytes(key[:8]) for key in keys}
+        for ino in sorted(self._errors.uncommitted()):
+            file = self._files.dirty.files.get(ino)
+            if file is None or file.orphan or file.fate is not WriteFate.COMMIT:
+                continue  # No other client sees its writes, or their commit checks for itself.
+            if self._files.commits.has_landed(file, self._last_commit):
+                continue
+            find = partial(merge.find_inode, ino=ino)
+            theirs = await read_view(session, scratch, find)
+            if theirs is None:
+                raise ReplayConflict("another client has removed", ino)
+            if file.only_appends:
+                continue
+            # The version may also differ by a commit of the lost session that got no reply.
+            if recent.since <= known.seq and ino not in foreign:
+                continue
             try:
-                await replay.run(session, self._router)
-                await self._finish(session)
-            except DfsError as e:
-                self._failures += session.in_touch
-                refused = isinstance(e.__cause__, InvalidArgument) and e.errno != errno.ENOSPC
-                if not refused and self._failures < MAX_FAILURES:
-                    raise
-                self.abandon(f"the write lease was lost, and applying the changes failed: {e}")
+                ours = await read_view(session, known, find)
+            except NotFound:
+                ours = None
+            if ours is None or ours.dataver != theirs.dataver:
+                raise ReplayConflict(CHANGED, ino)
 
-    def abandon(self, why: str) -> None:
-        """Report everything that is not known to be in the journal as lost."""
-        left = [*self._replay.rejected, *self._replay.waiting]
-        inos = self._dirty.union(*(merge.subjects(op) or inodes_of(op.txn.changes) for op in left))
-        for ino in sorted(inos):
-            self._errors.report_loss(ino, self._cached_path(ino), why)
-        self._errors.fail_next_calls(inos | inodes_of(k for op in left for k in op.txn.changes))
+    # ------------------------------------------------------------------ crashing
 
-    def _cached_path(self, ino: int) -> bytes:
-        return self._paths.path(ino, LocalTxn(self._stranded.view), cached=True)
+    def _describe(self, conflict: ReplayConflict) -> str:
+        path = self._cached_path(conflict.ino) if conflict.ino else b"a file"
+        return f"{conflict.why} {printable(os.fsdecode(path))}"
 
-    async def _finish(self, session: Session) -> None:
-        """Save and report what was rejected, and decide about the buffered writes."""
-        rejected = self._replay.rejected
+    def _stop_programs(self, session: Session, why: str) -> None:
+        """Decide for a crash. From here on, no program adds to what must be saved."""
+        if not self._conflict:
+            self._conflict = f"this client had lost its session, and {why}"
+            self._buffers = self._crashes.stop_programs()
+        self._sessions.keeps_locks = False
+        session.locks.forfeit(FsError(self._conflict, errno.EIO))
+
+    async def _save_and_crash(self, session: Session) -> None:
         await session.refresh()
-        lost, to_save = await self._sort_rejected(session)
-        await self._copies.save(session, sorted(to_save))
-        lost |= {ino for ino in sorted(self._dirty) if not await self._may_commit(session, ino)}
-        locked = {ino for op in rejected if op.locked for ino in merge.subjects(op)}
-        failing, reports, current_paths = set(lost), [], InodePaths()
+        lost, to_save = await self._sort_unapplied(session)
+        await self._copies.save(session, sorted(to_save), self._buffers)
+        current_paths = InodePaths()
+        reports = []
         for ino in sorted(lost):
             try:
                 path = await read_view(session, self._stranded.view, partial(self._paths.path, ino))
@@ -145,53 +236,74 @@ class Reintegration:
                 path = self._cached_path(ino)
             copy = self._copies.saved.get(ino)
             saved = await session.read(partial(current_paths.path, copy.ino)) if copy else b""
-            reports.append((ino, path, saved, bool(copy and copy.whole) and ino not in self._dirty))
-        for op in rejected:
-            if not lost.isdisjoint(merge.subjects(op)):
-                failing |= inodes_of(op.txn.changes)
-                failing |= await session.read(partial(_now_under_names, op.txn))
+            reports.append((ino, path, saved, bool(copy and copy.whole)))
+        if self._reported:  # The file system has stopped meanwhile.
+            return
         for ino, path, saved, whole in reports:
-            why = LOCKED if ino in locked else CONFLICT
-            self._errors.report_loss(ino, path, why, saved, whole=whole)
-        self._errors.fail_next_calls(failing)
-        total = len(self._stranded.operations)
-        log.info(
-            "reintegrated %d of %d operations of the lost session", total - len(rejected), total
-        )
+            description = self._errors.report.add(path, self._conflict, saved, whole=whole)
+            self._errors.record(ino, self._conflict, description, LossAudience.NO_HANDLE)
+        self._crash()
 
-    async def _sort_rejected(self, session: Session) -> tuple[set[int], set[int]]:
+    def _crash_without_saving(self) -> None:
+        if not self._reported:
+            self._report_unapplied(self._conflict, LossAudience.NO_HANDLE)
+            self._crash()
+
+    def _crash(self) -> None:
+        self._reported = True
+        for ino in sorted(self._changed_directories()):
+            self._errors.record(ino, self._conflict, audience=LossAudience.EVERY_CALL)
+        self._crashes.finish(self._conflict, had_locks=bool(self._stranded.locks))
+
+    def abandon(self, why: str) -> None:
+        """Report everything that is not known to be in the journal, because the session ends."""
+        if not self._reported:
+            self._reported = True
+            self._report_unapplied(why, LossAudience.EACH_HANDLE)
+
+    def _report_unapplied(self, why: str, audience: LossAudience) -> None:
+        inos = set(self._buffers)
+        for op in self._replay.waiting:
+            inos |= merge.subjects(op) or inodes_of(op.txn.changes)
+        for ino in sorted(inos):
+            description = self._errors.report.add(self._cached_path(ino), why)
+            self._errors.record(ino, why, description, audience)
+
+    def _changed_directories(self) -> set[int]:
+        keys = (key for op in self._replay.waiting for key in op.txn.changes)
+        return {int.from_bytes(key[:8]) for key in keys if key[8] == items.ENTRY}
+
+    def _cached_path(self, ino: int) -> bytes:
+        return self._paths.path(ino, LocalTxn(self._stranded.view), cached=True)
+
+    async def _sort_unapplied(self, session: Session) -> tuple[set[int], set[int]]:
         """Return the inodes that have lost changes, and those among them that need a copy."""
-        final, written = {}, set()
-        for op in self._stranded.operations:
+        changed = set(self._buffers)
+        written = set(self._buffers)
+        for op in self._replay.waiting:
+            changed |= merge.subjects(op)
             for ino, before, after in merge.inode_changes(op):
-                final[ino] = after
                 if after is not None and (before is None or before.dataver != after.dataver):
                     written.add(ino)
-        lost, to_save = set(), set()
-        for ino in sorted({ino for op in self._replay.rejected for ino in merge.subjects(op)}):
-            ours, theirs = final[ino], await session.read(partial(merge.find_inode, ino=ino))
+        lost = set()
+        to_save = set()
+        for ino in sorted(changed):
+            find = partial(merge.find_inode, ino=ino)
+            try:
+                ours = await read_view(session, self._stranded.view, find)
+            except NotFound:  # Garbage collection has deleted the tree that had the inode.
+                lost.add(ino)
+                continue
+            theirs = await session.read(find)
             if ours is not None and ours.nlink:
                 lost.add(ino)
-                if ino in written and (ours.kind != items.DIR or theirs is None):
+                if ino in written and ours.kind != items.DIR:
                     to_save.add(ino)
-            elif (theirs is not None and theirs.nlink) or self._files.is_open(ino):
+            elif theirs is not None and theirs.nlink:  # Its removal is lost.
                 lost.add(ino)
         return lost, to_save
 
-    async def _may_commit(self, session: Session, ino: int) -> bool:
-        """Whether the buffered writes of a file overwrite nothing that another client wrote."""
-        find = partial(merge.find_inode, ino=ino)
-        theirs, file = await session.read(find), self._files.table.files.get(ino)
-        if file is None or (theirs and file.buffer and 0 <= file.append_start <= file.buffer.start):
-            return True
-        try:
-            return merge.same_version(theirs, await read_view(session, self._stranded.view, find))
-        except NotFound:
-            return False
 
-
-def _now_under_names(rejected: LocalTxn, txn: Txn) -> set[int]:
-    """The inodes that a program finds under the names that a rejected operation has set."""
-    keys = (key for key, value in rejected.changes.items() if key[8] == items.ENTRY and value)
-    buckets = filter(None, map(txn.get, keys))
-    return {ino for value in buckets for _, ino, _ in items.decode_entries(value)}
+async def _copy_of_view(session: Session) -> View:
+    """Return a copy of the view in which no other session's changes are pending."""
+    return await session.read(lambda txn: txn.view.copy())

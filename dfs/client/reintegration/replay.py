@@ -1,6 +1,6 @@
-"""Committing stranded operations exactly once, however often the session for that is lost."""
+"""Committing all stranded operations exactly once, or finding out that this is impossible."""
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable, Iterator
 from functools import partial
 from itertools import accumulate
 from typing import NamedTuple
@@ -10,14 +10,17 @@ from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.contents import nearby_runs
 from dfs.client.posix.namespace import Namespace
 from dfs.client.reintegration import merge
-from dfs.client.reintegration.journal_search import last_commit_of
+from dfs.client.reintegration.journal_search import RecentCommits, last_commit_of
+from dfs.client.reintegration.merge import CHANGED, ReplayConflict
 from dfs.client.reintegration.moved_directories import MovedDirectories
-from dfs.client.session.router import VolumeRouter
+from dfs.client.reintegration.old_view import read_view
 from dfs.client.session.session import Session
 from dfs.client.session.stranded import StrandedChanges, StrandedOperation
 from dfs.errors import DfsError, NotFound
+from dfs.volume import items
 from dfs.volume.extents import Extent
-from dfs.volume.view import Txn
+from dfs.volume.localtxn import LocalTxn
+from dfs.volume.view import Txn, View
 
 GROUP, GROUP_BYTES = 200, 256 << 10  # operations and bytes per transaction
 LOOKUP_BYTES = 2 << 10  # count for each further place in a file, whose tree nodes must be cached
@@ -29,7 +32,7 @@ class SentOperations(NamedTuple):
     sid: int
     since: int  # an entry that precedes their commit
     operations: list[StrandedOperation]
-    rejected: set[int] | None  # by the transaction that merges them; None: sent under the lease
+    atomic: bool  # They are one transaction. Otherwise the journal may have any prefix of them.
 
 
 async def renew_extents(
@@ -49,86 +52,123 @@ async def renew_extents(
 
 
 class StrandedReplay:
-    """Works off `waiting`. Each operation ends in the journal or in `rejected`."""
+    """Works off `waiting`, the operations that are not known to be in the journal.
+
+    Each attempt calls `resolve`, `rehearse` and `apply`, in a session that was opened after all
+    earlier ones were closed. They raise `ReplayConflict`, or a `DfsError` that needs a new attempt.
+    """
 
     def __init__(self, stranded: StrandedChanges, namespace: Namespace, chunks: ChunkStore) -> None:
         self.waiting = [op for op in stranded.operations if not merge.is_housekeeping(op)]
-        self.rejected: list[StrandedOperation] = []
         sent = [op for op in self.waiting if op.number <= stranded.last_sent]
-        self._sent: SentOperations | None
-        self._sent = SentOperations(stranded.sid, stranded.since, sent, None)
-        self._barred: set[int] = set()
+        self._sent: SentOperations | None = None
+        if sent:
+            self._sent = SentOperations(stranded.sid, stranded.since, sent, atomic=False)
         self._stranded = stranded
         self._namespace = namespace
         self._chunks = chunks
 
-    async def run(self, session: Session, router: VolumeRouter) -> None:
-        """Continue in a session that was opened after all earlier ones were closed.
-
-        After a `DfsError`, call this again with another such session.
-        """
-        if self._sent is not None and self._sent.operations:
-            await self._resolve_sent(self._sent, session, router)
+    async def resolve(self, session: Session, recent: RecentCommits) -> None:
+        """Remove the operations that earlier sessions have committed from `waiting`."""
+        sent = self._sent
+        if sent is None:
+            return
+        last = last_commit_of(sent.sid, sent.since, recent)
+        if not last:
+            outcome = await session.read(partial(_infer_outcome, sent))
+        elif sent.atomic:
+            outcome = _Outcome(len(sent.operations) if last[0] else 0)
+        else:
+            outcome = _Outcome(sum(op.number <= last[0] for op in sent.operations))
+        del self.waiting[: outcome.committed]
         self._sent = None
+        if outcome.next_is_unknown:  # A repetition could bring back a file that was consumed.
+            why = "the cluster no longer knows whether it has received the change of"
+            raise ReplayConflict(why, *merge.subjects(self.waiting[0]))
+
+    def require_names_unused(self, recent: RecentCommits, own: Container[int]) -> None:
+        """Look for names that another client has created and removed again, like a lock file.
+
+        The state of the volume does not show such a use, so only the journal can.
+        """
+        changes = (key for op in self.waiting for key in op.txn.changes)
+        names = {key for key in changes if key[8] == items.ENTRY}
+        for key in recent.by_others(own, self._stranded.view.seq):
+            if key in names:
+                raise ReplayConflict("another client has used the same name in", _inode_of(key))
+
+    async def rehearse(self, session: Session, scratch: View) -> None:
+        """Apply all operations to a copy of the session's view.
+
+        A part of them must not reach the volume before a conflict in the rest is found. That would
+        be a prefix, but one that arrives after other clients have recovered from its absence.
+        """
+        moved = MovedDirectories(self._stranded, self._namespace, session)
+        await _require_in_place(moved, self.waiting)
+        for group in _groups(self.waiting):
+            txn = await read_view(session, scratch, partial(self._merge_locally, group))
+            scratch.commit_local(txn.changes, txn.ranges, 1)
+
+    def _merge_locally(self, group: list[StrandedOperation], txn: LocalTxn) -> LocalTxn:
+        merge.merge(txn, self._namespace, group)
+        return txn
+
+    async def apply(self, session: Session) -> None:
+        """Commit the operations in order.
+
+        Another client may still cause a conflict between two transactions. The volume then has a
+        prefix that was applied while nothing conflicted, as if this client had crashed just now.
+        """
         oldest = await self._renew(session)
         moved = MovedDirectories(self._stranded, self._namespace, session)
-        self._barred |= await moved.endangered_by(self.waiting)
+        await _require_in_place(moved, self.waiting)  # It notes the files that did not exist yet.
         while self.waiting:
-            sizes = accumulate(map(_weight, self.waiting[:GROUP]))
-            group = self.waiting[: max(1, sum(size <= GROUP_BYTES for size in sizes))]
-            self._barred |= await moved.endangered_by(group)
+            group = next(_groups(self.waiting))
+            await _require_in_place(moved, group)
             commit = partial(self._merge, session, group, moved)
-            if (rejected := await session.transact(commit, oldest=oldest)) is not None:
-                self._advance(len(group), rejected)
+            if await session.transact(commit, oldest=oldest):
+                del self.waiting[: len(group)]
+            self._sent = None
 
     def _merge(
         self, session: Session, group: list[StrandedOperation], moved: MovedDirectories, txn: Txn
-    ) -> set[int] | None:
-        """Return the rejected operations, or change nothing and return None after a new rename."""
+    ) -> bool:
+        """Apply a group, or change nothing and return False after a new rename of a directory."""
+        self._sent = None  # An earlier attempt of this transaction was refused.
         if not moved.confirm(txn):
-            self._sent = None
-            return None
-        rejected = merge.merge(txn, self._namespace, group, self._barred)
-        self._sent = SentOperations(session.sid, txn.base, group, rejected)
-        return rejected
-
-    def _advance(self, count: int, rejected: set[int]) -> None:
-        for op in self.waiting[:count]:
-            if op.number in rejected:
-                self.rejected.append(op)
-                self._barred |= merge.subjects(op)
-        del self.waiting[:count]
-        self._sent = None
-
-    async def _resolve_sent(
-        self, sent: SentOperations, session: Session, router: VolumeRouter
-    ) -> None:
-        last = await last_commit_of(sent.sid, sent.since, session, router)
-        if last is None:
-            self._advance(*await session.read(partial(_infer_outcome, sent)))
-        elif sent.rejected is None:
-            self._advance(sum(op.number <= last for op in sent.operations), set())
-        elif last:
-            self._advance(len(sent.operations), sent.rejected)
+            return False
+        merge.merge(txn, self._namespace, group)
+        self._sent = SentOperations(session.sid, txn.base, group, atomic=True)
+        return True
 
     async def _renew(self, session: Session) -> int:
-        """Renew the chunks of the waiting operations, and bar the files that have lost some.
-
-        A file that a later operation changes or removes is barred too, unless it is new. It may be
-        the source of the lost data.
-        """
-        written = [merge.written_extents(op) for op in self.waiting]
-        wanted = (extent for files in written for found in files.values() for extent in found)
+        """Renew the chunks of the waiting operations, and return the `oldest` for their commits."""
+        written = [each for op in self.waiting for each in merge.written_extents(op).items()]
+        wanted = (extent for _, found in written for extent in found)
         oldest, gone = await renew_extents(session, self._chunks, wanted)
-        damaged: set[int] = set()
-        created: set[int] = set()
-        for op, files in zip(self.waiting, written, strict=True) if gone else ():
-            damaged.update(ino for ino in files if any(e.chunk_id in gone for e in files[ino]))
-            created.update(c.ino for c in merge.inode_changes(op) if c.before is None)
-            if damaged:
-                self._barred |= merge.subjects(op) - created
-        self._barred |= damaged
+        for ino, found in written if gone else ():
+            if any(extent.chunk_id in gone for extent in found):
+                raise ReplayConflict("garbage collection has deleted new data of", ino)
         return oldest
+
+
+async def _require_in_place(moved: MovedDirectories, operations: list[StrandedOperation]) -> None:
+    if endangered := await moved.endangered_by(operations):
+        raise ReplayConflict(f"{CHANGED} a directory above", min(endangered))
+
+
+def _inode_of(key: bytes) -> int:
+    return int.from_bytes(key[:8])
+
+
+def _groups(operations: list[StrandedOperation]) -> Iterator[list[StrandedOperation]]:
+    """Split operations into the groups that form one transaction each."""
+    start = 0
+    while start < len(operations):
+        sizes = accumulate(map(_weight, operations[start : start + GROUP]))
+        count = max(1, sum(size <= GROUP_BYTES for size in sizes))
+        yield operations[start : start + count]
+        start += count
 
 
 def _weight(op: StrandedOperation) -> int:
@@ -136,17 +176,19 @@ def _weight(op: StrandedOperation) -> int:
     return op.size + places * LOOKUP_BYTES
 
 
-def _infer_outcome(sent: SentOperations, txn: Txn) -> tuple[int, set[int]]:
-    """Judge sent operations by the volume's state; returns the arguments of `_advance`.
+class _Outcome(NamedTuple):
+    committed: int  # how many of the first operations are in the journal
+    next_is_unknown: bool = False
 
-    The journal has a prefix of them. An operation that may or may not be in it is rejected, because
-    a repetition could bring back a file that another client has consumed.
-    """
-    operations, rejected = sent.operations, sent.rejected or set()
-    telling = [(at, op) for at, op in enumerate(operations) if op.number not in rejected]
-    present = max((at + 1 for at, op in telling if merge.left_its_mark(txn, op)), default=0)
-    untouched = (at for at, op in telling if at >= present and merge.left_no_mark(txn, op))
-    absent = next(untouched, len(operations))
-    if sent.rejected is not None and (present or absent < len(operations)):  # one transaction
-        return (len(operations) if present else 0), rejected
-    return absent, {op.number for op in operations[present:absent]}
+
+def _infer_outcome(sent: SentOperations, txn: Txn) -> _Outcome:
+    """Judge sent operations by the volume's state. The journal has a prefix of them."""
+    numbered = [*enumerate(sent.operations)]
+    present = max((at + 1 for at, op in numbered if merge.left_its_mark(txn, op)), default=0)
+    untouched = (at for at, op in numbered[present:] if merge.left_no_mark(txn, op))
+    absent = next(untouched, len(numbered))
+    if sent.atomic and present:
+        return _Outcome(len(numbered))
+    if sent.atomic and absent < len(numbered):
+        return _Outcome(0)
+    return _Outcome(present, next_is_unknown=present < absent)

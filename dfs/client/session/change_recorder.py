@@ -62,12 +62,8 @@ class ChangeRecorder:
     def append_placing(self, ino: int, upto: int) -> None:
         """The writes up to a `position`, which include appends, are in the next operation."""
 
-    def data_truncated(self, ino: int, size: int) -> int:
-        """The data beyond `size` was discarded; returns a number for `truncation_undone`."""
-        return 0
-
-    def truncation_undone(self, ino: int, number: int) -> None:
-        """The truncation failed, so the data still exists."""
+    def data_truncated(self, ino: int, size: int) -> None:
+        """The data beyond `size` was discarded."""
 
     def data_committed(self, ino: int, upto: int) -> None:
         """The file's writes up to a `position` were committed or discarded."""

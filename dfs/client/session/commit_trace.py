@@ -8,7 +8,7 @@ from dfs.client.session.recovery import LastCommit
 class CommitTrace:
     """Records in which request a transaction was last sent, and its result once that is known."""
 
-    __slots__ = ("_index", "_note", "_number", "committed", "nonce", "on_commit")
+    __slots__ = ("_index", "_note", "_number", "committed", "nonce")
 
     def __init__(self, note: Callable[[int, int], None] | None = None) -> None:
         """`note(request number, index)` is called before each send, and with zeros on a refusal."""
@@ -17,7 +17,6 @@ class CommitTrace:
         self._number = 0  # of the commit request
         self._index = 0  # of the transaction within the request
         self.committed: bool | None = None
-        self.on_commit: Callable[[], None] | None = None  # for a result that no caller awaits
 
     @property
     def in_doubt(self) -> bool:
@@ -35,9 +34,6 @@ class CommitTrace:
         self.committed = committed
         if not committed and self._note is not None:
             self._note(0, 0)
-        on_commit, self.on_commit = self.on_commit, None
-        if committed and on_commit is not None:
-            on_commit()
 
     def result_from(self, last: LastCommit) -> bool | None:
         """Derive the result from the last commit of the ended session; None if it is unknown."""

@@ -147,7 +147,7 @@ class Committer:
         """
         lease = self._lease
         if not lease.volatile:
-            if self._state.stranded is not None:
+            if self._state.has_stranded_operations:
                 return False
             then(True)
             return True
@@ -185,7 +185,7 @@ class Committer:
         """As `sync_with_callback`, but True is reported when the changes are in the journal."""
         lease = self._lease
         if not lease.batches:
-            if self._state.stranded is not None:
+            if self._state.has_stranded_operations:
                 return False
             then(True)
             return True
@@ -260,7 +260,7 @@ class Committer:
                 self._wakeup.unpark_all()
                 if await waiter.wait():
                     return
-            while state.stranded is not None:
+            while state.has_stranded_operations:
                 state.check_may_wait()
                 await self._lease.wait_change()
             state.check()
@@ -358,6 +358,7 @@ class Committer:
         for index, trace in traces:
             trace.note_sending(state.nonce, number, index)
         state.traced_nonce = state.nonce if traces else b""
+        state.traced_since = state.view.seq if traces else None
         generation = state.generation
         try:
             results = await self._send(request)
@@ -373,6 +374,7 @@ class Committer:
             return
         finally:
             self._submitted = []
+            state.traced_since = None
             self.stall.note_result()
         for index, trace in traces:
             trace.note_result(bool(results[index]))

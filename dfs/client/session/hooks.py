@@ -2,12 +2,15 @@
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
+from dfs.client.session.stranded import HeldLock, ReintegrationResult
+
 OnChange = Callable[[Sequence[bytes] | None], None]
 OnFenced = Callable[[bool, set[int]], None]
 OnClosed = Callable[[Sequence[int]], None]
 OnRecall = Callable[[Callable[[], None]], None]
 Renew = Callable[[Mapping[bytes, int]], Awaitable[int]]
 BeforeCommit = Callable[[Collection[bytes]], Awaitable[None]]
+Reintegrate = Callable[[], Awaitable[ReintegrationResult]]
 
 DIRECTORY_SUMS = b"sums"  # in `Missing.hashes`: the operation waits for `SessionHooks.read_sums`
 
@@ -16,7 +19,7 @@ class SessionHooks:
     """The callbacks of one `Session`. Each comment names the code that registers them."""
 
     def __init__(self) -> None:
-        self.opened: list[Callable[[], None]] = []  # LockClient, LeaseHolder, Committer
+        self.opened: list[Callable[[], None]] = []  # the parts of a session; Session.on_opened
         self.lock_report_wanted: list[Callable[[], None]] = []  # LockClient
         self.leases_changed: list[Callable[[], None]] = []  # SubtreeLeases
         self.write_lease_stopped: list[Callable[[], None]] = []  # LockClient
@@ -29,7 +32,9 @@ class SessionHooks:
         self.flush_steps: list[Callable[[], Awaitable[None]]] = []  # Session.on_flush
         self.lease_recall: OnRecall | None = None  # Session.on_lease_recall
         self.before_commit: BeforeCommit | None = None  # Session.before_commit
-        self.reintegrate: Callable[[], Awaitable[bool]] | None = None  # Session.set_reintegrator
+        self.reintegrate: Reintegrate | None = None  # Session.set_reintegrator
+        self.holds_locks: Callable[[], bool] = bool  # LockClient
+        self.strand_locks: Callable[[], list[HeldLock]] = list  # LockClient
         self.read_sums: Callable[[], Awaitable[None]] | None = None  # Session.set_sums_reader
         self.renew_chunks: Renew | None = None  # Session.set_chunk_renewer
         self.open_orphans: Callable[[], tuple[int, ...]] | None = None  # set_open_orphans_source

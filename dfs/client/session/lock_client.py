@@ -25,8 +25,10 @@ from dfs.client.session.follower import JournalFollower
 from dfs.client.session.lease_guard import LeaseGuard
 from dfs.client.session.lease_holder import LeaseHolder
 from dfs.client.session.local_locks import LocalLocks, PendingLockRequest
+from dfs.client.session.released_locks import ReleasedLocks, cover
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
+from dfs.client.session.stranded import HeldLock
 from dfs.client.session.subtree_leases import OwnLease
 from dfs.errors import DfsError, Fenced, FsError, UnknownMethod
 from dfs.volume.lock_requests import (
@@ -43,7 +45,7 @@ from dfs.volume.lock_requests import (
     make_request,
     parts,
 )
-from dfs.volume.locks import LockTable, LockTarget, RangeLock
+from dfs.volume.locks import APPEND_LOCK_BIT, SHARED, LockTarget, RangeLock
 
 log = logging.getLogger(__name__)
 
@@ -71,8 +73,8 @@ class LockReport(Enum):
 class LockClient:
     """Takes, tests and releases file locks for the programs that use one session.
 
-    When the session is lost, other clients may take its locks. They move to the table `lost`, and
-    their files fail with EIO until the owner unlocks or closes them.
+    When the session is lost, other clients may take its locks. The locks stay in this table, and
+    requests wait. `dfs.client.reintegration` then either gets them back or calls `forfeit`.
     """
 
     def __init__(
@@ -83,7 +85,6 @@ class LockClient:
         guard: LeaseGuard,
         committer: Committer,
     ) -> None:
-        self.lost = LockTable()
         self._state = state
         self._follower = follower
         self._holder = holder
@@ -91,6 +92,7 @@ class LockClient:
         self._committer = committer
         self._clock = state.clock
         self._local = LocalLocks()  # its table holds all granted locks, in every mode
+        self._released = ReleasedLocks(state.lease)
         self._mode = LockMode.LOCAL if state.exclusive else LockMode.REMOTE
         self._lent_epoch = 0  # in LENT: the commit epoch
         self._lent_roots: frozenset[int] = frozenset()  # in LENT: the subtree leases, if any
@@ -107,7 +109,8 @@ class LockClient:
         self._send_wakeup = trio.lowlevel.ParkingLot()
         self._poll_wakeup = trio.lowlevel.ParkingLot()
         self._poll = trio.CancelScope()
-        state.lease.holds_locks = lambda: bool(self._local.table)
+        state.hooks.holds_locks = lambda: self.any_held
+        state.hooks.strand_locks = self._strand
         state.hooks.opened.append(self._on_opened)
         state.hooks.fenced.append(self._on_fenced)
         state.hooks.write_lease_stopped.append(self._end_loan)
@@ -119,6 +122,8 @@ class LockClient:
         A cancelled caller does not get the lock. Raises `FsError` EIO if no majority answers.
         """
         self._state.check()
+        if what != TEST and (lock.kind == SHARED or target.flock):  # It may replace a stronger one.
+            self._note_release(target, lock)
         if what != TEST and self.answers_locally(target.ino) and self._local.take(target, lock):
             return DONE  # fast path
         pending = self._start(what, target, lock)
@@ -131,17 +136,31 @@ class LockClient:
 
     def unlock(self, target: LockTarget, lock: RangeLock) -> None:
         """Unlock a range; the leader is notified in the background."""
-        if self.lost:
-            self.lost.free(target, lock)
+        self._note_release(target, lock)
         if self.answers_locally(target.ino):
             self._local.free(target, lock)
             return
         self._local.table.drop(target, lock)  # A report that is sent first must not include it.
         self._start(FREE, target, lock)
 
+    def _note_release(self, target: LockTarget, lock: RangeLock) -> None:
+        if self._state.lease.volatile:
+            held = self._local.table.at(target)
+            self._released.note(target, [each for each in held if each.owner == lock.owner])
+
     def keep_local(self) -> None:
         """Decide all requests locally, so that locks only apply within this session."""
         self._mode = LockMode.LOCAL
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the locks only ever apply within this session."""
+        return self._mode is LockMode.LOCAL
+
+    @property
+    def any_held(self) -> bool:
+        """Whether a program of this session has a lock."""
+        return bool(self._local.table)
 
     def __bool__(self) -> bool:
         """Whether any lock is held or requested in this session."""
@@ -171,6 +190,30 @@ class LockClient:
             self._local.table.put(target, lock)
         if self._mode is not LockMode.LOCAL:
             self._report = LockReport.DUE if held else LockReport.STALE
+
+    async def is_uncontested(self, lost: int) -> bool:
+        """Whether no other session has had the adopted locks since the session `lost` ended.
+
+        The report comes first. From then on the leader grants no conflicting lock, so the answer
+        stays true for as long as this session lasts. Raises `DfsError`.
+        """
+        state = self._state
+        asks = tuple(make_request(HAVE, 0, *held) for held in self._local.table.held())
+        await self.request(TEST, *parts(0, asks[0]))  # Every request follows a report that is due.
+        args = (state.volume, state.sid, lost, asks)
+        try:
+            uncontested, _ = await state.router.ask("vol.reclaim", args, timeout=ATTEMPT_TIMEOUT)
+        except UnknownMethod:  # COMPAT(0.4): that leader remembers no grants.
+            return False
+        return bool(uncontested)
+
+    def forfeit(self, error: FsError) -> None:
+        """Give up all locks, and fail all requests."""
+        for pending in self._take_requests():
+            pending.resolve(error)
+        self._local = LocalLocks()
+        if self._mode is not LockMode.LOCAL:
+            self._report_now()
 
     def wake(self) -> None:
         """Start sending, because session recovery has finished."""
@@ -249,27 +292,39 @@ class LockClient:
         self._send_wakeup.unpark_all()
         self._poll_wakeup.unpark_all()
 
-    def _on_fenced(self, _discard: bool, _inos: set[int]) -> None:
-        """Mark all locks as lost. Requests of owners that lost nothing go to the next session."""
-        for target, lock in [*self._local.table.held()]:
-            self.lost.put(target, lock)
-        waiting = [*self._local.drain(), *self._in_flight, *self._blocked.values(), *self._unsent]
-        waiting.sort(key=lambda pending: pending.ticket)
-        self._local = LocalLocks()
+    def _strand(self) -> list[HeldLock]:
+        """Return the locks that programs rely on, when the session is lost."""
+        released = self._released.take()
+        if self._mode in (LockMode.LOCAL, LockMode.FALLBACK):  # They never excluded other clients.
+            return []
+        locks = (*released, *self._local.table.held())
+        return cover((target, lock) for target, lock in locks if not target.ino & APPEND_LOCK_BIT)
+
+    def _take_requests(self) -> list[PendingLockRequest]:
+        """Remove all undecided requests, and return them in the order of their arrival."""
+        found = [*self._local.drain(), *self._in_flight, *self._blocked.values(), *self._unsent]
+        found.sort(key=lambda pending: pending.ticket)
         self._unsent.clear()
-        self._in_flight, self._blocked = [], {}
+        self._in_flight = []
+        self._blocked = {}
+        self._poll.cancel()
+        return found
+
+    def _on_fenced(self, _discard: bool, _inos: set[int]) -> None:
+        """Keep the locks and the requests for the next session, if there will be one."""
+        state = self._state
+        if state.end_reason:
+            self.forfeit(FsError(state.end_reason, errno.EIO))
+            return
+        if state.active:  # The volume was rolled back before this session opened.
+            return
+        self._unsent.extend(pending for pending in self._take_requests() if not pending.abandoned)
         if self._mode is LockMode.LENT:
             self._mode = LockMode.REMOTE
-        self._report, self._state.locks_on_loan = LockReport.CURRENT, False
-        self._poll.cancel()
-        ended = self._state.end_reason
-        for pending in waiting:
-            target, lock = parts(0, pending.request)
-            if ended or any(other.owner == lock.owner for other in self.lost.at(target)):
-                why = ended or "the session was lost, and its locks were released"
-                pending.resolve(FsError(why, errno.EIO))
-            elif not pending.abandoned:
-                self._unsent.append(pending)
+        state.locks_on_loan = False
+        # The next session may inherit more locks than are still held, and a report releases those.
+        relied_on = self._local.table or (state.stranded is not None and state.stranded.locks)
+        self._report = LockReport.DUE if relied_on else LockReport.CURRENT
 
     # ------------------------------------------------------------------ the request task
 

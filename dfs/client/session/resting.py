@@ -41,4 +41,6 @@ class RestTimer:
 
     def _holds_something(self) -> bool:
         lease, has_open_files = self._state.lease, self.has_open_files
-        return bool(not has_open_files or has_open_files() or lease.batches or lease.holds_locks())
+        if has_open_files is None or has_open_files():
+            return True
+        return bool(lease.batches) or self._state.hooks.holds_locks()

@@ -23,7 +23,15 @@ from dfs.client.session.committer import Committer
 from dfs.client.session.flushing import FlushResponder
 from dfs.client.session.follower import JournalFollower
 from dfs.client.session.freshness import FRESH_SECONDS
-from dfs.client.session.hooks import BeforeCommit, OnChange, OnClosed, OnFenced, OnRecall, Renew
+from dfs.client.session.hooks import (
+    BeforeCommit,
+    OnChange,
+    OnClosed,
+    OnFenced,
+    OnRecall,
+    Reintegrate,
+    Renew,
+)
 from dfs.client.session.inode_allocator import InodeAllocator, InodeNumbersPending
 from dfs.client.session.lease_guard import LeaseGuard
 from dfs.client.session.lease_holder import LeaseHolder
@@ -57,7 +65,7 @@ class Session(OldSessionNames):
     A lost session is replaced automatically, unless it is *exclusive*. An exclusive session is the
     only writer, so its user may buffer writes without the session's knowledge. Committing them in
     a new session could undo the changes of other clients. All operations therefore fail after the
-    loss, as they do in any session after the volume was deleted or the client was evicted.
+    loss, as they do in any session after `fence`, an eviction or the deletion of the volume.
     """
 
     def __init__(
@@ -162,6 +170,15 @@ class Session(OldSessionNames):
         """See `SessionState.give_up`."""
         self._state.give_up(why)
 
+    def fence(self, why: str) -> None:
+        """See `SessionState.fence`."""
+        self._state.fence(why)
+
+    @property
+    def fence_reason(self) -> str:
+        """Why `fence` was called, and what the user should do; "" if it was not called."""
+        return self._state.end_reason if self._state.fenced else ""
+
     @property
     def has_ended(self) -> bool:
         """Whether the session has ended for good.  One that is only `over` gets a successor."""
@@ -170,7 +187,7 @@ class Session(OldSessionNames):
     @property
     def has_pending(self) -> bool:
         """Whether `commit_pending` has changes to wait for."""
-        return bool(self._state.lease.batches) or self._state.stranded is not None
+        return bool(self._state.lease.batches) or self._state.has_stranded_operations
 
     @property
     def gave_up(self) -> bool:
@@ -201,7 +218,7 @@ class Session(OldSessionNames):
 
     @property
     def stranded(self) -> StrandedChanges | None:
-        """The changes under a lost write lease that wait for reintegration."""
+        """What a lost session has left for reintegration."""
         return self._state.stranded
 
     @property
@@ -238,6 +255,10 @@ class Session(OldSessionNames):
         """
         self._state.hooks.fenced.append(fn)
 
+    def on_opened(self, fn: Callable[[], None]) -> None:
+        """Call `fn()` whenever the leader has opened a session."""
+        self._state.hooks.opened.append(fn)
+
     def on_closed(self, fn: OnClosed) -> None:
         """Call `fn(sids)` when the journal records the end of sessions."""
         self._state.hooks.closed.append(fn)
@@ -255,8 +276,8 @@ class Session(OldSessionNames):
         """Await `fn(keys)` briefly before keys that witnesses hold are sent to the journal."""
         self._state.hooks.before_commit = fn
 
-    def set_reintegrator(self, fn: Callable[[], Awaitable[bool]]) -> None:
-        """Await `fn()` for `stranded` before the next open; it returns whether nothing was lost."""
+    def set_reintegrator(self, fn: Reintegrate) -> None:
+        """Await `fn()` for `stranded` before each attempt to open the next session."""
         self._state.hooks.reintegrate = fn
 
     def set_sums_reader(self, fn: Callable[[], Awaitable[None]]) -> None:

@@ -17,6 +17,7 @@ from dfs.client.session.open_sessions import OpenSessions
 from dfs.client.session.own_claims import OwnClaims
 from dfs.client.session.recovery import LastCommit, SessionRecovery
 from dfs.client.session.router import VolumeRouter
+from dfs.client.session.stranded import HeldLock, ReintegrationResult, StrandedChanges
 from dfs.client.session.write_lease import WriteLease
 from dfs.errors import DfsError, FsError, VolumeDeleted
 from dfs.volume import entries
@@ -24,7 +25,6 @@ from dfs.volume.evictions import eviction_behind
 from dfs.volume.leases import LeaseTable
 
 if TYPE_CHECKING:
-    from dfs.client.session.stranded import StrandedChanges
     from dfs.volume.view import View
 
 log = logging.getLogger(__name__)
@@ -41,6 +41,7 @@ class SessionPhase(Enum):
     | OPEN    | `start_closing`  | CLOSING                                                 |
     | CLOSED  | `begin`          | CLOSING: an open request that was in flight succeeded   |
     | any     | `give_up`        | ENDED                                                   |
+    | any     | `fence`          | ENDED                                                   |
     | any     | `volume_deleted` | ENDED                                                   |
     | any     | `end_if_evicted` | ENDED                                                   |
     """
@@ -84,8 +85,9 @@ class SessionState:
         self._enter(SessionPhase.OPENING)
         self.end_reason = ""
         self.gave_up = False
+        self.fenced = False
         self.single_use = False  # see `Session.end_on_loss`
-        self.stranded: StrandedChanges | None = None  # in OPENING, until `reintegrate` returns
+        self.stranded: StrandedChanges | None = None  # in OPENING, until `end_reintegration`
         self.incomplete_reintegrations = 0
         self.eviction: DfsError | None = None
         self._deletion: VolumeDeleted | None = None
@@ -103,6 +105,7 @@ class SessionState:
         # Reset when a session opens. `InodeAllocator` writes the first, `Committer` the second.
         self.inodes_allocated = 0
         self.traced_nonce = b""  # `nonce` if the last commit request has a `CommitTrace`
+        self.traced_since: int | None = None  # the view's entry before it, while it is in flight
 
     def _enter(self, phase: SessionPhase) -> None:
         self.phase = phase
@@ -137,7 +140,7 @@ class SessionState:
             self._enter(SessionPhase.CLOSING if self.active else SessionPhase.CLOSED)
 
     def lose(self, why: str, generation: int = 0) -> None:
-        """Record that the session is lost. Changes that were not durable are stranded or lost.
+        """Record that the session is lost. Its unfinished work is stranded or lost.
 
         The call has no effect if `generation` is given and names an earlier session.
         """
@@ -146,27 +149,67 @@ class SessionState:
         log.warning("session %x on volume %s has ended: %s", self.sid, self.volume.hex(), why)
         self._enter(SessionPhase.OPENING)
         self.freshness.invalidate()
+        locks = self.hooks.strand_locks()
+        reintegrates = self.hooks.reintegrate is not None
         if self.eviction is not None:
             self._end(why)
         elif self.exclusive:
             self._end("the exclusive session has ended: mount again")
         elif self.single_use:
             self._end(f"the session has ended: {why}")
+        elif not self.recovery.redone:  # A successor's own recovery deals with the loss.
+            reintegrates = False
+        elif locks and not reintegrates:
+            self._end(f"the session has ended, and its locks were released: {why}")
         self.freshness.limit = FRESH_SECONDS
         self.router.leader = None
         discard = self.lease.epoch > 0 or self.exclusive
         lost = "the session was lost, together with changes that were not yet on stable storage"
         error = FsError(lost if self.eviction is None else why, errno.EIO)
-        if discard and self.hooks.reintegrate and self.recovery.redone and not self.end_reason:
-            self.stranded = self.lease.strand(self.sid, self.view)
+        if reintegrates and not self.end_reason:
+            self.stranded = self._strand(locks)
         self.hooks.notify_fenced(discard, self.lease.lose(None if self.stranded else error))
 
-    async def reintegrate(self) -> None:
-        """Settle the stranded changes, which must precede the next open. Raises `DfsError`."""
-        if self.stranded is not None and self.hooks.reintegrate is not None:
-            if not await self.hooks.reintegrate():
-                self.incomplete_reintegrations += 1
-            self._forget_stranded()
+    def _strand(self, locks: list[HeldLock]) -> StrandedChanges:
+        since = self.view.seq
+        if self.lease.batches:
+            since = self.lease.batches[0].seq
+        if self.traced_since is not None:
+            since = min(since, self.traced_since)
+        return StrandedChanges(
+            sid=self.sid,
+            nonce=self.nonce,
+            view=self.view.copy(),
+            operations=self.lease.strand(),
+            last_sent=self.lease.last_sent,
+            since=since,
+            had_write_lease=self.lease.epoch > 0,
+            locks=locks,
+        )
+
+    @property
+    def has_stranded_operations(self) -> bool:
+        """Whether changes under a lost write lease wait for their reintegration."""
+        return self.stranded is not None and self.stranded.had_write_lease
+
+    async def reintegrate(self) -> ReintegrationResult | None:
+        """Settle what is stranded, if anything. That precedes each open. Raises `DfsError`."""
+        if self.stranded is None or self.hooks.reintegrate is None:
+            return None
+        nonce = self.stranded.nonce
+        result = await self.hooks.reintegrate()
+        if result.last_commit:
+            self.last_commits[nonce] = result.last_commit
+            self.traced_nonce = b""
+        if result.lock_keeper:
+            self.recovery.predecessors = (result.lock_keeper,)
+        return result
+
+    def end_reintegration(self, result: ReintegrationResult) -> None:
+        """Record that the session which follows a reintegration is open at the leader."""
+        if not result.complete:
+            self.incomplete_reintegrations += 1
+        self._forget_stranded()
 
     def _forget_stranded(self) -> None:
         self.stranded = None
@@ -185,6 +228,12 @@ class SessionState:
         """End the session for good. All waits fail, and changes that are not durable are lost."""
         self.gave_up = True
         self._end_for_good(why)
+
+    def fence(self, why: str) -> None:
+        """End the session for good, because its programs must not continue after a conflict."""
+        self.fenced = True
+        self._end_for_good(why)
+        self.hooks.notify_changed(None)  # Caches above must not answer either.
 
     def end_if_evicted(self, error: DfsError) -> None:
         """End the session for good if the error says that an operator has evicted the client."""

@@ -14,7 +14,7 @@ its CPU time from busy ones. A session then sends fewer and longer watches and r
 import errno
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import trio
 
@@ -29,6 +29,7 @@ from dfs.client.session.resting import RestTimer
 from dfs.client.session.router import ATTEMPT_TIMEOUT, blocker_is_alive
 from dfs.client.session.stall import wait_until_disks_full
 from dfs.client.session.state import SessionPhase, SessionState
+from dfs.client.session.stranded import ReintegrationResult
 from dfs.errors import (
     Corrupt,
     DeadlineExceeded,
@@ -95,7 +96,7 @@ class Watcher:
 
     # ------------------------------------------------------------------ opening
 
-    async def open(self) -> None:
+    async def open(self, reintegrated: ReintegrationResult | None = None) -> None:
         """Open a session. Full disks are reported early instead of at the deadline."""
         state = self._state
         give_up = self._clock.monotonic() + state.deadline
@@ -123,7 +124,13 @@ class Watcher:
             raise reply
         asked_at, (sid, seq, base, root, tail, leader, params, *extra) = reply
         commits = extra[0] if extra else ()  # Only `vol.succeed` returns them.
-        state.last_commits.update(zip(state.recovery.predecessors, commits, strict=False))
+        last_commits = dict(zip(state.recovery.predecessors, commits, strict=False))
+        if reintegrated is not None:
+            if reintegrated.lock_keeper and not last_commits.get(reintegrated.lock_keeper):
+                await self._abandon_without_locks(sid)
+            state.check()
+            state.end_reintegration(reintegrated)
+        state.last_commits.update(last_commits)
         state.last_commits = dict([*state.last_commits.items()][-MAX_LAST_COMMITS:])
         state.nonce, state.traced_nonce, self._nonce = self._nonce, b"", b""
         state.recovery.after_open(commits)
@@ -139,6 +146,19 @@ class Watcher:
             self._holder.note_reply(asked_at, leader, NO_LEASE)
         else:  # A long tail arrives in parts, and `watch` fetches the rest.
             state.router.note_leader(leader)
+
+    async def _abandon_without_locks(self, sid: int) -> NoReturn:
+        """Close a new session that has not inherited the locks, and raise `FsError`.
+
+        The leader has closed the session that kept the locks after a reintegration, because this
+        client was unresponsive again. Another client may have had them since, so no program may use
+        the new session. The next reintegration asks about the locks once more.
+        """
+        state = self._state
+        self._nonce = b""
+        state.recovery.predecessors = ()
+        await closing.close(state.router, state.volume, sid)
+        raise FsError("the locks were lost again before the new session was open", errno.EIO)
 
     async def withdraw(self) -> None:
         """End the session that an unanswered open request may have created.
@@ -199,14 +219,15 @@ class Watcher:
         attempt, timed_out = 0, False
         while True:
             if not state.active:
-                if state.eviction is not None:  # Other clients then need not wait for its leases.
+                if state.eviction is not None or state.fenced:
+                    # Other clients then need not wait for its leases.
                     await closing.close(state.router, state.volume, state.sid)
                 if state.phase is not SessionPhase.OPENING:
                     await trio.sleep_forever()
                 try:
-                    await state.reintegrate()
+                    reintegrated = await state.reintegrate()
                     if state.phase is SessionPhase.OPENING:
-                        await self.open()
+                        await self.open(reintegrated)
                 except VolumeDeleted as e:
                     state.volume_deleted(e)
                 except DfsError as e:

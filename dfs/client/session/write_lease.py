@@ -17,14 +17,14 @@ batch or intent spans such a point, because other sessions may change the same i
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from dfs.client.session.change_recorder import ChangeRecorder
-from dfs.client.session.stranded import StrandedChanges, StrandedOperation
+from dfs.client.session.stranded import StrandedOperation
 from dfs.errors import DfsError
 from dfs.volume import commitsize
 from dfs.volume.effects import CHARGE, DELETE, DELETE_RANGE, PUT, Charge, Effect, patched
@@ -125,7 +125,7 @@ class WriteLease:
 
     __slots__ = (
         "_changed", "_charges", "_committed", "_last_batch", "_last_op_with_chunk", "_open",
-        "added_usage", "batches", "committed_batches", "epoch", "gate", "holds_locks", "in_flight",
+        "added_usage", "batches", "committed_batches", "epoch", "gate", "in_flight",
         "last_durable", "last_journaled", "last_op", "last_sent", "partial", "pending_bytes",
         "recalled", "recorder", "returning", "slack", "sync_waiters", "volatile", "volatile_bytes",
         "volatile_oldest", "wanted",
@@ -149,8 +149,7 @@ class WriteLease:
         # Operation numbers. Commit requests without the lease also count in `last_op`.
         self.last_op = self.last_sent = self.last_durable = self.last_journaled = 0
         self.sync_waiters: deque[tuple[int, SyncCallback]] = deque()  # by the awaited operation
-        # Each with its size, time and number, and whether a file lock was held.
-        self.volatile: deque[tuple[LocalTxn, int, float, int, bool]] = deque()
+        self.volatile: deque[StrandedOperation] = deque()
         self.volatile_bytes = 0
         self.volatile_oldest = 0  # a lower bound for the GC epochs of their chunks, or 0
         self._last_op_with_chunk = 0
@@ -158,7 +157,6 @@ class WriteLease:
         self._last_batch = 0
         self._changed = trio.lowlevel.ParkingLot()
         self.recorder = ChangeRecorder()
-        self.holds_locks: Callable[[], bool] = bool  # set by `LockClient`
 
     @property
     def held(self) -> bool:
@@ -191,17 +189,16 @@ class WriteLease:
 
     def volatile_inodes(self) -> set[int]:
         """The inodes that the volatile operations change."""
-        return inodes_of(key for txn, *_ in self.volatile for key in txn.changes)
+        return inodes_of(key for op in self.volatile for key in op.txn.changes)
 
-    def strand(self, sid: int, view: View) -> StrandedChanges:
+    def strand(self) -> list[StrandedOperation]:
         """Return the volatile operations of a session that is about to `lose` them."""
-        found = [StrandedOperation(n, txn, size, lock) for txn, size, _, n, lock in self.volatile]
+        found = [*self.volatile]
         txns = {op.number: op.txn for op in found}
         for key, (number, *sums) in self.sums_after(self.last_durable):
             if (before := txns[number].seen.get(key)) is not None:
                 txns[number].changes[key] = patched(before, directory_changes(*sums))
-        since = self.batches[0].seq if self.batches else view.seq
-        return StrandedChanges(sid, view.copy(), found, self.last_sent, since, self.holds_locks())
+        return found
 
     def sums_after(self, op: int) -> list[tuple[bytes, Charge]]:
         """What the pending operations after number `op` add to shared directories, by INODE key."""
@@ -277,7 +274,7 @@ class WriteLease:
         batch.size += size
         self.pending_bytes += size
         batch.last_op = self.last_op = self.last_op + 1
-        self.volatile.append((txn, size, now, self.last_op, self.holds_locks()))
+        self.volatile.append(StrandedOperation(self.last_op, txn, size, now))
         self.volatile_bytes += size
         if oldest:
             self._last_op_with_chunk = self.last_op
@@ -310,7 +307,7 @@ class WriteLease:
         batch = self.batches[0]
         if len(self.batches) > 1 or batch is not self._open or batch.ready or batch.waiters:
             return now
-        since = self.volatile[0][2] if self.volatile else now
+        since = self.volatile[0].time if self.volatile else now
         linger = LINGER * self.slack
         return min(since + linger, batch.since + (WITNESSED_LINGER if batch.witnessed else linger))
 
@@ -396,8 +393,8 @@ class WriteLease:
         self.batches[-1].witnessed = True
         self.last_sent = self.batches[-1].last_op
         effects: list[Effect] = []
-        for txn, _, _, _, _ in self.volatile:
-            effects += txn.final_effects()
+        for operation in self.volatile:
+            effects += operation.txn.final_effects()
         if self.partial:
             for batch in self.batches:
                 if batch.last_op > self.last_durable:
@@ -416,7 +413,7 @@ class WriteLease:
         if op <= self.last_durable:
             return
         self.last_durable = op
-        while volatile and volatile[0][3] <= op:
-            self.volatile_bytes -= volatile.popleft()[1]
+        while volatile and volatile[0].number <= op:
+            self.volatile_bytes -= volatile.popleft().size
         if op >= self._last_op_with_chunk:
             self.volatile_oldest = 0

@@ -8,6 +8,7 @@ from typing import Any
 import trio
 
 from dfs.client.data.write_errors import WriteErrors
+from dfs.client.reintegration.crash import ClientCrashes
 from dfs.client.session.committer import Committer
 from dfs.client.session.freshness import Freshness
 from dfs.client.session.lease_holder import LeaseHolder
@@ -84,11 +85,14 @@ def _view_kept() -> list[Patch]:
 
 
 def _data_kept() -> list[Patch]:
-    def fail_next_calls(self: WriteErrors, inos: set[int], **_: bool) -> None:
-        real(self, inos, drop_dirty=False)
+    def record_loss(self: WriteErrors, drop_dirty: bool, inos: set[int]) -> None:
+        real(self, False, inos)
 
-    real = WriteErrors.fail_next_calls
-    return [(WriteErrors, "fail_next_calls", fail_next_calls)]
+    real = WriteErrors.record_loss
+    return [
+        (WriteErrors, "record_loss", record_loss),
+        (ClientCrashes, "stop_programs", lambda _: {}),
+    ]
 
 
 def _late_values() -> list[Patch]:

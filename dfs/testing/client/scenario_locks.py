@@ -24,8 +24,9 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import FileLocks, LockClaim
 from dfs.client.data.handles import FileHandle
-from dfs.client.data.write_errors import WriteErrors
 from dfs.client.filesystem import FileSystem
+from dfs.client.reintegration.crash import AfterConflict
+from dfs.client.reintegration.reintegrator import Reintegration
 from dfs.client.session.lock_client import LockClient
 from dfs.errors import DfsError, FsError
 from dfs.metadata.leader.lock_service import LockService
@@ -66,10 +67,11 @@ class LockedRecord:
     def is_owned(self, *, shared: bool) -> bool:
         """Whether a program can still use a lock that conflicts with one of this kind.
 
-        A client that has replaced its lost session is fresh again, but the handle fails with EIO.
+        A client that has replaced its lost session is fresh again, but has then either taken the
+        lock again or revoked the handle.
         """
         return any(
-            fs.session.fresh and not handle.locks_lost and not (shared and theirs)
+            fs.session.fresh and not handle.revoked and not (shared and theirs)
             for _, fs, handle, theirs in self.owners
         )
 
@@ -200,7 +202,9 @@ async def _client(world: WholeCluster, number: int, history: LockTrace, seed: in
         opened: list[FileSystem] = []
         with trio.move_on_after(random.choice(lives)) as life:
             try:
-                async with world.filesystem(world.connect(name), VOLUME) as fs:
+                async with world.filesystem(
+                    world.connect(name), VOLUME, after_conflict=AfterConflict.REOPEN
+                ) as fs:
                     opened.append(fs)
                     fs.session.on_fenced(lambda _held, _inos: _count(history, "lost"))
                     with trio.move_on_after(random.choice(stays)):  # then it closes cleanly
@@ -281,8 +285,8 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
 # ----------------------------------------------------------------------------------------- mutants
 
 
-def _forget(self: LeaderLockTable, _sessions: Any, number: int) -> None:
-    _INIT(self, (), number)
+def _forget(self: LeaderLockTable, _sessions: Any, *rest: Any) -> None:
+    _INIT(self, (), *rest)
 
 
 _INIT = LeaderLockTable.__init__
@@ -313,17 +317,13 @@ async def _see(*_: Any) -> bool:
     return True
 
 
-def _keep(*_: Any) -> None:
-    """Drop nothing."""
-
-
 _PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "forgetful": (LeaderLockTable, "__init__", _forget),
     "unfenced": (LockService, "_close_dead", _leave_alive),
     "kept_book": (LeaderLockTable, "lend", _lend),
     "unlock_first": (FileLocks, "_commit", _commit),
     "blind": (LockClient, "_catch_up", _see),
-    "data_kept": (WriteErrors, "discard_writes", _keep),
+    "data_kept": (Reintegration, "_apply_all", _commit),
 }
 
 

@@ -8,9 +8,11 @@ the programs of both clients saw with the final volume, in addition to those of 
     R1  Every file that the writer closed is in the volume, unless the rival saw and changed it.
     R2  Every file that the rival wrote has the rival's content.
     R3  Nothing that the rival removed comes back.
-    R4  A tree that the rival left alone is exactly as the writer left it, and reports no error.
+    R4  Unless the writer is fenced, the tree that the rival left alone is as the writer left it.
     R5  A file that lacks the writer's changes is reported, and only its owner can read the copy.
-    R6  Nothing that was written under a lost lock appears in place after the rival has taken over.
+    R6  Nothing that was written under a lock appears in place after the rival has had that lock.
+    R7  A writer that is fenced has applied nothing since the rival's last change.
+    R8  The writer is not fenced if the rival has only read, and the journal is complete.
 """
 
 import errno
@@ -28,9 +30,12 @@ from dfs.client.data.filelocks import LockClaim
 from dfs.client.data.write_errors import WriteErrors
 from dfs.client.filesystem import FileSystem
 from dfs.client.reintegration import merge, replay
+from dfs.client.reintegration.conflict_copies import LOST_AND_FOUND
+from dfs.client.reintegration.crash import AfterConflict
+from dfs.client.reintegration.journal_search import RecentCommits
 from dfs.client.session.committer import Committer
+from dfs.client.session.lock_client import LockClient
 from dfs.client.session.session import Session
-from dfs.client.session.stranded import StrandedOperation
 from dfs.errors import FsError
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.testing.client.lease_audit import JournalAudit
@@ -44,8 +49,10 @@ MUTANTS = {
     "overwrite": "operations are applied without a check for conflicts",
     "repeat": "operations that the lost session had committed are applied again",
     "repeat_own": "operations that an interrupted reintegration had committed are applied again",
-    "unfenced": "operations under a lost lock are applied",
-    "silent": "rejected changes are not reported",
+    "unfenced": "operations are applied although another client has had their lock",
+    "silent": "lost changes are not reported",
+    "partial": "the operations before the first conflict are applied",
+    "timid": "every lock counts as contested",
 }
 NAMES = (b"a", b"b", b"c", b"d", b"e")
 REFUSALS = (errno.ENOENT, errno.EEXIST, errno.ENOTEMPTY, errno.EISDIR, errno.ENOTDIR, errno.EINVAL)
@@ -71,6 +78,7 @@ class ReintegrationTrace:
     subtree_lease: bool = False
     interruptions: int = 0
     copies: int = 0
+    fenced: bool = False
 
 
 async def _walk(fs: FileSystem, top: int, path: tuple[bytes, ...] = ()) -> _Tree:
@@ -143,6 +151,10 @@ class _Run:
         self.rival_wrote: dict[int, bytes] = {}
         self.rival_removed: set[int] = set()
         self.interrupted = False
+        self.lock_file = 0
+        self.rival_locked = False
+        self.may_conflict = False  # The rival has changed something, or trimmed the journal.
+        self.rival_left: _Tree = {}
 
     def cut_off(self) -> None:
         """Drop the replies of the metadata nodes to the writer, and sometimes its requests too."""
@@ -169,7 +181,7 @@ class _Run:
 
         with mock.patch.object(Committer, "submit", submit), trio.fail_after(600):
             self.world.network.heal()
-            while self.writer.session.generation == 1:
+            while self.writer.session.generation == 1 and not self.writer.session.has_ended:
                 await trio.sleep(0.5)
                 if self.interrupted:
                     await trio.sleep(self.writer.session.deadline + 5)
@@ -178,7 +190,10 @@ class _Run:
                     self.interrupted = False
                     self.world.network.heal()
         await self.rival.session.refresh()
-        self.trace.violations += self._judge(await _walk(self.rival, self.top))
+        self.trace.fenced = self.writer.session.has_ended
+        found = await self.rival.find(ROOT_INO, LOST_AND_FOUND)
+        saved = await _walk(self.rival, found.ino) if found else {}
+        self.trace.violations += self._judge(await _walk(self.rival, self.top), saved)
 
     async def _get_lease(self) -> None:
         fs, shared = self.writer, self.random.random() < 0.5
@@ -213,6 +228,7 @@ class _Run:
         fs, random = self.writer, self.random
         attr, handle = await fs.create(self.top, b"lock", 0o644)
         claim = LockClaim(handle, flock=True)
+        self.lock_file = attr.ino
         while not fs.session.locks.answers_locally(attr.ino):  # It is lent with a stable lease.
             await _change(fs, self.private, random)
             await fs.lock(handle, claim)
@@ -220,7 +236,7 @@ class _Run:
             await trio.sleep(0.3)
         self.trace.subtree_lease = not fs.session.commits_locally
         self.cut_off()
-        lock_at = random.randrange(150)
+        lock_at = random.randrange(50)
         for step in range(random.randint(5, 40)):
             if step == lock_at:
                 self.before_lock = await _walk(fs, self.top)
@@ -240,69 +256,92 @@ class _Run:
         before = _contents(tree)
         self.seen |= before.items()
         if random.random() < 0.3:  # It consumes everything, as the reader of a spool does.
+            self.may_conflict = True
             for path, node in tree.items():
                 if path[0] == b"contested" and path[1:]:
                     await (fs.rmdir if node.content is None else fs.unlink)(node.parent, path[-1])
         for _ in range(random.choice((0, 3, 10))):
+            self.may_conflict = True
             await _change(fs, self.contested, random)
-        after = _contents(await _walk(fs, self.top))
+        if not self.trace.interruptions and not self.interrupted and random.random() < 0.3:
+            handle = await fs.open(self.lock_file)
+            await fs.lock(handle, LockClaim(handle, flock=True))
+            await fs.release(handle)
+            self.rival_locked = True
+        self.rival_left = await _walk(fs, self.top)
+        after = _contents(self.rival_left)
         self.rival_removed |= before.keys() - after.keys()
         self.rival_wrote |= dict(after.items() - before.items())
         for step in range(3 if random.random() < 0.3 else 0):  # Checkpoints trim the journal.
+            self.may_conflict = True
             await fs.setattr(ROOT_INO, mtime=step)
             await fs.session.commit_pending()
             args = (fs.session.volume, entries.SAME)
             await fs.session._state.router.ask("vol.mark", args, timeout=5)
             await trio.sleep(1)
 
-    def _judge(self, final: _Tree) -> Iterator[str]:
-        contents, reported = _contents(final), self.writer.files.errors.lost_inodes
+    def _judge(self, final: _Tree, saved: _Tree) -> Iterator[str]:
+        yield from self._judge_files(final, saved)
+        if self.trace.fenced:
+            if final != self.rival_left:
+                yield "R7: a fenced writer has applied a part of its changes"
+            if not (self.may_conflict or (self.rival_locked and self.before_lock is not None)):
+                yield f"R8: {self.writer.session.fence_reason}"
+            return
+        for path in sorted(self.closed.keys() | final.keys()):
+            if path[0] == b"private" and final.get(path) != self.closed.get(path):
+                yield f"R4: {path} differs"
+        if saved or self.writer.files.errors.losses:
+            yield "R4: a writer that continues has lost changes"
+
+    def _judge_files(self, final: _Tree, saved: _Tree) -> Iterator[str]:
+        contents = _contents(final)
+        reported = self.writer.files.errors.losses
         touched = self.rival_removed | self.rival_wrote.keys()
         taken = {content for ino, content in self.seen if ino in touched}
-        known = {ino for ino, _ in self.seen} | touched | _contents(self.closed).keys()
-        for path, node in final.items():
-            if node.content and node.ino not in known and b".recovered-" in b"".join(path):
-                self.trace.copies += 1
-                if node.mode & 0o077:
-                    yield f"R5: other users can read {path}"
+        kept = {*contents.values(), *_contents(saved).values(), *taken}
+        for path, node in saved.items():
+            self.trace.copies += node.content is not None
+            if node.mode & 0o077:
+                yield f"R5: other users can read {path}"
         for path, (ino, _, _, content) in self.closed.items():
             if content is None or (ino, content) in self.seen:
                 continue
-            if content not in (*contents.values(), *taken):
+            if content not in kept:
                 yield f"R1: the content of {path} is gone"
-            if contents.get(ino) != content and not reported.get(ino):
+            if contents.get(ino) != content and ino not in reported:
                 yield f"R5: the loss of {path} is not reported"
-            before_lock = (
-                content if self.before_lock is None else _contents(self.before_lock).get(ino)
-            )
-            if before_lock != content == contents.get(ino):
-                yield f"R6: {path} was written under a lost lock"
+            if self.before_lock is None or not self.rival_locked:
+                continue
+            if _contents(self.before_lock).get(ino) != content == contents.get(ino):
+                yield f"R6: {path} was written under a lock that the rival has had since"
         for ino, content in self.rival_wrote.items():
             if ino not in self.rival_removed and contents.get(ino) != content:
                 yield f"R2: the rival's file {ino:x} was overwritten or removed"
         for ino in sorted(self.rival_removed & contents.keys()):
             yield f"R3: file {ino:x} has come back"
-        for path in sorted(self.closed.keys() | final.keys()) if self.before_lock is None else ():
-            if path[0] == b"private" and (
-                final.get(path) != self.closed.get(path) or final[path].ino in reported
-            ):
-                yield f"R4: {path} differs or reports an error"
 
 
 def _broken(mutant: str | None) -> AbstractContextManager[Any]:
-    resolve = replay.StrandedReplay._resolve_sent
+    resolve = replay.StrandedReplay.resolve
 
-    async def forget(self: replay.StrandedReplay, sent: replay.SentOperations, *args: Any) -> None:
-        if (sent.rejected is None) != (mutant == "repeat"):
-            await resolve(self, sent, *args)
+    async def forget(self: replay.StrandedReplay, session: Session, recent: RecentCommits) -> None:
+        if self._sent is not None and self._sent.atomic == (mutant == "repeat_own"):
+            self._sent = None
+        await resolve(self, session, recent)
 
-    patches: dict[str, tuple[object, str, Callable[..., Any] | bool]] = {
+    async def answer(*_arguments: object) -> bool:
+        return mutant != "timid"
+
+    patches: dict[str, tuple[object, str, Callable[..., Any]]] = {
         "discard": (Session, "set_reintegrator", lambda *_: None),
         "overwrite": (merge, "conflicts", lambda *_: False),
-        "repeat": (replay.StrandedReplay, "_resolve_sent", forget),
-        "repeat_own": (replay.StrandedReplay, "_resolve_sent", forget),
-        "unfenced": (StrandedOperation, "locked", False),
-        "silent": (WriteErrors, "report_loss", lambda *_, **__: None),
+        "repeat": (replay.StrandedReplay, "resolve", forget),
+        "repeat_own": (replay.StrandedReplay, "resolve", forget),
+        "unfenced": (LockClient, "is_uncontested", answer),
+        "timid": (LockClient, "is_uncontested", answer),
+        "partial": (replay.StrandedReplay, "rehearse", answer),
+        "silent": (WriteErrors, "record", lambda *_, **__: None),
     }
     return mock.patch.object(*patches[mutant]) if mutant else nullcontext()
 
@@ -333,7 +372,9 @@ async def _main(random: Random, journals: dict[bytes, dict[int, bytes]]) -> Rein
         await world.create_volume("v")
         with trio.CancelScope() as clients:
             async with (
-                world.filesystem(world.connect("writer"), "v", deadline=5.0) as writer,
+                world.filesystem(
+                    world.connect("writer"), "v", deadline=5.0, after_conflict=AfterConflict.FENCE
+                ) as writer,
                 world.filesystem(world.connect("rival"), "v") as rival,
             ):
                 played = _Run(world, writer, rival)

@@ -23,7 +23,7 @@ def new_leader(**params):
 def revoke_and_change(leader, *inos):
     """Revoke the write lease, and let another client touch these files, so that they conflict."""
     leader.revoke(VOLUME)
-    touch = ((items.F_CTIME, effects.ADD, 7),)
+    touch = ((items.F_CTIME, effects.ADD, 7), (items.F_DATAVER, effects.ADD, 7))
     changes = tuple((effects.PATCH, items.inode_key(ino), touch) for ino in inos)
     leader.volumes[VOLUME].append(entries.DATA, ((1, 1, (True,), changes),))
 

@@ -12,7 +12,7 @@ from dfs.client.session.lock_client import LockMode
 from dfs.errors import FsError
 from dfs.volume.lock_requests import DONE, FREE, QUEUED, TAKE, WAIT, make_request
 from dfs.volume.locks import EXCLUSIVE, LockTarget, RangeLock
-from tests.unit.client.support import VOLUME, filesystem, new_leader, read_file
+from tests.unit.client.support import filesystem, new_leader
 
 
 async def opened(fs, name=b"file"):
@@ -164,61 +164,6 @@ async def test_writes_that_fail_to_commit_at_unlock_are_not_committed_later():
         assert (await fs.getattr(fs.handles.file(handle).file.ino)).size == 0
         await fs.release(handle)
         await fs.release(other)
-
-
-async def test_files_that_were_locked_when_the_session_was_lost_are_refused_until_unlocked():
-    leader = new_leader()
-    async with filesystem(leader) as fs:
-        handle, other = await opened(fs), await opened(fs, b"other")
-        await fs.lock(handle, LockClaim(1))
-        await fs.write(handle, 0, b"old bytes")
-        await fs.write(other, 0, b"kept")
-        leader.volumes[VOLUME].close(fs.session.sid)
-        ino = fs.handles.file(handle).file.ino
-        others = (
-            fs.setattr(ino, size=9, through=handle),
-            fs.allocate(handle, 9),
-            fs.clear(handle, 0, 9),
-            fs.copy(other, 0, handle, 0, 4),
-        )
-        async with trio.open_nursery() as nursery:  # they find out that it is lost
-            for change in others:
-                nursery.start_soon(refused, errno.EIO, change)
-        await trio.sleep(3)
-        assert fs.session.generation == 2
-        await refused(errno.EIO, fs.setattr(ino, size=9, through=handle))
-        await refused(errno.EIO, fs.read(handle, 0, 9))
-        await refused(errno.EIO, fs.write(handle, 0, b"x"))
-        await refused(errno.EIO, fs.fsync(handle))
-        await refused(errno.EIO, fs.lock(handle, LockClaim(1), shared=True))
-        await refused(errno.EIO, fs.unlock(handle, LockClaim(1)))
-        assert bytes(await fs.read(handle, 0, 9)) == b""
-        await fs.lock(handle, LockClaim(1))
-        await fs.write(handle, 0, b"new")
-        await fs.release(handle)
-        await refused(errno.EIO, fs.fsync(other))
-        assert bytes(await fs.read(other, 0, 9)) == b"kept"
-        await fs.release(other)
-
-
-async def test_truncated_data_does_not_return_when_the_lock_is_lost():
-    leader = new_leader()
-    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
-        handle = await opened(fs)
-        await fs.lock(handle, LockClaim(1))
-        await fs.write(handle, 0, b"old bytes")
-        leader.volumes[VOLUME].close(fs.session.sid)
-        ino = fs.handles.file(handle).file.ino
-        await refused(errno.EIO, fs.setattr(ino, size=0, through=handle))
-        theirs = await opened(other)
-        await other.lock(theirs, LockClaim(1))
-        await other.write(theirs, 0, b"new")
-        await other.release(theirs)
-        await refused(errno.EIO, fs.unlock(handle, LockClaim(1)))
-        await fs.lock(handle, LockClaim(1))
-        assert bytes(await fs.read(handle, 0, 99)) == b"new"
-        await fs.release(handle)
-        assert await read_file(other, ino) == b"new"
 
 
 async def test_a_local_downgrade_admits_waiters_and_too_many_locks_are_refused(monkeypatch):

@@ -179,6 +179,7 @@ async def test_an_unknown_outcome_is_reported_to_every_appender():
         with pytest.raises(FsError):  # it may be there, or come yet
             await own.fsync(handles[0])
         leader.fence(VOLUME, own.session.sid)
+        leader.checkpoint(VOLUME)  # The journal no longer tells either.
         own.rpc.lose_answer = 0.0
         await trio.sleep(5)
         asks = own.fsync, own.flush, own.flush, own.fsync

@@ -70,7 +70,7 @@ async def test_the_next_change_follows_a_cancelled_truncation(again):
     data = b"BB"
     async with slow_file() as (fs, other, ino, handle):
         await fs.write(handle, 4, data)
-        await cancel(fs.setattr(ino, size=0))
+        await cancel(fs.setattr(ino, size=0), after=1.5 * DELAY)  # The write is committed first.
         if again == "truncate":
             await fs.setattr(ino, size=6)
         else:
@@ -80,12 +80,26 @@ async def test_the_next_change_follows_a_cancelled_truncation(again):
         assert await read_file(other, ino) == wanted[again]
 
 
+async def test_a_truncation_that_was_cancelled_before_it_was_sent_never_happens():
+    async with slow_file(deadline=inf) as (fs, other, ino, handle):
+        await fs.write(handle, 4, b"BB")
+        await cancel(fs.setattr(ino, size=0))
+        await trio.sleep(5)
+        assert await read_file(other, ino) == b"AAAABB"
+
+
+async def lose_replies_after_the_write(fs):
+    await trio.sleep(1.5 * DELAY)
+    fs.rpc.lose_answer = 1
+
+
 async def test_a_truncation_whose_reply_is_lost_does_not_bring_back_cut_writes():
     async with slow_file(deadline=2) as (fs, other, ino, handle):
         await fs.write(handle, 4, b"BB")
-        fs.rpc.lose_answer = 1
-        with pytest.raises(FsError):
-            await fs.setattr(ino, size=0)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lose_replies_after_the_write, fs)
+            with pytest.raises(FsError):
+                await fs.setattr(ino, size=0)
         fs.rpc.lose_answer = 0
         await trio.sleep(10)
         assert await read_file(other, ino) == b""
@@ -93,18 +107,11 @@ async def test_a_truncation_whose_reply_is_lost_does_not_bring_back_cut_writes()
             await fs.fsync(handle)
 
 
-async def test_an_append_is_not_repeated_after_a_second_cancellation(monkeypatch):
+async def test_an_append_is_not_repeated_after_a_second_cancellation():
     async with slow_file() as (fs, other, ino, handle):
         await fs.append(handle, b"BB")
         await cancel(fs.fsync(handle))
-        read = fs.session.read
-
-        async def slow_read(op):
-            await trio.sleep(2)
-            return await read(op)
-
-        monkeypatch.setattr(fs.session, "read", slow_read)
-        await cancel(fs.fsync(handle), after=1.5)
+        await cancel(fs.fsync(handle), after=DELAY / 4)
         await fs.fsync(handle)
         assert await read_file(other, ino) == b"AAAABB"
 
@@ -135,4 +142,7 @@ async def test_a_cancelled_close_releases_the_file_and_all_its_locks():
         with trio.fail_after(10):
             for claim in claims:
                 await other.lock(await other.open(ino, writable=True), claim)
+        await trio.sleep(1)
         assert not fs.files.is_open(ino)
+        assert not fs.session.locks.any_held
+        assert await read_file(other, ino) == b"AAAABB"

@@ -7,7 +7,6 @@ import pytest
 import trio
 
 from dfs.client.data import compaction, contents, writeback
-from dfs.client.data.writebuffer import WriteBuffer
 from dfs.client.posix.attributes import get_inode
 from dfs.errors import FsError
 from dfs.volume import extents, items
@@ -320,17 +319,15 @@ async def test_close_to_open_between_two_clients():
             await writer.release(fh)
 
 
-async def test_a_lost_session_fails_dirty_files_once_and_keeps_their_data():
+async def test_dirty_files_do_not_notice_a_lost_session():
     leader = new_leader()
     async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         await fs.write(fh, 0, b"hello")
         leader.fence(VOLUME, fs.session.sid)
         await trio.sleep(0.05)
-        with pytest.raises(FsError) as caught:
-            await fs.flush(fh)
-        assert caught.value.errno == errno.EIO
         await fs.flush(fh)
+        assert fs.session.generation == 2
         await fs.release(fh)
         assert await read_file(fs, attr.ino) == b"hello"
 
@@ -532,17 +529,26 @@ async def test_a_failed_truncation_keeps_the_written_data():
         assert fs.files.statistics()["uncommitted"] == 100
         fs.rpc.down = set()
         await trio.sleep(3)
-        with pytest.raises(FsError):  # the session was lost, too
-            await fs.fsync(fh)
+        await fs.fsync(fh)
         await fs.release(fh)
         want = b"a" * 50 + b"b" * 10 + b"c" * 10 + b"b" * 80
         assert await read_file(fs, ino) == want
 
 
-async def test_a_mutant_that_loses_data_in_a_failed_truncation_is_detected(monkeypatch):
-    monkeypatch.setattr(WriteBuffer, "restore", lambda *_: None)
-    with violates('["uncommitted"] == 100'):
-        await test_a_failed_truncation_keeps_the_written_data()
+async def test_a_truncation_that_cuts_unstorable_writes_and_then_fails_reports_their_loss():
+    leader = new_leader()
+    async with filesystem(leader, deadline=2.0) as fs:
+        ino = await write_file(fs, 1, b"a", b"a" * 100)
+        fh = await fs.open(ino, writable=True)
+        await fs.write(fh, 50, b"b" * 50_000)
+        leader.chunks.full = True
+        fs.rpc.down = {1, 2, 3}
+        with pytest.raises(FsError):
+            await fs.setattr(ino, size=20)
+        fs.rpc.down = set()
+        with pytest.raises(FsError, match="a truncation cut them"):
+            await fs.fsync(fh)
+        assert await read_file(fs, ino) == b"a" * 100
 
 
 async def test_fsync_beside_a_truncation_waits_for_it():
@@ -604,7 +610,7 @@ async def test_data_discarded_during_its_upload_is_not_committed():
     """The session was lost with the write lease: others may have changed the file since."""
     leader = new_leader()
     leader.delegates = True
-    async with filesystem(leader, delegate=True) as fs:
+    async with filesystem(leader, delegate=True, flush=False) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 50_000)
         for n in range(5):
             await write_file(fs, 1, b"f%d" % n, b"")
@@ -625,7 +631,6 @@ async def test_data_discarded_during_its_upload_is_not_committed():
 
         await meanwhile(sync, lose)
         leader.chunks.delay = 0.0
-        await fs.fsync(fh)
         await fs.release(fh)
         assert await read_file(fs, ino) == b"a" * 50_000
         async with filesystem(leader, seed=1) as other:
@@ -639,8 +644,7 @@ async def test_close_and_chmod_do_not_consume_the_error_that_fsync_must_report(h
         attr, fh = await fs.create(1, b"a", 0o644)
         other = await fs.open(attr.ino, writable=True)
         await fs.write(fh, 0, b"hello")
-        leader.fence(VOLUME, fs.session.sid)
-        await trio.sleep(0.05)
+        fs.files.errors.record(attr.ino, "a test")
         if how == "close":
             await fs.release(other)
         elif how == "chmod":
@@ -737,15 +741,15 @@ async def test_a_client_that_ends_commits_no_chunk_that_was_not_stored():
         upload = None
         try:
             async with trio.open_nursery() as nursery:
-                outer = fs.files._tasks._nursery
-                fs.files._tasks.attach(nursery)
+                outer = fs.files.tasks._nursery
+                fs.files.tasks.attach(nursery)
                 await fs.write(fh, 0, b"x" * 10_000)
                 fs.files.commits._start_uploads(fs.files.table.files[attr.ino].buffer)
                 [upload] = fs.files._uploads._running
                 broken.set()
         except* ValueError:
             pass
-        fs.files._tasks.attach(outer)
+        fs.files.tasks.attach(outer)
         fs._chunks.put_prepared = real
         assert isinstance(upload.error, FsError)
         await fs.fsync(fh)

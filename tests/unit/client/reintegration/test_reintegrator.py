@@ -1,4 +1,4 @@
-"""A client that loses its write lease applies, saves or reports every acknowledged change."""
+"""A client that loses its write lease applies every acknowledged change, or none."""
 
 import contextlib
 import errno
@@ -13,6 +13,7 @@ from dfs.client.data.contents import scan_extents
 from dfs.client.posix import acl
 from dfs.client.posix.namespace import Caller
 from dfs.client.reintegration import conflict_copies, reintegrator, replay
+from dfs.client.reintegration.crash import AfterConflict
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.fuse.mount import _commit_last_writes
@@ -43,17 +44,27 @@ class Outage:
         await trio.sleep(5)
 
     async def files(self, top=None):
-        """The contents by name, with `~` for the suffix of a copy."""
+        """The contents by name."""
         found = {}
         for name, _, attr in await self.fs.list(top or self.top):
-            stem, copy, _ = name.decode().partition(".recovered-")
-            content = await (self.files(attr.ino) if attr.is_dir else read_file(self.fs, attr.ino))
-            found[stem + "~" * bool(copy)] = content
+            if attr.is_symlink:
+                content = await self.fs.readlink(attr.ino)
+            else:
+                content = await (
+                    self.files(attr.ino) if attr.is_dir else read_file(self.fs, attr.ino)
+                )
+            found[name.decode()] = content
         return found
 
-    async def copy_in(self, directory):
-        (attr,) = [a for name, _, a in await self.fs.list(directory) if b".recovered-" in name]
-        return attr
+    async def folders(self):
+        """The directories in lost+found, by their owners."""
+        found = await self.fs.find(ROOT_INO, b"lost+found")
+        return {a.uid: a for _, _, a in await self.fs.list(found.ino)} if found else {}
+
+    async def saved(self, uid=0):
+        """The saved contents of /top."""
+        folder = (await self.folders()).get(uid)
+        return (await self.files(folder.ino))["top"] if folder else {}
 
 
 @contextlib.asynccontextmanager
@@ -99,37 +110,80 @@ async def test_closed_and_open_files_survive_beside_the_files_of_another_client(
         await o.fs.shut_down()
 
 
-@pytest.mark.parametrize("call", ["append", "truncate", "open with truncation"])
-async def test_a_conflict_is_saved_and_reported_in_every_way(call, caplog):
+async def test_one_conflict_keeps_all_changes_out_and_all_files_are_saved(caplog):
+    async with outage() as o:
+        await write_file(o.fs, o.top, b"before", LARGE)
+        await put(o.fs, o.old, b" ours")
+        _, handle = await o.fs.create(o.top, b"open", 0o644)
+        await trio.sleep(13)
+        await o.fs.write(handle, 0, b"buffered")
+        async with o.takeover() as other:
+            await put(other, o.old, b" theirs")
+        assert await o.files() == {"old": b"old theirs"}
+        assert await o.saved() == {"before": LARGE, "old": b"old ours", "open": b"buffered"}
+        assert "lost changes to /top/old (saved as /lost+found/" in caplog.text
+        assert "another client has changed /top/old" in o.fs.crashes.message
+        with pytest.raises(FsError, match="open it again"):
+            await o.fs.fsync(handle)
+        await put(o.fs, o.old, b"!")
+        with pytest.raises(FsError, match="changes were lost in /top/old"):
+            await o.fs.shut_down()
+
+
+async def test_a_conflict_in_a_later_transaction_keeps_the_earlier_ones_out(monkeypatch):
+    monkeypatch.setattr(replay, "GROUP", 1)
+    async with outage() as o:
+        await write_file(o.fs, o.top, b"journal", b"hot")
+        await put(o.fs, o.old, b" ours")
+        async with o.takeover() as other:
+            await put(other, o.old, b" theirs")
+        assert await o.files() == {"old": b"old theirs"}
+
+
+async def test_a_fenced_client_refuses_every_call_and_says_what_to_do():
+    async with outage(after_conflict=AfterConflict.FENCE) as o:
+        await o.fs.mkdir(o.top, b"today", 0o755)
+        async with o.takeover() as other:
+            await other.mkdir(o.top, b"today", 0o755)
+        for call in (o.fs.getattr(o.top), o.fs.opendir(o.top), o.fs.open(o.old), o.fs.statfs()):
+            with pytest.raises(FsError, match=r"changed /top/today.*fenced: mount") as caught:
+                await call
+            assert caught.value.errno == errno.EIO
+        assert not o.leader.volumes[VOLUME].sessions
+
+
+async def test_a_lock_file_that_another_client_has_created_and_removed_is_a_conflict():
+    async with outage() as o:
+        await write_file(o.fs, o.top, b"job.lock", b"")
+        async with o.takeover() as other:
+            await write_file(other, o.top, b"job.lock", b"")
+            await other.unlink(o.top, b"job.lock")
+        assert "the same name in /top" in o.fs.crashes.message
+        assert await o.files() == {"old": b"old"}
+
+
+@pytest.mark.parametrize("kind", ["file", "directory"])
+async def test_a_name_that_is_taken_does_not_prevent_the_saving(kind):
     async with outage() as o:
         await put(o.fs, o.old, b" ours")
         async with o.takeover() as other:
             await put(other, o.old, b" theirs")
-        assert "lost changes to /top/old (saved as /top/old.recovered-" in caplog.text
-        with pytest.raises(FsError, match="changes were lost in /top/old"):
-            await o.fs.shut_down()
-        attempt = {
-            "append": lambda: put(o.fs, o.old, b"!"),
-            "truncate": lambda: o.fs.setattr(o.old, size=0),
-            "open with truncation": lambda: o.fs.open(o.old, writable=True, truncate=True),
-        }[call]
-        with pytest.raises(FsError) as caught:
-            await attempt()
-        assert caught.value.errno == errno.EIO
-        assert await o.files() == {"old": b"old theirs", "old~": b"old ours"}
-        await attempt()
-        await o.fs.shut_down()
+            if kind == "file":
+                await write_file(other, ROOT_INO, b"lost+found", b"mine")
+            else:
+                await other.mkdir(ROOT_INO, b"lost+found", 0o755)
+        name = "lost+found~" if kind == "file" else "lost+found"
+        assert [*(await o.files(ROOT_INO))[name].values()] == [{"top": {"old": b"old ours"}}]
 
 
-async def test_a_name_that_both_created_reports_the_loss_and_a_long_one_is_shortened():
+async def test_a_name_that_both_created_is_saved_under_that_name():
     async with outage() as o:
         name = "x" + "é" * 127
         await write_file(o.fs, o.top, name.encode(), b"ours")
         async with o.takeover() as other:
-            theirs = await write_file(other, o.top, name.encode(), b"theirs")
-        with pytest.raises(FsError):
-            await put(o.fs, theirs, b"more")
-        assert sorted((await o.files()).values()) == [b"old", b"ours", b"theirs"]
+            await write_file(other, o.top, name.encode(), b"theirs")
+        assert await o.files() == {"old": b"old", name: b"theirs"}
+        assert await o.saved() == {name: b"ours"}
 
 
 async def test_copies_from_a_removed_directory_are_open_to_no_further_user():
@@ -144,12 +198,12 @@ async def test_copies_from_a_removed_directory_are_open_to_no_further_user():
         async with o.takeover() as other:
             await other.unlink(o.top, b"old")
             await other.rmdir(ROOT_INO, b"top")
-        top = await o.copy_in(ROOT_INO)
-        assert (top.mode, top.uid, top.gid) == (0o750, 7, 8)
+        folders = await o.folders()
+        assert {uid: folder.mode for uid, folder in folders.items()} == {0: 0o700, 9: 0o700}
+        top = await o.fs.lookup(folders[9].ino, b"top")
         copy = await o.fs.lookup(top.ino, b"new")
         assert (copy.mode, copy.uid, await o.fs.listxattr(copy.ino)) == (0o700, 9, [b"user.note"])
-        assert await read_file(o.fs, copy.ino) == b"secret"
-        assert await o.fs.readlink((await o.fs.lookup(top.ino, b"link")).ino) == b"new"
+        assert (await o.saved(9), await o.saved(0)) == ({"new": b"secret"}, {"link": b"new"})
 
 
 async def test_a_file_is_not_created_below_a_directory_whose_chmod_was_rejected():
@@ -159,8 +213,8 @@ async def test_a_file_is_not_created_below_a_directory_whose_chmod_was_rejected(
         await write_file(o.fs, inner, b"key", b"secret")
         async with o.takeover() as other:
             await other.setattr(o.top, mode=0o755)
-        assert await o.files(inner) == {"key~": b"secret"}
-        assert (await o.copy_in(inner)).mode == 0o600
+        assert await o.files() == {"old": b"old"}
+        assert await o.saved() == {"inner": {"key": b"secret"}}
 
 
 async def test_opposite_moves_of_two_directories_make_no_loop():
@@ -211,7 +265,7 @@ async def test_a_sparse_file_is_saved_in_several_steps(monkeypatch):
         content = await read_file(o.fs, o.old)
         async with o.takeover() as other:
             await other.unlink(o.top, b"old")
-        assert await o.files() == {"old~": content}
+        assert (await o.files(), await o.saved()) == ({}, {"old": content})
 
 
 async def test_collected_chunks_are_reported_and_the_source_of_their_data_is_kept(caplog):
@@ -224,7 +278,8 @@ async def test_collected_chunks_are_reported_and_the_source_of_their_data_is_kep
             o.leader.chunks.stored.clear()
             o.leader.chunks.durable.clear()
         partly = b"start" + bytes(len(LARGE))
-        assert await o.files() == {"old": b"old", "small": b"inline", "log~": partly}
+        assert await o.files() == {"old": b"old"}
+        assert await o.saved() == {"small": b"inline", "log": partly}
         assert "lost changes to /top/old.gz:" in caplog.text
         assert "lost changes to /top/log (partly saved as" in caplog.text
 
@@ -248,7 +303,9 @@ async def test_nothing_is_written_into_a_volume_that_was_rolled_back(caplog):
         async with o.takeover():
             o.leader.volumes[VOLUME].params[entries.TIMELINE] = 9
         assert await o.files() == {"old": b"old"}
-        assert "lost changes to /top/new: the volume was rolled back" in caplog.text
+        assert "lost changes to /top/new:" in caplog.text
+        assert "the volume was rolled back" in o.fs.crashes.message
+        assert not await o.folders()
 
 
 async def test_a_sync_reports_an_abandoned_operation_that_changes_no_inode():
@@ -305,8 +362,8 @@ async def test_a_file_that_was_published_by_a_hard_link_is_saved_under_its_last_
         async with o.takeover() as other:
             await other.mkdir(o.top, b"stage", 0o700)
             await write_file(other, o.top, b"new", b"theirs")
-        files = await o.files()
-        assert (files["new"], files.get("new~")) == (b"theirs", b"ours")
+        assert (await o.files())["new"] == b"theirs"
+        assert await o.saved() == {"new": b"ours"}
 
 
 @pytest.mark.parametrize("mover", ["other", "holder"])
@@ -331,7 +388,8 @@ async def test_nothing_is_destroyed_below_a_directory_that_another_client_has_re
                 await other.rename(ROOT_INO, b"top", ROOT_INO, b"kept")
         expected = {"added": b"added", "log": b"log" + LARGE, "old": b"new", "cut": b"c"}
         if mover == "other":
-            expected |= {"old": b"old", "old~": b"new", "cut": b"cut", "cut~": b"c"}
+            assert await o.saved() == expected
+            expected = {"old": b"old", "cut": b"cut", "log": b"log"}
             expected["tree"] = {"empty": {}, "file": b"file"}
         assert await o.files() == expected
         assert bool(o.fs.files.errors.report.count) == (mover == "other")

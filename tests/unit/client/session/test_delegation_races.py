@@ -102,7 +102,7 @@ async def test_a_late_return_does_not_end_the_next_lease():
 
 async def test_a_holder_that_gets_the_recall_after_the_revocation_overwrites_nothing():
     leader = delegating()
-    async with filesystem(leader, seed=1, delegate=True) as fs:
+    async with filesystem(leader, seed=1, delegate=True, flush=False) as fs:
         await hold(fs)
         attr, handle = await fs.create(ROOT_INO, b"both", 0o644)
         await fs.fsync(handle)
@@ -128,7 +128,6 @@ async def test_a_holder_that_gets_the_recall_after_the_revocation_overwrites_not
         with pytest.raises(FsError) as e:
             await fs.fsync(handle)
         assert e.value.errno == errno.EIO
-        await fs.fsync(handle)
         await fs.release(handle)
         assert await read_file(fs, attr.ino) == b"the other's"
 
@@ -211,9 +210,9 @@ async def test_a_refresh_that_is_fenced_late_does_not_end_the_next_session():
         assert session.generation == 2
 
 
-async def test_fsync_reports_once_that_closed_files_and_names_were_lost():
+async def test_every_fsync_of_a_directory_reports_that_names_in_it_were_lost():
     leader = delegating()
-    async with filesystem(leader, seed=1, delegate=True) as fs:
+    async with filesystem(leader, seed=1, delegate=True, flush=False) as fs:
         await hold(fs)
         attr = await fs.mkdir(ROOT_INO, b"d", 0o755)
         await fs.session.commit_pending()
@@ -223,17 +222,14 @@ async def test_fsync_reports_once_that_closed_files_and_names_were_lost():
         await write_back(fs, ino, b"new")  # acknowledged, closed, and lost
         await fs.link(ino, attr.ino, b"lost")
         await trio.sleep(3)
-        kept, copy = await names(fs, attr.ino)
-        assert (kept, copy[:15]) == (b"kept", b"lost.recovered-")
-        handle = await fs.opendir(attr.ino)
-        with pytest.raises(FsError) as e:
-            await fs.fsyncdir(handle)
-        assert e.value.errno == errno.EIO
-        await fs.fsyncdir(handle)
+        assert await names(fs, attr.ino) == [b"kept"]
+        for _ in range(3):  # Each of three workers may have renamed a file here.
+            handle = await fs.opendir(attr.ino)
+            with pytest.raises(FsError) as e:
+                await fs.fsyncdir(handle)
+            assert e.value.errno == errno.EIO
+            await fs.releasedir(handle)
         handle = await fs.open(ino)
-        with pytest.raises(FsError) as e:
-            await fs.fsync(handle)
-        assert e.value.errno == errno.EIO
         await fs.fsync(handle)
         await fs.release(handle)
         assert await read_file(fs, ino) == b"old"
@@ -242,7 +238,7 @@ async def test_fsync_reports_once_that_closed_files_and_names_were_lost():
 async def test_lost_changes_are_reported_on_every_affected_handle():
     """Reporting a loss to one program must not let another believe that its data is synced."""
     leader = delegating()
-    async with filesystem(leader, seed=1, delegate=True) as fs:
+    async with filesystem(leader, seed=1, delegate=True, flush=False) as fs:
         await hold(fs)
         ino = await write_file(fs, ROOT_INO, b"f", b"old")
         await fs.session.commit_pending()
@@ -263,15 +259,11 @@ async def test_lost_changes_are_reported_on_every_affected_handle():
         with pytest.raises(FsError) as e:
             await fs.write(files[3], 0, b"x")
         assert e.value.errno == errno.EIO
-        await fs.flush(reader)  # a handle without writes gets no error
-        await fs.release(reader)
-        for handle in directories:
-            await fs.fsyncdir(handle)
-        for handle in files:
-            await fs.write(handle, 0, b"new")
-            await fs.flush(handle)
-            await fs.fsync(handle)
+        for handle in (reader, *files):  # They stay revoked.
+            with pytest.raises(FsError, match="open it again"):
+                await fs.read(handle, 0, 9)
             await fs.release(handle)
+        await write_back(fs, ino, b"new")
         assert await read_file(fs, ino) == b"new"
 
 

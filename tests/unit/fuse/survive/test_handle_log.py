@@ -7,16 +7,17 @@ import os
 from types import SimpleNamespace
 
 import pytest
-import trio
 
+from dfs.client.reintegration.crash import AfterConflict
 from dfs.errors import FsError
 from dfs.fuse.locking.mount_locks import KernelLock
 from dfs.fuse.survive.handle_log import LoggedHandles
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.inode_log import InodeRecords
 from dfs.fuse.survive.lock_log import LoggedLocks
+from dfs.fuse.survive.loss_log import LoggedCrashes
 from dfs.fuse.survive.record_kinds import RecordKind
-from tests.unit.client.support import VOLUME, filesystem, new_leader
+from tests.unit.client.support import filesystem, new_leader
 
 OWNER, PID = 7, 1234
 LOCK = KernelLock(0, 9, fcntl.F_WRLCK, PID)
@@ -30,15 +31,19 @@ def file():
 
 
 @contextlib.asynccontextmanager
-async def process(leader, file, starts):
+async def process(leader, file, starts, *, inherited=True, after=AfterConflict.REOPEN):
     """(file system, handles, locks) of the process after `starts` others."""
     handoff = HandoffLog(file)
-    async with filesystem(leader, seed=starts, flush=False) as fs:
+    async with filesystem(leader, seed=starts, flush=False, after_conflict=after) as fs:
         fs.session.locks.keep_local()  # the fake leader has no locks
         handles = LoggedHandles(handoff, int, starts)
         handles.reopen(fs)
         locks = LoggedLocks(fs, SimpleNamespace(is_clear=lambda _ino: True), handoff)
-        locks.restore({left.number: left.ino for left in handles.inherited})
+        crashes = LoggedCrashes(handoff, fs)
+        inodes = {left.number: left.ino for left in handles.inherited}
+        if locks.restore(inodes, inherited=inherited):
+            crashes.note_loss()
+        crashes.restore()
         yield fs, handles, locks
 
 
@@ -83,27 +88,27 @@ async def test_a_lock_keeps_its_process_id(file):
         assert await locks.test(ino, handle, OWNER + 1, LOCK) == LOCK
 
 
-async def test_a_lock_that_was_lost_does_not_come_back_with_the_next_process(file):
+@pytest.mark.parametrize("after", [AfterConflict.FENCE, AfterConflict.REOPEN])
+async def test_a_lock_that_was_lost_does_not_come_back_with_the_next_process(file, after):
     leader = new_leader()
-    async with process(leader, file, 0) as (fs, handles, locks):
+    async with process(leader, file, 0, after=after) as (fs, handles, locks):
         ino, handle = await create(fs, handles)
         await locks.set(ino, handle, OWNER, LOCK, flock=False, wait=False)
-        leader.volumes[VOLUME].close(fs.session.sid)
-        await trio.sleep(5)
-        assert fs.session.generation == 2
-    async with process(leader, file, 1) as (fs, _, locks):
-        assert await error_of(fs.write(handle, 0, b"x")) == errno.EIO
-        unlock = LOCK._replace(kind=fcntl.F_UNLCK)
-        assert await error_of(locks.set(ino, handle, OWNER, unlock, flock=False, wait=False))
-    async with process(leader, file, 2) as (fs, _, _):
-        await fs.write(handle, 0, b"x")
+    for starts in (1, 2):
+        async with process(leader, file, starts, inherited=starts > 1, after=after) as (fs, _, _):
+            assert await error_of(fs.write(handle, 0, b"x")) == errno.EIO
+            assert not fs.session.locks.any_held
+            if after is AfterConflict.FENCE:
+                assert await error_of(fs.open(ino)) == errno.EIO
+            else:
+                await fs.write(await fs.open(ino, writable=True), 0, b"x")
 
 
 @pytest.mark.parametrize("old_release", [False, True])
 async def test_a_handle_number_is_not_reused_after_a_trillion_opens(file, old_release):
     leader = new_leader()
     async with process(leader, file, 0) as (fs, handles, _):
-        fs.handles.resume({}, 1 << 40, handles)
+        fs.handles.resume({}, 1 << 40)
         ino, handle = await create(fs, handles)
         if not old_release:
             handles.released(handle)  # The next process may replay the request to release it.

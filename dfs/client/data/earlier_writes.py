@@ -1,0 +1,69 @@
+"""Keeping a rename behind the buffered writes of the files that it moves.
+
+Programs publish a file, or a directory of files, by renaming it, and may close it afterwards. If
+the rename were committed first, other clients would find the new name without the data. After a
+crash, the name would stay without it, and the file that it replaced would be gone.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TypeVar
+
+from dfs.client.data.commits import FileCommitter
+from dfs.client.data.dirty import DirtyFiles
+from dfs.client.data.openfile import OpenFile
+from dfs.client.posix.attributes import get_inode
+from dfs.volume import items
+from dfs.volume.coverage import ancestry
+from dfs.volume.view import Txn, View
+
+T = TypeVar("T")
+
+
+class _MustCommitFirst(Exception):
+    """Ends an attempt of a transaction without any effect."""
+
+    def __init__(self, files: list[OpenFile]) -> None:
+        self.files = files
+
+
+class EarlierWrites:
+    """The files that were dirty when one call began."""
+
+    def __init__(self, dirty: DirtyFiles, commits: FileCommitter) -> None:
+        self._files = dict(dirty.files)
+        self._commits = commits
+
+    def require_committed(self, txn: Txn, moved: Iterable[int]) -> None:
+        """Call this in the transaction, which alone knows the inodes that its names refer to."""
+        if not self._files:
+            return
+        found: list[OpenFile] = []
+        for ino in moved:
+            if ino in self._files:
+                found.append(self._files[ino])
+            elif get_inode(txn, ino).kind == items.DIR:
+                found += [f for f in self._files.values() if _may_be_below(txn.view, f.ino, ino)]
+        if found:
+            raise _MustCommitFirst(found)
+
+    async def precede(self, transact: Callable[[], Awaitable[T]]) -> T:
+        """Run a transaction, and before it the commits that `require_committed` asks for."""
+        while True:
+            try:
+                return await transact()
+            except _MustCommitFirst as e:
+                files = e.files
+            for file in files:
+                self._files.pop(file.ino, None)
+                file.end_append()
+                # Not `commit_nowait`: a `--survive` mount takes the first operation of the
+                # caller's task for the rename itself, and would not repeat it after a kill.
+                await self._commits.commit(file)
+
+
+def _may_be_below(view: View, ino: int, directory: int) -> bool:
+    value = view.get(items.inode_key(ino))
+    if value is None:
+        return False
+    has_other_names = items.Inode.decode(value).nlink > 1
+    return has_other_names or directory in ancestry(view, ino)

@@ -1,0 +1,101 @@
+"""The sessions in which a reintegration works, one for each attempt."""
+
+import contextlib
+from collections.abc import AsyncIterator, Sequence
+
+import trio
+
+from dfs.client.session import closing
+from dfs.client.session.recovery import LastCommit, SessionRecovery
+from dfs.client.session.router import VolumeRouter
+from dfs.client.session.session import Session
+from dfs.client.session.stranded import StrandedChanges
+from dfs.errors import DfsError
+
+
+class HelperSessions(SessionRecovery):
+    """Opens each session as the successor of the previous one, which thus cannot commit any more.
+
+    These sessions take no leases, so the leader validates all their transactions. They hold the
+    locks of the lost session, and pass them on without a gap in which another client could get one.
+    """
+
+    def __init__(self, lost: Session, stranded: StrandedChanges, router: VolumeRouter) -> None:
+        self.sids = [stranded.sid]  # of the lost session, and of each attempt
+        self.nonce = b""  # of the newest session
+        self.keeps_locks = bool(stranded.locks)  # so the newest session stays open for a successor
+        # The lost session's last commit, if the leader still had that session and so its locks.
+        self.lost_commit: LastCommit = ()
+        self._lost = lost
+        self._stranded = stranded
+        self._router = router
+        self._opening: Session | None = None  # Its open request may have reached the leader.
+
+    def before_open(self, nonce: bytes) -> None:
+        """See `SessionRecovery`."""
+        self.nonce = nonce
+
+    def after_open(self, outcomes: Sequence[LastCommit]) -> None:
+        """See `SessionRecovery`."""
+        by_nonce = dict(zip(self.predecessors, outcomes, strict=False))
+        self.lost_commit = by_nonce.get(self._stranded.nonce) or self.lost_commit
+        super().after_open(outcomes)
+
+    @property
+    def inherited_locks(self) -> bool:
+        """Whether the locks went straight from the lost session to the one that is open now."""
+        return bool(self.lost_commit) and len(self.sids) == 2
+
+    @contextlib.asynccontextmanager
+    async def open(self) -> AsyncIterator[Session]:
+        """Run the session of one attempt. Errors are not wrapped in a group."""
+        session = self._opening or await self._prepare()
+        self._opening = session
+        error: Exception | None = None
+        async with trio.open_nursery() as nursery:
+            try:
+                await nursery.start(session.run)
+                self._opening = None
+                self.sids.append(session.sid)
+                session.end_on_loss()  # Its replacement would not notice a rollback.
+                yield session
+            except trio.Cancelled:
+                self.keeps_locks = False
+                raise
+            except Exception as e:
+                error = e
+            finally:
+                await self._leave(session, failed=error is not None)
+                nursery.cancel_scope.cancel()
+        if error is not None:
+            raise error
+
+    async def _prepare(self) -> Session:
+        lost = self._lost
+        is_first = len(self.sids) == 1
+        if is_first and not self._stranded.had_write_lease:
+            self.predecessors = (self._stranded.nonce,)
+        elif is_first or not self.keeps_locks:  # A successor would also inherit the leases.
+            await closing.fence(self._router, lost.volume, self.sids[-1])
+        else:
+            self.predecessors = (self.nonce,)
+        session = Session(
+            lost.cluster,
+            lost.volume,
+            mode=lost.mode,
+            name=lost.name,
+            deadline=lost.deadline,
+            succession=self,
+        )
+        if self.keeps_locks:
+            session.locks.adopt(self._stranded.locks)
+        return session
+
+    async def _leave(self, session: Session, *, failed: bool) -> None:
+        if session is self._opening and session.generation:  # It is open, but failed to read.
+            self._opening = None
+            self.sids.append(session.sid)
+        retries_open = failed and session is self._opening
+        if not (retries_open or self.keeps_locks):
+            with trio.CancelScope(shield=True), contextlib.suppress(DfsError):
+                await session.close()

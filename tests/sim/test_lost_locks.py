@@ -1,0 +1,237 @@
+"""A client that returns without its session keeps its locks, unless another client has had one."""
+
+import errno
+
+import pytest
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.data.filelocks import LockClaim
+from dfs.client.reintegration import reintegrator
+from dfs.client.reintegration.crash import AfterConflict
+from dfs.errors import FsError
+from dfs.metadata.leader import lock_history
+from tests.sim.client_scene import FLOCK, lease_whole_volume, locked_file, play
+from tests.unit.client.support import read_file, write_file
+
+RECORD = LockClaim(1, start=0, end=9)
+
+
+async def holder_with_lock(scene, claim=FLOCK, **options):
+    """A client with the write lease that holds a lock, and has borrowed the lock table."""
+    options.setdefault("after_conflict", AfterConflict.FENCE)
+    fs = await scene.mount("holder", **options)
+    await lease_whole_volume(fs)
+    await trio.sleep(3)  # The leader may move.
+    ino, handle = await locked_file(fs, claim=claim)
+    await fs.session.commit_pending()
+    return fs, ino, handle
+
+
+async def take_over(scene):
+    """Cut the holder off, and return another client once the lease is revoked."""
+    scene.world.network.isolate("holder")
+    return await scene.mount("other")
+
+
+async def come_back(scene, fs):
+    scene.world.network.heal()
+    for _ in range(240):
+        if fs.session.generation > 1 or fs.session.has_ended:
+            return
+        await trio.sleep(0.5)
+    raise AssertionError("the client has neither a new session nor is it fenced")
+
+
+async def try_lock(fs, ino, claim=FLOCK, *, shared=False):
+    """Take a lock and release it again; returns whether it was free."""
+    handle = await fs.open(ino, writable=True)
+    try:
+        await fs.lock(handle, claim, shared=shared, wait=False)
+    except FsError as e:
+        if e.errno != errno.EAGAIN:
+            raise
+        return False
+    finally:
+        await fs.release(handle)
+    await trio.sleep(0.1)
+    return True
+
+
+async def use_other_locks(fs):
+    """Work with locks until the client has the write lease, and would borrow the table."""
+    await fs.mkdir(ROOT_INO, b"own", 0o755)
+    ino = await write_file(fs, ROOT_INO, b"unrelated", b"")
+    for step in range(30):
+        await fs.setattr(ino, mtime=step)
+        assert await try_lock(fs, ino)
+    assert fs.session.commits_locally
+
+
+def test_a_lock_that_nobody_wanted_is_held_again_and_the_program_notices_nothing():
+    async def story(scene):
+        fs, ino, handle = await holder_with_lock(scene)
+        scene.world.network.isolate("holder")
+        report = await write_file(fs, ROOT_INO, b"report", b"closed")
+        await fs.write(handle, 0, b"buffered")
+        other = await take_over(scene)
+        await use_other_locks(other)
+        await come_back(scene, fs)
+        assert not await try_lock(other, ino)
+        await fs.unlock(handle, FLOCK)
+        assert (await read_file(other, report), await read_file(other, ino)) == (
+            b"closed",
+            b"buffered",
+        )
+        assert await try_lock(other, ino)
+
+    play(story)
+
+
+@pytest.mark.parametrize("keeps", [False, True])
+@pytest.mark.parametrize("after", [AfterConflict.FENCE, AfterConflict.FENCE_IF_LOCKED])
+def test_a_client_whose_lock_another_has_had_is_fenced(keeps, after):
+    async def story(scene):
+        fs, ino, handle = await holder_with_lock(scene, after_conflict=after)
+        other = await take_over(scene)
+        await use_other_locks(other)
+        theirs = await other.open(ino, writable=True)
+        await other.lock(theirs, FLOCK)
+        await other.write(theirs, 0, b"theirs")
+        await (other.fsync if keeps else other.release)(theirs)
+        await come_back(scene, fs)
+        assert "one of its locks, such as that on /file" in fs.session.fence_reason
+        for call in (fs.setattr(ino, size=0, through=handle), fs.mkdir(ROOT_INO, b"late", 0o755)):
+            with pytest.raises(FsError):
+                await call
+        assert await read_file(other, ino) == b"theirs"
+        assert await try_lock(other, ino, LockClaim(2, flock=True)) != keeps
+
+    play(story)
+
+
+def test_changes_under_a_released_lock_are_not_applied_after_its_next_owner():
+    async def story(scene):
+        fs, ino, handle = await holder_with_lock(scene)
+        scene.world.network.isolate("holder")
+        await write_file(fs, ROOT_INO, b"protected", b"late")
+        await fs.unlock(handle, FLOCK)
+        other = await take_over(scene)
+        assert await try_lock(other, ino)
+        await come_back(scene, fs)
+        assert fs.session.fence_reason
+        assert await other.find(ROOT_INO, b"protected") is None
+
+    play(story)
+
+
+@pytest.mark.parametrize(
+    ("ours_shared", "theirs", "theirs_shared", "conflicts"),
+    [
+        (False, LockClaim(1, start=10, end=19), False, False),
+        (False, LockClaim(1, start=9, end=19), True, True),
+        (False, FLOCK, False, False),
+        (True, RECORD, True, False),
+        (True, RECORD, False, True),
+    ],
+)
+def test_only_a_lock_that_would_have_had_to_wait_counts(
+    ours_shared, theirs, theirs_shared, conflicts
+):
+    async def story(scene):
+        fs, ino, handle = await holder_with_lock(scene, RECORD)
+        await fs.lock(handle, RECORD, shared=ours_shared)
+        other = await take_over(scene)
+        assert await try_lock(other, ino, theirs, shared=theirs_shared)
+        await come_back(scene, fs)
+        assert bool(fs.session.fence_reason) == conflicts
+
+    play(story)
+
+
+@pytest.mark.parametrize("gap", ["failover", "loan", "exclusive session", "too many grants"])
+def test_a_leader_that_may_have_missed_a_grant_says_so(gap, monkeypatch):
+    async def story(scene):
+        fs, ino, _ = await holder_with_lock(scene)
+        other = await take_over(scene)
+        if gap == "loan":
+            await trio.sleep(lock_history.RETURN_TIMEOUT + 20)
+            await use_other_locks(other)
+            assert other.session.locks.answers_locally(ino)
+        if gap == "exclusive session":
+            await other.session.close()
+            exclusive = await scene.mount("exclusive", mode="rwx")
+            await exclusive.session.close()
+        else:
+            assert await try_lock(other, ino)
+        if gap == "failover":
+            scene.leader().crash()
+        if gap == "too many grants":
+            monkeypatch.setattr(lock_history, "MAX_GRANTS", 1)
+            await use_other_locks(other)
+        await come_back(scene, fs)
+        assert fs.session.fence_reason
+
+    play(story)
+
+
+@pytest.mark.parametrize("taken", [False, True])
+def test_a_second_cut_between_the_reintegration_and_the_new_session_is_checked_too(
+    taken, monkeypatch
+):
+    attempt = reintegrator.Reintegration.attempt
+    cut = trio.Event()
+
+    async def story(scene):
+        async def attempt_and_cut(self):
+            result = await attempt(self)
+            if not cut.is_set():
+                scene.world.network.isolate("holder")
+                cut.set()
+            return result
+
+        fs, ino, _ = await holder_with_lock(scene)
+        other = await take_over(scene)
+        monkeypatch.setattr(reintegrator.Reintegration, "attempt", attempt_and_cut)
+        scene.world.network.heal()
+        await cut.wait()
+        await trio.sleep(20)
+        if taken:
+            assert await try_lock(other, ino)
+        await come_back(scene, fs)
+        assert bool(fs.session.fence_reason) == taken
+        assert await try_lock(other, ino) == taken
+
+    play(story)
+
+
+def test_after_a_conflict_a_reopening_client_revokes_old_handles_and_serves_new_ones():
+    async def story(scene):
+        fs, ino, handle = await holder_with_lock(scene, after_conflict=AfterConflict.REOPEN)
+        other = await take_over(scene)
+        assert await try_lock(other, ino)
+        await come_back(scene, fs)
+        for call in (fs.read(handle, 0, 1), fs.write(handle, 0, b"x"), fs.unlock(handle, FLOCK)):
+            with pytest.raises(FsError, match="open it again"):
+                await call
+        again = await fs.open(ino, writable=True)
+        await fs.lock(again, FLOCK)
+        await fs.release(handle)  # It has the same owner, and must not end the new lock.
+        assert not await try_lock(other, ino)
+
+    play(story)
+
+
+def test_a_lone_client_keeps_its_lock_through_an_outage_that_ends_its_session():
+    async def story(scene):
+        fs = await scene.mount("holder", delegate=False, after_conflict=AfterConflict.FENCE)
+        ino, handle = await locked_file(fs)
+        scene.world.network.isolate("holder")
+        with pytest.raises(FsError):
+            await fs.mkdir(ROOT_INO, b"unanswered", 0o755)
+        scene.leader().crash()
+        await come_back(scene, fs)
+        await fs.write(handle, 0, b"still mine")
+        assert not await try_lock(await scene.mount("other"), ino)
+
+    play(story)

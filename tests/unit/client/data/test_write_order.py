@@ -1,0 +1,189 @@
+"""Renames, links and unlocks follow earlier writes, and failed writes do not land later."""
+
+import contextlib
+import errno
+
+import pytest
+import trio
+
+from dfs.client.data import dirty
+from dfs.client.data.filelocks import LockClaim
+from dfs.client.posix.namespace import RENAME_EXCHANGE
+from dfs.errors import FsError
+from tests.unit.client.support import filesystem, names, new_leader, read_file, write_file
+
+LARGE = b"x" * 50_000  # needs a chunk
+
+
+@contextlib.asynccontextmanager
+async def two_clients(**options):
+    leader = new_leader()
+    async with filesystem(leader, **options) as fs, filesystem(leader, seed=1) as other:
+        yield leader, fs, other
+
+
+async def error_of(call):
+    with pytest.raises(FsError) as caught:
+        await call
+    return caught.value.errno
+
+
+@pytest.mark.parametrize("how", ["rename", "link", "exchange", "directory"])
+async def test_a_new_name_does_not_overtake_the_writes_to_an_open_file(how):
+    async with two_clients() as (_, fs, other):
+        outer = (await fs.mkdir(1, b"outer", 0o755)).ino
+        inner = (await fs.mkdir(outer, b"inner", 0o755)).ino
+        await write_file(fs, 1, b"old", b"old")
+        attr, handle = await fs.create(inner, b"new", 0o644)
+        unrelated, other_handle = await fs.create(1, b"unrelated", 0o644)
+        await fs.write(handle, 0, b"new")
+        await fs.write(other_handle, 0, b"buffered")
+        publish = {
+            "rename": lambda: fs.rename(inner, b"new", 1, b"old"),
+            "link": lambda: fs.link(attr.ino, 1, b"published"),
+            "exchange": lambda: fs.rename(1, b"old", inner, b"new", RENAME_EXCHANGE),
+            "directory": lambda: fs.rename(1, b"outer", 1, b"published"),
+        }[how]
+        await publish()
+        assert await read_file(other, attr.ino) == b"new"
+        assert fs.files.is_dirty(unrelated.ino)
+
+
+async def test_a_file_whose_data_does_not_fit_is_not_published():
+    async with two_clients() as (leader, fs, other):
+        _, handle = await fs.create(1, b"new", 0o644)
+        await fs.write(handle, 0, LARGE)
+        leader.chunks.full = True
+        assert await error_of(fs.rename(1, b"new", 1, b"state")) == errno.ENOSPC
+        assert await names(other, 1) == [b"new"]
+        leader.chunks.full = False
+
+
+@pytest.mark.parametrize("how", ["unlock", "close", "downgrade"])
+async def test_the_end_of_a_lock_follows_the_writes_to_all_files(how):
+    claim = LockClaim(1, flock=how == "close")
+    async with two_clients() as (_, fs, other):
+        _, lock = await fs.create(1, b"lock", 0o644)
+        attr, data = await fs.create(1, b"data", 0o644)
+        await fs.lock(lock, claim)
+        await fs.write(data, 0, b"counted")
+        end = {
+            "unlock": lambda: fs.unlock(lock, claim),
+            "close": lambda: fs.release(lock),
+            "downgrade": lambda: fs.lock(lock, claim, shared=True),
+        }[how]
+        await end()
+        assert await read_file(other, attr.ino) == b"counted"
+
+
+async def test_a_lock_is_free_for_the_program_that_has_just_closed_it():
+    async with two_clients() as (_, fs, _):
+        attr, first = await fs.create(1, b"lock", 0o644)
+        second = await fs.open(attr.ino)
+        await fs.lock(first, LockClaim(1, flock=True))
+        await fs.write((await fs.create(1, b"data", 0o644))[1], 0, LARGE)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fs.release, first)  # The kernel does not wait for this.
+            await trio.sleep(0.0001)
+            await fs.lock(second, LockClaim(2, flock=True), wait=False)
+
+
+async def test_writes_whose_close_has_failed_are_never_committed():
+    async with two_clients() as (leader, fs, other):
+        attr, handle = await fs.create(1, b"f", 0o644)
+        await fs.write(handle, 0, LARGE)
+        leader.chunks.broken = True
+        assert await error_of(fs.flush(handle)) == errno.EIO
+        leader.chunks.broken = False
+        await fs.release(handle)
+        await trio.sleep(5)
+        assert await read_file(other, attr.ino) == await read_file(fs, attr.ino) == b""
+        assert "/f" in fs.files.errors.report.summary()
+
+
+@pytest.mark.parametrize("fault", ["broken", "full"])
+@pytest.mark.parametrize("changed", [False, True])
+async def test_a_failed_fsync_can_be_repeated_unless_another_client_has_written(fault, changed):
+    async with two_clients() as (leader, fs, other):
+        attr, handle = await fs.create(1, b"f", 0o644)
+        await fs.write(handle, 0, LARGE)
+        setattr(leader.chunks, fault, True)
+        await error_of(fs.fsync(handle))
+        if changed:
+            theirs = await other.open(attr.ino, writable=True)
+            await other.write(theirs, 0, b"newer")
+            await other.fsync(theirs)
+        setattr(leader.chunks, fault, False)
+        await trio.sleep(5)
+        if changed:
+            assert await error_of(fs.fsync(handle)) == errno.EIO
+        await fs.fsync(handle)
+        assert await read_file(other, attr.ino) == (b"newer" if changed else LARGE)
+
+
+@pytest.mark.parametrize("call", ["write", "append"])
+async def test_a_write_that_is_refused_at_the_limit_has_no_effect(call, monkeypatch):
+    monkeypatch.setattr(dirty, "MAX_DIRTY", len(LARGE) - 1)
+    async with two_clients() as (leader, fs, other):
+        attr, handle = await fs.create(1, b"f", 0o644)
+        leader.chunks.broken = True
+        await fs.write(handle, 0, LARGE)
+        refused = fs.append(handle, b"no") if call == "append" else fs.write(handle, 0, b"no")
+        assert await error_of(refused) == errno.EIO
+        leader.chunks.broken = False
+        await fs.fsync(handle)
+        assert await read_file(other, attr.ino) == LARGE
+
+
+async def test_a_follower_never_reads_an_append_at_its_provisional_offset():
+    async with two_clients() as (_, fs, other):
+        ino = await write_file(fs, 1, b"log", b"")
+        follower = await fs.open(ino)
+        fs.rpc.delay = 0.01
+        seen = b""
+
+        async def log(client, word, pause):
+            handle = await client.open(ino, writable=True)
+            for n in range(40):
+                await client.append(handle, b"%s %d\n" % (word, n))
+                if client is other:
+                    await client.flush(handle)
+                await trio.sleep(pause)
+            await client.release(handle)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(log, fs, b"first", 0.007)
+            nursery.start_soon(log, other, b"the second", 0.03)
+            while nursery.child_tasks:
+                seen += bytes(await fs.read(follower, len(seen), 65536))
+                await trio.sleep(0.002)
+        whole = await read_file(fs, ino)
+        assert len(seen) > len(whole) // 2
+        assert whole.startswith(seen)
+
+
+LOSS_CALLS = {
+    "write": lambda fs, handle: fs.write(handle, 0, b"x"),
+    "append": lambda fs, handle: fs.append(handle, b"x"),
+    "ftruncate": lambda fs, handle: fs.setattr(fs.handles.file(handle).ino, size=0, through=handle),
+    "close": lambda fs, handle: fs.flush(handle),
+    "fsync": lambda fs, handle: fs.fsync(handle),
+}
+
+
+@pytest.mark.parametrize("first", LOSS_CALLS)
+@pytest.mark.parametrize("second", LOSS_CALLS)
+async def test_each_handle_reports_a_loss_once_and_later_handles_do_not(first, second):
+    async with two_clients() as (_, fs, _):
+        attr, one = await fs.create(1, b"f", 0o644)
+        await fs.write(one, 0, b"lost")
+        fs.files.errors.discard_writes(fs.handles.file(one).file, "a test")
+        two = await fs.open(attr.ino, writable=True)  # before any report
+        for handle, call in ((one, first), (two, second)):
+            assert await error_of(LOSS_CALLS[call](fs, handle)) == errno.EIO
+            await LOSS_CALLS[call](fs, handle)
+        three = await fs.open(attr.ino, writable=True)
+        await LOSS_CALLS[first](fs, three)
+        for handle in (one, two, three):
+            await fs.release(handle)
+        assert not fs.files.errors.losses
