@@ -72,12 +72,13 @@ def is_mounted(device: int, number: str, point: str, table: str) -> bool:
     """Whether /proc/self/mountinfo (`table`) still has the mount with this device number.
 
     The kernel reuses the number of an unmounted file system at once.  After it has disconnected
-    `device`, an entry therefore counts only if it is at the original mount point.
+    `device`, an entry therefore counts only if it is at the original mount point.  A fenced mount
+    that another has replaced there does not count, whatever bind mounts it has left.
     """
     lines = [line.split(" ") for line in table.split("\n") if line]
     points = [line[4] for line in lines if line[2] == number]
-    if is_disconnected(device):
-        escaped = re.sub(r"[ \t\n\\]", lambda found: f"\\{ord(found[0]):03o}", point)
+    escaped = re.sub(r"[ \t\n\\]", lambda found: f"\\{ord(found[0]):03o}", point)
+    if is_disconnected(device) or any(line[4] == escaped for line in lines):
         return escaped in points
     return bool(points)
 
