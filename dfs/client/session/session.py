@@ -687,6 +687,12 @@ class Session(OldSessionNames):
         await self._committer.commit_pending()
 
     @property
+    def volatile_operations(self) -> range:
+        """The numbers of the local changes that are not durable yet."""
+        volatile = self._lease.volatile
+        return range(volatile[0].number, volatile[-1].number + 1) if volatile else range(0)
+
+    @property
     def volatile_inodes(self) -> set[int]:
         """The inodes with local changes that are not durable yet."""
         return self._lease.volatile_inodes()
