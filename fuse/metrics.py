@@ -128,6 +128,11 @@ def measure(
         "1 if this mount holds a write lease, on the volume or on a subtree",
         delegated,
     )
+    page.gauge(
+        "mount_fenced",
+        "1 if every call fails, because the mount has lost changes or locks to another client",
+        bool(fs.session.fence_reason),
+    )
     page.table(SESSION, session)
     page.table(FILES, fs.files.statistics())
     page.table(CHUNKS, fs.chunk_store.statistics())

@@ -26,21 +26,23 @@ from dfs.client.diskcache.cache import DiskCache
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.history.browsing import BrowsingFileSystem
 from dfs.client.outages import DEADLINE
-from dfs.daemon.metrics import MetricsServer
+from dfs.daemon.metrics import MetricsPage, MetricsServer
 from dfs.daemon.metrics_socket import offer_metrics
 from dfs.errors import ConfigError, DfsError, FsError, leaves
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.cache.eviction import evict_by_remounting
+from dfs.fuse.conflicts import ConflictReporter
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.ids.grouped import GroupedOperations
 from dfs.fuse.ids.mapped import MappedOperations
 from dfs.fuse.ids.rooted import find_folder, rooted, rooted_invalidator
 from dfs.fuse.ids.squashed import SquashedOperations
+from dfs.fuse.kernel.mounting import unmount
 from dfs.fuse.kernel.transport import KernelTransport
 from dfs.fuse.locking.barrier import LockBarrier
 from dfs.fuse.locking.mount_locks import MountLocks
 from dfs.fuse.metrics import measure
-from dfs.fuse.mountpoint import lock_mountpoint
+from dfs.fuse.mountpoint import mount_at
 from dfs.fuse.processes.guard import abort_connection, guarded
 from dfs.fuse.processes.prober import StatProber
 from dfs.fuse.processes.visitor import run_visitor
@@ -186,10 +188,24 @@ async def _find_root(fs: FileSystem, options: MountOptions) -> int:
     return await find_folder(fs, options.folder, what)
 
 
+@dataclass(frozen=True, slots=True)
+class RunningMount:
+    """What `mounted` has assembled."""
+
+    transport: FuseTransport
+    cache: KernelCache
+    conflicts: ConflictReporter
+    has_predecessor: bool  # It continues the mount of another process, or replaces a fenced one.
+
+    def __iter__(self) -> Iterator[Any]:
+        """COMPAT(0.4): `mounted` yielded this pair."""
+        return iter((self.transport, self.cache))
+
+
 @contextlib.asynccontextmanager
 async def mounted(
     fs: FileSystem, options: MountOptions, recovery: MountRecovery | None = None
-) -> AsyncIterator[tuple[FuseTransport, KernelCache]]:
+) -> AsyncIterator[RunningMount]:
     """Keep `fs` mounted for the duration of the block, which must run the transport's `serve`.
 
     With `recovery`, the mount outlives this process, and may be taken over from a previous one.
@@ -239,13 +255,16 @@ async def mounted(
     if isinstance(fs, BrowsingFileSystem):
         fs.numbers.held = cache.inodes.__contains__
         fs.mount_root = root
+    adopted = replaces_fenced = False
     try:
         if recovery is not None and recovery.device >= 0:
             where = recovery.adopt(operations, options.mountpoint)
+            adopted = True
         else:
-            async with lock_mountpoint(options.mountpoint):  # nothing is mounted there yet
-                transport.mount(operations, options.mountpoint, options.fuse_options())
-                where = mounts_at(options.mountpoint)[-1].device
+            where, replaces_fenced = await mount_at(
+                options.mountpoint,
+                lambda directory: transport.mount(operations, directory, options.fuse_options()),
+            )
             if recovery is not None:
                 recovery.mounted(where)
         if recovery is not None:
@@ -254,12 +273,14 @@ async def mounted(
         invalidator.stop()
         raise
     invalidator.device = transport.device
+    conflicts = ConflictReporter(fs, options.mountpoint, where)
     try:
         with guarded(where) if recovery is None else recovery.guarded(where):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(cache.pins.run)
                 nursery.start_soon(cache.lingering.run)
                 nursery.start_soon(cache.validity.run)
+                nursery.start_soon(operations.idle_commits.run)
                 nursery.start_soon(
                     evict_by_remounting, cache.inodes, invalidator, options.mountpoint, where
                 )
@@ -268,7 +289,7 @@ async def mounted(
                 if atimes is not None:
                     nursery.start_soon(atimes.run)
                 try:
-                    yield transport, cache
+                    yield RunningMount(transport, cache, conflicts, adopted or replaces_fenced)
                 except BaseException as e:
                     if recovery is not None and not all(
                         isinstance(leaf, DfsError) for leaf in leaves(e)
@@ -296,7 +317,11 @@ async def mounted(
         invalidator.stop()
         # Another mount may be at this path if ours was lazily detached; leave that one alone.
         there = mounts_at(options.mountpoint)
-        transport.close(unmount=bool(there) and there[-1].device == where)
+        attached = bool(there) and there[-1].device == where
+        transport.close(unmount=attached and not replaces_fenced)
+        if attached and replaces_fenced:  # The transport may know only a temporary directory.
+            unmount(options.mountpoint)
+        conflicts.close()
         prober.close()
         cache_prober.close()
 
@@ -310,6 +335,27 @@ async def _resume_metrics(server: MetricsServer, host: str, port: int) -> None:
             if not attempt:
                 log.warning("the mount continues, and waits for its metrics port: %s", e)
         await trio.sleep(PORT_RETRY)
+
+
+async def _serve_metrics(
+    fs: FileSystem,
+    options: MountOptions,
+    mount: RunningMount,
+    fill: Callable[[MetricsPage], None],
+    task_status: trio.TaskStatus[trio.CancelScope] = trio.TASK_STATUS_IGNORED,
+) -> None:
+    """Serve the metrics until the scope that is passed to `started` is cancelled."""
+    async with trio.open_nursery() as nursery:
+        if path := options.metrics_socket:
+            nursery.start_soon(offer_metrics, Path(path), fs.session.volume.hex(), fill)
+        if options.metrics is not None:
+            server = MetricsServer(fill, partial(_health_problem, fs))
+            if mount.has_predecessor:
+                nursery.start_soon(_resume_metrics, server, *options.metrics)
+            else:
+                await nursery.start(server.run, *options.metrics)
+                log.info("metrics at http://%s/metrics", server.address)
+        task_status.started(nursery.cancel_scope)
 
 
 async def serve(
@@ -344,9 +390,10 @@ async def serve(
     daemons = LocalDaemons(fs.session.cluster.get_map().cluster_id)
     with receiver(*expected) as signals, contextlib.ExitStack() as stack:
         async with (
-            mounted(fs, options, recovery) as (transport, cache),
+            mounted(fs, options, recovery) as mount,
             trio.open_nursery() as nursery,
         ):
+            transport, cache = mount.transport, mount.cache
             nursery.start_soon(_until_signal, signals, fs, options, transport, cache, daemons)
             fs.session.on_flush(
                 partial(_collect_dirty_pages, options.mountpoint, transport, cache), first=True
@@ -360,15 +407,11 @@ async def serve(
             if options.exclusive:
                 nursery.start_soon(_until_lost, fs, transport)
             fill = partial(measure, fs, transport, cache, disk_cache=disk_cache)
-            if path := options.metrics_socket:
-                nursery.start_soon(offer_metrics, Path(path), fs.session.volume.hex(), fill)
-            if options.metrics is not None:
-                server = MetricsServer(fill, partial(_health_problem, fs))
-                if recovery is not None and recovery.device >= 0:
-                    nursery.start_soon(_resume_metrics, server, *options.metrics)
-                else:
-                    await nursery.start(server.run, *options.metrics)
-                    log.info("metrics at http://%s/metrics", server.address)
+            # The mount that replaces a fenced one needs its port and its socket.
+            metrics = trio.CancelScope()
+            if (options.metrics or options.metrics_socket) and not mount.conflicts.is_replaced():
+                metrics = await nursery.start(_serve_metrics, fs, options, mount, fill)
+            nursery.start_soon(mount.conflicts.run, metrics.cancel)
             if recovery is not None:
                 nursery.start_soon(recovery.exit_with_supervisor)
                 recovery.serving()
@@ -381,14 +424,24 @@ async def serve(
             give_up = stack.enter_context(sampled_deadline(timeout, daemons))
             on_unmounted()
             nursery.cancel_scope.cancel()
+        if reason := fs.session.fence_reason:  # Nothing is left to commit.
+            raise FsError(reason, errno.EIO)
         if options.exclusive and fs.session.over and not fs.session.gave_up:
             raise FsError(str(fs.session.eviction or _LOST), errno.EIO) from fs.session.eviction
         with _move_on_unless_starved(FLUSH_TIMEOUT, daemons) as limit:
             await _commit_last_writes(fs, give_up)
         if limit.cancelled_caught:
             raise FsError("written data could not be committed before the unmount", errno.EIO)
-        if lost := fs.files.errors.report.summary():  # A program may have ignored its error.
+        if lost := describe_losses(fs):  # A program may have ignored its error.
             raise FsError(lost, errno.EIO)
+
+
+def describe_losses(fs: FileSystem) -> str:
+    """Say what the mount has lost in its life, and what the user should do; "" if nothing."""
+    if fs.session.fence_reason:
+        return fs.session.fence_reason
+    conflict, lost = fs.crashes.message, fs.files.errors.report.summary()
+    return conflict if lost in conflict else "; ".join(filter(None, (conflict, lost)))
 
 
 def _move_on_unless_starved(
@@ -455,6 +508,11 @@ def _last_signal_receiver(*numbers: int) -> Iterator[AsyncIterator[int]]:
 
 
 def _health_problem(fs: FileSystem) -> str:
+    if fs.session.fence_reason:  # The reason names files, and the endpoint has no authentication.
+        return (
+            "the mount is fenced, because it has lost changes or locks to another client: see its"
+            " log, mount the volume again, and restart its programs"
+        )
     return "" if fs.session.in_touch else "the volume's leader does not answer"
 
 
@@ -500,7 +558,7 @@ async def _until_lost(fs: FileSystem, transport: FuseTransport) -> None:
     if not fs.session.over:
         await lost.wait()
     if not fs.session.gave_up:
-        log.error("unmounting: %s", fs.session.eviction or _LOST)
+        log.error("unmounting: %s", fs.session.eviction or fs.session.fence_reason or _LOST)
     transport.stop()
 
 
@@ -569,6 +627,9 @@ async def _until_signal(
             await trio.sleep(POLL)
     log.info("%s: unmounting", signal.Signals(number).name)
     notify(STOPPING)
+    if fs.session.fence_reason:  # It can commit nothing, and its path may lead to another mount.
+        transport.stop()
+        return
     fs.outages.limit_waiting(daemons)
     try:  # the mount must still be serving to receive the kernel's dirty pages
         with _move_on_unless_starved(FLUSH_TIMEOUT, daemons):

@@ -4,19 +4,26 @@ The kernel stacks mounts silently, so a second mount on a directory would hide t
 therefore holds an flock on the directory while it checks and mounts. The lock is on the directory
 below the mount and ends with the process. An established mount needs no lock, because the next
 process sees it in the mount table.
+
+A fenced mount is the exception: the new mount replaces it.
 """
 
 import errno
 import fcntl
 import logging
 import os
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+import tempfile
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import trio
 
+from dfs.admin.mounts import fence_at, fenced_processes
 from dfs.errors import ConfigError
+from dfs.fuse.kernel.mounting import unmount
+from dfs.mountservice import mountcalls
 from dfs.system.mountinfo import mounts_at
 
 log = logging.getLogger(__name__)
@@ -25,9 +32,18 @@ LOCK_TIMEOUT = 10.0  # seconds for another process to mount, which takes millise
 POLL = 0.01  # seconds
 
 
+class NewMount(NamedTuple):
+    """The result of `mount_at`."""
+
+    device: str  # as in /proc/self/mountinfo
+    replaces_fenced: bool = False
+
+
 def check_mountpoint(mountpoint: str) -> None:
     """Raise `ConfigError` if an absolute path without symbolic links is unfit as a mount point."""
     path = Path(mountpoint)
+    if fence_at(path):
+        return
     try:
         if not path.is_dir():
             what = "is not a directory" if path.exists() else "does not exist; create it first"
@@ -50,6 +66,57 @@ def _check_free(mountpoint: str) -> None:
             f"mount point {mountpoint} is busy: {mounted[-1]} is mounted there;"
             f" `umount {mountpoint}` unmounts it"
         )
+
+
+async def mount_at(mountpoint: str, mount: Callable[[str], None]) -> NewMount:
+    """Mount on a free directory, or in place of a fenced mount. Raises `ConfigError`.
+
+    `mount(directory)` makes the mount. For a replacement, it may get a temporary directory.
+    """
+    path = Path(mountpoint)
+    fence = fence_at(path)
+    with ExitStack() as stack:
+        if fence is not None:
+            # A fenced mount cannot be opened, so its process stands in for the locked directory.
+            for pid in sorted(fenced_processes(path)):
+                with suppress(FileNotFoundError):  # It has just exited.
+                    stack.callback(os.close, process := os.open(f"/proc/{pid}", os.O_RDONLY))
+                    await _lock(process, mountpoint)
+        if fence is not None and fence == fence_at(path):  # It may have been replaced meanwhile.
+            log.warning("replacing the fenced mount on %s: %s", mountpoint, fence.reason)
+            if _exchange(mountpoint, mount):
+                return NewMount(mounts_at(mountpoint)[-1].device, replaces_fenced=True)
+            unmount(mountpoint)
+        async with lock_mountpoint(mountpoint):
+            mount(mountpoint)
+            return NewMount(mounts_at(mountpoint)[-1].device, replaces_fenced=fence is not None)
+
+
+def _exchange(mountpoint: str, mount: Callable[[str], None]) -> bool:
+    """Mount elsewhere, and move the mount in place of the old one; False if that needs root."""
+    with ExitStack() as stack:
+        try:
+            stack.callback(os.close, old := mountcalls.find(mountpoint))
+            os.close(mountcalls.copy(old))  # needs the same privileges as the exchange
+            temporary = os.path.realpath(tempfile.mkdtemp(prefix="dfs-mount-"))
+        except OSError as e:
+            log.info("the fenced mount is unmounted before the new one is made: %s", e)
+            return False
+        stack.callback(os.rmdir, temporary)
+        mount(temporary)
+        try:
+            try:
+                stack.callback(os.close, place := mountcalls.find(temporary))
+                stack.callback(os.close, new := mountcalls.copy(place))
+            finally:
+                mountcalls.detach(temporary)
+            mountcalls.exchange(old, mountpoint, new)
+        except OSError as e:
+            raise ConfigError(
+                f"cannot replace the fenced mount on {mountpoint} ({e}): run `dfs umount --lazy"
+                f" {mountpoint}` first"
+            ) from e
+    return True
 
 
 @asynccontextmanager

@@ -29,7 +29,7 @@ from dfs.daemon.metrics import parse_listen
 from dfs.daemon.metrics_socket import SOCKET_VARIABLE
 from dfs.errors import ConfigError, DfsError, VolumeDeleted, leaves, to_wire
 from dfs.fuse.memory.governor import memory_governor, prepare_for_budget
-from dfs.fuse.mount import MountOptions, serve
+from dfs.fuse.mount import MountOptions, describe_losses, serve
 from dfs.fuse.mountpoint import check_mountpoint
 from dfs.fuse.session_files import session_files
 from dfs.fuse.survive.key_log import LoggedKey
@@ -255,20 +255,19 @@ async def mount(
 
 def _publish_losses(fs: FileSystem, outcome: MountOutcome) -> None:
     """Keep `outcome` up to date, because a lazy unmount reads it while the process still runs."""
-    errors = fs.files.errors
 
     def publish(*_ino: int) -> None:
-        outcome.set(fs.session.fence_reason or errors.report.summary())
+        outcome.set(describe_losses(fs))
 
     publish()
-    errors.listeners.append(publish)
+    fs.files.errors.listeners.append(publish)
     fs.crashes.listeners.append(publish)
 
 
 def _publish_unfinished(fs: FileSystem, outcome: MountOutcome | None) -> None:
     """Make `dfs umount` fail if this process, which has no successor, is killed from now on."""
     if outcome is not None and not fs.read_only:
-        outcome.set(fs.session.fence_reason or fs.files.errors.report.summary() or UNFINISHED)
+        outcome.set(describe_losses(fs) or UNFINISHED)
 
 
 def _detach() -> ReadyNotifier:

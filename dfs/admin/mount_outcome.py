@@ -34,14 +34,14 @@ class MountOutcome:
 
 
 @contextlib.contextmanager
-def open_outcomes(pids: Iterable[int]) -> Iterator[list[BinaryIO]]:
-    """Open the files of these processes. Those of release 0.3 and older have none."""
+def open_outcomes(pids: Iterable[int], name: str = NAME) -> Iterator[list[BinaryIO]]:
+    """Open the memory files of these processes. Those of release 0.3 and older have none."""
     with contextlib.ExitStack() as stack:
         found: list[BinaryIO] = []
         for pid in pids:
             with contextlib.suppress(OSError):  # The process has ended, or is another user's.
                 for path in Path(f"/proc/{pid}/fd").iterdir():
                     with contextlib.suppress(FileNotFoundError):  # The descriptor was closed.
-                        if str(path.readlink()).startswith(f"/memfd:{NAME}"):
+                        if str(path.readlink()).startswith(f"/memfd:{name}"):
                             found.append(stack.enter_context(path.open("rb")))
         yield found

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
+from dfs.admin.fence_note import MountFence, read_fence
 from dfs.admin.local import STOP_TIMEOUT, ClusterDir, ManagedProcess, locked, spawn, stop
 from dfs.admin.local_daemons import LocalDaemons
 from dfs.admin.mount_users import pids
@@ -78,6 +79,8 @@ def start_mount(
         arguments = ["--cluster", str(file.absolute()), "--volume", volume, *options]
         arguments += ["--sessions", str(directory.run), str(where)]
         with _name_lock(directory):
+            if replacing is None:
+                _forget_fenced(directory, where, pid_file)
             process = replacing or _process(directory, volume, pid_file)
             log_start = process.log.stat().st_size if process.log.exists() else 0
             child = launch(process, arguments, writer, variables or {})
@@ -156,7 +159,12 @@ def upgrade_mount(where: Path) -> None:
     `DfsError`.
     """
     path = canonical(where)
-    supervisor = next((pid for pid in pids() if mount_point(pid) == str(path)), 0)
+    fenced = fenced_processes(path)
+    if fence := fence_at(path):
+        raise ConfigError(
+            f"{path} is fenced: replace it with `dfs mount` without --upgrade; {fence.reason}"
+        )
+    supervisor = next((pid for pid in serving(path) if pid not in fenced), 0)
     servers = servers_of(supervisor)
     if not supervisor or b"--survive" not in command_line(supervisor) or not servers:
         raise ConfigError(f"no mount on {path} was made with --survive: unmount and mount it again")
@@ -190,8 +198,13 @@ def servers_of(supervisor: int) -> list[int]:
 
 
 def check_mount_point(where: Path) -> Path:
-    """The absolute mount point; raises `ConfigError` if nothing can be mounted there."""
+    """The absolute mount point; raises `ConfigError` if nothing can be mounted there.
+
+    A fenced mount is no obstacle, because the new mount replaces it.
+    """
     path = canonical(where)
+    if fence_at(path):
+        return path
     mounted = mounts_at(path)
     if mounted:
         if not serving(path) and is_dead(path):
@@ -218,6 +231,34 @@ def check_mount_point(where: Path) -> Path:
 def serving(path: Path) -> list[int]:
     """Return the mount processes for a canonical path, including those of detached mounts."""
     return [pid for pid in pids() if mount_point(pid) == str(path)]
+
+
+def fenced_processes(path: Path) -> dict[int, MountFence]:
+    """Return those of `serving` whose mounts are fenced, even if they have been replaced."""
+    fences = {pid: read_fence([pid, *servers_of(pid)]) for pid in serving(path)}
+    return {pid: fence for pid, fence in fences.items() if fence is not None}
+
+
+def fence_at(path: Path) -> MountFence | None:
+    """Return the fence of the visible mount at a canonical path, if it has one."""
+    mounted = mounts_at(path)
+    if not mounted or mounted[-1].kind != KIND:
+        return None
+    fences = fenced_processes(path).values()
+    return next((fence for fence in fences if fence.device == mounted[-1].device), None)
+
+
+def _forget_fenced(directory: ClusterDir, where: Path, pid_file: Path | None) -> None:
+    """Free the name of a fenced mount for its replacement. The caller holds the name lock."""
+    if not mounts_at(where):
+        return
+    fenced = fenced_processes(where)
+    named = [process for process, _ in directory.mounts()]
+    if pid_file is not None:
+        named.append(ManagedProcess(pid_file.stem, pid_file, _MODULE, directory.log))
+    for process in named:
+        if process.pid() in fenced:
+            forget(process)
 
 
 def is_dead(path: Path) -> bool:

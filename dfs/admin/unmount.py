@@ -13,6 +13,7 @@ import signal
 import subprocess
 import time
 from pathlib import Path
+from typing import NoReturn
 
 from dfs.admin.local import ClusterDir, stop
 from dfs.admin.local_daemons import LocalDaemons
@@ -27,7 +28,7 @@ from dfs.admin.mount_users import (
     summarize,
     users,
 )
-from dfs.admin.mounts import forget, mount_point, servers_of
+from dfs.admin.mounts import fence_at, fenced_processes, forget, mount_point, servers_of
 from dfs.base.formatting import printable
 from dfs.errors import ConfigError, DfsError, InUse
 from dfs.system.command_line import command_line
@@ -38,6 +39,7 @@ log = logging.getLogger(__name__)
 
 TIMEOUT = SoftTimeout(60.0)  # seconds that a mount may take to commit
 LAZY_TIMEOUT = 2.0  # seconds in which a detached mount ends if nothing uses it
+FENCED_TIMEOUT = SoftTimeout(5.0)  # seconds in which the process of a fenced mount exits
 INSPECT_AFTER = 0.5  # seconds before looking for other mounts that keep the process alive
 REPORT_AFTER = 3.0  # seconds before reporting what the command is waiting for
 SYNC_TIMEOUT = SoftTimeout(10.0)  # seconds to commit through another mount of the file system
@@ -53,6 +55,8 @@ def unmount(path: Path, *, lazy: bool = False, force: bool = False) -> None:
     path = canonical(path)
     mount = _volume_mount(path)
     servers = _servers(mount)
+    if fence := fence_at(path):
+        _unmount_fenced(mount, servers, fence.reason, lazy=lazy, force=force)
     logs = [log for log in map(_log, servers) if log is not None]
     with open_outcomes([*servers, *(pid for each in servers for pid in servers_of(each))]) as files:
         if force:
@@ -71,6 +75,24 @@ def unmount(path: Path, *, lazy: bool = False, force: bool = False) -> None:
         raise DfsError(
             f"{path} is unmounted, but its last writes did not reach the cluster: {error}"
         )
+
+
+def _unmount_fenced(
+    mount: MountEntry, servers: list[int], reason: str, *, lazy: bool, force: bool
+) -> NoReturn:
+    """Unmount, and raise `DfsError` with the reason. Such a mount has nothing left to commit."""
+    try:
+        if force:
+            _terminate(mount, servers)
+        else:
+            _run_umount(mount, servers, lazy=lazy)
+    except InUse as e:
+        raise InUse(f"{e}; `dfs mount` replaces it even so, because it is fenced: {reason}") from e
+    if not (copies(mount) or (lazy and users(mount))):  # Otherwise the process stays.
+        deadline = _deadline(FENCED_TIMEOUT, servers)
+        while any(map(mount_point, servers)) and not deadline.expired():
+            time.sleep(0.02)
+    raise DfsError(f"{mount.point} is unmounted, and was fenced: {reason}")
 
 
 def unmount_all(directory: ClusterDir) -> None:
@@ -123,7 +145,11 @@ def _servers(mount: MountEntry) -> list[int]:
     """
     ours = {pid: point for pid in pids() if (point := mount_point(pid)) is not None}
     found = [pid for pid in ours if mount.device in fuse_devices(pid)]
-    return found or [pid for pid, point in ours.items() if point == mount.point]
+    if found:
+        return found
+    fences = fenced_processes(Path(mount.point))
+    replaced = {pid for pid, fence in fences.items() if fence.device != mount.device}
+    return [pid for pid, point in ours.items() if point == mount.point and pid not in replaced]
 
 
 def _terminate(mount: MountEntry, servers: list[int]) -> None:

@@ -18,6 +18,7 @@ import click
 
 from dfs.admin.fstab import to_flags
 from dfs.admin.mount_points import BY_USERS, fstab_mount_points, try_to_protect
+from dfs.admin.mounts import fence_at
 from dfs.base.formatting import printable
 from dfs.cli.runner import run
 from dfs.cli.volumes.mount_cmd import mount
@@ -111,6 +112,8 @@ def _umount(argv: list[str]) -> int:
             return DONE
     if "f" in flags:  # a forced unmount must not wait for the mount process
         os.execvp("umount", ["umount", "-i", "-c", "-f", *["-l"][: "l" in flags], where])  # noqa: S606, S607 - it called us
+    if _is_run_by_systemd() and fence_at(canonical(Path(where))):
+        flags.add("l")  # A restart must work while programs use it. The directory is protected.
     return _run(["umount", *["--lazy"][: "l" in flags], "--", where], verbose="v" in flags)
 
 

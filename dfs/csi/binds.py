@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from dfs.csi.refusal import Refused
 from dfs.errors import InUse, Unreachable
+from dfs.mountservice import mountcalls
 from dfs.system.mountinfo import KIND, MountEntry, canonical, mounts, mounts_at
 
 MS_RDONLY, MS_REMOUNT, MS_BIND = 1, 32, 4096
@@ -45,11 +46,20 @@ def at(path: str, volume: str) -> Path | None:
     return where if there and is_of(there[-1], volume) else None
 
 
-def bind(staged: str, target: str, volume: str, *, read_only: bool, single: bool) -> None:
+def device_at(path: str, volume: str) -> str:
+    """Return the device number of the volume's visible mount at a path, or ""."""
+    there = mounts_at(canonical(Path(path)))
+    return there[-1].device if there and is_of(there[-1], volume) else ""
+
+
+def bind(
+    staged: str, target: str, volume: str, *, read_only: bool, single: bool, fenced: bool = False
+) -> None:
     """Bind-mount a staged volume at a target, which is created if necessary.  Idempotent.
 
     With `single`, the volume must not be published anywhere else.  Returns when the target
-    responds.  Raises `Refused`, and then mounts nothing.
+    responds.  Raises `Refused`, and then mounts nothing.  `fenced` says that containers may have a
+    fenced mount of the volume, so that the new mount must not reach any running container.
     """
     source = at(staged, volume)
     if source is None:
@@ -73,6 +83,10 @@ def bind(staged: str, target: str, volume: str, *, read_only: bool, single: bool
             "FAILED_PRECONDITION",
             f"volume {volume} is limited to a single pod and is already published at {others[0]}",
         )
+    if there and fenced:
+        _exchange(source, where, read_only=read_only)
+        _check(where, device)
+        return
     if not there:
         where.mkdir(mode=0o750, parents=True, exist_ok=True)
     # The bind mount of a dead mount stays underneath.  The kernel then propagates the new one to
@@ -86,6 +100,20 @@ def bind(staged: str, target: str, volume: str, *, read_only: bool, single: bool
     except BaseException:
         _unmount(where)
         raise
+
+
+def _exchange(source: Path, where: Path, *, read_only: bool) -> None:
+    """Replace the bind mounts at a target.  One on top of them would propagate to containers."""
+    _statvfs(source)  # proves that the mount responds
+    for _ in mounts_at(where)[1:]:
+        mountcalls.detach(str(where))
+    with contextlib.ExitStack() as stack:
+        stack.callback(os.close, old := mountcalls.find(str(where)))
+        stack.callback(os.close, place := mountcalls.find(str(source)))
+        stack.callback(os.close, new := mountcalls.copy(place))
+        if read_only:
+            mountcalls.configure(new, propagation=0, options="ro")
+        mountcalls.exchange(old, str(where), new)
 
 
 def _check(where: Path, device: str) -> None:

@@ -27,6 +27,7 @@ from dfs.csi.requests import VolumeAccess, check_site_access, require_fields
 from dfs.csi.volumes import SHARED, is_shared, is_site
 from dfs.errors import ConfigError, DeadlineExceeded, UnknownMethod, Unreachable, VolumeNotFound
 from dfs.mountservice.client import MountRequest, MountService, MountStatus
+from dfs.mountservice.mount import describe_fence
 
 log = logging.getLogger(__name__)
 
@@ -63,6 +64,8 @@ class NodeService:
         self._mounts = mounts
         self._locks = locks
         self._location = location
+        # By target path: the devices of its replaced fenced mounts, which containers may have.
+        self._replaced: dict[str, set[str]] = {}
 
     async def node_get_info(self, _request: Any) -> dict[str, Any]:
         """Report the node's name, zone and volume limit."""
@@ -192,6 +195,9 @@ class NodeService:
         async with self._locks.hold(f"mount of {name}"):
             source = await self._mount_for_group(name, staging, access)
             await self._wait_staged(name, source)
+            fences = _fences(name, await self._mounts.mounts())
+            if fences and (old := binds.device_at(request.target_path, name)) in fences:
+                self._replaced.setdefault(request.target_path, set()).add(old)
             await _in_thread(
                 lambda: binds.bind(
                     source,
@@ -199,6 +205,7 @@ class NodeService:
                     name,
                     read_only=request.readonly or not access.writes,
                     single=access.single,
+                    fenced=bool(fences),
                 ),
                 MOUNT_TIMEOUT,
             )
@@ -241,6 +248,8 @@ class NodeService:
                 return
             if trio.current_time() > end:
                 raise Unreachable(f"volume {name} at {path}: {staged.problem}")
+            if staged.fenced:  # Kubelet does not stage again while an old pod has the volume.
+                await self._mounts.reattach(path, wait=MOUNT_TIMEOUT)
             await trio.sleep(POLL)
 
     async def node_unpublish_volume(self, request: Any) -> dict[str, Any]:
@@ -253,6 +262,7 @@ class NodeService:
         async with self._locks.hold(f"mount of {name}"):
             await self._sync(name, request.target_path)
             await _in_thread(lambda: binds.unbind(request.target_path, name), MOUNT_TIMEOUT)
+            self._replaced.pop(request.target_path, None)
             await self._end_unused_group_mounts(name)
         return {}
 
@@ -288,7 +298,7 @@ class NodeService:
         require_fields(request, "volume_id", "volume_path")
         name = VolumeId.parse(request.volume_id).name
         where = self._published(name, request.volume_path)
-        problem = await self._problem(name)
+        problem = await self._problem(name, request.volume_path)
         if not problem:  # statfs on an unresponsive mount could not be interrupted
             try:
                 found = await _in_thread(lambda: binds.space(where), STATFS_TIMEOUT)
@@ -316,13 +326,19 @@ class NodeService:
             raise VolumeNotFound(f"volume {name} is not at {path}")
         return where
 
-    async def _problem(self, name: str) -> str:
-        """Return the problem that the mount service reports for a volume, or ""."""
+    async def _problem(self, name: str, path: str) -> str:
+        """Return the problem that the mount service reports for a volume at a path, or ""."""
         try:
             staged = await self._mounts.mounts()
         except Unreachable:  # mounts keep running without the service
             return ""
-        return next((one.problem for one in staged if one.volume == name and one.problem), "")
+        devices = {binds.device_at(path, name), *self._replaced.get(path, ())}
+        for device, reason in _fences(name, staged).items():
+            if device in devices:
+                return describe_fence(reason)
+        # The fenced mount of another group does not concern this pod.
+        problems = (one.problem for one in staged if one.volume == name and not one.fenced)
+        return next(filter(None, problems), "")
 
     async def node_expand_volume(self, request: Any) -> dict[str, Any]:
         """Wait briefly until the mount has noticed its new quota; nothing else is needed."""
@@ -334,6 +350,12 @@ class NodeService:
             if total >= request.capacity_range.required_bytes or trio.current_time() > end:
                 return {"capacity_bytes": total}
             await trio.sleep(POLL)
+
+
+def _fences(name: str, staged: list[MountStatus]) -> dict[str, str]:
+    """Return the reasons of a volume's fenced mounts on this node, by device number."""
+    ours = (one for one in staged if one.volume == name)
+    return {device: reason for one in ours for device, reason in one.fences.items()}
 
 
 def _name(request: Any) -> str:

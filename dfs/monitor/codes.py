@@ -334,6 +334,28 @@ _TYPES = (
         "upgrading.md",
     ),
     CheckType(
+        "MOUNT_FENCED",
+        WARNING,
+        "A mount is fenced, so its programs get EIO",
+        "The mount was cut off or suspended for over 15 s, and another client changed the same"
+        " files or took one of its locks. The mount has saved its unsynced files, if it had any,"
+        " in /lost+found of the volume. The check ends when the mount is replaced or unmounted."
+        " Under Docker and Kubernetes, it ends when the containers that have the mount stop.",
+        "Run `dfs mount` again on that machine and restart the mount's programs, or restart its"
+        " containers. Then look for saved files in /lost+found.",
+        "troubleshooting.md#a-fenced-mount",
+    ),
+    CheckType(
+        "MOUNT_CONFLICT",
+        WARNING,
+        "A mount has lost changes or locks to another client",
+        "A mount with `--after-conflict reopen` had the conflict that fences other mounts. It still"
+        " works, but the files that were open fail with EIO. The check ends after an hour, or with"
+        " the mount.",
+        "Restart the programs that had files open, and look for saved files in /lost+found.",
+        "troubleshooting.md#a-fenced-mount",
+    ),
+    CheckType(
         "CLIENT_OLD",
         WARNING,
         "A client runs an older release",

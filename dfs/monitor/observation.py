@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from dfs.admin.status import Answers, availability
+from dfs.client.session.naming import SessionNameParts
 from dfs.cluster.availability import Availability, DaemonKey
 from dfs.cluster.map import ClusterMap
 from dfs.daemon.datadir import PROGRAMS
@@ -83,6 +84,8 @@ class ClusterObservation:
     unaudited: dict[str, str] = field(default_factory=dict)  # volume ID -> the reason
     uses_systemd: bool = False  # known to run the daemons, even if they have local addresses
     directories: list[Finding] = field(default_factory=list)  # see `directory_checks`
+    # (volume, session name), for a user who cannot list `volumes`
+    granted_sessions: list[tuple[str, SessionNameParts]] = field(default_factory=list)
 
     def availability(self) -> Availability:
         """The model of what the daemons that work can do."""

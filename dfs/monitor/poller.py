@@ -21,6 +21,7 @@ from dfs.errors import DeadlineExceeded, DfsError, Forbidden
 from dfs.monitor.checks import evaluate, movements
 from dfs.monitor.directory_checks import DirectoryWatch
 from dfs.monitor.disk_locations import DiskLocations
+from dfs.monitor.granted_sessions import read_granted_sessions
 from dfs.monitor.loss_audit import LossAudit
 from dfs.monitor.lost_files import LostFileSearch
 from dfs.monitor.mutes import Mutes, read_mutes
@@ -83,6 +84,8 @@ class ClusterMonitor:
             await self._name_lost_files(seen)
             if quotas := self._volumes.directory_quotas:
                 await _attempt(seen, "directories", partial(self._directories.check, quotas=quotas))
+        elif isinstance(seen.failures.get("volumes"), Forbidden):
+            await _attempt(seen, "clients", partial(read_granted_sessions, self._cluster))
         checks = self._track(evaluate(seen), now)
         return ClusterReport(now, status, checks, movements(seen), seen.volumes, seen.mutes, listed)
 

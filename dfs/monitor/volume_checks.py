@@ -3,10 +3,12 @@
 from collections.abc import Iterator
 
 from dfs.admin.backups.policies import subject_of
+from dfs.admin.conflict_sessions import ConflictReport, parse_conflict_report
 from dfs.admin.schemes import describe_scheme, stored_schemes
-from dfs.base.formatting import count, human_duration, human_size
+from dfs.base.formatting import count, human_duration, human_size, printable
 from dfs.client.capacity import is_full
 from dfs.client.registry import CREATED
+from dfs.client.session.naming import parse_session_name
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import DfsError
 from dfs.monitor.observation import ClusterObservation, Finding
@@ -17,18 +19,31 @@ NEAR, REACHED = 0.9, 0.99  # of a quota
 LARGEST_WRITE = 1 << 20  # bytes; a refused write leaves up to this much of the quota unused
 MAX_LAG = 60.0  # seconds
 RECENT_WRITES = 32  # copies that a server may lack because their writers did not wait for it
+_CONFLICT_CODES = {ConflictReport.FENCED: "MOUNT_FENCED", ConflictReport.REOPENED: "MOUNT_CONFLICT"}
 
 
 def check_volumes(seen: ClusterObservation) -> Iterator[Finding]:
     """Yield the findings about stored data."""
     for rule in (_lost, _audited, _refilling, _unavailable, _stripes, _backups, _old_clients):
         yield from rule(seen)
+    yield from _mount_conflicts(seen)
     yield from seen.directories
     for volume in seen.volumes:
         for code, text in (*_quota(volume), *_replication(volume)):
             yield code, volume.name, text
         if volume.invalid_settings:
             yield "SETTING_INVALID", volume.name, "; ".join(volume.invalid_settings)
+
+
+def _mount_conflicts(seen: ClusterObservation) -> Iterator[Finding]:
+    sessions = [*seen.granted_sessions]
+    for volume in seen.volumes:
+        readers = (client for client in volume.clients if client.mode == "ro")
+        sessions += [(volume.name, parse_session_name(client.name)) for client in readers]
+    for volume_name, session in sessions:
+        if found := parse_conflict_report(session):
+            report, mount = found
+            yield _CONFLICT_CODES[report], volume_name, printable(mount)
 
 
 def _old_clients(seen: ClusterObservation) -> Iterator[Finding]:

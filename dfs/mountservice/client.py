@@ -39,10 +39,10 @@ class MountService:
     async def attach(self, mount: MountRequest, *, wait: float = WAIT) -> None:
         """Mount a volume, and return when the mount responds.
 
-        Repeating a request is safe, and restores the mount if it has died.  The service waits for
-        an exclusive session elsewhere to end or expire.  Raises `AlreadyExists` if the target has a
-        different mount, and `DeadlineExceeded` after `wait` seconds.  A failed request leaves no
-        new mount behind.
+        Repeating a request is safe, and replaces a mount that has died or is fenced.  The service
+        waits for an exclusive session elsewhere to end or expire.  Raises `AlreadyExists` if the
+        target has a different mount, and `DeadlineExceeded` after `wait` seconds.  A failed request
+        leaves no new mount behind.
         """
         await self._ask("POST", "/attach", {**mount.to_json(), "wait": wait}, wait)
 
@@ -56,6 +56,10 @@ class MountService:
         """
         request = {"source": source, "target": target, "group": group, "wait": wait}
         await self._ask("POST", "/attach-copy", request, wait)
+
+    async def reattach(self, target: str, *, wait: float = WAIT) -> None:
+        """Repeat the `attach` of a target, with its stored secrets.  Raises `NotFound`."""
+        await self._ask("POST", "/reattach", {"target": target, "wait": wait}, wait)
 
     async def detach(self, target: str, *, wait: float = 60.0) -> None:
         """Unmount a target, and return when all its writes are committed.

@@ -17,9 +17,10 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from dfs.admin.fence_note import read_fence
 from dfs.admin.local import ClusterDir
 from dfs.admin.mount_users import pids
-from dfs.admin.mounts import mount_point
+from dfs.admin.mounts import mount_point, servers_of
 from dfs.errors import DfsError
 from dfs.mountservice.pod_weight import POD_UID, PodCpuWeight
 from dfs.system import linux
@@ -196,7 +197,11 @@ class ServiceContainer:
         while ours := [
             pid for pid in pids() if mount_point(pid) and is_descendant(pid, os.getpid())
         ]:
-            if not self._registration.others() or time.monotonic() > end:
+            # A fenced mount loses its name when it is replaced, and no container takes it then.
+            only_replaced = not any(process.pid() in ours for process, _ in self._state.mounts())
+            is_fenced = (read_fence([pid, *servers_of(pid)]) for pid in ours)
+            is_last = not self._registration.others()
+            if is_last or time.monotonic() > end or (only_replaced and all(is_fenced)):
                 for pid in ours:
                     with contextlib.suppress(ProcessLookupError):
                         os.kill(pid, signal.SIGTERM)

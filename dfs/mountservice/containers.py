@@ -8,7 +8,7 @@ import logging
 import subprocess
 import sys
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from dfs.admin.mount_users import MountCopy, copies, other_namespaces
@@ -27,8 +27,9 @@ REPLACE_TIMEOUT = SoftTimeout(30.0)  # seconds for replacing the mounts of one n
 class ContainerMounts:
     """The copies of the service's mounts in the machine's other mount namespaces."""
 
-    def __init__(self, file: Path) -> None:
+    def __init__(self, file: Path, fenced_devices: Callable[[], Iterable[str]] = tuple) -> None:
         """`file` stores the nested mounts across restarts.  Raises `ConfigError`."""
+        self._fenced_devices = fenced_devices
         self._file = file
         self._lock = threading.RLock()
         self._live: dict[str, str] = {}  # target -> device of the mount that we made there
@@ -91,6 +92,7 @@ class ContainerMounts:
 
     def _run(self, copy: MountCopy, dead: MountEntry, target: str) -> bool:
         words = ["dfs.mountservice.replacing", str(copy.pid), dead.device, target, str(self._file)]
+        words += self._fenced_devices()
         helper = subprocess.Popen(  # noqa: S603 - our own interpreter and module
             [sys.executable, "-P", "-m", *words], stderr=subprocess.PIPE, text=True
         )

@@ -38,7 +38,7 @@ from dfs.errors import (
 from dfs.errors import NotFound as NoSuchVolume
 from dfs.mountservice.dockervolume import DockerVolumeSpec, parse
 from dfs.mountservice.manager import MountManager
-from dfs.mountservice.mount import MountRequest
+from dfs.mountservice.mount import MountRequest, describe_fence
 from dfs.mountservice.mount_list import BOOT_ID, write_json
 from dfs.mountservice.server import JsonHandler, Routes
 
@@ -253,8 +253,9 @@ class DockerPlugin:
         status: dict[str, Any] = {"volume": wanted.volume, "mode": wanted.mode}
         status["containers"] = len(known.ids)
         for mounted in self._manager.mounts() if known.ids else ():
-            if mounted.target == self._target(name) and mounted.problem:
-                status["problem"] = mounted.problem
+            problems = [mounted.problem, *map(describe_fence, mounted.fences.values())]
+            if mounted.target == self._target(name) and any(problems):
+                status["problem"] = next(filter(None, problems))
         mountpoint = self._mountpoint(name)
         return {
             "Name": name, "Mountpoint": mountpoint, "CreatedAt": known.created, "Status": status

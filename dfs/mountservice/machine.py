@@ -10,10 +10,11 @@ import hashlib
 import logging
 import os
 import select
+import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -21,13 +22,14 @@ from typing import Protocol, TypeVar
 
 import trio
 
+from dfs.admin import fence_note
 from dfs.admin.eviction_note import NOTE_VARIABLE
 from dfs.admin.fstab import program_arguments
 from dfs.admin.local import ClusterDir, ManagedProcess
 from dfs.admin.local_daemons import LocalDaemons
 from dfs.admin.mount_points import release, try_to_protect
-from dfs.admin.mount_users import copies
-from dfs.admin.mounts import check_mount_point, forget_dead, serving, start_mount
+from dfs.admin.mount_users import copies, other_namespaces
+from dfs.admin.mounts import check_mount_point, fenced_processes, forget_dead, serving, start_mount
 from dfs.admin.sharedfile import replace_file
 from dfs.admin.unmount import is_hard, unmount
 from dfs.daemon.metrics_socket import SOCKET_VARIABLE
@@ -39,7 +41,7 @@ from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.mount_logs import describe_log
 from dfs.system import linux
 from dfs.system.forks import is_descendant
-from dfs.system.mountinfo import KIND, canonical, mounts_at
+from dfs.system.mountinfo import KIND, canonical, mounts, mounts_at
 from dfs.system.mountinfo import MountEntry as MountedThere
 from dfs.system.progress import ProgressDeadline, SoftTimeout, with_descendants
 from dfs.system.usertext import split_pem, with_cluster
@@ -120,10 +122,22 @@ class MountProcess:
 
 def _newest(target: str) -> MountProcess | None:
     found = []
+    current = [mount.device for mount in mounts_at(target)[-1:]]
+    fences = fenced_processes(Path(target))
     for pid in serving(Path(target)):
+        if pid in fences and fences[pid].device not in current:
+            continue  # A takeover can make it younger than its replacement.
         with contextlib.suppress(OSError):
             found.append(MountProcess(pid))
     return min(found, key=lambda process: process.age, default=None)
+
+
+def _end_fenced(target: str, devices: Container[str]) -> None:
+    """End the processes of these fenced mounts.  They have nothing to commit, so do not wait."""
+    for pid, fence in fenced_processes(Path(target)).items():
+        if fence.device in devices:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGTERM)
 
 
 def _start_time(pid: int) -> float:
@@ -148,7 +162,7 @@ class LocalMountBackend:
         self._cluster = cluster
         self._probes: dict[str, subprocess.Popen[bytes]] = {}  # still waiting for a reply
         self._dead: dict[str, list[MountedThere]] = {}  # containers may still have these
-        self._containers = ContainerMounts(state / "nested.json")
+        self._containers = ContainerMounts(state / "nested.json", self._fenced_devices)
         self._limiter = trio.CapacityLimiter(THREADS)
         self._encrypted_starts = trio.Semaphore(MAX_ENCRYPTED_STARTS)
         self._takeovers = trio.Semaphore(MAX_TAKEOVERS)
@@ -179,7 +193,10 @@ class LocalMountBackend:
         return await self._run(_newest, target)
 
     async def start(self, target: str, mount: MountRequest, timeout: float) -> ProcessHandle:
-        """Mount a volume and return when it is served.  After an error, nothing is left mounted."""
+        """Mount a volume and return when it is served.  After an error, nothing new is mounted.
+
+        The mount replaces dead mounts of the target in containers too, but no fenced one.
+        """
         if self._secret(target, EVICTED).exists():
             raise Forbidden(
                 f"an operator has evicted the mount of {mount.volume} on {target}: stop all"
@@ -189,7 +206,8 @@ class LocalMountBackend:
         def run() -> ProcessHandle:
             where = Path(target)
             self._clear(where)  # any access to a dead mount would fail
-            where.mkdir(parents=True, exist_ok=True)
+            if not mounts_at(where):
+                where.mkdir(parents=True, exist_ok=True)
             check_mount_point(where)
             try_to_protect(where)
             forget_dead(self._runtime_dir)
@@ -279,8 +297,54 @@ class LocalMountBackend:
         with contextlib.suppress(FileNotFoundError):
             device = last.read_text()
             before.setdefault(device, MountedThere(device, target, KIND, new.source))
-        self._containers.replace_dead(new, before.values())
+        fenced = self.fences(target)
+        dead = [mount for device, mount in before.items() if device not in fenced]
+        self._containers.replace_dead(new, dead)
         replace_file(last, new.device.encode(), secret=True)
+
+    def fences(self, target: str) -> dict[str, str]:
+        """Return the reasons of a target's fenced mounts by device, including replaced mounts."""
+        return fence_note.read_service_notes(self._secret(target, fence_note.SUFFIX))
+
+    def fence_reason(self, target: str) -> str:
+        """Return why the target's latest mount is fenced, even if it has ended since; or ""."""
+        fences = self.fences(target)
+        return fences.get(self._latest_device(target), "") if fences else ""
+
+    def _fenced_devices(self) -> set[str]:
+        directories = self._secrets.glob(f"*{fence_note.SUFFIX}")
+        return {device for each in directories for device in fence_note.read_service_notes(each)}
+
+    def _latest_device(self, target: str) -> str:
+        for mount in mounts_at(target)[-1:]:
+            return mount.device
+        with contextlib.suppress(FileNotFoundError):
+            return self._secret(target, DEVICE).read_text()
+        return ""
+
+    async def end_unused_fenced(self, target: str) -> None:
+        """End and forget the target's replaced mounts that no container has any more."""
+
+        def run() -> None:
+            replaced = self.fences(target).keys() - {self._latest_device(target)}
+            if not replaced:
+                return
+            tables = [mounts(), *(table for _, _, table in other_namespaces())]
+            used = {  # see `is_in_container`
+                mount.device
+                for table in tables
+                for mount in table
+                if mount.kind == KIND and not mount.point.endswith(target)
+            }
+            # The kernel gives the number of a mount that has ended to the next one.
+            reused = {file.read_text() for file in self._secrets.glob(f"*{DEVICE}")}
+            unused = replaced - (used - reused)
+            _end_fenced(target, unused)
+            for device in unused:
+                (self._secret(target, fence_note.SUFFIX) / device).unlink(missing_ok=True)
+
+        if self.fences(target):
+            await self._run(run)
 
     def _command_line(self, target: str, mount: MountRequest) -> tuple[Path, str, list[str]]:
         """Return the cluster file, the volume name and the flags for the mount process."""
@@ -365,6 +429,7 @@ class LocalMountBackend:
             serves = _newest(target)
             if any(mount.kind == KIND for mount in mounts_at(target)[-1:]):
                 dead = self._probe(target) == DEAD
+                fenced = bool(self.fence_reason(target))
                 # During an outage, the probe itself would keep a hard mount busy for ever.
                 hard = serves is not None and is_hard(serves.pid)
                 stuck = self._probes.pop(target, None) if hard and not lazy else None
@@ -374,6 +439,10 @@ class LocalMountBackend:
                     if not lazy:
                         raise
                     unmount(Path(target), lazy=True)
+                except DfsError as e:
+                    if not fenced or mounts_at(target):
+                        raise
+                    log.warning("%s", e)  # The loss is old, and must not hold up the container.
                 finally:
                     if stuck is not None:
                         with contextlib.suppress(subprocess.TimeoutExpired):
@@ -381,6 +450,8 @@ class LocalMountBackend:
             self._containers.forget(target)
             if serves is not None and not lazy:
                 serves.end()
+            if fences := self.fences(target):
+                _end_fenced(target, fences)
             forget_dead(self._runtime_dir)
 
         await self._run(run)
@@ -435,6 +506,7 @@ class LocalMountBackend:
         """Delete the files that the service keeps for a target in the secrets directory."""
         for kind in (CREDENTIAL, KEY, DEVICE, METRICS, EVICTED):
             self._secret(target, kind).unlink(missing_ok=True)
+        shutil.rmtree(self._secret(target, fence_note.SUFFIX), ignore_errors=True)
 
     def _secret(self, target: str, kind: str = CREDENTIAL) -> Path:
         return self._secrets / f"{hashlib.sha256(os.fsencode(target)).hexdigest()[:32]}{kind}"

@@ -4,6 +4,9 @@ Attaching, detaching and remounting hold the target's lock, so they never overla
 (`dfs.mountservice.mount_list`) always has what a restarted service needs.  A target is added before
 it is mounted, marked before it is unmounted, and removed when nothing is left.  One task watches
 each target in the list.
+
+That task restores a mount that has died, but never one that is fenced.  Only `attach` replaces a
+fenced mount, because the request stands for a new container.
 """
 
 import logging
@@ -18,7 +21,7 @@ import trio
 from dfs.base.clock import Clock
 from dfs.errors import AlreadyExists, DeadlineExceeded, DfsError, InUse, NotFound
 from dfs.mountservice.machine import DEAD, GONE, ProcessHandle
-from dfs.mountservice.mount import SECRETS, MountRequest, MountStatus
+from dfs.mountservice.mount import SECRETS, MountRequest, MountStatus, describe_fence
 from dfs.mountservice.mount_list import MountList, MountListEntry
 from dfs.system.progress import SoftTimeout
 
@@ -31,6 +34,7 @@ POLL = 0.2  # seconds between probes of a starting mount
 FIRST_BACKOFF = 1.0  # seconds before the next attempt; doubled each time
 MAX_BACKOFF = 30.0
 REMOUNT_TIMEOUT = 30.0  # seconds for one attempt to restore a dead mount
+FENCED = "the mount is fenced"
 
 
 class MountBackend(Protocol):
@@ -41,6 +45,9 @@ class MountBackend(Protocol):
     async def start(self, target: str, mount: MountRequest, timeout: float) -> ProcessHandle: ...  # noqa: D102 - see the implementation
     async def probe(self, target: str) -> str: ...  # noqa: D102 - see the implementation
     async def end(self, target: str) -> None: ...  # noqa: D102 - see the implementation
+    def fences(self, target: str) -> dict[str, str]: ...  # noqa: D102 - see the implementation
+    def fence_reason(self, target: str) -> str: ...  # noqa: D102 - see the implementation
+    async def end_unused_fenced(self, target: str) -> None: ...  # noqa: D102 - see the implementation
     def keep_secret(self, target: str, mount: MountRequest) -> None: ...  # noqa: D102 - see the implementation
     def with_secret(self, target: str, mount: MountRequest) -> MountRequest: ...  # noqa: D102 - see the implementation
     def release_target(self, target: str) -> None: ...  # noqa: D102 - see the implementation
@@ -94,16 +101,19 @@ class MountManager:
 
     def mounts(self) -> list[MountStatus]:
         """List all mounts, each with the result of its last probe."""
-        return [
-            MountStatus(
-                entry.mount.volume,
-                entry.mount.target,
-                entry.mount.all_options,
-                self._problems.get(target, ""),
-                entry.since,
-            )
-            for target, entry in sorted(self._mount_list.entries.items())
-        ]
+        return [self._status(*item) for item in sorted(self._mount_list.entries.items())]
+
+    def _status(self, target: str, entry: MountListEntry) -> MountStatus:
+        reason = self._backend.fence_reason(target)  # A new container cannot wait for a probe.
+        return MountStatus(
+            entry.mount.volume,
+            entry.mount.target,
+            entry.mount.all_options,
+            describe_fence(reason) if reason else self._problems.get(target, ""),
+            entry.since,
+            fenced=bool(reason),
+            fences=self._backend.fences(target),
+        )
 
     def conditions(self) -> dict[str, MountCondition]:
         """Return the condition of each mount by its resolved target."""
@@ -151,6 +161,16 @@ class MountManager:
             raise InUse(f"the mount at {source} is exclusive, so its volume can have no other")
         mount = self._backend.with_secret(source, entry.mount)
         await self.attach(replace(mount, target=target, group=group), wait)
+
+    async def reattach(self, target: str, wait: float) -> None:
+        """Repeat a request; see `dfs.mountservice.client.MountService.reattach`."""
+        end = trio.current_time() + wait
+        target = await self._backend.canonical(target)
+        async with self._locked(target, end):
+            entry = self._mount_list.entries.get(target)
+            if entry is None or entry.leaving:
+                raise NotFound(f"the mount service has no mount at {target}: attach it first")
+            await self._ensure_mounted_with_retries(target, entry.mount, end)
 
     async def detach(self, target: str, wait: float) -> None:
         """Unmount a target; see `dfs.mountservice.client.MountService.detach`."""
@@ -240,9 +260,9 @@ class MountManager:
 
         With `soft`, no client waits for the result, so a starved process may take longer to start.
         """
-        while problem := await self._backend.probe(target):
-            if problem in (GONE, DEAD) and not await self._is_starting(target):
-                if target in self._watches:  # otherwise this is its first start
+        while problem := await self._probe(target):
+            if problem in (GONE, DEAD, FENCED) and not await self._is_starting(target, problem):
+                if target in self._watches and problem != FENCED:  # otherwise it has not died
                     self._died[target] = self._clock.time_ns() / 1e9
                 known = self._problems.get(target)
                 self._problems[target] = known or f"{problem}; it is being mounted"
@@ -259,9 +279,15 @@ class MountManager:
                 await trio.sleep(POLL)
         self._problems[target] = ""
 
-    async def _is_starting(self, target: str) -> bool:
+    async def _probe(self, target: str) -> str:
+        """Probe a mount.  A fenced one is `FENCED` even if it has died or is gone since."""
+        problem = await self._backend.probe(target)
+        return FENCED if self._backend.fence_reason(target) else problem
+
+    async def _is_starting(self, target: str, problem: str) -> bool:
         """Whether the previous service started a mount process that is still starting."""
-        if target not in self._inherited:
+        # The young process of a fenced mount may have taken it over, and will never replace it.
+        if target not in self._inherited or problem == FENCED:
             return False
         process = await self._backend.find(target)
         if process is None or process.age > START_TIMEOUT:
@@ -295,7 +321,8 @@ class MountManager:
             if entry.leaving:
                 await self._unmount(target)
                 return True
-            problem = await self._backend.probe(target)
+            await self._backend.end_unused_fenced(target)
+            problem = await self._probe(target)
             if problem in (GONE, DEAD):
                 log.warning("%r: %s; mounting it again", entry.mount, problem)
                 await self._ensure_mounted(

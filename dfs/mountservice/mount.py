@@ -1,6 +1,6 @@
 """The request for a mount and the status of a mount, with their JSON forms."""
 
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from pathlib import PurePath
 from typing import Any
 
@@ -102,6 +102,11 @@ class MountRequest:
             raise InvalidArgument(f"not a valid mount: {e}") from None
 
 
+def describe_fence(reason: str) -> str:
+    """Return the message for the users of containers that have a fenced mount."""
+    return f"the mount is fenced, so restart the containers that have it: {reason}"
+
+
 @dataclass(frozen=True, slots=True)
 class MountStatus:
     """The status of one mount of the service."""
@@ -111,6 +116,9 @@ class MountStatus:
     options: tuple[str, ...]  # see `MountRequest.all_options`
     problem: str  # "" if the mount responds
     since: float  # Unix time of the request
+    fenced: bool = False  # The mount stays unusable until a container asks for a new one.
+    # The reasons by device number, for this mount and for replaced ones that containers still have.
+    fences: dict[str, str] = field(default_factory=dict)
 
     @property
     def healthy(self) -> bool:
@@ -124,5 +132,5 @@ class MountStatus:
     @classmethod
     def from_json(cls, value: dict[str, Any]) -> "MountStatus":
         """Decode a status, ignoring the fields that newer services add."""
-        known = {f.name: value[f.name] for f in fields(cls)}
+        known = {f.name: value[f.name] for f in fields(cls) if f.name in value}
         return cls(**{**known, "options": tuple(value["options"])})

@@ -1,7 +1,6 @@
 """The system calls that copy mounts and attach them elsewhere (Linux 5.12 and later).
 
-Every function raises `OSError`.  Descriptors are left open: only the short-lived process in
-`dfs.mountservice.replacing` calls these functions.
+Every function raises `OSError`.  The caller closes the descriptors that it gets.
 """
 
 import ctypes
@@ -76,13 +75,18 @@ def exchange(old: int, point: str, new: int) -> None:
     except OSError as e:
         if e.errno != errno.EINVAL:
             raise
-        _detach(point)
-        attach(new, find(point))
+        detach(point)
+        place = find(point)
+        try:
+            attach(new, place)
+        finally:
+            os.close(place)
     else:
-        _detach(point)
+        detach(point)
 
 
-def _detach(point: str) -> None:
+def detach(point: str) -> None:
+    """Unmount the visible mount at a path, even if it is in use."""
     _checked(_libc.umount2(os.fsencode(point), _MNT_DETACH | _UMOUNT_NOFOLLOW), point)
 
 

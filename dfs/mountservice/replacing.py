@@ -1,13 +1,13 @@
 """A helper program that replaces a dead mount in another mount namespace.
 
-    python -m dfs.mountservice.replacing PID DEVICE TARGET [RECORD]
+    python -m dfs.mountservice.replacing PID DEVICE TARGET [RECORD [FENCED...]]
 
 A container keeps its dead mount even after the machine has a new one at TARGET. For each mount of
 DEVICE, the dead file system, in the namespace of process PID, this program copies the same
 directory of the new mount with the same restrictions.  It attaches to the copy whatever was mounted
 inside the dead mount (`dfs.mountservice.nesting`, which also writes RECORD), and then exchanges the
 two in one step.  If a part cannot be restored, that mount stays dead, because errors are better
-than writes to the wrong volume.
+than writes to the wrong volume.  A nested mount of one of the FENCED devices is never replaced.
 
 This is a separate process because only a single-threaded process may change its mount namespace.
 """
@@ -17,6 +17,7 @@ import errno
 import os
 import re
 import sys
+from collections.abc import Container
 from pathlib import Path
 
 from dfs.mountservice import mountcalls, nesting
@@ -28,8 +29,16 @@ from dfs.system.mountinfo import KIND, MountEntry, mounts
 class MountReplacer:
     """Replaces the mounts of one dead file system in one namespace."""
 
-    def __init__(self, pid: int, device: str, target: str, record: nesting.NestedMounts) -> None:
+    def __init__(
+        self,
+        pid: int,
+        device: str,
+        target: str,
+        record: nesting.NestedMounts,
+        fenced: Container[str] = (),
+    ) -> None:
         """Read the mount tables; raises `OSError` if the process has ended."""
+        self._fenced = fenced
         self._device = device
         self._target = target
         self._table, self._our_table = mounts(pid), mounts()
@@ -100,6 +109,8 @@ class MountReplacer:
         """A new copy of the files of a nested mount, from the service's namespace."""
         mount, origin = nested
         for now in self._our_table:
+            if mount.device in self._fenced and now.device != mount.device:
+                continue
             if origin is not None and _same_files(now, origin):
                 mountcalls.enter(self._ours)
                 self._open(now, now.point)
@@ -133,11 +144,11 @@ def _same_files(now: MountEntry, origin: MountEntry) -> bool:
     return same and (now.kind == KIND or now.device == origin.device)
 
 
-def main(pid: str, device: str, target: str, record: str | None = None) -> str | None:
+def main(pid: str, device: str, target: str, record: str | None = None, *fenced: str) -> str | None:
     """Run the program; returns an error message, or None on success."""
     try:
         known = nesting.read(Path(record)) if record else {}
-        return "; ".join(MountReplacer(int(pid), device, target, known).run()) or None
+        return "; ".join(MountReplacer(int(pid), device, target, known, fenced).run()) or None
     except OSError as e:
         return f"{e.filename}: {e.strerror}"
 

@@ -47,6 +47,7 @@ class MountApi:
             ("GET", "/mounts"): self.mounts,
             ("POST", "/attach"): self.attach,
             ("POST", "/attach-copy"): self.attach_copy,
+            ("POST", "/reattach"): self.reattach,
             ("POST", "/detach"): self.detach,
             ("GET", "/healthz"): self.health,
         }
@@ -74,19 +75,29 @@ class MountApi:
             "the request must contain the paths `source` and `target`, and `group`: a GID or null"
         )
 
+    async def reattach(self, value: Any) -> Any:
+        """Repeat the request for a target, which replaces a fenced mount."""
+        wait = _wait(value, 30.0)
+        await self._manager.reattach(_target(value, "attach again"), wait)
+        return {}
+
     async def detach(self, value: Any) -> Any:
         """Unmount a target."""
         wait = _wait(value, 60.0)
-        if set(value) != {"target"} or not isinstance(value["target"], str):
-            raise InvalidArgument(
-                "the request must contain only the `target` of the mount to detach"
-            )
-        await self._manager.detach(value["target"], wait)
+        await self._manager.detach(_target(value, "detach"), wait)
         return {}
 
     async def health(self, _: Any) -> Any:
         """Return the problem of each mount that has one."""
         return {m.target: m.problem for m in self._manager.mounts() if m.problem}
+
+
+def _target(value: Any, action: str) -> str:
+    """Return the only field of a request; raises `InvalidArgument`."""
+    match value:
+        case {"target": str(target), **rest} if not rest:
+            return target
+    raise InvalidArgument(f"the request must contain only the `target` of the mount to {action}")
 
 
 def _wait(value: Any, default: float) -> float:

@@ -1,20 +1,30 @@
-"""Closed files of a mount that loses its write lease or its process."""
+"""A mount that loses its write lease, its locks or its process."""
 
+import contextlib
+import http.client
+import json
 import os
 import signal
 import subprocess
+import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
 from dfs.admin.mount_outcome import open_outcomes
-from dfs.admin.mounts import servers_of
+from dfs.admin.mounts import fence_at, servers_of, serving
 from dfs.admin.unmount import unmount
 from dfs.errors import DfsError
-from tests.support.clusters.localcluster import wait_gone
+from dfs.system.mountinfo import mounts_at
+from tests.support.clusters.localcluster import free_ports, wait_gone
 from tests.support.waiting import wait_until
+from tests.support.workloads.lostlocks import losing_locks, opened
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
+
+KERNEL = tuple(map(int, os.uname().release.split(".")[:2]))
 
 
 def mount_with_lease(cluster, where, volume, *options):
@@ -28,36 +38,168 @@ def mount_with_lease(cluster, where, volume, *options):
     return int((cluster.dir / "run" / f"mount-{volume}.pid").read_text()), log
 
 
-def test_a_paused_mount_keeps_its_files_and_reports_a_conflict_after_a_restart(cluster, tmp_path):
+def assert_fails(*calls):
+    for call in calls:
+        with pytest.raises(OSError, match="Input/output"):
+            call()
+
+
+def write_before_a_pause(cluster, where, server, name):
+    """Write a file that cannot be committed, and stop the mount process."""
+    subprocess.run(["sync", where], check=True)
+    for node in cluster.nodes:
+        cluster.kill(node, ["metadata"])
+    for each in ("alone", name):
+        (where / each).write_text("ours")
+    os.kill(server, signal.SIGSTOP)
+
+
+def conflicts(cluster):
+    """The mounts that `dfs health` names, by code."""
+    checks = json.loads(cluster.dfs("health", "--json", check=False).stdout)["checks"]
+    return {each["code"]: str(each["details"]) for each in checks if "MOUNT_" in each["code"]}
+
+
+def test_a_paused_mount_without_a_conflict_applies_everything(cluster, tmp_path):
+    one = tmp_path / "one"
+    server, _ = mount_with_lease(cluster, one, "v")
+    write_before_a_pause(cluster, one, server, "second")
+    try:
+        cluster.up()
+        two = cluster.mount("v", tmp_path / "two")
+        (two / "other").write_text("theirs")
+    finally:
+        os.kill(server, signal.SIGCONT)
+    assert (one / "alone").read_text() == (two / "second").read_text() == "ours"
+    assert "mounted on it already" in cluster.refused("mount", "v", one)
+    cluster.umount(one)
+
+
+def test_a_conflict_saves_the_files_and_fences_the_mount_across_processes(cluster, tmp_path):
     one = tmp_path / "one"
     supervisor, log = mount_with_lease(cluster, one, "v", "--survive")
     (server,) = servers_of(supervisor)
-    subprocess.run(["sync", one], check=True)
-    for node in ("node1", "node2", "node3"):  # Nothing can be committed before the pause.
-        cluster.kill(node, ["metadata"])
-    for name in ("alone", "both"):
-        (one / name).write_text("ours")
-    os.kill(server, signal.SIGSTOP)
+    write_before_a_pause(cluster, one, server, "both")
     try:
         cluster.up()
         two = cluster.mount("v", tmp_path / "two")
         (two / "both").write_text("theirs")
     finally:
         os.kill(server, signal.SIGCONT)
-    assert (one / "alone").read_text() == (two / "alone").read_text() == "ours"
-    (copy,) = two.glob("both.recovered-*")
-    assert (copy.read_text(), (one / "both").read_text()) == ("ours", "theirs")
-    assert f"lost changes to /both (saved as /{copy.name})" in log.read_text()
+    wait_until(lambda: fence_at(one), what="the fence")
+    assert_fails((one / "alone").read_text, (one / "work0").stat)
+    assert (two / "both").read_text() == "theirs"
+    assert not (two / "alone").exists()
+    saved = {path.name: path.read_text() for path in two.glob("lost+found/*/*")}
+    assert saved == {"alone": "ours", "both": "ours"}
+    assert "lost changes to /both (saved as /lost+found/" in log.read_text()
 
     os.kill(server, signal.SIGKILL)
     wait_gone(server)
-    with pytest.raises(OSError, match="Input/output"):
-        (one / "both").write_text("again")
-    assert (two / "both").read_text() == "theirs"
-    result = cluster.dfs("umount", one, check=False)
-    assert result.returncode == 1
-    assert copy.name in result.stderr
-    assert not one.is_mount()
+    assert_fails(partial((one / "both").write_text, "again"))
+    assert "is fenced" in cluster.refused("mount", "--upgrade", "v", one)
+    message = cluster.refused("umount", one, timeout=20)
+    for part in (
+        "another client",
+        "/both (saved as /lost+found/",
+        "mount or open the volume again",
+    ):
+        assert part in message
+    assert not mounts_at(one)
+    wait_gone(supervisor)
+
+
+def test_a_mount_that_lost_a_lock_fails_every_call_until_one_command_replaces_it(cluster, tmp_path):
+    """The four mounts share one pause, because each pause takes 15 s."""
+    port = free_ports(1)
+    options = {
+        "plain": ("--metrics", port),
+        "survive": ("--survive",),
+        "unmounted": ("--hard",),
+        "reopen": ("--after-conflict", "reopen"),
+    }
+    cluster.dfs("volume", "create", "v")
+    other = cluster.mount("v", tmp_path / "other")
+    mounts = {name: cluster.mount("v", tmp_path / name, *flags) for name, flags in options.items()}
+    plain, survive, unmounted, reopen = mounts.values()
+    (other / "data").write_text("cached")
+    with contextlib.ExitStack() as stack:
+        files = {each: stack.enter_context(opened(each / "data")) for each in mounts.values()}
+        directory = stack.enter_context(opened(plain))
+        (server,) = servers_of(*serving(survive))
+        os.kill(server, signal.SIGKILL)  # Its successor does not know what the kernel has cached.
+        wait_gone(server)
+        for file in files.values():
+            assert os.pread(file, 6, 0) == b"cached"
+        assert os.listdir(directory) == ["data"]
+
+        with losing_locks(mounts.values(), other):
+            wait_until(lambda: all(map(fence_at, (plain, survive, unmounted))), what="the fences")
+            wait_until(lambda: len(conflicts(cluster)) == 2, what="both health checks")
+        for where in (plain, survive):
+            file = files[where]
+            assert_fails(partial(os.pread, file, 6, 0), partial(os.fstat, file), where.stat)
+            assert_fails((where / "data").read_text, (where / "absent").stat)
+            assert_fails(partial(os.statvfs, where), partial(os.listdir, where))
+            reads_mapping = f"import mmap; mmap.mmap({file}, 6, prot=mmap.PROT_READ)[0]"
+            mapping = [sys.executable, "-Sc", reads_mapping]
+            assert subprocess.run(mapping, pass_fds=[file], check=False, timeout=20).returncode
+        assert_fails(partial(os.listdir, directory), partial(os.pread, files[reopen], 6, 0))
+        assert (reopen / "data").read_text() == "cached"
+        assert f"mount {plain} on" in conflicts(cluster)["MOUNT_FENCED"]
+        assert f"mount {reopen} on" in conflicts(cluster)["MOUNT_CONFLICT"]
+        assert "the mount is fenced" in fetch(port, "healthz")
+        assert "dfs_mount_fenced 1" in fetch(port, "metrics")
+
+        assert "`dfs mount` replaces it" in cluster.refused("umount", unmounted, timeout=20)
+        assert "one of its locks" in cluster.refused("umount", "--lazy", unmounted, timeout=20)
+        for where in (plain, survive):
+            with never_bare(where):
+                result = cluster.dfs("mount", "v", where, *options[where.name])
+            assert "one of its locks" in result.stderr
+            assert len(mounts_at(where)) == 1
+            assert (where / "data").read_text() == "cached"
+            assert_fails(partial(os.pread, files[where], 6, 0))
+        wait_until(lambda: "dfs_mount_fenced 0" in fetch(port, "metrics"), what="the new metrics")
+        wait_until(lambda: "MOUNT_FENCED" not in conflicts(cluster), what="the end of the check")
+        cluster.dfs("mount", "--upgrade", "v", survive)
+        cluster.umount(survive)
+    wait_until(lambda: len(serving(plain)) == 1, what="the exit of the fenced process")
+    cluster.dfs("umount", "--force", plain)
+    assert not mounts_at(plain)
+    assert "one of its locks" in cluster.refused("umount", reopen)
+
+
+def fetch(port, page):
+    """The body of a response with any status, or "" if nothing listens."""
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=10)) as server:
+        try:
+            server.request("GET", f"/{page}")
+        except ConnectionRefusedError:
+            return ""
+        return server.getresponse().read().decode()
+
+
+@contextlib.contextmanager
+def never_bare(where):
+    """Check that a program which writes all the time reaches no local directory."""
+    local = where.parent.stat().st_dev
+    devices = set()
+    done = threading.Event()
+
+    def write():
+        while not done.wait(0.0005):
+            with contextlib.suppress(OSError), (where / "attempt").open("w") as file:
+                devices.add(os.fstat(file.fileno()).st_dev)
+
+    with ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(write)
+        try:
+            yield
+        finally:
+            done.set()
+        writing.result()
+    assert local not in devices or KERNEL < (6, 5)
 
 
 def test_a_durable_close_survives_the_mount_process(cluster, tmp_path):

@@ -122,6 +122,9 @@ def mount(
     The command returns when the mount is ready. VOLUME:/PATH mounts only that directory of the
     volume. With --at, the mount is read-only and its contents never change.
 
+    If MOUNTPOINT has a fenced mount, the new mount replaces it. Files that are open in the fenced
+    mount keep failing with EIO.
+
     An exclusive mount is refused while another mount has the volume open for writing, and it
     keeps other writers out. Read-only mounts are always allowed.
 
@@ -137,6 +140,7 @@ def mount(
     from dfs.admin.local import LAUNCH, environment
     from dfs.admin.mounts import (
         check_mount_point,
+        fence_at,
         forget_dead,
         runtime_dir_of,
         sessions_dir,
@@ -162,6 +166,8 @@ def mount(
     if is_location(volume):
         volume, folder, _ = LOCATION.convert(volume, None, None)
     where = check_mount_point(mountpoint)
+    if fence := fence_at(where):
+        warn(f"replacing the fenced mount on {click.format_filename(mountpoint)}: {fence.reason}")
     found = run_async(_find, file, volume, values["at"])
     if values["cache_dir"]:
         run_async(_check_disk_cache, Path(values["cache_dir"]), where)
@@ -273,8 +279,8 @@ def umount(
     elsewhere, for example in a container, the mount process keeps running and the command
     reports that. The command also cleans up a mount whose process has died.
 
-    If the mount has lost acknowledged changes at any time, the command unmounts it, names the
-    files and exits with status 1.
+    If the mount is fenced, or has lost acknowledged changes at any time, the command unmounts it,
+    gives the reason, names the files and exits with status 1.
 
     With --lazy, the command does not wait for open files. The mount process keeps committing
     writes to them until the last one is closed.

@@ -35,6 +35,7 @@ class FakeMachine:
         self.refuse = []  # errors of the next starts
         self.busy = []  # errors of the next ends
         self.secrets = {}
+        self.fenced = {}  # target -> the reason
         self.took = 1.0
 
     async def canonical(self, target):
@@ -50,7 +51,7 @@ class FakeMachine:
         return self.there.get(target, GONE)
 
     async def start(self, target, mount, timeout):
-        assert self.there.get(target, GONE) in (GONE, DEAD)
+        assert self.there.get(target, GONE) in (GONE, DEAD) or target in self.fenced
         self.started.append(target)
         await trio.sleep(min(self.took, timeout))
         if self.refuse:
@@ -58,6 +59,7 @@ class FakeMachine:
         if self.took > timeout:
             raise DeadlineExceeded("no answer")
         self.there[target] = ""
+        self.fenced.pop(target, None)
         self.processes[target] = Process()
         return self.processes[target]
 
@@ -71,6 +73,19 @@ class FakeMachine:
     def die(self, target):
         self.there[target] = DEAD
         self.processes.pop(target).ended.set()
+
+    def fence(self, target, reason):
+        self.there[target] = "Input/output error"
+        self.fenced[target] = reason
+
+    def fences(self, target):
+        return {"0:1": self.fenced[target]} if target in self.fenced else {}
+
+    def fence_reason(self, target):
+        return self.fenced.get(target, "")
+
+    async def end_unused_fenced(self, target):
+        await trio.lowlevel.checkpoint()
 
     def keep_secret(self, target, mount):
         if mount.credential:

@@ -1,0 +1,88 @@
+"""Makes it known that a mount has lost changes or locks to another client."""
+
+import logging
+from collections.abc import Callable
+
+import trio
+
+from dfs.admin.conflict_sessions import ConflictReport
+from dfs.admin.fence_note import FenceNote
+from dfs.client.filesystem import FileSystem
+from dfs.client.session.session import open_session
+from dfs.errors import DfsError, Forbidden, NotFound
+from dfs.system.mountinfo import mounts_at
+from dfs.system.systemd import notify, status
+
+log = logging.getLogger(__name__)
+
+POLL = 0.25  # seconds between the checks whether a fenced mount has been replaced
+RETRY = 5.0  # seconds between the attempts to open the session that reports a conflict
+REOPENED_REPORT = 3600.0  # seconds for which a mount that continues reports its conflict
+
+
+class ConflictReporter:
+    """Reports the conflicts of one mount to this machine's commands and to the cluster."""
+
+    def __init__(self, fs: FileSystem, mountpoint: str, device: str) -> None:
+        """A fence that this process has inherited is published at once, before any request."""
+        self._fs = fs
+        self._mountpoint = mountpoint
+        self._device = device
+        self._note = FenceNote(device)
+        self._changed = trio.Event()
+        self._on_change()
+        fs.crashes.listeners.append(self._on_change)
+
+    def _on_change(self) -> None:
+        self._note.set(self._fs.session.fence_reason)
+        if self._fs.crashes.message:
+            notify(status(self._fs.crashes.message))
+            self._changed.set()
+
+    def close(self) -> None:
+        """Stop publishing."""
+        self._fs.crashes.listeners.remove(self._on_change)
+        self._note.close()
+
+    async def run(self, on_replaced: Callable[[], None]) -> None:
+        """Report to the cluster until cancelled. `on_replaced` is for a fenced mount only."""
+        while not self._fs.session.fence_reason:
+            await self._changed.wait()
+            self._changed = trio.Event()
+            if not self._fs.session.fence_reason:
+                with trio.move_on_after(REOPENED_REPORT):
+                    async with trio.open_nursery() as nursery:
+                        nursery.start_soon(self._keep_session, ConflictReport.REOPENED)
+                        await self._changed.wait()
+                        nursery.cancel_scope.cancel()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_session, ConflictReport.FENCED)
+            while not self.is_replaced():  # noqa: ASYNC110 - another process replaces it
+                await trio.sleep(POLL)
+            on_replaced()
+            # The service replaces a mount without an operator, for the next container. It ends this
+            # process when the old containers have stopped, and until then they need attention.
+            if self._note.service_file is None:
+                nursery.cancel_scope.cancel()
+
+    def is_replaced(self) -> bool:
+        """Whether the mount is fenced, and is no longer at its mount point."""
+        if not self._fs.session.fence_reason:
+            return False
+        return all(mount.device != self._device for mount in mounts_at(self._mountpoint))
+
+    async def _keep_session(self, report: ConflictReport) -> None:
+        mount = self._fs.session
+        name = report.session_name(mount.name)
+        while mount.eviction is None:
+            try:
+                async with open_session(mount.cluster, mount.volume, mode="ro", name=name) as idle:
+                    idle.set_open_orphans_source(tuple)  # It keeps no deleted file alive.
+                    idle.follow_on_demand(lambda: False)
+                    await trio.sleep_forever()
+            except (Forbidden, NotFound) as e:
+                log.warning("`dfs health` cannot report the conflict of this mount: %s", e)
+                return
+            except DfsError as e:
+                log.info("`dfs health` does not report the conflict of this mount yet: %s", e)
+            await trio.sleep(RETRY)

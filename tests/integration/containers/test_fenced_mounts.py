@@ -1,0 +1,145 @@
+"""New containers get a fresh mount after a conflict, and old ones never do."""
+
+import contextlib
+import os
+import signal
+import subprocess
+
+import pytest
+
+from dfs.admin.mounts import fenced_processes, serving
+from dfs.system.mountinfo import mounts_at
+from tests.support.clusters.localcluster import wait_gone
+from tests.support.hosts.namespaces import forgets
+from tests.support.services.csidriver import Pod, mode, running
+from tests.support.waiting import wait_until
+from tests.support.workloads.lostlocks import losing_locks
+
+pytestmark = [pytest.mark.mount, pytest.mark.full]
+SHARED = mode("MULTI_NODE_MULTI_WRITER")
+
+
+class Container:
+    """A mount namespace that has a volume, and receives whatever is mounted on top of it."""
+
+    def __init__(self, source, inside):
+        inside.mkdir()
+        self._process = subprocess.Popen(
+            ["unshare", "--mount", "--propagation", "slave", "sh", "-ec",
+             f"mount --bind {source} {inside}; {forgets(inside)} echo; exec cat"],
+            stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+        )  # fmt: skip
+        assert self._process.stdout.readline() == b"\n"
+        self._file = f"/proc/{self._process.pid}/root{inside}/file"
+
+    def write(self):
+        """Return the error of a write, or ""."""
+        try:
+            with open(self._file, "w") as file:
+                file.write("text")
+        except OSError as e:
+            return e.strerror
+        return ""
+
+    def stop(self):
+        if self._process.returncode is None:
+            self._process.communicate(timeout=30)
+
+
+@pytest.fixture
+def driver(shared_cluster, tmp_path):
+    """A node whose mounts propagate, as those below kubelet's directory do."""
+    base = tmp_path / "node"
+    base.mkdir()
+    subprocess.run(["mount", "--bind", "--make-shared", base, base], check=True)
+    try:
+        with running(base, shared_cluster) as made:
+            yield made
+    finally:
+        subprocess.run(["umount", "-l", base], check=True)
+
+
+@pytest.fixture
+def start(driver, tmp_path):
+    """`start(source)` starts a container."""
+    started = []
+
+    def container(source):
+        started.append(Container(source, tmp_path / f"container{len(started)}"))
+        return started[-1]
+
+    yield container
+    for each in started:
+        each.stop()
+
+
+def problem(pod):
+    stats = pod.driver("NodeGetVolumeStats", volume_id=pod.volume, volume_path=str(pod.where))
+    return stats.volume_condition.message if stats.volume_condition.abnormal else ""
+
+
+def kill_mount(target):
+    for pid in set(serving(target)):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+        wait_gone(pid)
+
+
+def test_only_new_containers_get_a_mount_after_a_fence(driver, start, tmp_path):
+    """Kubernetes and Docker share one pause, because each pause takes 15 s."""
+    cluster, service = driver.cluster, driver.mounts
+    volume = driver.create("v", capability=SHARED).volume_id
+    old_pod, new_pod = Pod(driver, volume, "old", SHARED), Pod(driver, volume, "new", SHARED)
+    in_old_pod = start(old_pod.stage().publish())
+    staging = old_pod.staging
+
+    def docker(call, **fields):
+        answer = service.call(f"/VolumeDriver.{call}", Name="v", **fields)
+        assert answer["Err"] == ""
+        return answer
+
+    docker("Create")
+    target = service.state / "docker/v"
+    in_docker = start(docker("Mount", ID="old")["Mountpoint"])
+    assert in_old_pod.write() == in_docker.write() == ""
+    with losing_locks([staging, target], cluster.mount("v", tmp_path / "other")):
+        wait_until(lambda: all(each.fenced for each in service.ask("mounts")), what=service.log)
+    assert "one of its locks" in problem(old_pod)
+    assert "restart the containers" in docker("Get")["Volume"]["Status"]["problem"]
+
+    # The next service finds one fenced mount alive, and the other one dead.
+    service.end()
+    kill_mount(target)
+    service.start()
+    wait_until(lambda: service.log().count("the mount is fenced") >= 2, what=service.log)
+    assert serving(target) == []
+
+    assert start(docker("Mount", ID="new")["Mountpoint"]).write() == ""
+    assert in_docker.write() == "Transport endpoint is not connected"
+    in_new_pod = start(new_pod.publish())
+    assert in_new_pod.write() == problem(new_pod) == ""
+    assert "one of its locks" in problem(old_pod)
+
+    old_pod.publish()  # Kubelet repeats the call, and then restarts a container of that pod.
+    restarted = start(old_pod.where)
+    assert restarted.write() == ""
+    assert len(mounts_at(old_pod.where)) == 1
+    assert in_old_pod.write() == "Input/output error"
+    assert "one of its locks" in problem(old_pod)
+    assert f"mount {staging} on" in cluster.dfs("health", check=False).stdout
+
+    kill_mount(target)  # The restore after a crash must pass the old container by.
+    wait_until(lambda: "now has the new mount" in service.log(), what=service.log)
+    assert in_docker.write() == "Transport endpoint is not connected"
+
+    in_old_pod.stop()
+    wait_until(lambda: not problem(old_pod) and not fenced_processes(staging), what=service.log)
+    assert in_new_pod.write() == ""
+    for each in (in_new_pod, restarted):
+        each.stop()
+    old_pod.unpublish()
+    new_pod.end()
+    for mount_id in ("old", "new"):
+        docker("Unmount", ID=mount_id)
+    assert service.ask("mounts") == []
+    assert list(service.secrets.glob("*.fenced")) == []
