@@ -9,6 +9,7 @@ import errno
 import logging
 import random
 from functools import partial
+from unittest import mock
 
 import pytest
 import trio
@@ -267,7 +268,7 @@ class Crowd:
             elif what == "link" and other not in self.names:
                 model = self.names[other] = self.names[name]
                 model.names.add(other)
-                await fs.link(model.ino, ROOT_INO, other)
+                await self.after_writes(fs.link, model.ino, ROOT_INO, other)
             elif what == "rename" and self.names.get(other) is not self.names[name]:
                 victim = self.names.get(other)
                 if victim is not None:
@@ -275,10 +276,18 @@ class Crowd:
                     victim.leaving += 1
                 model = self.names[other] = self.names.pop(name)
                 model.names ^= {name, other}
-                await fs.rename(ROOT_INO, name, ROOT_INO, other)
+                await self.after_writes(fs.rename, ROOT_INO, name, ROOT_INO, other)
                 if victim is not None:
                     victim.leaving -= 1
                     self.left(victim)
+
+    async def after_writes(self, call, *arguments):
+        """Repeat a call that fails, without any effect, while the file's writes cannot be stored."""
+        while True:
+            try:
+                return await call(*arguments)
+            except FsError as e:
+                self.excuse(e)
 
     def left(self, model):
         """The file may no longer be in use."""
@@ -580,7 +589,7 @@ def cuts_beside_commits(patch):
     async def truncate(self, ino, size, _check):
         file = self._table.files.get(ino) or OpenFile(ino)
         if file.truncating_to < 0:
-            await self._truncate_locked(file, size, None)
+            await self._truncate_in_turn(file, size, None, mock.Mock())
 
     patch(Truncator, "truncate", truncate)
 
@@ -597,7 +606,6 @@ def does_not_wait_for_cuts(patch):
     async def flush(self, file):
         if file.buffer:
             await self._commits.commit(file)
-        self._errors.raise_file_error(file)
 
     patch(WriteBack, "flush", flush)
 
@@ -617,7 +625,7 @@ def spends_errors(patch):
     real = Files.close
 
     async def close(self, file):
-        file.error = None
+        self.errors.losses.pop(file.ino, None)
         await real(self, file)
 
     patch(Files, "close", close)
@@ -680,7 +688,7 @@ MUTANTS = {
     cuts_what_is_dirty_only: ("shared", 1, "check_size: assert size in seen"),
     does_not_wait_for_cuts: ("shared", 32, "check_disk: assert content in possible"),
     commits_what_was_dropped: ("lost_discarded", 24, "quiet: assert content in"),
-    spends_errors: ("lost", 157, "assert not model.owed"),
+    spends_errors: ("lost_discarded", 0, "assert not model.owed"),
     counts_twice: ("limited", 11, "there is room"),
     does_not_reserve: ("limited", 50, "more than the limit"),
     leaves_orphans: ("shared", 117, "quiet: assert left == wanted"),

@@ -59,6 +59,7 @@ class SimulatedMount:
     def kill(self):
         self._world.network.isolate(self._name)
         self.fs.files.errors.listeners.clear()  # A killed process logs no losses while it ends.
+        self.fs.handles.listener = None
         self._process.cancel()
 
 

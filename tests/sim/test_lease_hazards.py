@@ -175,7 +175,7 @@ def test_a_buffer_that_is_full_behind_a_hung_holder_does_not_block_other_writers
             began = trio.current_time()
             for offset in range(10):
                 await writer.write(free, offset, b"x")
-                assert writer.files.dirty.size == 200
+                assert writer.files.dirty.size == 201  # Each write waits for the previous one.
             assert trio.current_time() - began < 2
 
     run_seeded(story, seed=1)
