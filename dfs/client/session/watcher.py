@@ -237,7 +237,10 @@ class Watcher:
                     volume = state.volume.hex()
                     log.warning("volume %s cannot be opened again: %s", volume, e)
                     self._note_lasting_error(e)
-                    await trio.sleep(DENIED_PAUSE if self._note_denial(e) else 1)
+                    denied = isinstance(e, Forbidden)  # An open has then asked every replica.
+                    if denied:
+                        state.freshness.deny(str(e))
+                    await trio.sleep(DENIED_PAUSE if denied else 1)
                 continue
             generation = state.generation
             try:
