@@ -30,6 +30,11 @@ def invalidate_inode(device: int, ino: int, *, attr_only: bool = False) -> None:
     _notify(device, NotifyCode.INVALIDATE_INODE, wire.INVALIDATE_INODE.pack(ino, start, 0))
 
 
+def invalidate_pages(device: int, ino: int, start: int, length: int = 0) -> None:
+    """Invalidate an inode's attributes and the pages of a range; a `length` of 0 means no limit."""
+    _notify(device, NotifyCode.INVALIDATE_INODE, wire.INVALIDATE_INODE.pack(ino, start, length))
+
+
 def invalidate_entry(device: int, parent: int, name: bytes) -> None:
     """Expire a name. Before Linux 6.2 this drops the name and detaches the mounts below it."""
     head = wire.INVALIDATE_ENTRY.pack(parent, len(name), wire.EXPIRE_ONLY)

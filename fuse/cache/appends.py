@@ -3,6 +3,7 @@
 The kernel turns an append into a write at the end of file that it knows, which may be stale. So the
 commit assigns the real offset (`FileSystem.append`). If that differs, the kernel has cached the
 data at the wrong offset, and those pages are dropped before `fsync` or `close` returns.
+`dfs.fuse.cache.appended_pages` protects the programs that read the file until then.
 
 fcntl(2) can set and clear O_APPEND at any time. The kernel flags each write, but pyfuse3 does not
 pass that on, so there the flags of `open` count. The tracker also follows the sizes that the kernel
@@ -13,6 +14,7 @@ import os
 
 from dfs.base.codec import Buffer
 from dfs.client.filesystem import FileSystem
+from dfs.fuse.cache.appended_pages import AppendedPages
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.stale_sizes import StaleSizes
 from dfs.fuse.handles import OpenInodes
@@ -28,7 +30,7 @@ ANY = 1 << 63  # stands for an unknown size, until the next append reveals it
 class AppendTracker:
     """The handles that are in append mode; it is true while there are any."""
 
-    __slots__ = ("_ends", "_fs", "_handles", "_inodes", "_invalidator", "_moved", "_sizes")
+    __slots__ = ("_ends", "_fs", "_handles", "_inodes", "_invalidator", "_moved", "_sizes", "pages")
 
     def __init__(
         self, fs: FileSystem, inodes: OpenInodes, sizes: StaleSizes, invalidator: Invalidator
@@ -40,6 +42,7 @@ class AppendTracker:
         self._handles: dict[int, int] = {}  # handle -> inode
         self._ends: dict[int, set[int]] = {}  # inode -> the sizes that the kernel may have for it
         self._moved: set[int] = set()  # inodes with pages at wrong offsets
+        self.pages = AppendedPages(fs.session, inodes, invalidator)
 
     def set_flags(self, handle: int, flags: int) -> None:
         """Update a handle's append mode from the open flags that come with a WRITE."""
@@ -104,6 +107,7 @@ class AppendTracker:
         more = not end % PAGE and (offset % PAGE > 0 or len(data) >= LONG_WRITE)
         if await self._fs.append(handle, data, at=at, more=more) != offset:
             self.moved(ino)
+        await self.pages.hide(ino, offset, end)
         return len(data)
 
     def has_misplaced_pages(self, handle: int) -> bool:

@@ -20,6 +20,9 @@ from dfs.client.posix import acl
 from dfs.errors import FsError
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.appends import AppendTracker
+from dfs.fuse.cache.direct_reads import DirectReads
+from dfs.fuse.cache.direct_writes import DirectWrites
+from dfs.fuse.cache.dirty_pages import DirtyPages
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.lingering import LingeringFiles
@@ -27,6 +30,7 @@ from dfs.fuse.cache.outdated import OutdatedInodes
 from dfs.fuse.cache.pins import OpenRetryPins
 from dfs.fuse.cache.prefill import PagePrefill, Store
 from dfs.fuse.cache.removed import RemovedInodes
+from dfs.fuse.cache.rename_races import RenameRaces
 from dfs.fuse.cache.replaced import ReplacedDirectories
 from dfs.fuse.cache.shown_acls import ShownAcls
 from dfs.fuse.cache.stale_sizes import StaleSizes
@@ -97,6 +101,10 @@ class KernelCache:
         self.shown_acls = ShownAcls(hooks.on_shown_acl)
         self.sizes = StaleSizes(hooks.on_retry)
         self.appends = AppendTracker(fs, self.open_inodes, self.sizes, invalidator)
+        self.direct_reads = DirectReads(fs.session, self.open_inodes, invalidator)
+        self.direct_writes = DirectWrites(fs)
+        self.dirty_pages = DirtyPages(fs, invalidator, self.possibly_dirty)
+        self.rename_races = RenameRaces(fs, self.inodes, self.sizes, self.validity, invalidator)
         self.pins = OpenRetryPins(fs, hooks.on_pin)
         self.lingering = LingeringFiles(fs, self.inodes, invalidator, hooks.on_linger)
         # With the writeback cache, the kernel's pages may be newer than the file system's content.
@@ -192,8 +200,13 @@ class KernelCache:
     def opened(self, handle: int, ino: int, flags: int) -> None:
         """Register a file handle with the flags of its open(2)."""
         self.open_inodes.opened(handle, ino, flags)
+        if flags & os.O_DIRECT:
+            self.direct_reads.opened(handle, flags)
+            self.direct_writes.opened(handle, flags)
         if self._exclusive:
             return
+        if flags & os.O_ACCMODE != os.O_WRONLY and not flags & os.O_DIRECTORY:
+            self.appends.pages.add_reader(handle)
         if flags & os.O_APPEND:
             self.appends.opened(handle, ino)
         if flags & os.O_ACCMODE == os.O_RDWR:
@@ -202,6 +215,9 @@ class KernelCache:
     def released(self, handle: int) -> None:
         """Unregister a file handle."""
         self.appends.released(handle)
+        self.appends.pages.remove_reader(handle)
+        self.direct_reads.released(handle)
+        self.direct_writes.released(handle)
         self._mappable.pop(handle, None)
         self.open_inodes.released(handle)
 
@@ -227,14 +243,32 @@ class KernelCache:
             raise self.reject_open(thread, ino)
         else:  # the file has changed again, or the retry came without a lookup
             self.sizes.behind.add(ino)
-            with suppress(FsError):  # the handle is open, even if the file is gone by now
-                if size := (await self._fs.getattr(ino)).size:
-                    self.appends.size_reported(ino, size)
-                    # The kernel sets the size, then waits for the last page. The READ of that page
-                    # may get no worker while all workers are waiting here.
-                    with trio.move_on_after(EXTEND_WAIT):
-                        await self.invalidator.extend(ino, size)
+            await self._raise_size(ino)
         return current
+
+    async def _raise_size(self, ino: int) -> None:
+        """Raise the kernel's size of an open file to that in the view."""
+        with suppress(FsError):  # the handle is open, even if the file is gone by now
+            if size := (await self._fs.getattr(ino)).size:
+                self.appends.size_reported(ino, size)
+                # The kernel sets the size, then waits for the last page. The READ of that page
+                # may get no worker while all workers are waiting here.
+                with trio.move_on_after(EXTEND_WAIT):
+                    await self.invalidator.extend(ino, size)
+
+    async def refresh_direct(self, ino: int) -> None:
+        """Prepare the answer to a GETATTR of a file that is read with O_DIRECT.
+
+        The kernel ignores a reply that an invalidation or a write has overtaken, and the refresh
+        itself causes an invalidation if the file has changed. The read would then end at the old
+        size. A notification therefore raises the size. After a truncation, READ finds the end.
+        """
+        await self._fs.session.refresh(ino)
+        change = self.sizes.change_of(ino)
+        if self.direct_reads.lacks_size(ino, change):
+            await self.invalidator.wait_current(ino)  # An old last page must not become longer.
+            await self._raise_size(ino)
+            self.direct_reads.size_delivered(ino, change)
 
     async def write_back_mappings(self, ino: int) -> None:
         """Make the kernel write the dirty pages of a file, if it may have a writable mapping."""

@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import trio
 
+from dfs.fuse.cache.written_pages import PageDrop
 from dfs.fuse.notifications import extend as notify_extend
 from dfs.fuse.notifications import prune as notify_prune
 
@@ -195,6 +196,10 @@ class Invalidator:
                 log.debug("pages of inode %x: %s", ino, e)
             return True
         return False
+
+    async def drop_written(self, ino: int, start: int, end: int) -> bool:
+        """Drop the pages of a WRITE that is not yet answered; return False after a timeout."""
+        return await PageDrop(self.device, ino, start, end).run()
 
     def is_current(self, ino: int) -> bool:
         """Return whether all invalidations of an inode have been delivered.

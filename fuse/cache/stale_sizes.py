@@ -100,6 +100,10 @@ class StaleSizes:
         """The sequence number of the latest change by another client."""
         return self._last
 
+    def change_of(self, ino: int) -> int:
+        """Return the number of an inode's latest change, or 0 if the kernel has fetched it."""
+        return self._changes.get(ino, 0)
+
     def changed(self, *inos: int) -> None:
         """Note that another client has changed these cached inodes."""
         self._last += 1

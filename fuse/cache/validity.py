@@ -93,6 +93,7 @@ class CacheValidity:
         self._valid_until = -inf  # when all of these time out
         self._untracked_until = -inf  # the same for names that are not remembered
         self._expiries: list[NameExpiry] = []
+        self._expired_at = -inf  # when the names of an ended lease were last gone
         self._nursery: trio.Nursery | None = None
         self._listed: dict[int, float] = {}  # directory -> until when all its names are valid
         self._period_end = -inf  # when the names of the previous period have expired
@@ -224,6 +225,13 @@ class CacheValidity:
         """Whether the kernel may have names that no lease protects. It may then cache nothing."""
         return bool(self._expiries) and any(each.pending for each in self._expiries)
 
+    def may_have_outdated_names(self, since: float) -> bool:
+        """Return whether the kernel may have used a name, after `since`, whose lease has ended."""
+        if self._valid_until == -inf:  # It was never allowed to cache one.
+            return False
+        # A lease can also expire unnoticed, but it then passes to another client seconds later.
+        return bool(self._expiries) or since <= max(self._expired_at, self._now() - SHORT)
+
     def has_unprotected_names(self, directory: int) -> bool:
         """Return whether the kernel may still have names in a directory that no lease protects."""
         session = self._session
@@ -290,6 +298,7 @@ class CacheValidity:
             await expiry.expire_attributes()
             self._start(expiry)
         await trio.sleep_until(untracked_until)
+        self._expired_at = self._now()
 
     def _new_expiry(self, names: Names, valid_until: float) -> NameExpiry:
         if self._on_exposed:
@@ -304,6 +313,7 @@ class CacheValidity:
         async def finish() -> None:
             await expiry.expire_names(notify=self.can_expire())
             self._expiries.remove(expiry)
+            self._expired_at = self._now()
 
         if self._nursery is not None:
             self._nursery.start_soon(finish)

@@ -22,7 +22,7 @@ from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Attr, Caller, FileSystem
 from dfs.client.posix.acl import ACCESS, from_mode, grants
-from dfs.client.posix.attributes import Misled, fs_error, get_attr
+from dfs.client.posix.attributes import fs_error, get_attr
 from dfs.client.posix.namespace import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT
 from dfs.errors import DfsError, FsError
 from dfs.fuse import binding
@@ -32,6 +32,7 @@ from dfs.fuse.cache.validity import SHORT, ListingCache
 from dfs.fuse.callers import Requester, groups_of
 from dfs.fuse.forms import ReplyForms
 from dfs.fuse.handlers.file_handles import DOTS, find_by_handle
+from dfs.fuse.handlers.idle_commits import IdleCommits
 from dfs.fuse.handlers.privileges import CAP_FSETID, PrivilegeDropper, has_capability
 from dfs.fuse.handlers.readdir import DirectoryReader
 from dfs.fuse.handlers.wrapper import fuse_handler
@@ -50,6 +51,10 @@ SYNC_WAIT = 30.0  # seconds that SYNCFS may take, because a `sync` of the machin
 KEEP_SET_GID = 1 << 16  # in the flags of `setxattr`: the kernel lets the caller keep that bit
 
 _ENOSYS = FUSEError(errno.ENOSYS)
+
+
+def _sets_only_times(fields: Any) -> bool:
+    return not (fields.update_mode or fields.update_uid or fields.update_gid or fields.update_size)
 
 
 class Operations(binding.Operations):
@@ -93,7 +98,8 @@ class Operations(binding.Operations):
             KilledCallers(lambda: fs.session.in_outage) if fs.session.hard else None
         )
         self.before_wait = before_wait
-        self.after_reply = fs.files.writeback.start_predicted_commits  # called by the transport
+        self.idle_commits = IdleCommits(fs)
+        self._start_predicted_commits = fs.files.writeback.start_predicted_commits
         self.enable_acl = enforce_acls or acls  # the name that pyfuse3 reads
         self._xattrs = MountXattrs(fs, cache, xattrs or acls, self.enable_acl, sets_acls=acls)
         # The kernel may own written data, sizes and times if no other client can write.
@@ -104,11 +110,19 @@ class Operations(binding.Operations):
         self._inside = cache.replaced.inside
         self._sizes = cache.sizes
         self._appends = cache.appends
+        self._races = cache.rename_races
+        self._direct_reads = cache.direct_reads
+        self._direct_writes = cache.direct_writes
         self._directories = DirectoryReader(fs, cache, forms, self._blank(), self._fill, atimes)
         self._privileges = PrivilegeDropper(
             fs, cache.invalidator, self._capable, self._groups_of, xattrs=self.xattrs
         )
         self._time_ns = fs.session.cluster.clock.time_ns
+
+    def after_reply(self) -> None:
+        """Start or schedule commits; the transport calls this after each reply."""
+        self._start_predicted_commits()
+        self.idle_commits.after_reply()
 
     def awaits_peer(self) -> bool:
         """Return whether a request waits for another mount, a helper, or the end of an outage."""
@@ -147,9 +161,12 @@ class Operations(binding.Operations):
             valid = min(valid, SHORT)  # the block count is final only after the commit
         entry.entry_timeout = entry.attr_timeout = valid
         if not (valid or attr.is_dir):
-            entry.attr_timeout = self.cache.validity.for_open_file(attr.ino)
+            if attr.ino not in self._direct_reads.files:
+                entry.attr_timeout = self.cache.validity.for_open_file(attr.ino)
         elif attr.is_dir and self._fs.session.claims.is_shared(attr.ino):
             entry.attr_timeout = 0.0  # The lease protects its name, but not its size and times.
+        elif attr.is_dir and self._races.forbids_caching(attr.ino):
+            entry.attr_timeout = 0.0
         return self._fill(entry, attr)
 
     def _fill(self, entry: EntryAttributes, attr: Attr) -> EntryAttributes:
@@ -185,6 +202,12 @@ class Operations(binding.Operations):
             entry.entry_timeout = 0.0
         return entry
 
+    def _uncached_entry(self, parent: int, name: bytes, attr: Attr) -> EntryAttributes:
+        """Return an `_entry` for a name that may refer to another inode by now."""
+        entry = self._entry(parent, name, attr)
+        entry.entry_timeout = 0.0
+        return entry
+
     def _absent(self, parent: int, name: bytes) -> EntryAttributes:
         """Return the reply for a name that does not exist, which is inode 0."""
         entry = EntryAttributes()
@@ -208,6 +231,7 @@ class Operations(binding.Operations):
         pin = self.cache.pins.active or (self._sizes and self._sizes.expects(ctx.pid))
         find = self.cache.pins.look_up if pin else self._fs.find
         change = self._sizes.last_change if pin else 0
+        may_race = ctx is not None and self._races.are_possible(parent)
         try:
             with self.cache.walks.through(parent):
                 attr = await self._inside(find(parent, name), parent)
@@ -215,6 +239,14 @@ class Operations(binding.Operations):
                 await self.cache.replaced.check_absent(parent, name, ctx)
                 if self._fs.session.is_current(parent):  # A new lease would cache the old answer.
                     attr = await self._inside(find(parent, name), parent)
+            while may_race and (rival := self._races.rival_name(ctx.pid, (parent, name), attr)):
+                assert attr is not None  # noqa: S101 - an absent name has no rival
+                if former := await self._races.settle(ctx.pid, (parent, name), attr, rival):
+                    return self._uncached_entry(parent, name, former)
+                settled = attr.ino
+                with self.cache.walks.through(parent):
+                    attr = await self._inside(find(parent, name), parent)
+                may_race = attr is None or attr.ino != settled
         except FsError as e:
             self._note_estale(e, ctx)
             raise
@@ -274,6 +306,7 @@ class Operations(binding.Operations):
     @fuse_handler
     async def link(self, ino: int, parent: int, name: bytes, _ctx: Any) -> EntryAttributes:
         """LINK."""
+        await self.cache.dirty_pages.before_link(ino)
         attr = await self._inside(self._fs.link(ino, parent, name), parent)
         self.cache.lingering.release_if_linked(ino)
         return self._entry(parent, name, attr)
@@ -284,9 +317,7 @@ class Operations(binding.Operations):
 
         The kernel may not cache the name, because it may refer to another inode by now.
         """
-        entry = self._entry(parent, name, await self._fs.getattr(ino))
-        entry.entry_timeout = 0.0
-        return entry
+        return self._uncached_entry(parent, name, await self._fs.getattr(ino))
 
     @fuse_handler
     async def readlink(self, ino: int, ctx: Any) -> bytes:
@@ -352,6 +383,9 @@ class Operations(binding.Operations):
         are invalidated afterwards.
         """
         fs, inodes, cookie = self._fs, self.cache.inodes, self._fs.namespace.cookie
+        await self.cache.dirty_pages.before_rename(parent, name)
+        if flags & RENAME_EXCHANGE:
+            await self.cache.dirty_pages.before_rename(new_parent, new_name)
         whiteout = None
         if flags & RENAME_WHITEOUT:  # first, because `on_target` traces the next commit
             whiteout = await fs.session.allocate_ino(), self._creator(ctx)
@@ -373,10 +407,12 @@ class Operations(binding.Operations):
         work = fs.rename(parent, name, new_parent, new_name, flags, known, whiteout)
         try:
             found = await self._inside(work, parent, new_parent)
-        except Misled:
-            self._sizes.expect_retry(ctx.pid)
+        except FsError as e:
+            if e.errno == errno.ESTALE:
+                self._races.expect_retry(ctx.pid, parent, new_parent)
             raise
         finally:
+            self._races.end_walk(ctx.pid)
             self.cache.lingering.release_if_linked(victim)
         if moved != found[0]:
             self.cache.invalidator.queue_entry(new_parent, new_name)
@@ -396,6 +432,8 @@ class Operations(binding.Operations):
     async def getattr(self, ino: int, ctx: Any, opened: bool = False) -> EntryAttributes:
         """GETATTR; `opened` means that it came through a handle, so the kernel will not retry."""
         try:
+            if ino in self._direct_reads.files:
+                await self.cache.refresh_direct(ino)
             if not opened:
                 checks = await self.cache.walks.before_attributes(ino, ctx and ctx.pid)
                 await self.cache.outdated.correct(ino, ctx)
@@ -406,6 +444,9 @@ class Operations(binding.Operations):
             if not opened:
                 self._note_estale(e, ctx)
             raise
+        finally:
+            if ctx is not None and not self._exclusive:
+                self._races.begin_walk(ctx.pid)
         return self._attributes(attr)
 
     async def _permissions(self, ino: int) -> EntryAttributes:
@@ -417,6 +458,8 @@ class Operations(binding.Operations):
     @fuse_handler
     async def statx(self, ino: int, _ctx: Any) -> tuple[Any, int]:
         """STATX: the attributes and the birth time."""
+        if ino in self._direct_reads.files:
+            await self.cache.refresh_direct(ino)
         await self.cache.walks.before_attributes(ino)
         attr = await self.cache.replaced.attributes(ino)
         return self._attributes(attr), attr.btime
@@ -451,7 +494,10 @@ class Operations(binding.Operations):
             elif not (fields.update_mode or fields.update_atime or fields.update_mtime):
                 owner = self._fill(self._blank(), await self._fs.getattr(ino)).st_uid
                 await self._privileges.empty_setattr(ino, ctx, owner)
-            changed = await self._fs.setattr(ino, **changes, through=fh)
+            change = self._fs.setattr(ino, **changes, through=fh)
+            if self._direct_writes and self._exclusive and _sets_only_times(fields):
+                change = self._direct_writes.set_times(ino, change)
+            changed = await change
         except FsError as e:
             changed = self.cache.removed.attributes_or_raise(e, ino)
             self.cache.removed.change(changed, changes, self._time_ns())
@@ -570,8 +616,14 @@ class Operations(binding.Operations):
             with suppress(FsError):  # the handle is open, even if the file is gone by now
                 if not (await self._fs.getattr(ino)).size:
                     self.cache.invalidator.expire_attributes(ino)
-        direct = mode == os.O_RDONLY and self._appends.contested(ino)
-        if mode == os.O_RDONLY and current and not direct:
+        contested = mode != os.O_WRONLY and self._appends.contested(ino)
+        if contested:
+            current = False  # Nothing has hidden the pages of appends while the file had no reader.
+        # With `direct_io`, the kernel would not ask for the size before a read with O_DIRECT.
+        direct = contested and mode == os.O_RDONLY and not flags & os.O_DIRECT
+        if direct:
+            self._appends.pages.remove_reader(handle)
+        if mode == os.O_RDONLY and current:
             self.cache.prefill.opened(ino, handle, self.cache.pins.pin_count(ino))
         return FileInfo(fh=handle, keep_cache=current, direct_io=direct)
 
@@ -643,7 +695,11 @@ class Operations(binding.Operations):
     @fuse_handler
     async def read(self, fh: int, offset: int, size: int) -> Any:
         """READ. The result is a `Buffer`, which pyfuse3's signature does not allow for."""
-        return await self._fs.read(fh, offset, size)
+        if self._direct_reads.files:
+            await self._direct_reads.before_read(fh)
+        data = await self._fs.read(fh, offset, size)
+        self._appends.pages.was_read(fh)
+        return data
 
     @fuse_handler
     async def write(
@@ -653,15 +709,26 @@ class Operations(binding.Operations):
         data: bytes,
         ctx: Requester | None = None,
         kill_privileges: bool = False,
+        flags: int | None = None,
     ) -> int:
-        """WRITE, into the file's buffer; `ctx` is None with pyfuse3 and for page write-back."""
+        """WRITE, into the file's buffer; `ctx` is None with pyfuse3 and for page write-back.
+
+        `flags` are the handle's open flags, and those of the single write. pyfuse3 passes none.
+        """
         if (ino := self.cache.open_inodes.inode(fh)) not in self._privileges.unprivileged:
             await self._privileges.before_write(ino, ctx, forced=kill_privileges)
         # A shared mount without `locks` uses pyfuse3, which cannot tell pages from a write(2).
         cached = ctx is None and (self._exclusive or self.locks is not None)
-        if self._appends:
-            return await self._appends.write(fh, offset, data, cached=cached)
-        return await self._fs.write(fh, offset, data, cached=cached)
+        write = self._appends.write if self._appends else self._fs.write
+        try:
+            written = await write(fh, offset, data, cached=cached)
+        except FsError as e:
+            if cached:
+                self.cache.dirty_pages.write_failed(ino, e)
+            raise
+        if self._direct_writes.must_sync(fh, flags, written):
+            await self._direct_writes.sync(fh)
+        return written
 
     @fuse_handler
     async def fallocate(self, fh: int, mode: int, start: int, length: int, ctx: Any) -> None:
@@ -715,20 +782,27 @@ class Operations(binding.Operations):
         if self._appends:
             await self._appends.drop_misplaced_pages(fh)
 
-    def fsync_with_callback(self, fh: int, then: Callable[[bool], None]) -> bool:
+    def fsync_with_callback(
+        self, fh: int, then: Callable[[bool], None], datasync: bool = False
+    ) -> bool:
         """The fast path of `fsync`; see `FileSystem.fsync_with_callback`."""
 
         def settled(done: bool) -> None:
             then(done and not self._appends.has_misplaced_pages(fh))
 
         try:
+            if datasync and self._direct_writes.has_synced_data(fh):
+                then(True)
+                return True
             return self._fs.fsync_with_callback(fh, settled)
         except DfsError:
             return False  # `fsync` will report the error
 
     @fuse_handler
-    async def fsync(self, fh: int, _datasync: bool) -> None:
+    async def fsync(self, fh: int, datasync: bool) -> None:
         """FSYNC, by the general route that can block."""
+        if datasync and self._direct_writes.has_synced_data(fh):
+            return
         await self._fs.fsync(fh)
         if self._appends:
             await self._appends.drop_misplaced_pages(fh)
@@ -736,6 +810,7 @@ class Operations(binding.Operations):
     @fuse_handler
     async def syncfs(self, ctx: Any) -> None:
         """SYNCFS: make all acknowledged changes durable, or fail within `SYNC_WAIT`."""
+        self.idle_commits.disable()
         if self._fs.read_only or is_visitor(ctx.pid):  # A visitor only collects dirty pages.
             return
         with trio.move_on_after(SYNC_WAIT) as limit:

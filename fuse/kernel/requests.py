@@ -303,7 +303,8 @@ class RequestDecoder:
 
     async def read(self, _head: Head, body: memoryview) -> Buffer:
         """Read from a handle; the reply is short only at the end of the file."""
-        handle, offset, size, *_ = wire.READ_IN.unpack_from(body)
+        handle, offset, size, _, _, flags, _ = wire.READ_IN.unpack_from(body)
+        self._operations.cache.direct_reads.set_flags(handle, flags)
         data: Buffer = await self._operations.read(handle, offset, size)
         return data
 
@@ -314,7 +315,10 @@ class RequestDecoder:
         caller = None if how & wire.WRITE_CACHE else _caller(head)
         kill = how & wire.WRITE_KILL_PRIVILEGES != 0
         self._operations.cache.appends.set_flags(handle, flags)
-        return wire.WRITE_OUT.pack(await self._operations.write(handle, offset, data, caller, kill))
+        if caller is not None:  # The write-back of pages carries no flags.
+            self._operations.cache.direct_reads.set_flags(handle, flags)
+        written = await self._operations.write(handle, offset, data, caller, kill, flags)
+        return wire.WRITE_OUT.pack(written)
 
     async def flush(self, head: Head, body: memoryview) -> Buffer:
         """Close one descriptor, which also ends its process's range locks on the file."""
@@ -344,7 +348,8 @@ class RequestDecoder:
         self, _head: Head, body: memoryview, then: Callable[[bool], None]
     ) -> bool:
         """Start the fast path of `fsync`; `then(False)` asks for the ordinary handler."""
-        return self._operations.fsync_with_callback(wire.FSYNC_IN.unpack_from(body)[0], then)
+        handle, flags = wire.FSYNC_IN.unpack_from(body)
+        return self._operations.fsync_with_callback(handle, then, bool(flags & wire.FSYNC_DATA))
 
     async def fsync(self, _head: Head, body: memoryview) -> Buffer:
         """Make a file durable."""
@@ -443,4 +448,6 @@ class RequestDecoder:
 
 INTERRUPTIBLE = frozenset({Opcode.SETLKW})  # can wait indefinitely, until a signal
 # Their handlers may have the kernel write pages or fetch attributes, and wait for those requests.
-NESTING = frozenset({Opcode.LSEEK, Opcode.SETATTR, Opcode.SETLK})
+NESTING = frozenset(
+    {Opcode.LSEEK, Opcode.SETATTR, Opcode.SETLK, Opcode.RENAME, Opcode.RENAME2, Opcode.LINK}
+)

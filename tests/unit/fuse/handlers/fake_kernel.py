@@ -40,6 +40,9 @@ class RecordingInvalidator:
     async def write_back(self, ino, timeout):
         return True
 
+    async def drop_written(self, ino, start, end):
+        return True
+
     async def wait_current(self, ino, timeout=1.0):
         return True
 

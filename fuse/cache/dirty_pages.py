@@ -1,0 +1,88 @@
+"""Keeping a rename or link behind the writes that the kernel still holds as dirty pages.
+
+Programs publish a file by renaming it, and may close it afterwards. An exclusive mount has not yet
+seen such a file's data, and no mount has seen what was written through a mapping. A crash would
+leave the new name without that data. Like ext4, the mount therefore has the pages written first.
+
+During the request, the kernel holds the locks of the directories and of the inodes that it names.
+Writing pages back takes none of them, unlike `fsync` or `close` in a helper process. It needs only
+a worker for the WRITE requests, so RENAME and LINK are exempt from the limit of workers.
+"""
+
+from collections.abc import Callable, Iterable
+
+import trio
+
+from dfs.base.ids import HISTORY_INO
+from dfs.client.filesystem import FileSystem
+from dfs.errors import FsError
+from dfs.fuse.cache.invalidator import Invalidator
+from dfs.volume import items
+from dfs.volume.coverage import ancestry, is_directory
+from dfs.volume.view import Txn
+
+# Seconds. A program can dirty the pages of a file below a renamed directory as fast as they are
+# written. By then, the kernel's own write-back has passed all pages from before the call.
+WRITE_WAIT = 60.0
+
+
+class DirtyPages:
+    """Collects the kernel's dirty pages of the files that are about to get a new name."""
+
+    def __init__(
+        self, fs: FileSystem, invalidator: Invalidator, possibly_dirty: Callable[[], set[int]]
+    ) -> None:
+        """`possibly_dirty` returns the inodes that can have dirty pages."""
+        self._fs = fs
+        self._invalidator = invalidator
+        self._possibly_dirty = possibly_dirty
+        self._collecting: list[dict[int, FsError]] = []  # for each call, the failed WRITEs by inode
+
+    async def before_link(self, ino: int) -> None:
+        """Collect the pages of a file. Raises the error of a page that could not be written."""
+        if self._fs.files.is_open(ino) and ino in self._possibly_dirty():
+            await self._collect([ino])
+
+    async def before_rename(self, parent: int, name: bytes) -> None:
+        """The same for the file that has this name, or for all files below that directory."""
+        if not self._fs.handles or parent >= HISTORY_INO:
+            return
+
+        def affected(txn: Txn) -> Iterable[int]:
+            entry = self._fs.namespace.find(txn, parent, name)
+            return () if entry is None else self._dirty_files(txn, entry[1])
+
+        if files := await self._fs.session.peek(affected):
+            await self._collect(files)
+
+    def _dirty_files(self, txn: Txn, moved: int) -> Iterable[int]:
+        if self._fs.files.is_open(moved):
+            return self._possibly_dirty() & {moved}
+        if not is_directory(txn.view, moved):
+            return ()
+        return [ino for ino in self._possibly_dirty() if _may_be_below(txn, ino, moved)]
+
+    async def _collect(self, files: Iterable[int]) -> None:
+        failures: dict[int, FsError] = {}
+        self._collecting.append(failures)
+        try:
+            with trio.move_on_after(WRITE_WAIT):
+                for ino in files:
+                    await self._invalidator.write_back(ino, WRITE_WAIT)
+                    if ino in failures:  # The kernel has discarded the page.
+                        raise failures[ino]
+        finally:
+            self._collecting = [each for each in self._collecting if each is not failures]
+
+    def write_failed(self, ino: int, error: FsError) -> None:
+        """Note that a WRITE of dirty pages was refused."""
+        for failures in self._collecting:
+            failures[ino] = error
+
+
+def _may_be_below(txn: Txn, ino: int, directory: int) -> bool:
+    value = txn.get(items.inode_key(ino))
+    if value is None:
+        return False
+    has_other_names = items.Inode.decode(value).nlink > 1
+    return has_other_names or directory in ancestry(txn.view, ino)
