@@ -118,18 +118,27 @@ class Reintegration:
 
     async def attempt(self) -> ReintegrationResult:
         """Apply everything, or crash. After a `DfsError`, the caller tries again."""
-        at_stake = self._replay.waiting or self._stranded.locks or self._errors.uncommitted()
+        at_stake = self._has_unfinished_changes() or self._stranded.locks
         if (at_stake or self._conflict) and not self._reported:
             async with self._sessions.open() as session:
                 await self._attempt_in(session)
         keeper = self._sessions.nonce if self._sessions.keeps_locks else b""
         return ReintegrationResult(not self._reported, self._last_commit, keeper)
 
+    def _has_unfinished_changes(self) -> bool:
+        return bool(self._replay.waiting or self._errors.uncommitted()) or self._lacks_result
+
+    @property
+    def _lacks_result(self) -> bool:
+        return self._stranded.had_commit_in_flight and not self._last_commit
+
     async def _attempt_in(self, session: Session) -> None:
         self._last_commit = self._last_commit or self._sessions.lost_commit
         if timeline_of(session.params) != timeline_of(self._lost.params):
-            self._stop_programs(session, "the volume was rolled back")
-            self._crash_without_saving()
+            if self._replay.waiting or self._errors.uncommitted() or self._stranded.locks:
+                self._stop_programs(session, "the volume was rolled back")
+            if self._conflict:
+                self._crash_without_saving()
             return
         try:
             if not self._conflict:
@@ -154,7 +163,7 @@ class Reintegration:
         stranded = self._stranded
         replay = self._replay
         locks_are_safe = await self._retake_locks(session)
-        if replay.waiting or self._errors.uncommitted():
+        if self._has_unfinished_changes():
             await session.refresh()
             scratch = await _copy_of_view(session)
             recent = await read_commits(session, self._router, stranded.since)

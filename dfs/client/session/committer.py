@@ -39,6 +39,13 @@ BEFORE_COMMIT_TIMEOUT = 0.25  # seconds that a batch waits for the `before_commi
 RENEW_AFTER = 15.0  # seconds after which a delayed batch renews its chunks; less than a GC cycle
 
 
+class ResultLost(FsError):
+    """The session was lost while a commit was in flight."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(f"the outcome of the operation is unknown: {why}", errno.EIO)
+
+
 class Committer:
     """Sends a session's changes to the leader, and lets callers wait until they are durable."""
 
@@ -457,7 +464,7 @@ class Committer:
         attempt = 0
         while True:
             if generation != state.generation or not state.active:
-                raise _unknown("the session was lost while a commit was in flight")
+                raise ResultLost("the session was lost while a commit was in flight")
             asked_at = self._clock.monotonic()
             if batch is not None and asked_at >= renew_at:
                 request = await self._renew_chunks(batch)
@@ -478,7 +485,7 @@ class Committer:
                 await self._follower.absorb(received)
             except Fenced as e:
                 state.lose(str(e), generation)
-                raise _unknown(str(e)) from e
+                raise ResultLost(str(e)) from e
             except InvalidArgument as e:
                 number = e.details[0] if e.details else errno.EINVAL
                 raise FsError(f"commit refused: {e}", number) from e

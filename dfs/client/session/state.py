@@ -184,6 +184,7 @@ class SessionState:
             last_sent=self.lease.last_sent,
             since=since,
             had_write_lease=self.lease.epoch > 0,
+            had_commit_in_flight=self.traced_since is not None,
             locks=locks,
         )
 

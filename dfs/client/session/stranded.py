@@ -29,6 +29,7 @@ class StrandedChanges(NamedTuple):
     last_sent: int  # Operations with higher numbers never left the client.
     since: int  # The journal up to this entry has no commit whose result is unknown.
     had_write_lease: bool
+    had_commit_in_flight: bool  # a validated one, whose callers wait for its result
     # The locks that the session held, and those under which it made the operations. The owner of
     # each is only a label.
     locks: list[HeldLock]

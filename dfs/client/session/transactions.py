@@ -9,7 +9,7 @@ import trio
 
 from dfs.client.session.change_recorder import Ranges
 from dfs.client.session.commit_trace import CommitTrace
-from dfs.client.session.committer import Committer
+from dfs.client.session.committer import Committer, ResultLost
 from dfs.client.session.follower import JournalFollower
 from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.lease_guard import LeaseGuard
@@ -112,10 +112,12 @@ class TransactionRunner:
                 raise FsError("volume is mounted read-only", errno.EROFS)
             if (claimed := await self._make_way(txn, give_up)) is None:
                 continue
-            trace = sent or (lease.recorder.trace_next_commit() if txn.effects else None)
+            trace = sent
+            if trace is None and txn.effects:
+                trace = lease.recorder.trace_next_commit() or CommitTrace()
             submission = Submission(txn, oldest, kept=kept, trace=trace, claimed=claimed)
             self._committer.submit(submission)
-            if await submission.wait():
+            if await self._wait_for_result(submission, give_up):
                 if error is not None:
                     raise error
                 if txn.tally is not None:
@@ -132,6 +134,26 @@ class TransactionRunner:
                 await turn()
             elif conflicts > 4:  # Other clients commit faster than one round trip: add jitter.
                 await trio.sleep(self._state.cluster.random.uniform(0, 0.002 * min(conflicts, 50)))
+
+    async def _wait_for_result(self, submission: Submission, give_up: float) -> bool:
+        """Return whether a submitted transaction has committed.
+
+        The leader may close the session while the request or its reply is on the way. The
+        reintegration then reads the result from the journal, so the caller need not notice.
+        """
+        try:
+            return bool(await submission.wait())
+        except ResultLost:
+            if self._state.stranded is None and not self._state.active:
+                raise
+            trace = submission.trace
+            if trace is None:  # It changes nothing.
+                return False
+            committed = await self._committer.outcome(trace, give_up - self._clock.monotonic())
+            if committed is None:
+                raise
+            trace.note_result(committed)
+            return committed
 
     def _require_recent_chunks(self, oldest: int) -> None:
         if 0 < oldest < self._state.min_gc_epoch:

@@ -22,7 +22,15 @@ from dfs.volume import entries, extents, items
 from dfs.volume.check import check
 from tests.property.fileoracle import Disk
 from tests.unit.client.session.lease_holders import delegating, holder
-from tests.unit.client.support import PARAMS, VOLUME, filesystem, names, read_file, write_file
+from tests.unit.client.support import (
+    PARAMS,
+    VOLUME,
+    filesystem,
+    names,
+    new_leader,
+    read_file,
+    write_file,
+)
 
 LARGE = b"x" * 50_000  # needs a chunk
 
@@ -418,3 +426,20 @@ async def test_a_directory_that_is_renamed_during_the_replay_keeps_its_files(com
             monkeypatch.setattr(Session, "transact", rename_first)
         assert sorted(await o.files()) == ["old", "second"][commits:]
         assert o.fs.files.errors.report.count == 2 - commits
+
+
+@pytest.mark.parametrize("arrived", [False, True])
+async def test_a_commit_in_flight_at_the_loss_of_the_session_takes_effect_once(arrived):
+    leader = new_leader()
+    async with filesystem(leader) as fs, trio.open_nursery() as nursery:
+        await write_file(fs, ROOT_INO, b"job", b"")
+        if arrived:
+            fs.rpc.lose_answer = 1.0
+        else:
+            fs.rpc.lose_request = 1.0
+        nursery.start_soon(fs.rename, ROOT_INO, b"job", ROOT_INO, b"running")
+        await trio.sleep(20)
+        leader.fence(VOLUME, fs.session.sid)
+        fs.rpc.lose_answer = fs.rpc.lose_request = 0.0
+        await trio.sleep(5)
+        assert await names(fs, ROOT_INO) == [b"running"]
