@@ -256,19 +256,27 @@ class KernelCache:
                 with trio.move_on_after(EXTEND_WAIT):
                     await self.invalidator.extend(ino, size)
 
-    async def refresh_direct(self, ino: int) -> None:
+    async def refresh_direct(self, ino: int, reader: int | None = None) -> None:
         """Prepare the answer to a GETATTR of a file that is read with O_DIRECT.
 
         The kernel ignores a reply that an invalidation or a write has overtaken, and the refresh
         itself causes an invalidation if the file has changed. The read would then end at the old
-        size. A notification therefore raises the size. After a truncation, READ finds the end.
+        size. A notification therefore raises the size.
+
+        Only a helper's `stat` can lower it, which matters for SEEK_END. The helper may need locks
+        in the kernel, so it runs only for a `reader`: a thread that asks through an open handle.
         """
+        file = self.direct_reads.files[ino]
         await self._fs.session.refresh(ino)
         change = self.sizes.change_of(ino)
-        if self.direct_reads.lacks_size(ino, change):
+        size = (await self.replaced.attributes(ino)).size
+        if change > file.delivered:
             await self.invalidator.wait_current(ino)  # An old last page must not become longer.
             await self._raise_size(ino)
-            self.direct_reads.size_delivered(ino, change)
+            file.delivered = change
+            if size < file.size and reader is not None:
+                await self.outdated.fetch(ino, reader)
+        file.size = size
 
     async def write_back_mappings(self, ino: int) -> None:
         """Make the kernel write the dirty pages of a file, if it may have a writable mapping."""

@@ -9,25 +9,35 @@ The kernel reports O_DIRECT from fcntl(2) only with the next READ or WRITE, and 
 """
 
 import os
+from dataclasses import dataclass, field
 
 from dfs.base.ids import HISTORY_INO
+from dfs.client.posix.attributes import MAX_SIZE
 from dfs.client.session.session import Session
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.handles import OpenInodes
 
 
+@dataclass(slots=True)
+class DirectFile:
+    """A file that is read with O_DIRECT."""
+
+    handles: set[int] = field(default_factory=set)
+    delivered: int = 0  # the last change by another client whose size the kernel has received
+    size: int = MAX_SIZE  # at the last GETATTR
+
+
 class DirectReads:
     """The readable handles of a shared mount that have O_DIRECT."""
 
-    __slots__ = ("_extended", "_inodes", "_invalidator", "_opened_direct", "_session", "files")
+    __slots__ = ("_inodes", "_invalidator", "_opened_direct", "_session", "files")
 
     def __init__(self, session: Session, inodes: OpenInodes, invalidator: Invalidator) -> None:
         self._session = session
         self._inodes = inodes
         self._invalidator = invalidator
-        self.files: dict[int, set[int]] = {}  # inode -> its direct handles
+        self.files: dict[int, DirectFile] = {}  # by inode
         self._opened_direct: set[int] = set()  # the handles whose reads all begin with GETATTR
-        self._extended: dict[int, int] = {}  # inode -> the last change whose size the kernel has
 
     def opened(self, handle: int, flags: int) -> None:
         """Register a handle with the flags of its open(2)."""
@@ -47,30 +57,21 @@ class DirectReads:
             return False
         if ino not in self.files and not self._session.is_current(ino):
             self._invalidator.expire_attributes(ino)
-        self.files.setdefault(ino, set()).add(handle)
+        self.files.setdefault(ino, DirectFile()).handles.add(handle)
         return True
 
     def released(self, handle: int) -> None:
         """Unregister a handle; call this while `OpenInodes` still has it."""
         ino = self._inodes.inode(handle)
-        if (handles := self.files.get(ino)) is not None:
+        if (file := self.files.get(ino)) is not None:
             self._opened_direct.discard(handle)
-            handles.discard(handle)
-            if not handles:
+            file.handles.discard(handle)
+            if not file.handles:
                 del self.files[ino]
-                self._extended.pop(ino, None)
-
-    def lacks_size(self, ino: int, change: int) -> bool:
-        """Return whether the kernel's size may predate another client's change with this number."""
-        return change > self._extended.get(ino, 0)
-
-    def size_delivered(self, ino: int, change: int) -> None:
-        """Note that the kernel's size is at least that after this change."""
-        if ino in self.files:
-            self._extended[ino] = change
 
     async def before_read(self, handle: int) -> None:
         """Refresh the view for a direct READ that may have come without a GETATTR."""
         ino = self._inodes.inode(handle)
-        if handle in self.files.get(ino, ()) and handle not in self._opened_direct:
+        file = self.files.get(ino)
+        if file is not None and handle in file.handles and handle not in self._opened_direct:
             await self._session.refresh(ino)

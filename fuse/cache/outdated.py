@@ -6,6 +6,10 @@ resolves `..` by itself, and learns that a directory has moved only from a looku
 
 If another client has changed either, the GETATTR therefore waits until a helper process has called
 `stat` on the inode's current path.
+
+The kernel cannot move a directory to its new parent while any rename between two directories is in
+progress, not even for the lookups of that rename. It fails the lookup with ESTALE by itself, and
+would fail the retry too. The helper therefore also runs before such a retry (`before_retry`).
 """
 
 import logging
@@ -18,7 +22,7 @@ from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.data.inode_paths import InodePaths
 from dfs.client.filesystem import Attr, FileSystem
 from dfs.errors import NotFound
-from dfs.fuse.cache.inodes import InodeTable
+from dfs.fuse.cache.inodes import InodeTable, Name
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.processes.prober import StatProber
 from dfs.volume import items
@@ -52,6 +56,8 @@ class OutdatedInodes:
         self._changed: set[int] = set()  # by other clients, in any way
         self._probing = 0  # the inode on which the helper works
         self._turn = trio.Lock()
+        self._old_names: dict[int, Name] = {}  # directories that the kernel may have failed to move
+        self._finders: dict[int, int] = {}  # thread -> such a directory that it has just looked up
 
     @property
     def awaits_helper(self) -> bool:
@@ -76,6 +82,42 @@ class OutdatedInodes:
         """Drop the state of an inode that the kernel has forgotten."""
         self._changed.discard(ino)
         self._reported.pop(ino, None)
+        self._old_names.pop(ino, None)
+
+    def found_directory(self, thread: int, parent: int, ino: int) -> bool:
+        """Note a lookup that is about to be answered. Return whether the kernel may fail it."""
+        known = self._inodes.name_of(ino)
+        if self._prober is None or known is None or ino >= HISTORY_INO:
+            return False
+        if known[0] != parent and known[1]:
+            self._old_names.setdefault(ino, known)
+        if ino not in self._old_names or thread == self._prober.pid:
+            return False
+        if len(self._finders) >= MAX_REPORTED:
+            self._finders.clear()
+        self._finders[thread] = ino
+        return True
+
+    async def before_retry(self, thread: int, ino: int) -> bool:
+        """Return whether a GETATTR may begin the retry of such a lookup, and let that succeed."""
+        moved, prober = self._finders.pop(thread, 0), self._prober
+        if moved == ino:  # The thread has reached the directory.
+            self._old_names.pop(moved, None)
+        if moved in (0, ino) or prober is None:
+            return False
+        with trio.move_on_after(TIMEOUT):
+            async with self._turn:
+                if (old := self._old_names.get(moved)) is None:
+                    return True
+                parent, name = old
+                new_path = await self._fs.session.peek(partial(self._path, moved))
+                old_path = await self._fs.session.peek(partial(self._path, parent)) + b"/" + name
+                await prober.stat(moved, new_path, thread)
+                # Another rename may have kept the helper from moving the directory too. A lookup
+                # of the old name then makes the kernel drop that name, so that no move is needed.
+                await prober.stat(moved, old_path, thread)
+                self._old_names.pop(moved, None)
+        return True
 
     async def correct(self, ino: int, ctx: Any) -> None:
         """Return when the kernel has the permissions and the parent that the view has."""
@@ -99,6 +141,14 @@ class OutdatedInodes:
                     self._probing = 0
             return
         log.warning("the kernel did not fetch inode %x again within %g s", ino, TIMEOUT)
+
+    async def fetch(self, ino: int, thread: int) -> None:
+        """Make the kernel fetch the attributes of a file that a thread has open."""
+        if self._prober is not None:
+            with trio.move_on_after(TIMEOUT):
+                async with self._turn:
+                    path = await self._fs.session.peek(partial(self._path, ino))
+                    await self._prober.stat(ino, path, thread)
 
     def _is_inherited(self, ino: int) -> bool:
         """Whether only a previous process of this mount knew the kernel's name of an inode."""

@@ -30,6 +30,7 @@ from dfs.fuse.cache.validity import CacheValidity
 from dfs.volume.items import entry_key
 
 MAX_THREADS = 4096  # whose last requests are remembered; forgetting one can cost an ESTALE
+EXCHANGE_LOOKS = 8  # at each of two names that another client keeps exchanging
 UNCACHED = 10.0  # seconds after an ESTALE in which the kernel may not cache the directory
 
 
@@ -141,11 +142,14 @@ class RenameRaces:
             raise FUSEError(errno.ESTALE)
         if not self._is_second_of_rename(thread, walk, place, attr.ino):
             return None
-        successor = await self._find(rival)
-        if successor is not None and successor.ino != attr.ino and not successor.is_dir:
-            # The names may have been exchanged, and RENAME_EXCHANGE needs both to exist. This is
-            # then the answer that the name would have had at the time of the first lookup.
-            return successor
+        # The names may have been exchanged, even repeatedly, and RENAME_EXCHANGE needs both to
+        # exist. The other file is then what the name had at the time of the first lookup.
+        for each in (rival, place) * EXCHANGE_LOOKS:
+            other = await self._find(each)
+            if other is None or other.is_dir:  # The kernel would take a directory for removed.
+                break
+            if other.ino != attr.ino:
+                return other
         raise FUSEError(errno.ENOENT)
 
     async def _find(self, place: Name) -> Attr | None:
@@ -172,11 +176,15 @@ class RenameRaces:
         """Note that a rename may get ESTALE, and make sure that its retry begins with GETATTR."""
         self._sizes.expect_retry(thread)
         for directory in directories:
-            if not self._is_checked(directory, since=inf):
-                if len(self._uncached) >= MAX_THREADS:
-                    del self._uncached[next(iter(self._uncached))]
-                self._uncached[directory] = self._now()
-                self._invalidator.expire_attributes(directory)
+            self.stop_caching(directory)
+
+    def stop_caching(self, directory: int) -> None:
+        """Make the next path walks through a directory send GETATTR, even under a lease."""
+        if not self._is_checked(directory, since=inf):
+            if len(self._uncached) >= MAX_THREADS:
+                del self._uncached[next(iter(self._uncached))]
+            self._uncached[directory] = self._now()
+            self._invalidator.expire_attributes(directory)
 
     def forbids_caching(self, directory: int) -> bool:
         """Return whether the kernel must ask for a directory's attributes despite a lease."""

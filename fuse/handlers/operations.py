@@ -254,6 +254,8 @@ class Operations(binding.Operations):
             if self._sizes:
                 self._sizes.looked_up(ctx.pid, 0)
             return self._absent(parent, name)
+        if attr.is_dir and ctx and self.cache.outdated.found_directory(ctx.pid, parent, attr.ino):
+            self._races.stop_caching(parent)
         if self._directories.listings:
             self._directories.listings.looked_up(parent, name)
         if self._sizes:
@@ -433,8 +435,10 @@ class Operations(binding.Operations):
         """GETATTR; `opened` means that it came through a handle, so the kernel will not retry."""
         try:
             if ino in self._direct_reads.files:
-                await self.cache.refresh_direct(ino)
+                await self.cache.refresh_direct(ino, ctx.pid if opened else None)
             if not opened:
+                if ctx and await self.cache.outdated.before_retry(ctx.pid, ino):
+                    self._sizes.expect_retry(ctx.pid)
                 checks = await self.cache.walks.before_attributes(ino, ctx and ctx.pid)
                 await self.cache.outdated.correct(ino, ctx)
                 if checks and self._fs.session.claims.is_shared(ino):
