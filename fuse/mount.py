@@ -188,6 +188,12 @@ async def _find_root(fs: FileSystem, options: MountOptions) -> int:
     return await find_folder(fs, options.folder, what)
 
 
+def _drop_revoked_pages(cache: KernelCache) -> None:
+    """Keep mappings from reading on. The inode table lacks files that an earlier process opened."""
+    for ino in cache.open_inodes.all():
+        cache.invalidator.queue_inode(ino)
+
+
 @dataclass(frozen=True, slots=True)
 class RunningMount:
     """What `mounted` has assembled."""
@@ -274,6 +280,8 @@ async def mounted(
         raise
     invalidator.device = transport.device
     conflicts = ConflictReporter(fs, options.mountpoint, where)
+    if not options.exclusive:  # An exclusive mount ends instead.
+        fs.crashes.listeners.append(partial(_drop_revoked_pages, cache))
     try:
         with guarded(where) if recovery is None else recovery.guarded(where):
             async with trio.open_nursery() as nursery:
@@ -365,7 +373,6 @@ async def serve(
     recovery: MountRecovery | None = None,
     governor: Callable[[FuseTransport, KernelCache], Awaitable[None]] | None = None,
     disk_cache: DiskCache | None = None,
-    on_unmounted: Callable[[], None] = lambda: None,
     *,
     then_exits: bool = False,
 ) -> None:
@@ -377,7 +384,7 @@ async def serve(
     The timeouts for the last writes pause while a local daemon of the cluster is starved, because
     giving up discards those writes.
 
-    `governor` runs beside the mount and limits its memory. `on_unmounted` precedes the last commit.
+    `governor` runs beside the mount and limits its memory.
     With `then_exits`, stop signals are ignored afterwards. Otherwise the caller's handlers return.
 
     Raises `ConfigError` if mounting fails, and `FsError` if any acknowledged change was lost.
@@ -422,7 +429,6 @@ async def serve(
             fs.outages.limit_waiting(daemons)
             timeout = SoftTimeout(fs.session.deadline)
             give_up = stack.enter_context(sampled_deadline(timeout, daemons))
-            on_unmounted()
             nursery.cancel_scope.cancel()
         if reason := fs.session.fence_reason:  # Nothing is left to commit.
             raise FsError(reason, errno.EIO)
@@ -631,11 +637,19 @@ async def _until_signal(
         transport.stop()
         return
     fs.outages.limit_waiting(daemons)
-    try:  # the mount must still be serving to receive the kernel's dirty pages
+    # The mount must still be serving to receive the kernel's dirty pages.
+    collect = partial(_collect_last_pages, fs, options.mountpoint, transport, cache)
+    collected = False
+    try:
         with _move_on_unless_starved(FLUSH_TIMEOUT, daemons):
             if not options.read_only:
-                await _collect_last_pages(fs, options.mountpoint, transport, cache)
+                await collect()
+                collected = True
             await fs.shut_down()
     except DfsError as e:
         log.warning("not everything is committed: %s", e)
+    # Programs have kept writing into the kernel's cache while the commit waited for the cluster.
+    if collected and cache.possibly_dirty():
+        with _move_on_unless_starved(FLUSH_TIMEOUT, daemons):
+            await collect()
     transport.stop()

@@ -224,7 +224,7 @@ async def mount(
                 session = volume.fs.session
                 session.on_fenced(lambda _discard, _inos: note_eviction(session.eviction))
                 if outcome is not None:
-                    _publish_losses(volume.fs, outcome)
+                    _publish_losses(volume.fs, outcome, has_successor=recovery is not None)
                 governor = memory_governor(volume, recovery)
                 disk_cache = None
                 if arguments.cache_dir:
@@ -236,7 +236,6 @@ async def mount(
                     converting if mode == "rwx" else contextlib.nullcontext(),
                 ):
                     on_ready = partial(ready.report, "ready")
-                    ending = partial(_publish_unfinished, volume.fs, None if recovery else outcome)
                     await serve(
                         volume.fs,
                         options,
@@ -244,7 +243,6 @@ async def mount(
                         recovery,
                         governor,
                         disk_cache,
-                        ending,
                         then_exits=True,
                     )
                     if outcome is not None:
@@ -253,21 +251,16 @@ async def mount(
         nursery.cancel_scope.cancel()
 
 
-def _publish_losses(fs: FileSystem, outcome: MountOutcome) -> None:
+def _publish_losses(fs: FileSystem, outcome: MountOutcome, *, has_successor: bool) -> None:
     """Keep `outcome` up to date, because a lazy unmount reads it while the process still runs."""
+    if_killed = "" if has_successor or fs.read_only else UNFINISHED
 
     def publish(*_ino: int) -> None:
-        outcome.set(describe_losses(fs))
+        outcome.set(describe_losses(fs) or if_killed)
 
     publish()
     fs.files.errors.listeners.append(publish)
     fs.crashes.listeners.append(publish)
-
-
-def _publish_unfinished(fs: FileSystem, outcome: MountOutcome | None) -> None:
-    """Make `dfs umount` fail if this process, which has no successor, is killed from now on."""
-    if outcome is not None and not fs.read_only:
-        outcome.set(describe_losses(fs) or UNFINISHED)
 
 
 def _detach() -> ReadyNotifier:

@@ -3,6 +3,9 @@
 The command is not the parent of the process, and cannot read its log in general. The process
 therefore keeps the message in a memory file, which the command opens through /proc before it
 unmounts. The file stays readable after the process has exited.
+
+Success is stated and never inferred: the file of a writable mount holds `UNFINISHED` from the
+start, and only a confirmed last commit empties it. With `--survive`, the supervisor has that file.
 """
 
 import contextlib
@@ -14,7 +17,7 @@ from typing import BinaryIO
 from dfs.system import linux
 
 NAME = "dfs-outcome"
-# The message during the last commit. It holds only if the process exits without replacing it.
+# This message holds only if the process exits without replacing it.
 UNFINISHED = "the mount process died before its last commit was confirmed; check the latest files"
 
 

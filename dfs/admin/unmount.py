@@ -12,6 +12,7 @@ import shutil
 import signal
 import subprocess
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NoReturn
 
@@ -58,23 +59,44 @@ def unmount(path: Path, *, lazy: bool = False, force: bool = False) -> None:
     if fence := fence_at(path):
         _unmount_fenced(mount, servers, fence.reason, lazy=lazy, force=force)
     logs = [log for log in map(_log, servers) if log is not None]
-    with open_outcomes([*servers, *(pid for each in servers for pid in servers_of(each))]) as files:
+    with _collecting_losses(servers) as errors:
         if force:
             _terminate(mount, servers)
         else:
             _run_umount(mount, servers, lazy=lazy)
         exited = force or _wait_for_exit(mount, servers, lazy=lazy)
-        errors = [file.read().decode(errors="replace") for file in files]
-    errors = [error for error in errors if exited or error != UNFINISHED]
     # A supervisor, a process that it has started since, and older releases only write to the log.
     for log, before in logs if exited else ():
         output = log.read_bytes()[before:].decode(errors="replace").strip().rpartition("\n")[2]
         if output.startswith("error: "):
             errors.append(output.removeprefix("error: "))
-    for error in filter(None, errors):
-        raise DfsError(
-            f"{path} is unmounted, but its last writes did not reach the cluster: {error}"
-        )
+    if errors:
+        raise _lost_writes(path, errors)
+
+
+@contextlib.contextmanager
+def _collecting_losses(servers: list[int]) -> Iterator[list[str]]:
+    """Yield a list that receives what these mount processes have lost by the end of the block."""
+    errors: list[str] = []
+    with contextlib.ExitStack() as stack:
+        outcomes = {
+            server: stack.enter_context(open_outcomes([server, *servers_of(server)]))
+            for server in servers
+        }
+        yield errors
+        for server, files in outcomes.items():
+            # The order matters: a process that exits between the two steps has emptied its file.
+            is_running = mount_point(server) is not None
+            for file in files:
+                message = file.read().decode(errors="replace")
+                if message and not (is_running and message == UNFINISHED):
+                    errors.append(message)
+
+
+def _lost_writes(path: Path, errors: list[str]) -> DfsError:
+    """Build the error from the most specific message."""
+    error = next((error for error in errors if error != UNFINISHED), UNFINISHED)
+    return DfsError(f"{path} is unmounted, but its last writes did not reach the cluster: {error}")
 
 
 def _unmount_fenced(
@@ -95,25 +117,34 @@ def _unmount_fenced(
     raise DfsError(f"{mount.point} is unmounted, and was fenced: {reason}")
 
 
-def unmount_all(directory: ClusterDir) -> None:
-    """Unmount everything that was mounted from a cluster directory, even if it is in use."""
+def unmount_all(directory: ClusterDir) -> list[DfsError]:
+    """Unmount everything that was mounted from a cluster directory, even if it is in use.
+
+    Returns an error for each mount that has lost writes.
+    """
+    losses: list[DfsError] = []
     for process, where in directory.mounts():
         mounted = _is_volume(where)
-        if mounted:
-            try:
-                unmount(Path(where))
-            except DfsError as e:
-                log.warning(f"{e}")
-        # While it is mounted, the process can still collect the kernel's dirty pages.
-        daemons = LocalDaemons(directory.file)
-        if stop([process], timeout=TIMEOUT, awaited=daemons):
-            message = f"dfs: the mount on {where} did not end within {TIMEOUT:g} s and was killed"
-            log.warning(message)
+        pid = process.pid()
+        with _collecting_losses([] if pid is None else [pid]) as errors:
+            if mounted:
+                try:
+                    unmount(Path(where))
+                except DfsError as e:
+                    log.warning(f"{e}")
+            # While it is mounted, the process can still collect the kernel's dirty pages.
+            if stop([process], timeout=TIMEOUT, awaited=LocalDaemons(directory.file)):
+                log.warning(
+                    f"dfs: the mount on {where} did not end within {TIMEOUT:g} s and was killed"
+                )
+        if errors:
+            losses.append(_lost_writes(Path(where), errors))
         if _is_volume(where):
             unmount(Path(where), lazy=True)
         if mounted:
             log.info("unmounted %s", printable(where))
         forget(process)
+    return losses
 
 
 def is_hard(pid: int) -> bool:

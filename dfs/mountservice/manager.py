@@ -281,8 +281,10 @@ class MountManager:
 
     async def _probe(self, target: str) -> str:
         """Probe a mount.  A fenced one is `FENCED` even if it has died or is gone since."""
+        if self._backend.fence_reason(target):
+            return FENCED
         problem = await self._backend.probe(target)
-        return FENCED if self._backend.fence_reason(target) else problem
+        return FENCED if self._backend.fence_reason(target) else problem  # It may be so by now.
 
     async def _is_starting(self, target: str, problem: str) -> bool:
         """Whether the previous service started a mount process that is still starting."""

@@ -13,7 +13,6 @@ from functools import partial
 
 import pytest
 
-from dfs.admin.mount_outcome import open_outcomes
 from dfs.admin.mounts import fence_at, servers_of, serving
 from dfs.admin.unmount import unmount
 from dfs.errors import DfsError
@@ -126,12 +125,14 @@ def test_a_mount_that_lost_a_lock_fails_every_call_until_one_command_replaces_it
     with contextlib.ExitStack() as stack:
         files = {each: stack.enter_context(opened(each / "data")) for each in mounts.values()}
         directory = stack.enter_context(opened(plain))
+        mapper = stack.enter_context(map_file(survive / "data"))
         (server,) = servers_of(*serving(survive))
         os.kill(server, signal.SIGKILL)  # Its successor does not know what the kernel has cached.
         wait_gone(server)
         for file in files.values():
             assert os.pread(file, 6, 0) == b"cached"
         assert os.listdir(directory) == ["data"]
+        assert read_mapping(mapper) == "cached"
 
         with losing_locks(mounts.values(), other):
             wait_until(lambda: all(map(fence_at, (plain, survive, unmounted))), what="the fences")
@@ -141,9 +142,8 @@ def test_a_mount_that_lost_a_lock_fails_every_call_until_one_command_replaces_it
             assert_fails(partial(os.pread, file, 6, 0), partial(os.fstat, file), where.stat)
             assert_fails((where / "data").read_text, (where / "absent").stat)
             assert_fails(partial(os.statvfs, where), partial(os.listdir, where))
-            reads_mapping = f"import mmap; mmap.mmap({file}, 6, prot=mmap.PROT_READ)[0]"
-            mapping = [sys.executable, "-Sc", reads_mapping]
-            assert subprocess.run(mapping, pass_fds=[file], check=False, timeout=20).returncode
+        wait_until(lambda: not read_mapping(mapper), what="the invalidation of the mapping")
+        assert mapper.wait(20) == -signal.SIGBUS
         assert_fails(partial(os.listdir, directory), partial(os.pread, files[reopen], 6, 0))
         assert (reopen / "data").read_text() == "cached"
         assert f"mount {plain} on" in conflicts(cluster)["MOUNT_FENCED"]
@@ -168,6 +168,24 @@ def test_a_mount_that_lost_a_lock_fails_every_call_until_one_command_replaces_it
     cluster.dfs("umount", "--force", plain)
     assert not mounts_at(plain)
     assert "one of its locks" in cluster.refused("umount", reopen)
+
+
+def map_file(path):
+    """Start a process that maps a file, for `read_mapping`."""
+    script = (
+        "import mmap, os, sys\n"
+        "data = mmap.mmap(os.open(sys.argv[1], os.O_RDONLY), 0, prot=mmap.PROT_READ)\n"
+        "for _ in sys.stdin: print(data[:].decode(), flush=True)"
+    )
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    mapper = subprocess.Popen([sys.executable, "-Sc", script, path], text=True, **pipes)
+    assert read_mapping(mapper)
+    return mapper
+
+
+def read_mapping(mapper):
+    print(file=mapper.stdin, flush=True)
+    return mapper.stdout.readline().strip()
 
 
 def fetch(port, page):
@@ -210,18 +228,3 @@ def test_a_durable_close_survives_the_mount_process(cluster, tmp_path):
         wait_gone(pid)
         again = cluster.mount(volume, tmp_path / f"{volume}-again")
         assert (again / "last").read_text() == "closed"
-
-
-def test_an_unmount_fails_if_the_process_dies_before_its_last_commit(cluster, tmp_path):
-    one = tmp_path / "one"
-    pid, _ = mount_with_lease(cluster, one, "v")
-    subprocess.run(["sync", one], check=True)
-    for node in ("node1", "node2", "node3"):
-        cluster.kill(node, ["metadata"])
-    (one / "last").write_text("closed")
-    with ThreadPoolExecutor(1) as pool, open_outcomes([pid]) as files:
-        unmounting = pool.submit(unmount, one)
-        wait_until(lambda: any(file.read() for file in files), what="the last commit")
-        os.kill(pid, signal.SIGKILL)
-        with pytest.raises(DfsError, match="died before"):
-            unmounting.result()

@@ -24,6 +24,7 @@ BY_KEY = {option.key: option for option in MOUNT_OPTIONS}
 # A valid value, other than the default, for each option that takes one.
 VALUES = {
     "at": "yesterday",
+    "after_conflict": "reopen",
     "anon": "7:8",
     "map_uid": "1:2",
     "map_gid": "3:4",
@@ -127,6 +128,7 @@ def from_csi(option):
 @pytest.mark.parametrize("front_end", [from_docker, from_csi, lambda option: [written(option)]])
 def test_containers_get_only_the_options_meant_for_them(option, front_end):
     if option.name in (
+        "after-conflict",
         "at",
         "metrics",
         "cache",

@@ -2,6 +2,7 @@
 
 import errno
 from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -9,9 +10,12 @@ import pytest
 import trio
 
 from dfs.csi import node
+from dfs.csi.binds import MountSpace
 from dfs.csi.named_locks import NamedLocks
 from dfs.csi.node import ZONE, NodeLocation, NodeService
+from dfs.csi.protocol import CLASSES
 from dfs.errors import UnknownMethod, Unreachable
+from dfs.mountservice.mount import MountStatus
 
 KUBELET = 120  # seconds that it waits for an answer
 
@@ -89,3 +93,35 @@ async def test_a_failed_commit_holds_a_pod_only_in_an_outage(monkeypatch, error,
     with nullcontext() if leaves else pytest.raises(Unreachable):
         await service.node_unpublish_volume(SimpleNamespace(volume_id="v", target_path="/pod"))
     assert binds.unbind.called == leaves
+
+
+@pytest.mark.realtime
+async def test_publishing_replaces_a_fenced_mount_and_only_its_pods_are_abnormal(monkeypatch):
+    staged = MountStatus("v", "/staged", (), "fenced", 0, fenced=True, fences={"0:1": "a conflict"})
+    mounts = Mock(mounts=AsyncMock(return_value=[staged]))
+    devices = {"/old": "0:1"}
+
+    async def reattach(*_args, **_options):
+        mounts.mounts.return_value = [replace(staged, problem="", fenced=False)]
+
+    def bind(_source, target, *_args, fenced, **_options):
+        assert fenced
+        devices[target] = "0:2"
+
+    mounts.reattach = reattach
+    binds = Mock(bind=bind, device_at=lambda path, _name: devices.get(path, ""))
+    binds.space.return_value = MountSpace(0, 0, 0, 0, 0)
+    monkeypatch.setattr(node, "binds", binds)
+    monkeypatch.setattr(node, "POLL", 0)
+    service = NodeService(None, mounts, NamedLocks(), NodeLocation("m1"))
+    for path, abnormal in (("/new", False), ("/old", True)):
+        publish = CLASSES["NodePublishVolumeRequest"](
+            volume_id="v",
+            staging_target_path="/staged",
+            target_path=path,
+            volume_capability={"mount": {}, "access_mode": {"mode": "MULTI_NODE_MULTI_WRITER"}},
+        )
+        await service.node_publish_volume(publish)
+        request = SimpleNamespace(volume_id="v", volume_path=path)
+        condition = (await service.node_get_volume_stats(request))["volume_condition"]
+        assert condition["abnormal"] == ("a conflict" in condition["message"]) == abnormal

@@ -4,9 +4,11 @@ from dataclasses import replace
 
 import pytest
 
+from dfs.admin.conflict_sessions import ConflictReport
 from dfs.admin.spec import local_nodes
 from dfs.admin.status import summarise
 from dfs.base.ids import Scheme
+from dfs.client.session.naming import make_session_name, parse_session_name
 from dfs.cluster.edits import Remove, apply_edits, declare_lost
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.cluster.mark_out import with_out
@@ -18,6 +20,7 @@ from dfs.monitor.observation import AuditResult, ClusterObservation
 from dfs.monitor.report import (
     BackupSummary,
     CheckEvent,
+    ClientActivity,
     ClusterReport,
     DataMovement,
     PeerState,
@@ -55,6 +58,12 @@ def observe(node_map=MAP, status=None, volume=None, **changes):
 
 def raised(**changes):
     return "; ".join(" ".join((c.code, *c.details)) for c in evaluate(observe(**changes)))
+
+
+def reporting(report):
+    name = make_session_name("mount /m", NOW * 10**9, 7)
+    name = report.session_name(name) if report else name
+    return {"volume": {"clients": [ClientActivity(1, name, "ro", 0, False, 0)]}}
 
 
 def backup(late_at=NOW + 1, error=""):
@@ -157,6 +166,9 @@ CASES = [
     ("KEYSPACE_UNUSABLE k/", {"m1": keyspace(state="dropping")}),
     ("KEYSPACE_UNUSABLE k/", {"m1": keyspace(volume="deleted")}),
     ("", {"m1": keyspace(volume="v")}),
+    ("MOUNT_FENCED v", reporting(ConflictReport.FENCED)),
+    ("MOUNT_CONFLICT v", reporting(ConflictReport.REOPENED)),
+    ("", reporting(None)),
     ("CLIENT_OLD v", {"m1": {"old_clients": (("fuse", "10.0.0.1", (b"\0",)),)}}),
     ("", {"m1": {"old_clients": (("node2/metadata", "10.0.0.1", (b"\0",)),)}}),
     ("LIMIT_NEAR v", {"volume": {"snapshots": 8000}}),
@@ -200,6 +212,14 @@ def test_a_cluster_that_grew_on_too_few_hosts_is_not_healthy(hosts, text):
     (check,) = [c for c in evaluate(observe(grown)) if c.code == "REDUNDANCY_REDUCED"]
     for role in ROLES:
         assert f"the 3 {role} replicas are on only {text}" in check.details["cluster"]
+
+
+def test_a_user_with_a_grant_sees_its_fenced_mount_even_if_the_path_is_long():
+    mount = make_session_name(f"mount /{'x' * 300}/end", NOW * 10**9, 7)
+    session = parse_session_name(ConflictReport.FENCED.session_name(mount))
+    (check,) = evaluate(observe(granted_sessions=[("own", session)]))
+    assert check.code == "MOUNT_FENCED"
+    assert check.details["own"].endswith(f"x/end on {session.host} (process 7)")
 
 
 def test_every_code_is_raised_and_the_most_severe_come_first():

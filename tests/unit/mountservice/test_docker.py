@@ -143,6 +143,7 @@ async def test_mounts_that_the_engine_forgot_are_unmounted_when_it_starts(servin
         assert (await engine.routes["POST", "/Plugin.Activate"]({}))["Implements"] == [
             "VolumeDriver"
         ]
+        await trio.sleep(0.1)  # The plugin notes the IDs of the earlier engine in another task.
         await engine.call("Mount", Name="new", ID="after")
         await trio.sleep(20)
         assert set(machine.there) == {where["alive"], where["new"]}

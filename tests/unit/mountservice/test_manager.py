@@ -48,6 +48,27 @@ async def test_targets_are_released_after_a_reboot_a_failure_and_a_detach(book, 
         assert machine.released[2:] == [MOUNT.target]
 
 
+@pytest.mark.parametrize("dies", [False, True])
+async def test_a_fenced_mount_is_replaced_only_on_request(book, machine, dies):
+    async with keeping(book, machine) as keeper:
+        await keeper.attach(MOUNT, 30)
+        machine.fence(MOUNT.target, "a conflict")
+        (status,) = keeper.mounts()
+        assert status.fenced
+        assert status.problem.endswith("restart the containers that have it: a conflict")
+        if dies:
+            machine.die(MOUNT.target)
+        await trio.sleep(30)
+    async with keeping(book, machine) as keeper:
+        await trio.sleep(30)
+        assert len(machine.started) == 1
+        await MountApi(keeper).reattach({"target": MOUNT.target})
+        assert len(machine.started) == 2
+        assert keeper.mounts()[0].healthy
+        with pytest.raises(NotFound):
+            await keeper.reattach("/m/other", 30)
+
+
 async def test_concurrent_equal_requests_create_one_mount(book, machine):
     async with keeping(book, machine) as keeper:
         async with trio.open_nursery() as nursery:

@@ -37,6 +37,6 @@ async def test_only_a_busy_mount_is_detached_without_waiting(monkeypatch, tmp_pa
         detached.append(lazy)
 
     monkeypatch.setattr(machine, "unmount", unmount)
-    monkeypatch.setattr(machine, "mounts_at", lambda _: [SimpleNamespace(kind=KIND)])
+    monkeypatch.setattr(machine, "mounts_at", lambda _: [SimpleNamespace(kind=KIND, device="0:1")])
     await machine.LocalMountBackend(tmp_path, tmp_path, None).end(str(tmp_path), lazy=True)
     assert detached == [busy]
