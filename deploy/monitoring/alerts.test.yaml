@@ -235,6 +235,20 @@ tests:
               runbook: docs/troubleshooting.md#inputoutput-error-eio
       - {alertname: DfsMountSessionLost, eval_time: 15m}
 
+  - name: A mount is fenced, and is replaced
+    interval: 1m
+    input_series:
+      - {series: 'dfs_mount_fenced{instance="a"}', values: 0 1 1 0}
+    alert_rule_test:
+      - alertname: DfsMountFenced
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {instance: a, severity: warning}
+            exp_annotations:
+              summary: "A mount on a is fenced. Mount it again, or restart its containers."
+              runbook: docs/troubleshooting.md#a-fenced-mount
+      - {alertname: DfsMountFenced, eval_time: 3m}
+
   - name: A dashboard answers scrapes, but its polls fail
     interval: 1m
     input_series:

@@ -102,6 +102,12 @@ groups:
         annotations:
           summary: A mount on {{ $labels.instance }} does not respond. The log of the mount service names it.
           runbook: docs/prometheus.md#mounts-of-containers
+      - alert: DfsMountFenced
+        expr: dfs_mount_fenced == 1
+        labels: {severity: warning}
+        annotations:
+          summary: A mount on {{ $labels.instance }} is fenced. Mount it again, or restart its containers.
+          runbook: docs/troubleshooting.md#a-fenced-mount
       - alert: DfsMountSessionLost
         # A remount resets the counter to 1, which `increase` alone would count.
         # An exclusive mount ends with its session, so only the mount service can report that.

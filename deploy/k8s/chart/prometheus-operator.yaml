@@ -153,6 +153,13 @@ spec:
       annotations:
         summary: A mount on {{ $labels.instance }} does not respond. The log of the mount service names it.
         runbook: docs/prometheus.md#mounts-of-containers
+    - alert: DfsMountFenced
+      expr: dfs_mount_fenced == 1
+      labels:
+        severity: warning
+      annotations:
+        summary: A mount on {{ $labels.instance }} is fenced. Mount it again, or restart its containers.
+        runbook: docs/troubleshooting.md#a-fenced-mount
     - alert: DfsMountSessionLost
       expr: (increase(dfs_mount_sessions_total[10m]) > 0 and dfs_mount_sessions_total > 1) or time() - (dfs_mount_died_timestamp_seconds > 0) < 600
       labels:
