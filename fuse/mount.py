@@ -373,6 +373,7 @@ async def serve(
     recovery: MountRecovery | None = None,
     governor: Callable[[FuseTransport, KernelCache], Awaitable[None]] | None = None,
     disk_cache: DiskCache | None = None,
+    on_unmounted: Callable[[], None] = lambda: None,
     *,
     then_exits: bool = False,
 ) -> None:
@@ -384,7 +385,7 @@ async def serve(
     The timeouts for the last writes pause while a local daemon of the cluster is starved, because
     giving up discards those writes.
 
-    `governor` runs beside the mount and limits its memory.
+    `governor` runs beside the mount and limits its memory. `on_unmounted` precedes the last commit.
     With `then_exits`, stop signals are ignored afterwards. Otherwise the caller's handlers return.
 
     Raises `ConfigError` if mounting fails, and `FsError` if any acknowledged change was lost.
@@ -429,6 +430,7 @@ async def serve(
             fs.outages.limit_waiting(daemons)
             timeout = SoftTimeout(fs.session.deadline)
             give_up = stack.enter_context(sampled_deadline(timeout, daemons))
+            on_unmounted()
             nursery.cancel_scope.cancel()
         if reason := fs.session.fence_reason:  # Nothing is left to commit.
             raise FsError(reason, errno.EIO)

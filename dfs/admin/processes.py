@@ -275,12 +275,14 @@ async def bootstrap_cluster(file: Path, timeout: float) -> bool:
 
 
 def stop_nodes(path: Path, names: tuple[str, ...]) -> list[str]:
-    """Stop local nodes and return their names. Without `names`, also end the local mounts."""
+    """Stop local nodes and return their names. Without `names`, also end the local mounts.
+
+    Raises `DfsError` after it has stopped the nodes if a mount has lost writes.
+    """
     directory = ClusterDir(path)
     cluster = directory.load_map()
     nodes = _choose(directory, cluster, names)
-    if not names:
-        unmount_all(directory)
+    losses = [] if names else unmount_all(directory)
     # also those whose data directories were removed meanwhile
     processes = [
         directory.process(node, role) for node in nodes for role in ROLES if node.address(role)
@@ -294,6 +296,8 @@ def stop_nodes(path: Path, names: tuple[str, ...]) -> list[str]:
     log.info(
         f"down: {', '.join(node.name for node in nodes)} ({count(len(running), 'process')} stopped)"
     )
+    if losses:
+        raise DfsError(f"the nodes are stopped; {'; '.join(map(str, losses))}")
     return [node.name for node in nodes]
 
 

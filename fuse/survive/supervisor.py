@@ -11,7 +11,8 @@ commits the inherited changes, even if the mount is already gone.  SIGUSR1 start
 installed release, which takes over only if it loads.  If the supervisor is killed, all its
 processes die with it.
 
-This module imports only the standard library and `dfs.system`, and never accesses the mount.
+This module imports only the standard library, `dfs.system` and `dfs.admin.mount_outcome`, and never
+accesses the mount.
 """
 
 import contextlib
@@ -25,6 +26,7 @@ import sys
 import time
 from pathlib import Path
 
+from dfs.admin.mount_outcome import UNFINISHED, MountOutcome
 from dfs.system import linux
 from dfs.system.oom import OWN_CGROUP, GroupKillSwitch
 
@@ -119,6 +121,9 @@ class MountSupervisor:
         """If the mount point is `resolved`, it has no symbolic links and is not accessed."""
         self._command, self._ready = command(arguments, resolved=resolved)
         self._handoff_log = linux.memfd_create("dfs-slate")
+        self._outcome = MountOutcome()
+        if not any(word.partition("=")[0] in ("--read-only", "--at") for word in self._command):
+            self._outcome.set(UNFINISHED)
         self._socket, self._child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._device = self._session_file = -1
         self._device_number = ""  # as in /proc/self/mountinfo
@@ -176,6 +181,8 @@ class MountSupervisor:
             if self._short_runs >= CRASH_LOOP and self._timed_out(RESTART_TIMEOUT):
                 cause = f"{self._short_runs} mount processes in a row crashed within {STABLE:g} s"
             report(f"error: {cause}, so the mount has ended")
+        if status == 0:
+            self._outcome.set("")
         return status
 
     def _waits_for_cluster(self) -> bool:

@@ -8,6 +8,7 @@ lacks FUSE_NOTIFY_PRUNE. With `large`, directories count as large from 100 entri
 counted. `quota` sets a quota of 1 MiB. `user=UID` mounts as that user. `holder=PID` treats that
 process as the supervisor. `unwanted` requests a stop after mounting and before serving.
 With `stalled`, writes outlast the wait for idleness, and with `hurried` also the whole unmount.
+With `held`, the commit of a stopping mount waits for the command `resume`.
 
 `no-xattrs`, `acls`, `no-acls`, `relatime`, `uids=FROM:TO`, `gids=FROM:TO`, `group=GID`, `squash` and
 `folder=PATH` set mount options. The folder is created.
@@ -75,6 +76,21 @@ def stalled(write):
         data = bytes(data)
         await trio.sleep(1)
         return await write(self, handle, offset, data, *args, **more)
+
+    return late
+
+
+resumed = trio.Event()
+
+
+def held(shut_down):
+    """The last commit, as during an outage."""
+
+    async def late(self):
+        await shut_down(self)
+        if not resumed.is_set():
+            print("committing", flush=True)
+            await resumed.wait()
 
     return late
 
@@ -174,6 +190,8 @@ async def obey(line, leader, mounted, other):
         return str((await resolve(other, names[0])).size)
     elif command == "break":
         leader.chunks.broken = True
+    elif command == "resume":
+        resumed.set()
     elif command == "repair":
         leader.chunks.broken = False
     elif command == "split":
@@ -231,6 +249,8 @@ async def main(mountpoint, *flags):
     if "stalled" in flags:
         writeback.IDLE_TIMEOUT = mount.HAND_OVER = 0.1
         FileSystem.write = stalled(FileSystem.write)
+    if "held" in flags:
+        FileSystem.shut_down = held(FileSystem.shut_down)
     if "hurried" in flags:
         mount.FLUSH_TIMEOUT = 0.5
     if "unwanted" in flags:
@@ -261,7 +281,7 @@ async def main(mountpoint, *flags):
         options = MountOptions(mountpoint, "fake", **wanted)
         await serve(mounted, options, lambda: print("ready", flush=True), then_exits=True)
         await other.session.refresh()
-        if "stalled" in flags:
+        if "stalled" in flags or "held" in flags:
             print(sum(await read_path(other, b"mapped")), "pages", flush=True)
         saved = (await other.statfs()).used
         print(f"saved {saved} open {len(mounted.handles)}", flush=True)

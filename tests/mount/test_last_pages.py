@@ -93,3 +93,16 @@ def test_a_stopping_mount_waits_for_chunkservers_that_refuse_connections(mount, 
             m.process.wait(1)
         m.other(then)
         assert m.process.wait(40) == status, m.log.read_text()
+
+
+def test_a_stopping_mount_saves_pages_that_become_dirty_during_its_commit(mount):
+    m = mount("held")
+    with dirty_pages(m) as writer:
+        m.process.terminate()
+        assert m.line() == "committing"
+        writer.stdin.write(b"\n")
+        writer.stdin.flush()
+        assert writer.stdout.readline()
+        m.other("resume")
+        assert m.process.wait(40) == 0, m.log.read_text()
+    assert m.line() == "161 pages"

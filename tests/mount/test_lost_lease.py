@@ -14,8 +14,6 @@ from functools import partial
 import pytest
 
 from dfs.admin.mounts import fence_at, servers_of, serving
-from dfs.admin.unmount import unmount
-from dfs.errors import DfsError
 from dfs.system.mountinfo import mounts_at
 from tests.support.clusters.localcluster import free_ports, wait_gone
 from tests.support.waiting import wait_until

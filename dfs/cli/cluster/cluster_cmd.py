@@ -430,7 +430,7 @@ def down(directory: Path | None, cluster_path: str | None, nodes: tuple[str, ...
     """Stop local nodes.
 
     Without NODE, the command first unmounts the mounts that were started from this cluster
-    directory, then stops all nodes in it.
+    directory, then stops all nodes in it. It then exits with status 1 if a mount has lost writes.
     """
     from dfs.admin.local import ClusterDir
     from dfs.admin.processes import LOCK_TIMEOUT, stop_nodes
