@@ -631,11 +631,6 @@ def spends_errors(patch):
     patch(Files, "close", close)
 
 
-def counts_twice(patch):
-    """The bytes of a commit briefly count as both used and reserved."""
-    patch(Quota, "trim_reservations", lambda *_: None)
-
-
 def does_not_reserve(patch):
     """A running truncation does not reserve the bytes that it adds."""
 
@@ -689,7 +684,6 @@ MUTANTS = {
     does_not_wait_for_cuts: ("shared", 32, "check_disk: assert content in possible"),
     commits_what_was_dropped: ("lost_discarded", 24, "quiet: assert content in"),
     spends_errors: ("lost_discarded", 0, "assert not model.owed"),
-    counts_twice: ("limited", 11, "there is room"),
     does_not_reserve: ("limited", 50, "more than the limit"),
     leaves_orphans: ("shared", 117, "quiet: assert left == wanted"),
     syncs_nothing: ("failing", 0, "is committed is not durable"),

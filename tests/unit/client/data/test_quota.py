@@ -217,6 +217,28 @@ async def test_a_quota_without_reservations_is_detected(monkeypatch):
         await test_data_of_other_files_counts_against_the_quota()
 
 
+@pytest.mark.parametrize("trims", [True, False], ids=["product", "mutant"])
+async def test_bytes_count_once_while_the_view_is_ahead_of_the_committing_task(trims, monkeypatch):
+    if not trims:
+        monkeypatch.setattr(Quota, "trim_reservations", lambda _self: None)
+    refused = []
+
+    def ask_for_the_rest(_keys):
+        try:
+            fs.namespace.quota.admit(fs.session.view.get, 40 * KIB, 0)
+        except FsError:
+            refused.append(True)
+        else:
+            refused.append(False)
+
+    async with filesystem(new_leader(quota_bytes=100 * KIB), delegate=False) as fs:
+        _, fh = await fs.create(1, b"a", 0o644)
+        await fs.write(fh, 0, b"x" * 60 * KIB)
+        fs.session.on_own_commit(ask_for_the_rest)
+        await fs.fsync(fh)
+        assert refused == [not trims]
+
+
 async def test_a_full_cluster_refuses_new_writes_and_commits_accepted_ones():
     async with filesystem(new_leader()) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
