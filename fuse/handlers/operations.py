@@ -28,6 +28,7 @@ from dfs.errors import DfsError, FsError
 from dfs.fuse import binding
 from dfs.fuse.binding import EntryAttributes, FileInfo, FUSEError, StatvfsData
 from dfs.fuse.cache.coherence import KernelCache
+from dfs.fuse.cache.inodes import Name
 from dfs.fuse.cache.validity import SHORT, ListingCache
 from dfs.fuse.callers import Requester, groups_of
 from dfs.fuse.forms import ReplyForms
@@ -241,7 +242,7 @@ class Operations(binding.Operations):
                     attr = await self._inside(find(parent, name), parent)
             while may_race and (rival := self._races.rival_name(ctx.pid, (parent, name), attr)):
                 assert attr is not None  # noqa: S101 - an absent name has no rival
-                if former := await self._races.settle(ctx.pid, (parent, name), attr, rival):
+                if former := await self._settle_race(ctx.pid, (parent, name), attr, rival):
                     return self._uncached_entry(parent, name, former)
                 settled = attr.ino
                 with self.cache.walks.through(parent):
@@ -264,6 +265,15 @@ class Operations(binding.Operations):
             # The kernel ignores this reply if another thread applies an older one first.
             self.cache.invalidator.expire_attributes(attr.ino)
         return self._entry(parent, name, attr)
+
+    async def _settle_race(self, thread: int, place: Name, attr: Attr, rival: Name) -> Attr | None:
+        """`RenameRaces.settle`. Its ESTALE uses up the retry, which the kernel must not fail."""
+        try:
+            return await self._races.settle(thread, place, attr, rival)
+        except FUSEError as e:
+            if e.errno == errno.ESTALE and attr.is_dir:
+                self.cache.outdated.found_directory(thread, place[0], attr.ino)
+            raise
 
     async def _by_handle(self, ino: int, dots: bytes) -> EntryAttributes:
         """Return and count an inode that the kernel gets without a name."""
