@@ -1,0 +1,61 @@
+"""Files that stay open on the mount while another client changes them."""
+
+import mmap
+import os
+
+import pytest
+
+pytestmark = pytest.mark.mount
+
+
+def test_a_follower_never_reads_an_append_at_its_provisional_offset(mount):
+    m = mount()
+    path = m.path / "log"
+    path.write_bytes(b"start;")
+    readers = [os.open(path, os.O_RDONLY)]
+    logger = os.open(path, os.O_WRONLY | os.O_APPEND)
+    readers.append(os.open(path, os.O_RDWR))
+    seen = [b"", b""]
+
+    pipe_out, pipe_in = os.pipe()
+
+    def follow():
+        """Unlike `read`, `splice` uses the cached pages without a GETATTR, which may drop them."""
+        for n, fd in enumerate(readers):
+            while length := os.splice(fd, pipe_in, 1 << 15):
+                seen[n] += os.read(pipe_out, length)
+
+    try:
+        for length in (3, 5, 4096, 7, 10_000, 2):
+            follow()
+            os.write(logger, b"a" * length)
+            follow()
+            assert m.other("append", "log", "bbbb") == "ok"
+            m.other("hear")
+            os.write(logger, b"c")  # Its page may be invalid, and then stays locked.
+            os.fsync(logger)
+    finally:
+        os.close(logger)
+        log = path.read_bytes()
+        follow()
+        for fd in (*readers, pipe_out, pipe_in):
+            os.close(fd)
+    assert seen == [log, log]
+    assert m.other("read", "log") == log.decode()
+
+
+def test_direct_reads_follow_the_size_that_another_client_sets(mount):
+    m = mount()
+    path = m.path / "image"
+    path.write_bytes(b"x" * 512)
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECT)
+    block = mmap.mmap(-1, 4096)
+    try:
+        for n in range(1, 10):
+            assert m.other("append", "image", str(n) * 1024) == "ok"
+            assert os.preadv(fd, [block], 512 * n) == 1024
+            assert block[:1024] == b"%d" % n * 1024
+            assert m.other("cut", "image", str(512 * n + 512)) == "ok"
+            assert os.preadv(fd, [block], 512 * n) == 512
+    finally:
+        os.close(fd)

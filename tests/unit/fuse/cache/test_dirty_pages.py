@@ -1,0 +1,68 @@
+"""A file gets a new name while the kernel holds its data as dirty pages."""
+
+import contextlib
+import errno
+import os
+from types import SimpleNamespace
+
+import pytest
+
+from dfs.fuse.binding import FUSEError
+from tests.unit.client.support import filesystem, new_leader
+from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
+
+CALLER = SimpleNamespace(pid=7, uid=0, gid=0, umask=0)
+
+
+class WritebackCache(RecordingInvalidator):
+    """A kernel that sends a file's dirty page when the file is invalidated."""
+
+    def __init__(self, fs):
+        super().__init__()
+        self.operations = handlers(fs, self)
+        self.dirty = {}
+
+    async def create(self, parent, name, data):
+        info, entry = await self.operations.create(parent, name, 0o644, os.O_RDWR, CALLER)
+        self.dirty[entry.st_ino] = info.fh, data
+        return entry.st_ino
+
+    async def write_back(self, ino, timeout):
+        handle, data = self.dirty.pop(ino)
+        with contextlib.suppress(FUSEError):
+            await self.operations.write(handle, 0, data)
+        return True
+
+
+@pytest.mark.parametrize("mode", ["rw", "rwx"])
+@pytest.mark.parametrize("how", ["rename", "exchange", "link", "directory"])
+async def test_dirty_pages_are_committed_before_their_file_gets_a_new_name(how, mode):
+    async with filesystem(new_leader(), mode=mode) as fs:
+        kernel = WritebackCache(fs)
+        operations = kernel.operations
+        top = (await fs.mkdir(1, b"top", 0o755)).ino
+        inner = (await fs.mkdir(top, b"inner", 0o755)).ino
+        ino = await kernel.create(inner, b"f", b"new")
+        unrelated = await kernel.create(1, b"unrelated", b"x")
+        if how == "rename":
+            await operations.rename(inner, b"f", 1, b"g", 0, CALLER)
+        elif how == "exchange":
+            await fs.symlink(1, b"g", b"target")
+            await operations.rename(1, b"g", inner, b"f", 2, CALLER)
+        elif how == "link":
+            await operations.link(ino, 1, b"g", CALLER)
+        else:
+            await operations.rename(1, b"top", 1, b"g", 0, CALLER)
+        assert [*kernel.dirty] == [unrelated]
+        assert not fs.files.is_dirty(ino)
+        assert (await fs.getattr(ino)).size == 3
+
+
+async def test_a_rename_fails_if_a_dirty_page_of_its_file_is_refused():
+    async with filesystem(new_leader(quota_bytes=1 << 20), mode="rwx") as fs:
+        kernel = WritebackCache(fs)
+        await kernel.create(1, b"f", bytes(2 << 20))
+        with pytest.raises(FUSEError) as caught:
+            await kernel.operations.rename(1, b"f", 1, b"g", 0, CALLER)
+        assert caught.value.errno == errno.EDQUOT
+        assert await fs.find(1, b"g") is None
