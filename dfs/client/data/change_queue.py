@@ -42,6 +42,11 @@ class ChangeQueues:
             raise
         return await self._tasks.run_for_caller(change, partial(self._end_turn, file))
 
+    async def wait(self, file: OpenFile) -> None:
+        """Wait until the changes that are queued now have ended."""
+        async with file.turn:
+            pass
+
     def _end_turn(self, file: OpenFile) -> None:
         file.turn.release()
         self._leave(file)

@@ -5,7 +5,8 @@ client, so that the next owner sees them. Writes that cannot be committed must n
 next owner's data later:
 
 - Those to the locked file are discarded, and the unlock reports that loss.
-- Those to other files stay buffered, but only until another client changes their file.
+- Those to other files stay buffered, but only until another client changes their file. A lock
+  that ends with its handle reports no error, and stays until they are committed.
 
 A lock ends at the latest when the handle through which it was taken is closed. If the session is
 lost, `dfs.client.reintegration` takes the locks again or revokes the handles.
@@ -29,6 +30,8 @@ from dfs.volume.lock_requests import DONE, TAKE, TEST, WAIT
 from dfs.volume.locks import END, EXCLUSIVE, SHARED, LockTarget, RangeLock
 
 log = logging.getLogger(__name__)
+
+RETRY_DELAY = 0.5  # seconds between the commits for which the lock of a closed handle waits
 
 
 class LockClaim(NamedTuple):
@@ -120,14 +123,29 @@ class FileLocks:
             log.warning("closing inode %x: %s", handle.ino, e)
 
     async def _unlock_and_close(
-        self, handle: FileHandle, claims: list[LockClaim], _caller: WaitingCaller
+        self, handle: FileHandle, claims: list[LockClaim], caller: WaitingCaller
     ) -> None:
+        """Unlike `unlock`, this cannot tell the program that its writes are still buffered.
+
+        The next owner would read the old data, and then overwrite them without any error. The locks
+        therefore outlast an outage, although the caller stops waiting.
+        """
         for claim in claims:
+            target, lock = _to_request(handle, claim, shared=True)
             try:
-                await self.unlock(handle, claim)
+                await self._commit(handle, target, claim.owner)
             except FsError as e:
-                log.warning("unlocking inode %x at its close: %s", handle.ino, e)
+                caller.resolve(e)
+                await self._commit_despite_outage(self._files_to_commit(handle))
+            self._locks.unlock(target, lock)
         await self._files.close(handle.file)
+
+    async def _commit_despite_outage(self, files: list[OpenFile]) -> None:
+        while files:
+            failures = await self._files.writeback.commit_each(files)
+            files = [file for file, error in failures.items() if error.errno == errno.EIO]
+            if files:
+                await trio.sleep(RETRY_DELAY)
 
     async def _wait_for_closing(self, handle: FileHandle) -> None:
         """Wait until the locks of the file's closed handles have ended.

@@ -21,7 +21,7 @@ from dfs.client.data.dirty import DirtyFiles
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.handles import FileHandle, HandleTable
 from dfs.client.data.listener import DataListener
-from dfs.client.data.openfile import OpenFile
+from dfs.client.data.openfile import OpenFile, WriteFate
 from dfs.client.data.orphans import OrphanPurger
 from dfs.client.data.quota import Quota
 from dfs.client.data.reader import FileReader
@@ -73,7 +73,7 @@ class Files:
         self.dirty = dirty = DirtyFiles(session.cluster.clock, table, quota, recorder)
         self.errors = errors = WriteErrors(session, table, dirty, handles)
         self._uploads = uploads = ChunkUploader(session, chunks, quota, tasks)
-        queues = ChangeQueues(table, tasks)
+        self._queues = queues = ChangeQueues(table, tasks)
         self.commits = commits = FileCommitter(
             session, contents, quota, table, dirty, uploads, errors, self._compactor, queues
         )
@@ -210,14 +210,21 @@ class Files:
             length = max(0, MAX_SIZE - offset)
             offset = min(offset, MAX_SIZE)
         file = handle.file
+        if file.truncating_to >= 0:  # It is given up after a conflict if its caller has left.
+            await self._queues.wait(file)
+        if file.fate is not WriteFate.COMMIT:
+            await self._drop_if_superseded(file)
         # Another client may append first, so appended data has no offset until it is committed. A
         # reader that got it at the provisional one would skip that client's data, and then read
         # its own a second time. The read therefore commits the earlier appends, and leaves out
-        # those that arrive while it waits.
-        hides_appends = self._session.has_peers
+        # those that arrive while it waits. That client may not even have a session yet.
+        hides_appends = not self._session.exclusive
         if file.append_start >= 0 and (hides_appends or file.size < 0):
             reaches_appends = file.append_start < offset + length
             if reaches_appends and (error := await self.writeback.try_commit(file)):
+                if hides_appends and error.errno == errno.EIO:
+                    raise error
+                # Without free space, the program could otherwise never read what it has written.
                 log.debug("inode %x is read with provisional offsets: %s", file.ino, error)
                 hides_appends = False
         try:
@@ -226,6 +233,12 @@ class Files:
             if e.errno != errno.ESTALE:
                 raise
             raise self.errors.translate_stale(file, e) from e
+
+    async def _drop_if_superseded(self, file: OpenFile) -> None:
+        """Keep writes whose commit has failed from hiding the newer data of another client."""
+        inode = await self._session.read(lambda txn: txn.get(items.inode_key(file.ino)))
+        if inode is not None and items.Inode.decode(inode).dataver != file.base_version:
+            await self.writeback.try_commit(file)  # It knows whether the change is its own.
 
     async def replay_writes(self, ino: int, writes: Sequence[tuple[int, bytes]]) -> None:
         """Buffer the (offset, data) that an earlier mount process left uncommitted."""
