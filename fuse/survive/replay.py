@@ -66,7 +66,7 @@ async def replay_request(
         if opcode in _CREATES:
             return await _answer_created(operations, head, body, ino)
         if opcode == Opcode.WRITE:
-            return wire.WRITE_OUT.pack(len(body) - wire.WRITE_IN.size)
+            return await _answer_written(operations, body)
     if outcome is RequestOutcome.NOT_DONE and (opcode == Opcode.WRITE or opcode in REMOVES):
         return await handler(head, body)  # if the name is gone, another client has removed it
     if opcode == Opcode.RENAME2 and wire.RENAME2_IN.unpack_from(body)[1] & _KEEPS_OLD_NAME:
@@ -113,6 +113,14 @@ def _failure(head: Head, reason: str) -> FUSEError:
 
 def _caller(head: Head) -> Requester:
     return Requester(head[4], head[5], head[6], 0)
+
+
+async def _answer_written(operations: Operations, body: memoryview) -> Buffer:
+    """The earlier process has buffered the data, but may have died before it synced them."""
+    handle, _, length, _, _, flags, _ = wire.WRITE_IN.unpack_from(body)
+    if operations.cache.direct_writes.must_sync(handle, flags, length):
+        await operations.fsync(handle, False)
+    return wire.WRITE_OUT.pack(len(body) - wire.WRITE_IN.size)
 
 
 async def _answer_created(operations: Operations, head: Head, body: memoryview, ino: int) -> Buffer:

@@ -9,6 +9,7 @@ import trio
 
 from dfs.fuse import protocol as wire
 from dfs.fuse.kernel.requests import RequestDecoder
+from dfs.fuse.survive.replay import RequestOutcome, replay_request
 from tests.unit.client.support import filesystem, new_leader, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
@@ -52,6 +53,15 @@ async def test_a_direct_write_with_a_sync_flag_is_durable_without_an_fsync(mode,
         await write(operations, ino, handle, DIRECT)
         assert not is_durable(fs, ino)
         await write(operations, ino, handle, DIRECT | sync)
+        assert is_durable(fs, ino)
+
+
+async def test_a_successor_syncs_the_durable_write_that_a_killed_process_has_buffered():
+    async with leased_file("rw", DIRECT) as (fs, operations, ino, handle):
+        await write(operations, ino, handle, DIRECT)
+        head = wire.RequestHeader(0, wire.Opcode.WRITE, 2, ino, 0, 0, CALLER.pid, 0)
+        body = memoryview(wire.WRITE_IN.pack(handle, 0, 3, 0, 0, DIRECT | os.O_DSYNC, 0) + b"new")
+        await replay_request(operations, None, head, body, ino, RequestOutcome.DONE)
         assert is_durable(fs, ino)
 
 
