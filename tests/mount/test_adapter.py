@@ -343,7 +343,8 @@ def test_a_write_behind_error_is_reported_once_by_the_next_call(mount):
     for how, fd in fds.items():
         os.fsync(fd)
         os.close(fd)
-        assert (m.path / how).read_bytes() == b"x" * size
+        # A program cannot repeat a close, so its failure is final.
+        assert (m.path / how).read_bytes() == (b"" if how == "close" else b"x" * size)
 
 
 @pytest.mark.full
