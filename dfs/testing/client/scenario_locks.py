@@ -317,13 +317,21 @@ async def _see(*_: Any) -> bool:
     return True
 
 
+_APPLY_ALL = Reintegration._apply_all
+
+
+async def _apply_unchecked(self: Reintegration, session: Any) -> None:
+    vars(self).update(_retake_locks=_see, _require_buffers_current=_commit)
+    await _APPLY_ALL(self, session)
+
+
 _PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "forgetful": (LeaderLockTable, "__init__", _forget),
     "unfenced": (LockService, "_close_dead", _leave_alive),
     "kept_book": (LeaderLockTable, "lend", _lend),
     "unlock_first": (FileLocks, "_commit", _commit),
     "blind": (LockClient, "_catch_up", _see),
-    "data_kept": (Reintegration, "_apply_all", _commit),
+    "data_kept": (Reintegration, "_apply_all", _apply_unchecked),
 }
 
 

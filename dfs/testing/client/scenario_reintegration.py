@@ -153,6 +153,7 @@ class _Run:
         self.interrupted = False
         self.lock_file = 0
         self.rival_locked = False
+        self.rival_only_reads = self.random.random() < 0.4
         self.may_conflict = False  # The rival has changed something, or trimmed the journal.
         self.rival_left: _Tree = {}
 
@@ -255,15 +256,17 @@ class _Run:
         tree = await _walk(fs, self.top)
         before = _contents(tree)
         self.seen |= before.items()
-        if random.random() < 0.3:  # It consumes everything, as the reader of a spool does.
+        changes = not self.rival_only_reads
+        if changes and random.random() < 0.3:  # It consumes everything, as a spool's reader does.
             self.may_conflict = True
             for path, node in tree.items():
                 if path[0] == b"contested" and path[1:]:
                     await (fs.rmdir if node.content is None else fs.unlink)(node.parent, path[-1])
-        for _ in range(random.choice((0, 3, 10))):
+        for _ in range(random.choice((0, 3, 10)) if changes else 0):
             self.may_conflict = True
             await _change(fs, self.contested, random)
-        if not self.trace.interruptions and not self.interrupted and random.random() < 0.3:
+        is_first_visit = not self.trace.interruptions and not self.interrupted
+        if is_first_visit and (b"lock",) in tree and random.random() < 0.5:
             handle = await fs.open(self.lock_file)
             await fs.lock(handle, LockClaim(handle, flock=True))
             await fs.release(handle)
@@ -272,7 +275,8 @@ class _Run:
         after = _contents(self.rival_left)
         self.rival_removed |= before.keys() - after.keys()
         self.rival_wrote |= dict(after.items() - before.items())
-        for step in range(3 if random.random() < 0.3 else 0):  # Checkpoints trim the journal.
+        trims_journal = changes and random.random() < 0.4
+        for step in range(3 if trims_journal else 0):  # Checkpoints trim the journal.
             self.may_conflict = True
             await fs.setattr(ROOT_INO, mtime=step)
             await fs.session.commit_pending()
@@ -333,6 +337,10 @@ def _broken(mutant: str | None) -> AbstractContextManager[Any]:
     async def answer(*_arguments: object) -> bool:
         return mutant != "timid"
 
+    if mutant == "partial":
+        return mock.patch.multiple(
+            replay.StrandedReplay, rehearse=answer, require_names_unused=lambda *_: None
+        )
     patches: dict[str, tuple[object, str, Callable[..., Any]]] = {
         "discard": (Session, "set_reintegrator", lambda *_: None),
         "overwrite": (merge, "conflicts", lambda *_: False),
@@ -340,7 +348,6 @@ def _broken(mutant: str | None) -> AbstractContextManager[Any]:
         "repeat_own": (replay.StrandedReplay, "resolve", forget),
         "unfenced": (LockClient, "is_uncontested", answer),
         "timid": (LockClient, "is_uncontested", answer),
-        "partial": (replay.StrandedReplay, "rehearse", answer),
         "silent": (WriteErrors, "record", lambda *_, **__: None),
     }
     return mock.patch.object(*patches[mutant]) if mutant else nullcontext()
