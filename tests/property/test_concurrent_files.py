@@ -20,7 +20,6 @@ from dfs.client.data.commits import FileCommitter
 from dfs.client.data.files import Files
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.orphans import INTERVAL
-from dfs.client.data.quota import Quota
 from dfs.client.data.sync_prediction import SyncPredictor
 from dfs.client.data.truncation import Truncator
 from dfs.client.data.writeback import WriteBack
@@ -631,20 +630,6 @@ def spends_errors(patch):
     patch(Files, "close", close)
 
 
-def does_not_reserve(patch):
-    """A running truncation does not reserve the bytes that it adds."""
-
-    async def reserve(self, file, end):
-        await trio.lowlevel.checkpoint()
-
-    async def reserve_for_write(self, file, end):
-        await self._orphans.retry_on_quota(partial(real, self._quota, file, end))
-
-    real = Quota.reserve
-    patch(WriteBack, "_reserve", reserve_for_write)
-    patch(Quota, "reserve", reserve)
-
-
 def leaves_orphans(patch):
     """A file that was closed while it was unlinked is not purged."""
     real = Files.check_unlinked
@@ -684,7 +669,6 @@ MUTANTS = {
     does_not_wait_for_cuts: ("shared", 32, "check_disk: assert content in possible"),
     commits_what_was_dropped: ("lost_discarded", 24, "quiet: assert content in"),
     spends_errors: ("lost_discarded", 0, "assert not model.owed"),
-    does_not_reserve: ("limited", 50, "more than the limit"),
     leaves_orphans: ("shared", 117, "quiet: assert left == wanted"),
     syncs_nothing: ("failing", 0, "is committed is not durable"),
     sets_times_back: ("shared", 79, "the time that was set is not kept"),

@@ -2,10 +2,12 @@
 
 import contextlib
 import errno
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 import trio
+import trio.testing
 
 from dfs.client.data.quota import Quota
 from dfs.errors import FsError
@@ -237,6 +239,20 @@ async def test_bytes_count_once_while_the_view_is_ahead_of_the_committing_task(t
         fs.session.on_own_commit(ask_for_the_rest)
         await fs.fsync(fh)
         assert refused == [not trims]
+
+
+async def test_a_running_truncation_reserves_the_bytes_that_it_adds():
+    async with filesystem(new_leader(quota_bytes=100 * KIB), delegate=False) as fs:
+        grown, _ = await fs.create(1, b"grown", 0o644)
+        _, written = await fs.create(1, b"written", 0o644)
+        fs.rpc.down = {1, 2, 3}
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(fs.setattr, grown.ino, size=60 * KIB))
+            await trio.testing.wait_all_tasks_blocked()
+            with over_quota():
+                await fs.write(written, 0, b"x" * 60 * KIB)
+            fs.rpc.down = set()
+        assert (await fs.getattr(grown.ino)).size == 60 * KIB
 
 
 async def test_a_full_cluster_refuses_new_writes_and_commits_accepted_ones():
