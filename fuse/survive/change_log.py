@@ -37,6 +37,7 @@ _APPEND_COMMIT, _DATA_COMMIT = RecordKind.APPEND_COMMIT, RecordKind.DATA_COMMIT
 WITNESSED = 0  # the number of the BATCH_SENT record that names the last witnessed operation
 _COMMIT = Struct("@QQQQ")  # inode, number of its last WRITE record, commit, index in the commit
 _PIECE = Struct("@QQQ")  # start of a WRITE record: inode, offset, whether it is a truncation
+_GUARD = Struct("@Qq")  # inode, version of its content
 _NUMBER = Struct("@Q")
 Piece = tuple[int, int, int, bytes | None]  # number, inode, offset, data; None: a truncation
 
@@ -50,6 +51,12 @@ class LoggedChanges(ChangeRecorder):
         self._written: dict[int, list[int]] = {}  # inode -> its uncommitted WRITE records
         for number, piece in handoff.records(_WRITE):
             self._written.setdefault(_PIECE.unpack_from(piece)[0], []).append(number)
+        self._guards: dict[int, tuple[int, int]] = {}  # inode -> its record, and the version
+        for number, record in handoff.records(RecordKind.GUARDED_WRITES):
+            ino, version = _GUARD.unpack(record)
+            self._drop_guard(ino)
+            self._guards[ino] = number, version
+            self._last = max(self._last, number)
         self._batches: dict[int, list[int]] = {}  # batch -> its OPERATION records
         self._committing: dict[int, tuple[RecordKind, int]] = {}  # inode -> its commit record
         self._recording = False  # set by `restore`, and cleared when the log overflows
@@ -141,6 +148,17 @@ class LoggedChanges(ChangeRecorder):
         if record is not None:
             self._handoff.drop(*record)
 
+    def data_guarded(self, ino: int, version: int) -> None:
+        """Record the version, so that a replay overwrites nothing newer either."""
+        if self._recording and ino in self._written:
+            number = self._put(RecordKind.GUARDED_WRITES, _GUARD.pack(ino, version))
+            self._drop_guard(ino)
+            self._guards[ino] = number, version
+
+    def _drop_guard(self, ino: int) -> None:
+        if (guard := self._guards.pop(ino, None)) is not None:
+            self._handoff.drop(RecordKind.GUARDED_WRITES, guard[0])
+
     def data_truncated(self, ino: int, size: int) -> None:
         """Record the truncation if the file has data in the log."""
         if self._recording and ino in self._written:
@@ -161,6 +179,7 @@ class LoggedChanges(ChangeRecorder):
         else:
             del numbers[: len(covered)]
         self._handoff.drop(_WRITE, *covered)
+        self._drop_guard(ino)
         self._drop_commit_record(ino)
 
     # ------------------------------------------------------------------ recovery
@@ -209,6 +228,8 @@ class LoggedChanges(ChangeRecorder):
             written = unknown | _apply_truncations(pieces).keys()
             if _report_losses(fs, operations, durable, written) or overflowed:
                 on_lost()
+        for ino in self._guards.keys() - self._written.keys():
+            self._drop_guard(ino)
         for ino, upto in committed.items():  # while the commit records still cover them
             self._drop_writes(ino, upto)
         for kind in (_APPEND_COMMIT, _DATA_COMMIT, RecordKind.LEASED_APPEND):
@@ -229,7 +250,8 @@ class LoggedChanges(ChangeRecorder):
         self._to_replay = {ino: deque(n for n, _, _ in writes) for ino, writes in files.items()}
         for ino, writes in files.items():
             if await _exists(fs, ino):
-                await fs.files.replay_writes(ino, [(offset, data) for _, offset, data in writes])
+                _, guard = self._guards.get(ino, (0, None))
+                await fs.files.replay_writes(ino, [(at, data) for _, at, data in writes], guard)
             del self._to_replay[ino]
 
     def _committed_writes(self, last_commit: LastCommit) -> tuple[dict[int, int], set[int]]:

@@ -35,6 +35,7 @@ class LoggedLocks(MountLocks):
 
     def __init__(self, fs: FileSystem, barrier: LockBarrier, handoff: HandoffLog) -> None:
         super().__init__(fs, barrier)
+        self.ends_locks = False  # whether `restore` has left out those of a closed handle
         self._handoff = handoff
         self._numbers = {unpack(data)[0]: number for number, data in handoff.records(_LOCKS)}
         self._last = max(self._numbers.values(), default=0)
@@ -70,6 +71,7 @@ class LoggedLocks(MountLocks):
 
         for _, data in handoff.records(_LOCKS):
             ino, encoded = unpack(data)
+            self.ends_locks |= any((ino, lock[0], lock[-1]) not in claims for lock in encoded)
             if ino in self._files:
                 held.setdefault(self._files[ino][0], []).extend(claimed(ino, encoded))
         lost = not inherited and bool(held.pop(self._fs.session))

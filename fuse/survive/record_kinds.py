@@ -20,6 +20,7 @@ class RecordKind(IntEnum):
     APPEND_COMMIT = 5  # a commit in flight that includes appended data
     DATA_COMMIT = 6  # any other commit of file data in flight
     LEASED_APPEND = 7  # appended data that the OPERATION with the next number contains
+    GUARDED_WRITES = 72  # the only version of a file to which its WRITE records may be applied
     # request_log
     REQUEST = 10  # a copy of an unanswered request
     REQUEST_INODE = 11  # the inode that a request creates or changes

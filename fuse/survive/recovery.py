@@ -162,6 +162,9 @@ class MountRecovery:
         await self._changes.restore(
             fs, last_commit, self._changes_resolved, self._crashes.note_loss
         )
+        if self._locks is not None and self._locks.ends_locks:
+            # The first report of locks passes them on, and their next owner must see the writes.
+            await fs.files.writeback.commit_each(fs.files.dirty.files.values())
         self._sessions.finish_recovery()
         fs.session.locks.wake()
         if self.device >= 0:

@@ -7,7 +7,7 @@ import trio
 from dfs.base.allowance import MemoryAllowance
 from dfs.base.clock import Clock
 from dfs.client.data.file_table import FileTable
-from dfs.client.data.openfile import OpenFile
+from dfs.client.data.openfile import OpenFile, WriteFate
 from dfs.client.data.quota import Quota
 from dfs.client.data.writebuffer import WriteBuffer
 from dfs.client.session.change_recorder import ChangeRecorder
@@ -52,6 +52,12 @@ class DirtyFiles:
         if not self.files:
             self._wake = trio.Event()
             await self._wake.wait()
+
+    def guard(self, file: OpenFile) -> None:
+        """`OpenFile.guard_writes`, also for the next process of a `--survive` mount."""
+        file.guard_writes()
+        if file.fate is not WriteFate.COMMIT and file.base_version is not None:
+            self.recorder.data_guarded(file.ino, file.base_version)
 
     def cut(self, file: OpenFile, size: int) -> bool:
         """Drop the file's writes beyond `size`, and return whether there were any."""

@@ -199,7 +199,7 @@ class FileLocks:
         own_error = failures.pop(locked, None)
         for file in failures:
             if not file.only_appends:
-                file.guard_writes()
+                self._files.dirty.guard(file)
         if own_error is not None:
             # A new buffer belongs to later owners: the old one was dropped during the wait.
             if locked.buffer is buffer:

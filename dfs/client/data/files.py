@@ -240,9 +240,17 @@ class Files:
         if inode is not None and items.Inode.decode(inode).dataver != file.base_version:
             await self.writeback.try_commit(file)  # It knows whether the change is its own.
 
-    async def replay_writes(self, ino: int, writes: Sequence[tuple[int, bytes]]) -> None:
-        """Buffer the (offset, data) that an earlier mount process left uncommitted."""
+    async def replay_writes(
+        self, ino: int, writes: Sequence[tuple[int, bytes]], guard: int | None = None
+    ) -> None:
+        """Buffer the (offset, data) that an earlier mount process left uncommitted.
+
+        `guard` is their `OpenFile.base_version` if they were `WriteFate.GUARDED`.
+        """
         file = self.open(ino)
+        if guard is not None:
+            file.base_version = guard
+            file.guard_writes()
         try:
             for offset, data in writes:
                 if offset == APPENDED:

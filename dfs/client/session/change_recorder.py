@@ -62,6 +62,9 @@ class ChangeRecorder:
     def append_placing(self, ino: int, upto: int) -> None:
         """The writes up to a `position`, which include appends, are in the next operation."""
 
+    def data_guarded(self, ino: int, version: int) -> None:
+        """The file's writes may only be committed while its content has this version."""
+
     def data_truncated(self, ino: int, size: int) -> None:
         """The data beyond `size` was discarded."""
 
