@@ -8,7 +8,8 @@ import trio
 
 from dfs.client.data.filelocks import LockClaim
 from dfs.errors import FsError
-from tests.sim.test_hard_sessions import cluster_with_volume, content, mount, put
+from tests.sim.plain_mounts import cluster_with_volume, content, mount, open_file
+from tests.unit.client.support import write_file
 
 pytestmark = pytest.mark.full
 DEADLINE = 2.0
@@ -21,17 +22,13 @@ async def two_mounts(**files):
     """Yield the cluster, two mounts without leases, and each mount's handles of the files."""
     async with (
         cluster_with_volume() as world,
-        mount(world, "a", deadline=DEADLINE, delegate=False) as first,
-        mount(world, "b", delegate=False) as second,
+        mount(world, "a", deadline=DEADLINE) as first,
+        mount(world, "b") as second,
     ):
         for name, data in files.items():
-            await put(first, name.encode(), data)
-        handles = [await open_file(fs, name) for fs in (first, second) for name in files]
+            await write_file(first, 1, name.encode(), data)
+        handles = [await open_file(fs, name.encode()) for fs in (first, second) for name in files]
         yield world, first, second, *handles
-
-
-async def open_file(fs, name):
-    return await fs.open((await fs.lookup(1, name.encode())).ino, writable=True)
 
 
 def cut_off_from_chunkservers(world):
@@ -39,13 +36,13 @@ def cut_off_from_chunkservers(world):
 
 
 async def test_a_lone_mount_reads_its_appends_where_they_stay():
-    async with cluster_with_volume() as world, mount(world, "a", delegate=False) as first:
-        await put(first, b"log", b"")
-        log = await open_file(first, "log")
+    async with cluster_with_volume() as world, mount(world, "a") as first:
+        await write_file(first, 1, b"log", b"")
+        log = await open_file(first, b"log")
         await first.append(log, b"first;")
         seen = bytes(await first.read(log, 0, 99))
-        async with mount(world, "b", delegate=False) as second:
-            other = await open_file(second, "log")
+        async with mount(world, "b") as second:
+            other = await open_file(second, b"log")
             await second.append(other, b"second;")
             await second.fsync(other)
         await first.fsync(log)

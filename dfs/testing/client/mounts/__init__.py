@@ -1,0 +1,1 @@
+"""The parts of the scenario `mounts`: machines, programs, the oracle and the mutants."""
