@@ -30,5 +30,5 @@ async def checkpoint(world, fs):
 
 
 async def give_back(holder, root):
-    subtrees(holder).release(subtrees(holder).own[root])
+    holder.session._state.own_leases.release(subtrees(holder).own[root])
     await trio.sleep(0.5)

@@ -173,7 +173,7 @@ async def lookup_before_the_grant_is_known():
         with lingering(), deaf(other):
             await trio.sleep(0.6)
             await other.find(a, b"new")  # This flush is recent enough for a mere stat.
-            subtrees(holder).release(subtrees(holder).own[a])
+            holder.session._state.own_leases.release(subtrees(holder).own[a])
             await trio.sleep(0.1)
             await other.session.refresh()
             await lease(holder, a)

@@ -24,7 +24,8 @@ from dfs.base.gc_epochs import CYCLE_BASE
 from dfs.client.session.commit_trace import CommitTrace
 from dfs.client.session.follower import JournalFollower
 from dfs.client.session.intents import IntentSender
-from dfs.client.session.lease_holder import LeaseHolder
+from dfs.client.session.lease_holder import LeaseHolder, LeaseStatus
+from dfs.client.session.own_leases import OwnLease
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.stall import STALLED, StallMonitor
 from dfs.client.session.state import SessionState
@@ -58,13 +59,14 @@ class Committer:
         self.intents = IntentSender(state, self._fall_back_to_journal)
         self._state = state
         self._lease = state.lease
+        self._leases = state.own_leases
         self._follower = follower
         self._holder = holder
         self._subtrees = holder.subtrees
         self._clock = state.clock
         self._queue: deque[Submission] = deque()
         self._submitted: list[Submission] = []  # the transactions of the request in flight
-        self._wakeup = holder.commit_wakeup
+        self._wakeup = state.commit_wakeup
         self._direct_request: object | None = None  # the request of `_send_nowait` in flight
         self._sending = False  # the task has a batch in flight
         self._lingering = False  # the task sleeps in `_linger`
@@ -114,14 +116,20 @@ class Committer:
             self._wakeup.unpark_all()
 
     async def wait_unblocked(self, give_up: float) -> None:
-        """Wait until a recalled lease is returned and the backlog of batches has shrunk."""
+        """Wait until a stopped lease on `/` is returned and the backlog of batches has shrunk."""
         lease = self._lease
         with trio.move_on_at(give_up):
-            while lease.recalled or lease.backlogged:
+            while self._stopped_volume_lease or lease.backlogged:
                 self.stall.check()
                 await lease.wait_change()
             return
         raise self._state.router.no_quorum(self._state.deadline)
+
+    @property
+    def _stopped_volume_lease(self) -> OwnLease | None:
+        """The write lease on `/`, if it waits for its return."""
+        own = self._leases.volume
+        return own if own is not None and own.stopped else None
 
     async def outcome(self, trace: CommitTrace, deadline: float) -> bool | None:
         """See `Session.outcome`."""
@@ -244,10 +252,10 @@ class Committer:
                     lease.confirm(view, batch.last_op, seq)
                 self.stall.note_result()
                 self.counts["commits"] += 1
-                self._holder.note_reply(asked_at, leader, lease_status)
+                self._holder.note_reply(asked_at, leader, LeaseStatus(*lease_status))
                 if any(b.waiters for b in lease.batches) and self._send_nowait():
                     return
-                if lease.batches or lease.recalled:
+                if lease.batches or self._leases.is_stopping:
                     self._wakeup.unpark_all()
                 return
         lease.resolve_waiters(False)
@@ -286,7 +294,7 @@ class Committer:
                 await self._wakeup.park()
             elif returns := subtrees.due_returns():
                 await self._after_batches(partial(subtrees.give_back, returns))
-            elif not lease.held and subtrees.wish_is_due():
+            elif self._leases.volume is None and subtrees.wish_is_due():
                 await subtrees.request()
             elif lease.partial and self._queue:
                 await self._after_batches(self._send_transactions)
@@ -296,9 +304,9 @@ class Committer:
                     self._sending = True
                     await self._send_batch(lease.close_oldest(state.view))
                     self._sending = False
-            elif lease.recalled:
-                await holder.give_back(lease.epoch)
-            elif lease.held:
+            elif stopped := self._stopped_volume_lease:
+                await holder.give_back(stopped.row.epoch)
+            elif self._leases.volume is not None:
                 self._resolve_queued(False)  # They predate the lease and run again under it.
                 await self._wakeup.park()
             elif holder.unclaimed_epoch:
@@ -342,10 +350,11 @@ class Committer:
                     await before_commit(batch.keys)
 
     def _may_linger(self) -> bool:
-        lease, active = self._lease, self._state.active
-        urgent = lease.partial and (self._queue or self._subtrees.is_stopping)
-        hurried = urgent or lease.recalled or self._direct_request
-        return bool(lease.batches) and active and not hurried
+        lease = self._lease
+        if not (lease.batches and self._state.active):
+            return False
+        blocks_transactions = lease.partial and self._queue
+        return not (blocks_transactions or self._leases.is_stopping or self._direct_request)
 
     async def _send_transactions(self) -> None:
         state, number = self._state, self._lease.gate
@@ -479,7 +488,7 @@ class Committer:
                     batch is not None
                     and batch is lease.in_flight
                     and view.seq == seq - 1
-                    and lease.held
+                    and self._leases.volume is not None
                 ):
                     lease.confirm(view, batch.last_op, seq)
                 await self._follower.absorb(received)
@@ -518,7 +527,7 @@ class Committer:
             if True in results and generation == state.generation:
                 if batch is not None and batch is lease.in_flight:
                     lease.confirm(view, batch.last_op, seq)
-                self._holder.note_reply(asked_at, leader, lease_status)
+                self._holder.note_reply(asked_at, leader, LeaseStatus(*lease_status))
             return tuple(map(bool, results))
 
 

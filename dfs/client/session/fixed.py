@@ -39,7 +39,7 @@ class FixedSession(Session):
         """`root` is the tree that covers the journal up to entry `seq`; `time` is in ns."""
         super().__init__(cluster, volume, mode="ro", deadline=deadline)
         self.time = time
-        self._freshness.limit = inf
+        self._freshness.permanent = True
         self._follower.begin(0, root, seq, params)
         self._feed.leave_tree = None
         self.locks.keep_local()

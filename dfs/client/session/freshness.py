@@ -5,6 +5,7 @@ import errno
 import trio
 
 from dfs.base.clock import Clock
+from dfs.client.session.own_leases import OwnLeases
 from dfs.system.future import ResultWaiter
 
 FRESH_SECONDS = 1.5  # for which a confirmed reply keeps the view fresh
@@ -13,23 +14,25 @@ FRESH_SECONDS = 1.5  # for which a confirmed reply keeps the view fresh
 class Freshness:
     """Tracks whether the view is *fresh*, which means that it may answer without a request.
 
-    The view is fresh for `limit` seconds after the *sending* of the last request whose reply a
+    The view is fresh for `FRESH_SECONDS` after the *sending* of the last request whose reply a
     majority confirmed, so the bound holds however long the reply took. For an operation that has
     to wait, the seconds count back from its start (`covers`), so even a slow reply serves it.
+    The view is also fresh for as long as the session's write lease on `/` excludes other sessions.
 
     While another session holds the write lease, replies still bring the journal, but the view lacks
     that session's pending changes. It is then only *following*, and not fresh.
     """
 
     __slots__ = (
-        "_clock", "_confirmed", "_ended", "_followed", "_news", "_refresh_wanted", "_refreshes",
-        "denied", "denied_errno", "limit",
+        "_clock", "_confirmed", "_ended", "_followed", "_leases", "_news", "_refresh_wanted",
+        "_refreshes", "denied", "denied_errno", "permanent",
     )  # fmt: skip
 
-    def __init__(self, clock: Clock) -> None:
-        """The view starts stale. `LeaseHolder` raises `limit` while it holds the write lease."""
+    def __init__(self, clock: Clock, leases: OwnLeases) -> None:
+        """The view starts stale."""
         self._clock = clock
-        self.limit = FRESH_SECONDS
+        self._leases = leases
+        self.permanent = False  # The view shows a restore point, so it is always fresh.
         self.denied = ""  # why access is denied, until the next confirmed reply
         self.denied_errno = errno.EACCES
         self._confirmed = self._followed = float("-inf")
@@ -41,11 +44,19 @@ class Freshness:
     @property
     def is_fresh(self) -> bool:
         """Whether the view may answer an operation that starts now."""
-        return self._clock.monotonic() - self._confirmed <= self.limit
+        now = self._clock.monotonic()
+        if now - self._confirmed <= FRESH_SECONDS:
+            return True
+        return self.permanent or self._leases.excludes_others(now)
 
     def covers(self, began: float) -> bool:
         """Whether the view may answer an operation that started at the monotonic time `began`."""
         return self._confirmed >= began - FRESH_SECONDS or self.is_fresh
+
+    @property
+    def confirmed_at(self) -> float:
+        """The monotonic time at which the last confirmed request was sent."""
+        return self._confirmed
 
     @property
     def age(self) -> float:
@@ -82,6 +93,8 @@ class Freshness:
     def invalidate(self) -> None:
         """Make the view stale until the next confirmed reply."""
         self._confirmed = self._followed = float("-inf")
+        if self._leases.volume is not None:  # It would keep the view fresh.
+            self._leases.expire()
 
     def end(self) -> None:
         """End all current and future waits, because the view will never be fresh again."""

@@ -30,9 +30,10 @@ from dfs.base.ids import ROOT_INO, Ino
 from dfs.client.session.claim_client import ClaimClient
 from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.lease_planner import SharedWish
+from dfs.client.session.own_leases import LeasePhase, OwnLease
 from dfs.client.session.shared_changes import SharedChanges
 from dfs.client.session.state import SessionState
-from dfs.client.session.subtree_leases import LeasePhase, OwnLease, SubtreeLeases
+from dfs.client.session.subtree_leases import SubtreeLeases
 from dfs.client.session.watcher import Need, Watcher
 from dfs.errors import DfsError, FsError
 from dfs.volume import items
@@ -58,6 +59,7 @@ class LeaseGuard:
     def __init__(self, state: SessionState, subtrees: SubtreeLeases, watcher: Watcher) -> None:
         self._state = state
         self._table = state.leases
+        self._leases = state.own_leases
         self._subtrees = subtrees
         self._watcher = watcher
         self.claims = ClaimClient(state, subtrees, watcher)
@@ -75,11 +77,14 @@ class LeaseGuard:
 
     def _protectors(self, inos: Iterable[Ino]) -> list[OwnLease]:
         """A usable own lease for each inode that exists; empty if one of them has none."""
-        found, usable, now = [], self._subtrees.usable, self._now()
+        leases = self._leases
+        now = self._now()
+        found = []
         for ino in inos:
             roots = self.roots(ino)
             for root in roots or ():
-                if (own := usable(root, now)) is not None:
+                own = leases.subtrees.get(root)
+                if own is not None and leases.use(own, now):
                     found.append(own)
                     break
             else:
@@ -90,7 +95,7 @@ class LeaseGuard:
     def protectors(self, inos: Iterable[Ino]) -> list[OwnLease]:
         """`_protectors`, but empty instead of raising `Missing`."""
         try:
-            return self._protectors(inos) if self._subtrees.own else []
+            return self._protectors(inos) if self._leases.subtrees else []
         except Missing:
             return []
 
@@ -98,12 +103,12 @@ class LeaseGuard:
         """For how long no other session changes these inodes without a recall. Raises nothing."""
         found = self.protectors(inos)
         held = found and all(own.phase is LeasePhase.HELD for own in found)
-        return self._subtrees.valid_until - self._now() if held else 0.0
+        return self._leases.valid_until - self._now() if held else 0.0
 
     def seconds_on_path(self, ino: Ino) -> float:
         """Like `seconds_protected`, for the name and permissions of a directory above a lease."""
         held = any(own.phase is LeasePhase.HELD for own in self._subtrees.below(ino))
-        return self._subtrees.valid_until - self._now() if held else 0.0
+        return self._leases.valid_until - self._now() if held else 0.0
 
     def foreign_writers(self, inos: Iterable[Ino]) -> dict[Ino, Ino]:
         """The roots of other sessions' write leases on these inodes, each with one such inode."""
@@ -140,7 +145,7 @@ class LeaseGuard:
         state, txn = self._state, TrackedTxn(self._state.view)
         result, error = attempt(op, txn)
         inos = inodes_in(txn.read)
-        if not (self._subtrees.own and self._protectors(inos)):
+        if not (self._leases.subtrees and self._protectors(inos)):
             if state.active and (stale := self._unflushed(inos, began)):
                 await self._flush(stale)
                 return None
@@ -318,7 +323,7 @@ class LeaseGuard:
         ]
         leased = [root for root in obstacles if self._table.writer_at(root)]
         state.planner.note_contended(leased, now, True)
-        idle = [root for root in own if subtrees.own[root].phase is LeasePhase.STOPPED]
+        idle = [root for root in own if subtrees.own[root].stopped]
         shared = [root for root in obstacles if root in self._table.shared]
         # A shared lease that is being returned may be the only obstacle, so the others stay.
         needs = [need for need in needs if not (need[0] in shared and need[0] in idle)]
@@ -330,7 +335,7 @@ class LeaseGuard:
             return
         rows = [subtrees.own[root] for root in own]
         for each in rows:
-            subtrees.release(each)
+            self._leases.release(each)
         if needs:
             await self._watcher.look(needs)
         with trio.move_on_at(give_up):

@@ -1,55 +1,65 @@
-"""The client's side of the write lease on `/`: request, renewal, recall and return.
+"""The messages of the write lease on `/`: request, renewal, recall and return.
 
-Every confirmed reply names the lease holder and renews its lease. The commit task requests and
-returns the lease between two commits. `WriteLease` keeps the changes made under it. Releases before
-0.3 know only this lease, so it has requests of its own; `SubtreeLeases` handles all others.
+The lease is an `OwnLease` like the subtree leases, but releases before 0.3 know it too, so it has
+requests of its own. It begins with the reply to `vol.delegate` and ends with that to `vol.return`.
+The commit task sends both, between two commits. Every confirmed reply names the holder, and so
+renews the lease.
 """
 
 import logging
-from functools import partial
+from typing import NamedTuple
 
 import trio
 
-from dfs.base.ids import ROOT_INO
+from dfs.base.ids import ROOT_INO, SessionId
 from dfs.client.session.follower import JournalFollower
-from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.leader_locality import LeaderLocality
+from dfs.client.session.own_leases import LeasePhase, OwnLease
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
 from dfs.client.session.subtree_leases import WHOLE_VOLUME, SubtreeLeases
-from dfs.client.session.write_lease import LEASE_SECONDS
 from dfs.errors import DfsError, Fenced
+from dfs.volume.leases import Lease
 
 log = logging.getLogger(__name__)
 
 REACQUIRE_DELAY = 1.0  # seconds from returning the lease until it may be requested again
 ASK_AFTER = 3  # round trips after which the lease is requested
 
-# (epoch, the holder's session ID, wanted). For the holder, `wanted` is a recall. For any other
-# session it means that the leader wants a lock report.
-LeaseStatus = tuple[int, int, bool]
-NO_LEASE = (0, 0, False)
+
+class LeaseStatus(NamedTuple):
+    """What a confirmed reply says about the write lease on `/`."""
+
+    epoch: int
+    holder: SessionId  # 0 if no session has the lease
+    wanted: bool  # For the holder, a recall. For another session, a request for a lock report.
+
+
+NO_LEASE = LeaseStatus(epoch=0, holder=0, wanted=False)
 
 
 class LeaseHolder:
-    """Acquires, renews and returns the write lease, and keeps the view's freshness up to date."""
+    """Acquires, renews and returns the write lease on `/`, and confirms the view's freshness."""
 
     def __init__(self, state: SessionState, follower: JournalFollower, *, delegate: bool) -> None:
         """Leases are requested only if `delegate` is true."""
         self.round_trips = 0  # that the lease would have saved since it was last requested
         self.unclaimed_epoch = 0  # of a lease whose grant was lost and that must be returned
-        self.commit_wakeup = trio.lowlevel.ParkingLot()  # where the commit task sleeps
-        self.subtrees = SubtreeLeases(state, follower, self.commit_wakeup.unpark_all, ask=delegate)
+        self._wake = state.commit_wakeup.unpark_all
+        self.subtrees = SubtreeLeases(state, follower, self._wake, ask=delegate)
         self._state = state
-        self._lease = state.lease
+        self._leases = state.own_leases
         self._delegate = delegate
         self._request_at = 0.0
         self._locality = LeaderLocality(state.cluster, state.volume, state.router)
         state.hooks.opened.append(self._on_opened)
 
     def _on_opened(self) -> None:
-        self.round_trips = self.unclaimed_epoch = 0
+        self.round_trips = 0
+        self.unclaimed_epoch = 0
         self._request_at = 0.0
+
+    # ------------------------------------------------------------------ renewal and recall
 
     def note_reply(
         self, asked_at: float, leader: int | None, status: LeaseStatus, *, flushed: bool = False
@@ -62,66 +72,73 @@ class LeaseHolder:
         state.router.note_leader(leader)
         if not state.active:
             return
-        renewed = self._note_status(*status)
-        if renewed:
-            state.freshness.confirm(asked_at)
-            self._locality.check()
-        elif state.active and not self._lease.held:
-            if flushed or status[1] in (0, state.sid):
-                state.freshness.confirm(asked_at)
-            else:
-                state.freshness.follow(asked_at)
-
-    def _note_status(self, epoch: int, holder: int, wanted: bool) -> bool:
-        """Act on a `LeaseStatus`; returns whether it renews this session's lease."""
-        state, lease = self._state, self._lease
-        ours = holder == state.sid
-        if wanted and not ours:
+        if status.wanted and status.holder != state.sid:
             for report_locks in state.hooks.lock_report_wanted:
                 report_locks()
-        wanted = wanted and state.recovery.redone  # A successor first redoes its changes.
-        if not lease.held:
-            if ours and wanted and not self.unclaimed_epoch:
-                self.unclaimed_epoch = epoch
-                self.commit_wakeup.unpark_all()
-            return False
-        if epoch < lease.epoch or (lease.recalled and not lease.batches):
-            return False  # The reply predates the grant, or the lease is being returned.
-        if epoch > lease.epoch or not ours:
+        own = self._leases.volume
+        if own is None:
+            self._note_without_lease(asked_at, status, flushed=flushed)
+        else:
+            self._note_under_lease(own, asked_at, status)
+
+    def _note_without_lease(self, asked_at: float, status: LeaseStatus, *, flushed: bool) -> None:
+        state = self._state
+        if self._is_recall(status) and not self.unclaimed_epoch:
+            # The reply to `vol.delegate` was lost or is late, and another session waits.
+            self.unclaimed_epoch = status.epoch
+            self._wake()
+        if flushed or status.holder in (0, state.sid):
+            state.freshness.confirm(asked_at)
+        else:
+            state.freshness.follow(asked_at)
+
+    def _note_under_lease(self, own: OwnLease, asked_at: float, status: LeaseStatus) -> None:
+        state = self._state
+        if status.epoch < own.row.epoch:
+            return  # The leader sent this reply before the grant.
+        if own.stopped and not state.lease.batches:
+            # The return may have taken effect, and this reply may have overtaken the reply to it.
+            # A newer epoch is then no revocation, and no change is left that could be lost.
+            return
+        if status.epoch > own.row.epoch or status.holder != state.sid:
             state.lose("its write lease was revoked")
-            return False
-        if wanted:
+            return
+        if self._is_recall(status):
             self.release()
-        return True
+        self._renew(asked_at)
+
+    def _is_recall(self, status: LeaseStatus) -> bool:
+        """Whether to return the lease. A successor first redoes the changes of its predecessor."""
+        state = self._state
+        return status.wanted and status.holder == state.sid and state.recovery.redone
+
+    def _renew(self, asked_at: float) -> None:
+        """Renew the lease together with the view, so that it never expires while that is fresh."""
+        freshness = self._state.freshness
+        freshness.confirm(asked_at)
+        self._leases.renew(freshness.confirmed_at)
+        self._locality.check()
 
     def release(self) -> None:
         """Start to return the lease."""
-        state, lease = self._state, self._lease
-        if lease.held and not lease.wanted:
-            lease.wanted = True
+        state = self._state
+        own = self._leases.volume
+        if own is not None and own.phase is LeasePhase.HELD:
+            log.info("volume %s: the leader recalled the write lease", state.volume.hex())
             state.planner.note_contended((ROOT_INO,), state.clock.monotonic(), True)
-            if state.hooks.lease_recall is None:
-                self._recall(lease.epoch)
-            else:
-                state.hooks.lease_recall(partial(self._recall, lease.epoch))
+            self._leases.release(own)
 
-    def _recall(self, epoch: int) -> None:
-        """Block new operations under this lease, and let the commit task return it."""
-        lease = self._lease
-        if lease.held and epoch == lease.epoch and not lease.recalled:
-            lease.recalled = True
-            log.info("volume %s: the leader recalled the write lease", self._state.volume.hex())
-            self.commit_wakeup.unpark_all()
+    # ------------------------------------------------------------------ requests
 
     async def refresh(self) -> None:
         """See `Session.refresh`."""
-        freshness = self._state.freshness
-        if self._lease.excludes_others and freshness.is_fresh:
+        state = self._state
+        if self._leases.excludes_others(state.clock.monotonic()):
             return
         self.round_trips += 1
         if self.should_request():
-            self.commit_wakeup.unpark_all()
-        await freshness.request_refresh().wait()
+            self._wake()
+        await state.freshness.request_refresh().wait()
 
     def should_request(self) -> bool:
         """Whether to request the lease now. Own subtree leases must first be returned for it."""
@@ -133,7 +150,7 @@ class LeaseHolder:
             self._postpone(self._request_at)
             return False
         for own in subtrees.own.values():
-            subtrees.release(own)
+            self._leases.release(own)
         return not subtrees.own
 
     def _postpone(self, until: float) -> None:
@@ -144,18 +161,21 @@ class LeaseHolder:
 
     async def inherit(self, give_up: float) -> None:
         """Wait, at most until `give_up`, for the lease that a predecessor left to this session."""
-        lease, clock = self._lease, self._state.clock
+        lease = self._state.lease
+        clock = self._state.clock
         while not lease.epoch and (left := give_up - clock.monotonic()) > 0:
             self.round_trips = ASK_AFTER
-            self.commit_wakeup.unpark_all()
+            self._wake()
             with trio.move_on_after(min(left, REACQUIRE_DELAY)):
                 await lease.wait_change()
 
     async def request(self) -> None:
         """Request the lease once; after a refusal, set the time of the next request."""
         state = self._state
-        self.round_trips, self.subtrees.wish = 0, None
-        generation, asked_at = state.generation, state.clock.monotonic()
+        self.round_trips = 0
+        self.subtrees.wish = None
+        generation = state.generation
+        asked_at = state.clock.monotonic()
         try:
             epoch, seq, wait, leader = await state.router.ask(
                 "vol.delegate", (state.volume, state.sid), timeout=ATTEMPT_TIMEOUT
@@ -165,6 +185,8 @@ class LeaseHolder:
             if not epoch:
                 self._postpone(state.clock.monotonic() + wait)
                 return
+            # Other sessions may have committed just before the grant. Operations under the lease
+            # are not validated, so the lease begins only when the view has those commits.
             while state.view.seq < seq and generation == state.generation:
                 await self.refresh()
         except Fenced as e:
@@ -176,24 +198,26 @@ class LeaseHolder:
             self._request_at = state.clock.monotonic() + ATTEMPT_TIMEOUT
             return
         if state.is_current(generation):
-            self.unclaimed_epoch = 0
-            state.planner.forget_demands()
-            self._lease.grant(epoch)
-            self._start_timer(asked_at, leader)
-            log.info("volume %s: acquired the write lease, epoch %d", state.volume.hex(), epoch)
+            state.router.note_leader(leader)
+            self._begin(epoch, asked_at)
 
-    def _start_timer(self, asked_at: float, leader: int | None) -> None:
-        """Count the lease from the time of the request, as every renewal does."""
-        self._state.router.note_leader(leader)
-        self._state.freshness.limit = LEASE_SECONDS
-        self._state.freshness.confirm(asked_at)
-        self._locality.check()
+    def _begin(self, epoch: int, asked_at: float) -> None:
+        state = self._state
+        self.unclaimed_epoch = 0
+        state.planner.forget_demands()
+        row = Lease(sid=state.sid, root=ROOT_INO, write=True, epoch=epoch)
+        self._leases.volume = OwnLease(row, state.clock.monotonic())
+        state.lease.grant(epoch)
+        self._leases.expire()  # The renewals of earlier leases do not count for this one.
+        self._renew(asked_at)
+        log.info("volume %s: acquired the write lease, epoch %d", state.volume.hex(), epoch)
 
     async def give_back(self, epoch: int) -> None:
         """Return the lease of this epoch, retrying until the leader has answered."""
-        state, generation = self._state, self._state.generation
-        self._lease.returning = self._lease.held
-        state.freshness.limit = FRESH_SECONDS
+        state = self._state
+        generation = state.generation
+        if self._leases.volume is not None:  # Otherwise it is the `unclaimed_epoch`.
+            self._leases.volume.enter(LeasePhase.RETURNING)
         attempt = 0
         while state.is_current(generation):
             try:
@@ -209,9 +233,10 @@ class LeaseHolder:
             else:
                 break
         if state.is_current(generation):
+            self._leases.volume = None
             state.freshness.invalidate()  # Other sessions may already have changed the volume.
             state.freshness.request_refresh()
             self._request_at = state.clock.monotonic() + REACQUIRE_DELAY
             self.unclaimed_epoch = 0
-            self._lease.end()
+            state.lease.end()
             log.info("volume %s: returned the write lease", state.volume.hex())

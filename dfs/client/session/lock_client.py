@@ -25,11 +25,11 @@ from dfs.client.session.follower import JournalFollower
 from dfs.client.session.lease_guard import LeaseGuard
 from dfs.client.session.lease_holder import LeaseHolder
 from dfs.client.session.local_locks import LocalLocks, PendingLockRequest
+from dfs.client.session.own_leases import OwnLease
 from dfs.client.session.released_locks import ReleasedLocks, cover
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
 from dfs.client.session.stranded import HeldLock
-from dfs.client.session.subtree_leases import OwnLease
 from dfs.errors import DfsError, Fenced, FsError, UnknownMethod
 from dfs.volume.lock_requests import (
     DONE,
@@ -233,8 +233,8 @@ class LockClient:
     @property
     def _is_lent(self) -> bool:
         """Whether the whole table is lent, under the write lease on `/`."""
-        lease = self._state.lease
-        current = lease.held and lease.epoch == self._lent_epoch and not lease.recalled
+        own = self._state.own_leases.volume
+        current = own is not None and own.row.epoch == self._lent_epoch and not own.stopped
         return self._mode is LockMode.LENT and current
 
     def _end_loan(self) -> None:
@@ -431,7 +431,7 @@ class LockClient:
             self._report = LockReport.CURRENT
             if self._state.locks_on_loan:
                 self._state.locks_on_loan = False
-                self._holder.commit_wakeup.unpark_all()
+                self._state.commit_wakeup.unpark_all()
             blocked, self._blocked = self._blocked, {}
             self._requeue(blocked.values())
             return
@@ -445,7 +445,8 @@ class LockClient:
     def _borrow(self, leases: list[OwnLease], wanted: set[int], excluded: Sequence[int]) -> None:
         """Accept the loan for these subtree leases, if it would have served the request."""
         subtrees = self._holder.subtrees
-        if self._blocked or self._report is not LockReport.CURRENT or subtrees.is_stopping:
+        stopping = self._state.own_leases.is_stopping
+        if self._blocked or self._report is not LockReport.CURRENT or stopping:
             return
         roots = frozenset(own.row.root for own in leases if subtrees.own.get(own.row.root) is own)
         if any(self._is_covered(ino, roots) for ino in wanted.difference(excluded)):

@@ -39,6 +39,7 @@ from dfs.client.session.lock_client import LockClient
 from dfs.client.session.lock_survey import LockSurvey
 from dfs.client.session.old_names import OldSessionNames
 from dfs.client.session.open_orphans import OpenOrphans, query_open_orphans
+from dfs.client.session.own_leases import LeasePhase
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.state import SessionState
 from dfs.client.session.stranded import StrandedChanges
@@ -117,6 +118,7 @@ class Session(OldSessionNames):
         self._feed = self._follower.feed
         self._freshness = state.freshness
         self._lease = state.lease
+        self._leases = state.own_leases
         self._table = state.leases
 
     # ------------------------------------------------------------------ life cycle
@@ -203,7 +205,7 @@ class Session(OldSessionNames):
     def in_outage(self) -> bool:
         """Whether the session is hard, and its operations may be waiting for the cluster."""
         patience = LEASE_SECONDS if self._watcher.sparse else STALLED_REQUEST
-        needs_leader = self._freshness.limit < inf
+        needs_leader = not self._freshness.permanent
         return self.hard and (
             (needs_leader and self._freshness.journal_age > patience)
             or self.retrier.longest_wait > STALLED_REQUEST
@@ -388,7 +390,7 @@ class Session(OldSessionNames):
 
     @property
     def _holds_volume(self) -> bool:
-        return self._lease.excludes_others and self._freshness.is_fresh
+        return self._leases.excludes_others(self._clock.monotonic())
 
     async def wait_news(self) -> None:
         """COMPAT(0.1): wait until the view has changed or was confirmed."""
@@ -471,9 +473,9 @@ class Session(OldSessionNames):
     @property
     def lease_period(self) -> int | None:
         """A number that changes before a lease protects more; None if a renewal could do that."""
-        subtrees = self._holder.subtrees
-        lapsed = subtrees.own and self._clock.monotonic() > subtrees.valid_until
-        whole = self.exclusive or self._lease.held or self._table.holder == self.sid
+        leases = self._leases
+        lapsed = leases.subtrees and self._clock.monotonic() > leases.valid_until
+        whole = self.exclusive or leases.volume or self._table.holder == self.sid
         return None if lapsed or whole else self._table.version
 
     @property
@@ -509,9 +511,9 @@ class Session(OldSessionNames):
 
         `is_only_writer` is weaker: another writer may have come since the view was confirmed.
         """
-        lease = self._lease
-        protected = lease.excludes_others if lease.held else self.exclusive
-        return protected and self._freshness.is_fresh
+        if self._leases.volume is not None:
+            return self._holds_volume
+        return self.exclusive and self._freshness.is_fresh
 
     @property
     def lease_remaining(self) -> float:
@@ -519,8 +521,8 @@ class Session(OldSessionNames):
 
         A recall can shorten the time; see `on_lease_recall`.
         """
-        lease = self._lease
-        protected = self.exclusive or (lease.excludes_others and not lease.wanted)
+        own = self._leases.volume
+        protected = self.exclusive or (own is not None and own.phase is LeasePhase.HELD)
         return LEASE_SECONDS - self._freshness.age if protected and self._state.active else 0.0
 
     @property

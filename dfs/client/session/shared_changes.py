@@ -8,7 +8,7 @@ from dfs.client.session.claim_client import ClaimClient
 from dfs.client.session.lease_planner import SharedWish
 from dfs.client.session.own_claims import Claimed
 from dfs.client.session.state import SessionState
-from dfs.client.session.subtree_leases import LeasePhase, SubtreeLeases
+from dfs.client.session.subtree_leases import SubtreeLeases
 from dfs.volume import effects as fx
 from dfs.volume import items
 from dfs.volume.coverage import inodes_in
@@ -121,7 +121,7 @@ class SharedChanges:
                 self._deficits[directory] = deficit
             else:
                 self._state.planner.pause([SharedWish(directory)], self._now())
-                self._subtrees.release(self._subtrees.own[directory])
+                self._state.own_leases.release(self._subtrees.own[directory])
 
     # ------------------------------------------------------------------ validated transactions
 
@@ -141,7 +141,7 @@ class SharedChanges:
     def _may_use(self, directory: Ino) -> bool:
         """Whether the session has the lease, or may request it."""
         if (own := self._subtrees.own.get(directory)) is not None:
-            return own.phase is not LeasePhase.STOPPED
+            return not own.stopped
         active = self._versions.get(directory) != self._state.view.get(items.inode_key(directory))
         return active and self._subtrees.may_share(directory)
 

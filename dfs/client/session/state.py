@@ -6,15 +6,18 @@ from enum import Enum, auto
 from math import inf
 from typing import TYPE_CHECKING, Any
 
+import trio
+
 from dfs.base.gc_epochs import gc_epoch_of
 from dfs.base.ids import SessionId
 from dfs.client.connect import Cluster
 from dfs.client.outages import OutageRetrier
-from dfs.client.session.freshness import FRESH_SECONDS, Freshness
+from dfs.client.session.freshness import Freshness
 from dfs.client.session.hooks import SessionHooks
 from dfs.client.session.lease_planner import LeasePlanner
 from dfs.client.session.open_sessions import OpenSessions
 from dfs.client.session.own_claims import OwnClaims
+from dfs.client.session.own_leases import OwnLeases
 from dfs.client.session.recovery import LastCommit, SessionRecovery
 from dfs.client.session.router import VolumeRouter
 from dfs.client.session.stranded import HeldLock, ReintegrationResult, StrandedChanges
@@ -74,13 +77,15 @@ class SessionState:
         self.retrier = OutageRetrier(hard=self.hard, check=self.check_may_wait)
         self.recovery = recovery
         self.router = VolumeRouter(cluster, volume, self.end_if_evicted)
-        self.freshness = Freshness(cluster.clock)
+        self.hooks = SessionHooks()
+        self.commit_wakeup = trio.lowlevel.ParkingLot()  # where the commit task sleeps
+        self.own_leases = OwnLeases(self.hooks, self.commit_wakeup.unpark_all)
+        self.freshness = Freshness(cluster.clock, self.own_leases)
         self.lease = WriteLease()
         self.claims = OwnClaims(self.lease)
         self.leases = LeaseTable()  # of all sessions, as of the view; `JournalFollower` writes it
         self.planner = LeasePlanner(self.leases)
         self.open_sessions = OpenSessions()
-        self.hooks = SessionHooks()
         # Written by the methods of this class, which any task may call.
         self._enter(SessionPhase.OPENING)
         self.end_reason = ""
@@ -161,7 +166,7 @@ class SessionState:
             reintegrates = False
         elif locks and not reintegrates:
             self._end(f"the session has ended, and its locks were released: {why}")
-        self.freshness.limit = FRESH_SECONDS
+        self.own_leases.clear()
         self.router.leader = None
         discard = self.lease.epoch > 0 or self.exclusive
         lost = "the session was lost, together with changes that were not yet on stable storage"

@@ -1,4 +1,4 @@
-"""A session's own subtree leases: request, renewal, recall and return.
+"""The messages of subtree leases: request, renewal, recall and return.
 
 The view's table of leases says what the session holds, so a lease begins and ends with a journal
 entry. Replies to `vol.tail` renew all of them, and carry the requests of other sessions. The commit
@@ -8,8 +8,6 @@ task sends `request` and `give_back`, between two commits.
 import logging
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from enum import Enum, auto
-from functools import partial
 
 import trio
 
@@ -25,9 +23,10 @@ from dfs.client.session.lease_planner import (
     is_shared_file,
     rival_roots,
 )
+from dfs.client.session.own_leases import LeasePhase, OwnLease
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
-from dfs.client.session.write_lease import LEASE_SECONDS, MAX_SLACK
+from dfs.client.session.write_lease import MAX_SLACK
 from dfs.errors import DfsError, Fenced, InvalidArgument, UnknownMethod
 from dfs.volume.coverage import ancestry
 from dfs.volume.items import inode_key
@@ -45,28 +44,8 @@ WHOLE_VOLUME = Wish(ROOT_INO, True)
 Notice = tuple[int, tuple[tuple[Ino, Ino, int], ...]]  # see `vol.tail`
 
 
-class LeasePhase(Enum):
-    """The life cycle of a subtree lease, in order."""
-
-    HELD = auto()
-    WANTED = auto()  # It still serves operations, while the recall hook expires the kernel's cache.
-    STOPPED = auto()  # It serves nothing, and the commit task returns it.
-
-
-class OwnLease:
-    """A row of the table that names this session."""
-
-    __slots__ = ("path", "phase", "row", "used_at")
-
-    def __init__(self, row: Lease, now: float) -> None:
-        self.row = row
-        self.path: tuple[Ino, ...] = ()  # the root and its ancestors, once they were needed
-        self.phase = LeasePhase.HELD
-        self.used_at = now
-
-
 class SubtreeLeases:
-    """The subtree leases of one session, and its wish for the next lease."""
+    """Acquires, renews and returns subtree leases, and keeps the wish for the next lease."""
 
     def __init__(
         self,
@@ -77,11 +56,10 @@ class SubtreeLeases:
         ask: bool,
     ) -> None:
         """`wake` wakes the commit task. Leases are requested only if `ask` is true."""
-        self.own: dict[Ino, OwnLease] = {}  # by root
         self.wish: AnyWish | None = None
         self.echo: tuple[int, ...] = ()  # the answer to the leader's last notice
-        self.valid_until = float("-inf")
         self._state = state
+        self._leases = state.own_leases
         self._follower = follower
         self._wake = wake
         self._ask = ask and not state.exclusive
@@ -95,13 +73,19 @@ class SubtreeLeases:
 
     # ------------------------------------------------------------------ the table
 
+    @property
+    def own(self) -> dict[Ino, OwnLease]:
+        """The session's subtree leases by root."""
+        return self._leases.subtrees
+
     def _on_table_changed(self) -> None:
         state, lease, table = self._state, self._state.lease, self._state.leases
         if not state.active:
             return
         rows = table.of(state.sid) if table.partitioned else []
         known = {each.row: each for each in self.own.values()}
-        self.own = {row.root: known.get(row) or OwnLease(row, self._now()) for row in rows}
+        now = self._now()
+        self._leases.subtrees = {row.root: known.get(row) or OwnLease(row, now) for row in rows}
         if any(row.shared and row not in rows for row in known):
             state.claims.clear()
         elif any(row.shared and row not in known for row in rows):
@@ -119,31 +103,26 @@ class SubtreeLeases:
 
     def _on_fenced(self, _discard: bool, _inos: set[int]) -> None:
         if not self._state.active:
-            self.own, self.wish, self.echo, self.valid_until = {}, None, (), float("-inf")
+            self._leases.subtrees = {}
+            self.wish = None
+            self.echo = ()
             self._state.claims.clear()
-
-    def usable(self, root: Ino, now: float) -> OwnLease | None:
-        """The lease on this root if it may serve an operation now, which counts as a use."""
-        own = self.own.get(root)
-        if own is None or own.phase is LeasePhase.STOPPED or now > self.valid_until:
-            return None
-        own.used_at = now
-        return own
 
     def shares(self, directory: Ino) -> bool:
         """Whether a shared lease on this directory may serve an operation now."""
-        own = self.own.get(directory)
-        usable = own is not None and own.row.shared and own.phase is not LeasePhase.STOPPED
-        return usable and self._now() <= self.valid_until
+        own = self._leases.subtrees.get(directory)
+        if own is None or own.stopped or not own.row.shared:
+            return False
+        return self._now() <= self._leases.valid_until
 
     def below(self, ino: Ino) -> list[OwnLease]:
         """The usable leases whose path leads through this directory."""
-        if self._now() > self.valid_until:
+        if self._now() > self._leases.valid_until:
             return []
         found = []
-        for root, own in self.own.items():
+        for root, own in self._leases.subtrees.items():
             own.path = own.path or self._ancestry(root)
-            if own.phase is not LeasePhase.STOPPED and ino in own.path:
+            if not own.stopped and ino in own.path:
                 found.append(own)
         return found
 
@@ -151,7 +130,8 @@ class SubtreeLeases:
 
     def renew(self, asked_at: float) -> None:
         """Record a confirmed reply that recalled nothing, to a request sent at `asked_at`."""
-        self.valid_until = max(self.valid_until, asked_at + LEASE_SECONDS)
+        if self._leases.volume is None:  # Only a reply that names the holder of `/` renews that.
+            self._leases.renew(asked_at)
 
     def note_reply(self, asked_at: float, notice: Notice, give_up: Callable[[], None]) -> None:
         """Act on a reply to `vol.tail`. `give_up` returns the write lease on `/` voluntarily."""
@@ -167,7 +147,7 @@ class SubtreeLeases:
             self._wake()
         for root, want, need in needs:
             own = self.own.get(root)
-            whole = root == ROOT_INO and state.lease.held
+            whole = root == ROOT_INO and self._leases.volume is not None
             if not (whole or (own is not None and own.phase is LeasePhase.HELD)):
                 continue
             path = (root, *self._ancestry(want))
@@ -180,13 +160,13 @@ class SubtreeLeases:
             else:
                 continue  # A smaller lease would not cover this session's own work.
             if own is not None:
-                self.release(own)
+                self._leases.release(own)
             elif need == LeaseNeed.SHARE:
                 give_up()
         for own in self.own.values():
             timeout = SHARED_IDLE_TIMEOUT if own.row.shared else IDLE_TIMEOUT
             if now - own.used_at > timeout and not self._reads_alone:
-                self.release(own)
+                self._leases.release(own)
 
     def answer(self) -> tuple[int, ...]:
         """The `echo` of the next `vol.tail`, with the release of claims."""
@@ -199,40 +179,23 @@ class SubtreeLeases:
             return ancestry(self._state.view, ino) if ino else ()
         return ()
 
-    def release(self, own: OwnLease) -> None:
-        """Start to return a lease."""
-        if own.phase is not LeasePhase.HELD:
-            return
-        own.phase, expire = LeasePhase.WANTED, self._state.hooks.lease_recall
-        if expire is None:
-            self._stop(own)
-        else:
-            expire(partial(self._stop, own))
-
-    def _stop(self, own: OwnLease) -> None:
-        if own.phase is LeasePhase.WANTED:
-            own.phase = LeasePhase.STOPPED
-            if own.row.write:
-                for end_loan in self._state.hooks.write_lease_stopped:
-                    end_loan()
-            self._wake()
-
-    @property
-    def is_stopping(self) -> bool:
-        """Whether a lease waits for its return."""
-        return any(own.phase is LeasePhase.STOPPED for own in self.own.values())
-
     def due_returns(self) -> list[Lease]:
         """The leases that the commit task should return now."""
-        if not self.own or self._state.locks_on_loan:  # The leader must first learn of the locks.
-            stopped = [own.row for own in self.own.values() if not own.row.write]
-            return [row for row in stopped if self.own[row.root].phase is LeasePhase.STOPPED]
-        return [own.row for own in self.own.values() if own.phase is LeasePhase.STOPPED]
+        stopped = [own.row for own in self._leases.subtrees.values() if own.stopped]
+        if self._state.locks_on_loan:  # The leader must first learn of the locks.
+            return [row for row in stopped if not row.write]
+        return stopped
 
     async def give_back(self, rows: Collection[Lease]) -> None:
         """Return leases whose changes are all in the journal; retries until the view shows it."""
-        state, generation, attempt = self._state, self._state.generation, 0
-        roots, epochs = tuple(row.root for row in rows), tuple(row.epoch for row in rows)
+        state = self._state
+        generation = state.generation
+        roots = tuple(row.root for row in rows)
+        epochs = tuple(row.epoch for row in rows)
+        for own in self.own.values():
+            if own.row in rows:
+                own.enter(LeasePhase.RETURNING)
+        attempt = 0
         while state.is_current(generation) and any(own.row in rows for own in self.own.values()):
             try:
                 await self._send(LeaseStep.RETURN, roots, epochs)
@@ -327,7 +290,7 @@ class SubtreeLeases:
     def _release_shared(self) -> None:
         for own in self.own.values():
             if own.row.shared:
-                self.release(own)
+                self._leases.release(own)
 
     def wish_for(self, wish: SharedWish) -> None:
         """Let the commit task request a lease, unless it has another wish."""
@@ -355,7 +318,7 @@ class SubtreeLeases:
         above = [ino for ino in ancestry(view, root) if ino not in self._state.leases.shared]
         found = [own for at, own in self.own.items() if at in above or root in ancestry(view, at)]
         for own in found:
-            self.release(own)
+            self._leases.release(own)
         return bool(found)
 
     def wish_is_due(self) -> bool:
@@ -454,7 +417,7 @@ class SubtreeLeases:
         if state.is_current(generation):
             await self._follower.absorb(received)
         if state.is_current(generation) and (
-            state.view.seq < seq or self._now() > self.valid_until
+            state.view.seq < seq or self._now() > self._leases.valid_until
         ):
             await state.freshness.request_refresh().wait()
         return float(wait)

@@ -50,12 +50,12 @@ class TransactionRunner:
         self._clock = state.clock
         self._freshness = state.freshness
         self._lease = state.lease
+        self._leases = state.own_leases
 
     @property
     def owns_volume(self) -> bool:
         """See `Session.commits_locally`."""
-        lease = self._lease
-        return lease.held and not lease.recalled and self._freshness.is_fresh
+        return self._leases.use(self._leases.volume, self._clock.monotonic())
 
     async def run(
         self,
@@ -80,14 +80,14 @@ class TransactionRunner:
                 # The leader validates reads of an older view, but a lease must be valid right now.
                 stale_at = stale_at or self._clock.monotonic()
                 began = stale_at if self._state.hard else give_up - self._state.deadline
-                await self._state.wait_fresh(give_up, None if lease.held else began)
-                if lease.held and not self._freshness.is_fresh:
+                await self._state.wait_fresh(give_up, None if self._leases.volume else began)
+                if self._leases.volume and not self._freshness.is_fresh:
                     continue
                 if self._subtrees.own and self._freshness.age <= FRESH_SECONDS:
                     continue  # The reply may have renewed them.
             self._require_recent_chunks(oldest)
-            if lease.held:
-                if lease.recalled or lease.backlogged:
+            if self._leases.volume:
+                if self._leases.volume.stopped or lease.backlogged:
                     give_up = give_up or self._clock.monotonic() + self._state.deadline
                     await self._committer.wait_unblocked(give_up)
                     continue

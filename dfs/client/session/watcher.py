@@ -23,7 +23,7 @@ from dfs.client.outages import DEADLINE
 from dfs.client.session import closing
 from dfs.client.session.feed import Entries
 from dfs.client.session.follower import JournalFollower
-from dfs.client.session.lease_holder import NO_LEASE, LeaseHolder
+from dfs.client.session.lease_holder import NO_LEASE, LeaseHolder, LeaseStatus
 from dfs.client.session.quick_look import QuickLook
 from dfs.client.session.resting import RestTimer
 from dfs.client.session.router import ATTEMPT_TIMEOUT, blocker_is_alive
@@ -423,7 +423,7 @@ class Watcher:
             self.follower.jump(reset[1], reset[0])
         await self.follower.absorb(received)
         if asked_at is not None and state.view.seq >= seq and state.is_current(generation):
-            self._holder.note_reply(asked_at, leader, lease_status, flushed=flushed)
+            self._holder.note_reply(asked_at, leader, LeaseStatus(*lease_status), flushed=flushed)
             if notice and state.active:
                 self._subtrees.note_reply(asked_at, notice[0], self._holder.release)
         return _WatchReply(seq, known, received, bool(notice))

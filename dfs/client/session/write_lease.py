@@ -3,10 +3,8 @@
 The holder of a write lease applies each operation to its own view, acknowledges it, and commits it
 later. All its write leases share one sequence of operations, and one commit epoch.
 
-The lease lasts `LEASE_SECONDS` from the *sending* of the last confirmed request that named this
-session as the holder. The leader waits longer, by its own clock, before it revokes the lease. A
-holder that was suspended or partitioned therefore finds its lease expired and asks the leader. If
-the session was fenced, a suffix of its operations is stranded (`dfs.client.reintegration`).
+`OwnLeases` has the leases themselves. If the leader revokes them, it fences the session, and a
+suffix of the operations is stranded (`dfs.client.reintegration`).
 
 Operations are numbered and collected in *batches*. A batch ends between two operations, so the
 journal always holds a prefix of them. An operation is *volatile* until the journal or a majority of
@@ -117,31 +115,23 @@ class LeaseBatch:
 
 
 class WriteLease:
-    """The commit epoch of a session's write leases, and the batches under them. It does no I/O.
-
-    `grant` sets `epoch` and `partial`. For the lease on `/`, `LeaseHolder` then sets `wanted`,
-    `recalled` and `returning`, always in this order. `end` and `lose` clear all five.
-    """
+    """The commit epoch of a session's write leases, and the batches under them. It does no I/O."""
 
     __slots__ = (
         "_changed", "_charges", "_committed", "_last_batch", "_last_op_with_chunk", "_open",
         "added_usage", "batches", "committed_batches", "epoch", "gate", "in_flight",
         "last_durable", "last_journaled", "last_op", "last_sent", "partial", "pending_bytes",
-        "recalled", "recorder", "returning", "slack", "sync_waiters", "volatile", "volatile_bytes",
-        "volatile_oldest", "wanted",
+        "recorder", "slack", "sync_waiters", "volatile", "volatile_bytes", "volatile_oldest",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.epoch = 0
-        self.partial = False  # The leases cover subtrees, and not `/`.
+        self.partial = False  # The epoch is that of subtree leases, so others commit meanwhile.
         self.slack = 1  # the factor for `LINGER`; `SubtreeLeases` sets it
         self.gate = 0  # the number that `cut` has reserved, until its request is decided
         self.added_usage = (0, 0)  # the bytes and inodes of `_charges`, which the view lacks
         self._charges: deque[Charge] = deque()  # of the operations that are not in the journal
         self._committed: deque[LeaseBatch] = deque(maxlen=2)
-        self.wanted = False  # The leader has recalled it, and the recall hook is running.
-        self.recalled = False  # No new operation may start, and the batches are being sent.
-        self.returning = False  # `vol.return` was sent, so others may change the volume.
         self.batches: deque[LeaseBatch] = deque()
         self.pending_bytes = 0  # in `batches`
         self.in_flight: LeaseBatch | None = None  # the first batch, once it has been sent
@@ -159,16 +149,6 @@ class WriteLease:
         self.recorder = ChangeRecorder()
 
     @property
-    def held(self) -> bool:
-        """Whether the lease on `/` was granted and has not ended; `Freshness` tracks its expiry."""
-        return self.epoch > 0 and not self.partial
-
-    @property
-    def excludes_others(self) -> bool:
-        """Whether no other session can have changed the volume, unless the lease has expired."""
-        return self.epoch > 0 and not (self.partial or self.returning)
-
-    @property
     def backlogged(self) -> bool:
         """Whether so much is pending that new operations must wait."""
         return self.pending_bytes > MAX_PENDING
@@ -177,14 +157,12 @@ class WriteLease:
         """Record that the session has become a holder."""
         self.epoch, self.partial = epoch, partial
         self.last_sent = self.last_journaled = self.last_durable = self._last_op_with_chunk = 0
-        self.wanted = self.recalled = self.returning = False
         self._changed.unpark_all()
 
     def end(self) -> None:
         """Record that the last write lease was returned."""
         self.epoch, self.partial = 0, False
         self._committed.clear()
-        self.wanted = self.recalled = self.returning = False
         self._changed.unpark_all()
 
     def volatile_inodes(self) -> set[int]:

@@ -59,6 +59,11 @@ def _with(attribute: str, value: Any) -> Callable[..., Any]:
     return method
 
 
+def _never_expired(real: Any, self: SubtreeLeases, directory: int) -> Any:
+    with mock.patch.object(self._leases, "valid_until", math.inf):
+        return real(self, directory)
+
+
 def _holds_and_waits(real: Any, self: OwnClaims, grant: Any, ballot: object) -> None:
     collects = grant.keep_until > grant.used_at
     real(self, replace(grant, keep_until=math.inf) if collects else grant, ballot)
@@ -72,7 +77,7 @@ _PATCHES: dict[str, list[tuple[Any, str, Callable[..., Any]]]] = {
     "released_early": [(OwnClaims, "_is_final", lambda *_: True)],
     "released_in_flight": [(OwnClaims, "report", _with("_in_flight", ()))],
     "released_in_commit": [(OwnClaims, "_drop", _with("committing", tuple))],
-    "claims_never_expire": [(SubtreeLeases, "shares", _with("valid_until", math.inf))],
+    "claims_never_expire": [(SubtreeLeases, "shares", _never_expired)],
     "file_unflushed": [
         (ClaimClient, "flush", _not_needed),
         (ClaimClient, "unflushed", lambda *_: []),

@@ -10,7 +10,6 @@ import trio
 from dfs.client.data.write_errors import WriteErrors
 from dfs.client.reintegration.crash import ClientCrashes
 from dfs.client.session.committer import Committer
-from dfs.client.session.freshness import Freshness
 from dfs.client.session.lease_holder import LeaseHolder
 from dfs.client.session.write_lease import LeaseBatch, WriteLease
 from dfs.volume.view import LOCAL, View
@@ -46,17 +45,17 @@ def _early_sync() -> list[Patch]:
 
 
 def _past_lease() -> list[Patch]:
-    def lease(self: LeaseHolder, asked_at: float, owner: int | None) -> None:
-        real(self, asked_at, owner)
-        self._state.freshness.limit = math.inf
+    def renew(self: LeaseHolder, asked_at: float) -> None:
+        real(self, asked_at)
+        self._leases.renew(math.inf)
 
-    real = LeaseHolder._start_timer
-    return [(LeaseHolder, "_start_timer", lease)]
+    real = LeaseHolder._renew
+    return [(LeaseHolder, "_renew", renew)]
 
 
 def _returned_first() -> list[Patch]:
     async def linger(self: Committer) -> None:
-        if self._lease.recalled:
+        if self._stopped_volume_lease:
             await self._holder.give_back(self._lease.epoch)
         await real(self)
 
@@ -65,11 +64,11 @@ def _returned_first() -> list[Patch]:
 
 
 def _old_lease() -> list[Patch]:
-    def confirm(self: Freshness, _asked_at: float) -> None:
-        real(self, self._clock.monotonic())
+    def renew(self: LeaseHolder, _asked_at: float) -> None:
+        real(self, self._state.clock.monotonic())
 
-    real = Freshness.confirm
-    return [(Freshness, "confirm", confirm)]
+    real = LeaseHolder._renew
+    return [(LeaseHolder, "_renew", renew)]
 
 
 def _view_kept() -> list[Patch]:

@@ -7,9 +7,11 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.orphans import OrphanPurger
+from dfs.client.session.own_leases import OwnLease
 from dfs.client.session.write_lease import LEASE_SECONDS
 from dfs.errors import FsError, Unreachable
 from dfs.testing.client.lease_mutants import broken
+from dfs.volume.leases import Lease
 from tests.unit.client.support import (
     VOLUME,
     filesystem,
@@ -65,7 +67,7 @@ async def test_changes_of_other_clients_are_seen_before_the_lease_return_is_answ
             await write_file(other, ROOT_INO, b"new", b"content")
             ino = (await other.lookup(ROOT_INO, b"warm0")).ino
             await write_back(other, ino, b"changed")
-            assert fs.session._lease.held  # it does not know yet
+            assert fs.session.statistics()["delegation"]  # it does not know yet
             assert await read_file(fs, ino) == b"changed"
             await fs.lookup(ROOT_INO, b"new")
 
@@ -275,10 +277,12 @@ async def test_files_that_an_unresponsive_session_may_have_open_are_not_purged()
         await silent.unlink(ROOT_INO, b"f")
         await fs.session.refresh()
         orphans = OrphanPurger(fs.session, fs.namespace, fs.files.table)
-        fs.session._lease.epoch = 1  # granted, because the other one is silent
+        leases = fs.session._state.own_leases  # granted, because the other one is silent
+        leases.volume = OwnLease(Lease(fs.session.sid, ROOT_INO, True, 1), trio.current_time())
+        leases.renew(trio.current_time())
         assert fs.session.view_is_current
         assert await orphans.purge() == 0
-        fs.session._lease.epoch = 0
+        leases.volume = None
         assert bytes(await silent.read(handle, 0, 100)) == b"content"
         await silent.release(handle)
 
