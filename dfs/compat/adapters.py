@@ -16,7 +16,9 @@ from dfs.cluster import joint_quorum
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.errors import ConfigError, FsError
 from dfs.system.future import ResultCallback, ResultWaiter
-from dfs.volume import items
+from dfs.volume import entries, items
+
+IsOwn = Callable[[entries.JournalEntry, int], bool]  # COMPAT(0.4): an argument of `JournalFeed`
 
 
 @contextlib.asynccontextmanager

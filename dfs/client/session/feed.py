@@ -22,7 +22,6 @@ MAX_AWAITED_NODES = 16
 
 Entries = Iterable[tuple[int, bytes]]  # (seq, encoded entry)
 OnApplied = Callable[[entries.JournalEntry, list[bytes]], None]
-IsOwn = Callable[[entries.JournalEntry, int], bool]
 EffectsOf = Callable[[entries.JournalEntry], Sequence[fx.Effect]]
 
 
@@ -33,9 +32,8 @@ class Gone(FsError):
 class JournalFeed:
     """Owns a view and applies entries to it, which several tasks deliver in any order.
 
-    No lock is needed, because an entry leaves `_pending` in the same step that applies it. An entry
-    is skipped if `is_own(entry, seq)` returns True, which must then have advanced the view itself.
-    Otherwise `effects_of(entry)` selects the effects that the view lacks.
+    No lock is needed, because an entry leaves `_pending` in the same step that applies it.
+    `effects_of(entry)` selects the effects that the view lacks.
     `on_applied(entry, changed keys)` is called after every entry.
     """
 
@@ -45,7 +43,6 @@ class JournalFeed:
         volume: bytes,
         nodes: NodeCache,
         timeout: float,
-        is_own: IsOwn,
         on_applied: OnApplied,
         effects_of: EffectsOf = fx.of_entry,
         retrier: OutageRetrier | None = None,
@@ -56,7 +53,6 @@ class JournalFeed:
         self.fetched = 0
         self._blobs = blobs
         self._volume = volume
-        self._is_own = is_own
         self._effects_of = effects_of
         self._on_applied = on_applied
         self._timeout = timeout
@@ -110,10 +106,6 @@ class JournalFeed:
         while (entry := pending.get(view.seq + 1)) is not None:
             seq = view.seq + 1
             decoded = entries.decode(entry)
-            if self._is_own(decoded, seq):
-                del pending[seq]
-                self._on_applied(decoded, [])
-                continue
             try:
                 changed = view.apply_effects(seq, self._effects_of(decoded))
             except Missing as e:

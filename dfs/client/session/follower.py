@@ -37,7 +37,6 @@ class JournalFollower:
             state.volume,
             nodes,
             DEADLINE if state.hard else state.deadline,
-            self._is_own,
             self._on_applied,
             self._effects_of,
             state.retrier,
@@ -146,34 +145,34 @@ class JournalFollower:
             self._state.freshness.invalidate()
         self._state.hooks.notify_changed(None)
 
-    def _is_own(self, entry: entries.JournalEntry, seq: int) -> bool:
-        """Whether the entry holds changes made under the lease on `/`; if so, confirm them."""
-        state, lease = self._state, self._state.lease
-        if entry.kind != entries.DATA or not lease.batches or lease.partial:
-            return False
-        sid, number, *_ = entry.body[0][0]
-        if sid != state.sid or not lease.is_pending(number):
-            state.lose("another client changed the volume while this session held the write lease")
-            return False
-        lease.confirm(state.view, number, seq)
-        return True
-
     def _effects_of(self, entry: entries.JournalEntry) -> Sequence[fx.Effect]:
-        """The effects that the view lacks, which excludes those made under own subtree leases."""
-        state, found = self._state, []
+        """The effects that the view lacks, which excludes those made under own write leases."""
+        state = self._state
         if entry.kind != entries.DATA or not state.lease.batches:
             return fx.of_entry(entry)
+        found = []
         for sid, number, _, effects in entry.body[0]:
             if sid == state.sid and state.lease.is_pending(number):
                 found += [effect for effect in effects if effect[0] == fx.PATCH]  # the sums
                 continue
-            keys = [effect[1] for effect in effects]
-            if effects and effects[0][0] == fx.OMITTED:
-                keys += changed_keys(effects[0])
-            if not all(map(state.view.journaled, keys)):
-                state.lose("another client changed a file that this session had a write lease on")
+            if self._breaks_lease(effects):
+                state.lose("another client changed what this session had a write lease on")
             found += effects
         return found
+
+    def _breaks_lease(self, effects: Sequence[fx.Effect]) -> bool:
+        """Whether these effects of the journal contradict the pending operations.
+
+        The leader trusts clients to respect leases. If one does not, the pending batches would
+        overwrite its changes without validation.
+        """
+        state = self._state
+        if state.own_leases.volume is not None:
+            return True
+        keys = [effect[1] for effect in effects]
+        if effects and effects[0][0] == fx.OMITTED:
+            keys += changed_keys(effects[0])
+        return not all(map(state.view.journaled, keys))
 
     def _on_data(self, parts: Sequence[tuple[Any, ...]], changed: list[bytes]) -> None:
         state, lease = self._state, self._state.lease
@@ -186,7 +185,7 @@ class JournalFollower:
                     self.omissions.note_full_part()
                 if not is_private(sid, effects, state.leases):
                     state.planner.note_foreign(effects, state.clock.monotonic())
-            elif lease.partial and lease.is_pending(number):
+            elif lease.is_pending(number):
                 lease.confirm(state.view, number, state.view.seq)
         if changed and foreign:
             state.hooks.notify_changed(changed)

@@ -76,7 +76,7 @@ class LeaseGuard:
         return self._coverage.roots(self._state.view, ino)
 
     def _protectors(self, inos: Iterable[Ino]) -> list[OwnLease]:
-        """A usable own lease for each inode that exists; empty if one of them has none."""
+        """A usable subtree lease for each inode that exists; empty if one of them has none."""
         leases = self._leases
         now = self._now()
         found = []
@@ -93,9 +93,12 @@ class LeaseGuard:
         return found
 
     def protectors(self, inos: Iterable[Ino]) -> list[OwnLease]:
-        """`_protectors`, but empty instead of raising `Missing`."""
+        """Like `_protectors`, but for the lease on `/` too, and empty instead of `Missing`."""
+        leases = self._leases
+        if leases.volume is not None:
+            return [leases.volume] if leases.use(leases.volume, self._now()) else []
         try:
-            return self._protectors(inos) if self._leases.subtrees else []
+            return self._protectors(inos) if leases.subtrees else []
         except Missing:
             return []
 
@@ -234,7 +237,20 @@ class LeaseGuard:
 
     def try_locally(self, op: Callable[[Txn], T], oldest: int) -> tuple[T] | None:
         """Run an operation under the own leases, and apply it; None if they do not suffice."""
-        state, txn = self._state, TrackedTxn(self._state.view)
+        state = self._state
+        leases = self._leases
+        if leases.volume is not None:
+            # This lease covers every item, so nothing is tracked. Its batches also carry USAGE as
+            # an item and not as a sum, which is the form that leaders before 0.3 know.
+            now = self._now()
+            if not leases.use(leases.volume, now):
+                return None
+            untracked = LocalTxn(state.view)
+            value = op(untracked)
+            if untracked.changes or untracked.ranges:
+                state.lease.apply(state.view, untracked, oldest, now)
+            return (value,)
+        txn = TrackedTxn(state.view)
         result, error = attempt(op, txn)
         if error is not None:
             txn.changes, txn.ranges = {}, []

@@ -16,21 +16,22 @@ import logging
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum, auto
+from typing import NamedTuple
 
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.session.committer import Committer
 from dfs.client.session.feed import Entries
 from dfs.client.session.follower import JournalFollower
 from dfs.client.session.lease_guard import LeaseGuard
-from dfs.client.session.lease_holder import LeaseHolder
 from dfs.client.session.local_locks import LocalLocks, PendingLockRequest
-from dfs.client.session.own_leases import OwnLease
 from dfs.client.session.released_locks import ReleasedLocks, cover
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
 from dfs.client.session.stranded import HeldLock
 from dfs.errors import DfsError, Fenced, FsError, UnknownMethod
+from dfs.volume.leases import Lease
 from dfs.volume.lock_requests import (
     DONE,
     FREE,
@@ -70,6 +71,13 @@ class LockReport(Enum):
     DUE = auto()  # It does not, and a report is sent even if there is no request.
 
 
+class LockLoan(NamedTuple):
+    """The locks that the leader has lent to the holder of write leases."""
+
+    leases: frozenset[Lease] = frozenset()  # Each lends the locks of its files while it serves.
+    excluded: frozenset[int] = frozenset()  # files on which other sessions have or await locks
+
+
 class LockClient:
     """Takes, tests and releases file locks for the programs that use one session.
 
@@ -81,22 +89,19 @@ class LockClient:
         self,
         state: SessionState,
         follower: JournalFollower,
-        holder: LeaseHolder,
         guard: LeaseGuard,
         committer: Committer,
     ) -> None:
         self._state = state
         self._follower = follower
-        self._holder = holder
+        self._leases = state.own_leases
         self._guard = guard
         self._committer = committer
         self._clock = state.clock
         self._local = LocalLocks()  # its table holds all granted locks, in every mode
         self._released = ReleasedLocks(state.lease)
         self._mode = LockMode.LOCAL if state.exclusive else LockMode.REMOTE
-        self._lent_epoch = 0  # in LENT: the commit epoch
-        self._lent_roots: frozenset[int] = frozenset()  # in LENT: the subtree leases, if any
-        self._excluded: frozenset[int] = frozenset()  # in LENT: files on which others have locks
+        self._loan = LockLoan()  # in LENT
         self._fallback_until = 0.0  # in FALLBACK: a monotonic time
         self._report = LockReport.CURRENT
         self._reports_sent = 0
@@ -223,22 +228,31 @@ class LockClient:
         """Whether a new request for this file is decided immediately and without the leader."""
         if self._unsent or self._report is LockReport.DUE:
             return False
-        if self._lent_roots and self._mode is LockMode.LENT:
-            return ino not in self._excluded and self._is_covered(ino, self._lent_roots)
-        return (self._is_lent and self._state.freshness.is_fresh) or self._is_standalone
+        if self._mode is LockMode.LENT:
+            return self._lends(self._loan, ino)
+        return self._is_standalone
 
-    def _is_covered(self, ino: int, roots: frozenset[int]) -> bool:
-        return any(own.row.root in roots for own in self._guard.protectors((ino,)))
+    def _lends(self, loan: LockLoan, ino: int) -> bool:
+        """Whether a loan has the locks of this file, under a lease that may serve now."""
+        if ino in loan.excluded:
+            return False
+        found = self._guard.protectors((ino,))
+        return bool(found) and found[0].row in loan.leases
 
     @property
     def _is_lent(self) -> bool:
-        """Whether the whole table is lent, under the write lease on `/`."""
-        own = self._state.own_leases.volume
-        current = own is not None and own.row.epoch == self._lent_epoch and not own.stopped
-        return self._mode is LockMode.LENT and current
+        """Whether the locks of all files are lent, so that no request needs the leader."""
+        own = self._leases.volume
+        if self._mode is not LockMode.LENT or own is None:
+            return False
+        return own.row in self._loan.leases and not own.stopped
 
     def _end_loan(self) -> None:
-        """Report the locks, because a subtree lease can only be returned afterwards."""
+        """Report the locks, because a subtree lease can only be returned afterwards.
+
+        The lease on `/` need not wait. The leader records that loan, and asks for the report before
+        it decides another session's request.
+        """
         if self._state.locks_on_loan:
             self._report_now()
 
@@ -378,12 +392,9 @@ class LockClient:
                 if not state.is_current(generation):
                     return
                 args = (state.volume, state.sid, self._last_number, state.view.seq, table_id, items)
-                leases = [
-                    own
-                    for own in self._holder.subtrees.own.values()
-                    if own.row.write and not own.row.shared
-                ]
-                results, epoch, seq, received, leader = await state.router.ask(
+                # A lease that is granted after this request is not part of the loan in its reply.
+                rows = [own.row for own in self._leases.subtrees.values()]
+                results, loan, seq, received, leader = await state.router.ask(
                     "vol.lock", args, timeout=ATTEMPT_TIMEOUT
                 )
                 state.router.note_leader(leader)
@@ -403,11 +414,16 @@ class LockClient:
                 attempt += 1
                 await state.router.back_off(attempt)
             else:
-                if isinstance(epoch, tuple):
-                    self._on_reply(results, 0, is_report)
-                    self._borrow(leases, wanted, epoch)
+                if results is None:  # The leader needs a report first, and names its table.
+                    self._on_report_needed(table_id=loan)
+                elif is_report:
+                    self._on_report_accepted()
                 else:
-                    self._on_reply(results, epoch, is_report)
+                    self._on_results(results)
+                    if isinstance(loan, tuple):
+                        self._borrow_subtrees(rows, wanted, excluded=loan)
+                    elif loan:
+                        self._borrow_volume(epoch=loan)
                 return
 
     async def _catch_up(self, seq: int, received: Entries, generation: int) -> bool:
@@ -421,37 +437,46 @@ class LockClient:
             await state.freshness.request_refresh().wait()
         return False
 
-    def _on_reply(self, results: Sequence[LockResult] | None, epoch: int, is_report: bool) -> None:
+    def _on_report_needed(self, table_id: int) -> None:
         sent, self._in_flight = self._in_flight, []
-        if results is None:  # The leader needs a report first, and `epoch` is the ID of its table.
-            self._report, self._leader_table_id = LockReport.DUE, epoch
-            self._requeue(sent)
-            return
-        if is_report:  # The leader has dropped this session's blocked requests.
-            self._report = LockReport.CURRENT
-            if self._state.locks_on_loan:
-                self._state.locks_on_loan = False
-                self._state.commit_wakeup.unpark_all()
-            blocked, self._blocked = self._blocked, {}
-            self._requeue(blocked.values())
-            return
+        self._report = LockReport.DUE
+        self._leader_table_id = table_id
+        self._requeue(sent)
+
+    def _on_report_accepted(self) -> None:
+        self._report = LockReport.CURRENT
+        if self._state.locks_on_loan:
+            self._state.locks_on_loan = False
+            self._state.commit_wakeup.unpark_all()
+        blocked, self._blocked = self._blocked, {}  # The leader has dropped these requests.
+        self._requeue(blocked.values())
+
+    def _on_results(self, results: Sequence[LockResult]) -> None:
+        sent, self._in_flight = self._in_flight, []
         for pending, result in zip(sent, results, strict=True):
             self._on_result(pending, result)
-        if epoch and self._blocked:  # A grant has not arrived yet, so the local table is wrong.
-            self._report_now()
-        elif epoch:
-            self._mode, self._lent_epoch, self._lent_roots = LockMode.LENT, epoch, frozenset()
 
-    def _borrow(self, leases: list[OwnLease], wanted: set[int], excluded: Sequence[int]) -> None:
-        """Accept the loan for these subtree leases, if it would have served the request."""
-        subtrees = self._holder.subtrees
-        stopping = self._state.own_leases.is_stopping
-        if self._blocked or self._report is not LockReport.CURRENT or stopping:
+    def _borrow_volume(self, epoch: int) -> None:
+        """Accept the loan for the lease on `/`, whose own grant may still be on its way."""
+        if self._blocked:  # The grant of a lock has not arrived yet, so the local table is wrong.
+            self._report_now()
             return
-        roots = frozenset(own.row.root for own in leases if subtrees.own.get(own.row.root) is own)
-        if any(self._is_covered(ino, roots) for ino in wanted.difference(excluded)):
-            self._mode, self._lent_epoch, self._state.locks_on_loan = LockMode.LENT, 0, True
-            self._lent_roots, self._excluded = roots, frozenset(excluded)
+        row = Lease(sid=self._state.sid, root=ROOT_INO, write=True, epoch=epoch)
+        self._mode = LockMode.LENT
+        self._loan = LockLoan(frozenset({row}))
+
+    def _borrow_subtrees(
+        self, rows: Iterable[Lease], wanted: set[int], excluded: Sequence[int]
+    ) -> None:
+        """Accept the loan for these subtree leases, if it would have served the request."""
+        if self._blocked or self._report is not LockReport.CURRENT or self._leases.is_stopping:
+            return
+        leases = frozenset(row for row in rows if row.write and not row.shared)
+        loan = LockLoan(leases, frozenset(excluded))
+        if any(self._lends(loan, ino) for ino in wanted):
+            self._mode = LockMode.LENT
+            self._loan = loan
+            self._state.locks_on_loan = True
 
     def _on_result(self, pending: PendingLockRequest, result: LockResult) -> None:
         what, table = pending.request[0], self._local.table

@@ -98,7 +98,7 @@ class Session(OldSessionNames):
         self._guard = LeaseGuard(state, self._holder.subtrees, self._watcher)
         self.claims = self._guard.claims
         self._committer = Committer(state, self._follower, self._holder)
-        self.locks = LockClient(state, self._follower, self._holder, self._guard, self._committer)
+        self.locks = LockClient(state, self._follower, self._guard, self._committer)
         self.lock_survey = LockSurvey(state, self.locks)
         self._transactions = TransactionRunner(
             state, self._follower, self._holder, self._guard, self._committer

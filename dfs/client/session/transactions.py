@@ -19,7 +19,6 @@ from dfs.client.session.state import SessionState
 from dfs.client.session.submission import Submission
 from dfs.errors import DfsError, FsError, Outdated
 from dfs.volume import items
-from dfs.volume.localtxn import LocalTxn
 from dfs.volume.tree import Missing
 from dfs.volume.validation import sets_limits
 from dfs.volume.view import Txn
@@ -44,7 +43,6 @@ class TransactionRunner:
         self._state = state
         self._follower = follower
         self._holder = holder
-        self._subtrees = holder.subtrees
         self._guard = guard
         self._committer = committer
         self._clock = state.clock
@@ -68,36 +66,35 @@ class TransactionRunner:
     ) -> T:
         """See `Session.transact`."""
         lease = self._lease
-        give_up = stale_at = 0.0
+        leases = self._leases
+        began = self._clock.monotonic()
+        give_up = began + self._state.deadline
+        stale_at = 0.0
         conflicts = 0
         while True:
-            if self._subtrees.own:
-                give_up = give_up or self._clock.monotonic() + self._state.deadline
-                if done := await self._try_in_subtrees(op, oldest, give_up):
-                    return done[0]
-            if not self._freshness.is_fresh:
-                give_up = give_up or self._clock.monotonic() + self._state.deadline
-                # The leader validates reads of an older view, but a lease must be valid right now.
-                stale_at = stale_at or self._clock.monotonic()
-                began = stale_at if self._state.hard else give_up - self._state.deadline
-                await self._state.wait_fresh(give_up, None if self._leases.volume else began)
-                if self._leases.volume and not self._freshness.is_fresh:
-                    continue
-                if self._subtrees.own and self._freshness.age <= FRESH_SECONDS:
-                    continue  # The reply may have renewed them.
-            self._require_recent_chunks(oldest)
-            if self._leases.volume:
-                if self._leases.volume.stopped or lease.backlogged:
-                    give_up = give_up or self._clock.monotonic() + self._state.deadline
+            if leases.subtrees or leases.use(leases.volume, self._clock.monotonic()):
+                self._require_recent_chunks(oldest)
+                if lease.backlogged:
                     await self._committer.wait_unblocked(give_up)
                     continue
                 try:
-                    return self._apply_locally(op, oldest)
+                    if done := self._try_locally(op, oldest):
+                        return done[0]
                 except Missing as e:
                     await self._follower.fetch(e.hashes)
                     continue
+            if not self._freshness.is_fresh:
+                # The leader validates reads of an older view, but a lease must be valid right now.
+                stale_at = stale_at or self._clock.monotonic()
+                since = stale_at if self._state.hard else began
+                await self._state.wait_fresh(give_up, None if leases.volume else since)
+                if leases.volume or (leases.subtrees and self._freshness.age <= FRESH_SECONDS):
+                    continue  # The reply may have renewed the leases.
+            self._require_recent_chunks(oldest)
+            if leases.volume:  # It has stopped, and no validated commit may precede its return.
+                await self._committer.wait_unblocked(give_up)
+                continue
             # Without a lease, the leader validates the transaction.
-            give_up = give_up or self._clock.monotonic() + self._state.deadline
             txn = self._state.view.begin()
             error: DfsError | None = None
             try:
@@ -159,24 +156,13 @@ class TransactionRunner:
         if 0 < oldest < self._state.min_gc_epoch:
             raise Outdated("a GC cycle has started since the chunks were stored")
 
-    async def _try_in_subtrees(
-        self, op: Callable[[Txn], T], oldest: int, give_up: float
+    def _try_locally(
+        self, op: Callable[[Txn], T], oldest: int, *, wake: bool = True
     ) -> tuple[T] | None:
-        """`(result,)` if the own subtree leases suffice. It does not yield before it says no."""
-        while True:
-            self._require_recent_chunks(oldest)
-            if self._lease.backlogged:
-                await self._committer.wait_unblocked(give_up)
-                continue
-            try:
-                return self._apply_in_subtrees(op, oldest)
-            except Missing as e:
-                await self._follower.fetch(e.hashes)
-
-    def _apply_in_subtrees(self, op: Callable[[Txn], T], oldest: int) -> tuple[T] | None:
+        """`LeaseGuard.try_locally`, and `wake` the commit task if that has changed anything."""
         last_op = self._lease.last_op
         done = self._guard.try_locally(op, oldest)
-        if self._lease.last_op != last_op:
+        if wake and self._lease.last_op != last_op:
             self._committer.wake()
         return done
 
@@ -204,24 +190,13 @@ class TransactionRunner:
 
     def run_nowait(self, op: Callable[[Txn], T], oldest: int, *, settling: bool) -> tuple[T] | None:
         """See `Session.transact_nowait`."""
-        if not (self.owns_volume or self._lease.partial) or self._lease.backlogged:
+        lease = self._lease
+        if not lease.epoch or lease.backlogged:
             return None
-        try:
-            if self._lease.partial:
-                return self._apply_in_subtrees(op, oldest)
-            return (self._apply_locally(op, oldest, wake=not settling),)
+        try:  # Under subtree leases, a sync cannot send a batch without the commit task.
+            return self._try_locally(op, oldest, wake=lease.partial or not settling)
         except Missing:
             return None
-
-    def _apply_locally(self, op: Callable[[Txn], T], oldest: int, *, wake: bool = True) -> T:
-        """Run an operation under the lease on `/` and apply it to the view; raises `Missing`."""
-        txn = LocalTxn(self._state.view)
-        result = op(txn)
-        if txn.changes or txn.ranges:
-            self._lease.apply(self._state.view, txn, oldest, self._clock.monotonic())
-            if wake:
-                self._committer.wake()
-        return result
 
     async def redo(self, done: Sequence[tuple[int, Ranges, Sequence[Change]]]) -> None:
         """Apply a predecessor's operations; see `Session.redo`."""
