@@ -69,7 +69,7 @@ async def read_current(session: Session, op: Callable[[Txn], T]) -> T:
     looks = 0
     while True:
         result, inos, keys = await session.peek(tracked)
-        if session.is_current(*inos):
+        if session.rights(*inos).current:
             return result
         if keys - flushed and (looks := looks + 1) <= NAMED_LOOKS:
             await session.claims.flush_keys(keys, confirmed)
@@ -88,7 +88,7 @@ class CurrentNames:
     async def find(self, parent: int, name: bytes) -> Attr | None:
         """Return the committed attributes of a name, or None. Raises ENOENT or ENOTDIR."""
         session, lookup = self._session, self._namespace.lookup
-        if session.view_is_current:
+        if session.rights().current:
             return await session.read(lambda txn: lookup(txn, parent, name))
         walk = _walk.get() or PathWalk()
         counted, looks = False, 0
@@ -103,7 +103,8 @@ class CurrentNames:
             # A name cannot move or disappear without a change of its inode.
             decisive = parent if attr is None or name == b".." else attr.ino
             directory = attr is not None and attr.is_dir
-            if session.is_current(decisive):
+            rights = session.rights(decisive)
+            if rights.current:
                 break
             claims = attr is not None  # whether those on `decisive` matter
             if directory and walk.passed is not None:
@@ -120,7 +121,7 @@ class CurrentNames:
                     continue
                 claims &= looks == 2  # A later file was given this name after the call began.
             above = directory and not (claims and session.claims.is_shared(decisive))
-            if above and session.fresh and session.keeps_place(decisive):
+            if above and rights.keeps_place and session.rights().fresh:
                 break  # Only its times, size and link count may be as old as a fresh view.
             if not counted:
                 session.note_unleased_read(decisive, passing=directory)
@@ -137,7 +138,7 @@ class CurrentNames:
         """Start a listing; returns the confirmed inodes and the directory. Raises like `find`."""
         session, walk = self._session, _walk.get()
         confirmed = set() if walk is None else set(walk.confirmed)
-        if not session.is_current(ino):
+        if not session.rights(ino).current:
             session.note_unleased_read(ino)
             # A mount refreshes again when the listing is read. It may only want to sync.
             await session.confirm((ino,), confirmed, claims=not (walk and walk.defers_directories))
@@ -155,10 +156,13 @@ class CurrentNames:
 
         while True:
             found = await session.read(op)
-            if session.view_is_current or (confirmed and not session.others_write_behind):
+            volume = session.rights()
+            if volume.current or (confirmed and not volume.pending_elsewhere):
                 return found
             # An entry may be the root of another lease, or a hard link from outside the own one.
-            leased = session.is_current(ino)
+            leased = session.rights(ino).current
             inos = [a.ino for _, _, a in found if a.nlink > 1 or not leased]
-            if not inos or session.is_current(*inos) or not await session.confirm(inos, confirmed):
+            if not inos or session.rights(*inos).current:
+                return found
+            if not await session.confirm(inos, confirmed):
                 return found

@@ -177,13 +177,13 @@ class KernelCache:
         if session.claims.is_shared(ino):
             return True
         try:
-            return is_directory(session.view, ino) and not session.keeps_place(ino)
+            return is_directory(session.view, ino) and not session.rights(ino).keeps_place
         except Missing:
             return False
 
     def _name_displaced(self, parent: int, name: bytes) -> None:
         """Expire a name that the inode table has dropped, since its changes would go unnoticed."""
-        if not self._fs.session.is_current(parent) and self.validity.can_expire():
+        if not self._fs.session.rights(parent).current and self.validity.can_expire():
             self.invalidator.queue_entry(parent, name)
 
     def evicted(self, ino: int) -> None:

@@ -55,7 +55,7 @@ class DirectReads:
         ino = self._inodes.inode(handle)
         if flags & os.O_ACCMODE == os.O_WRONLY or self._session.exclusive or ino >= HISTORY_INO:
             return False
-        if ino not in self.files and not self._session.is_current(ino):
+        if ino not in self.files and not self._session.rights(ino).current:
             self._invalidator.expire_attributes(ino)
         self.files.setdefault(ino, DirectFile()).handles.add(handle)
         return True

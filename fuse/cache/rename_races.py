@@ -87,7 +87,7 @@ class RenameRaces:
         session = self._fs.session
         if session.exclusive or self._fs.read_only or directory >= HISTORY_INO:
             return False
-        return not session.is_current(directory)
+        return not session.rights(directory).current
 
     def begin_walk(self, thread: int) -> None:
         """Note a GETATTR, which the kernel never sends between the two lookups of a rename."""
@@ -197,6 +197,6 @@ class RenameRaces:
     def _is_checked(self, directory: int, *, since: float) -> bool:
         """Whether each path walk that began after `since` has sent GETATTR for the directory."""
         session = self._fs.session
-        if session.claims.is_shared(directory) or not session.keeps_place(directory):
+        if session.claims.is_shared(directory) or not session.rights(directory).keeps_place:
             return True
         return self.forbids_caching(directory) and self._uncached[directory] <= since

@@ -19,6 +19,7 @@ import trio
 from dfs.base.clock import current_clock
 from dfs.base.ids import HISTORY_INO
 from dfs.client.filesystem import Attr
+from dfs.client.session.rights import InodeRights
 from dfs.client.session.session import Session
 from dfs.client.session.write_lease import LEASE_SECONDS
 from dfs.fuse.cache.expiry import MAX_REPLY_DELAY, Expire, NameExpiry, Names
@@ -84,9 +85,8 @@ class CacheValidity:
         self._expire = expire
         self._brief = brief
         self._on_exposed = on_exposed
-        self._only_writer = (
-            session.exclusive or session.lease_remaining == inf
-        )  # no other writer can appear
+        # No other writer can appear.
+        self._only_writer = session.exclusive or session.rights().protected_until == inf
         self._can_expire = can_expire
         self._lasting = False  # `can_expire()`, sampled once per lease period
         self._current, self._previous = _CachedNames(), _CachedNames()
@@ -102,6 +102,7 @@ class CacheValidity:
         self._recalls: list[Callable[[], None]] = []  # each lets a lease be returned
         self._recalled = trio.Event()
         self._now = current_clock()
+        self._lease_clock = session.cluster.clock.monotonic  # for the times in `InodeRights`
         session.on_fenced(lambda _held, _inos: self._recalled.set())
         session.on_change(self._changed_elsewhere)
 
@@ -117,10 +118,11 @@ class CacheValidity:
         if ino >= HISTORY_INO or parent >= HISTORY_INO:
             return self._seconds(parent) if self._only_writer else SHORT
         # A name cannot move or disappear without a change of its inode.
-        valid = self._seconds(ino or parent)
+        rights = self._session.rights(ino or parent)
+        valid = self._seconds_under(rights)
         if self._only_writer:
             return valid
-        if not valid and ino and self._is_on_path(ino):
+        if not valid and ino and self._is_on_path(rights):
             valid = SHORT  # Other clients may still change the directory's times and size.
         if not valid or (not ino and valid <= SHORT):
             return 0.0
@@ -132,10 +134,11 @@ class CacheValidity:
     def for_open_file(self, ino: int) -> float:
         """Return the seconds of validity for the attributes of a file that no lease protects."""
         session = self._session
-        if self.expiring or (session.others_write_behind and session.is_leased_elsewhere(ino)):
+        volume = session.rights()
+        if self.expiring or (volume.pending_elsewhere and session.rights(ino).pending_elsewhere):
             return 0.0
         # A slow reply is valid for its own request, but too old for later ones.
-        return SHORT if session.fresh else 0.0
+        return SHORT if volume.fresh else 0.0
 
     def caches_entries(self, directory: int) -> bool:
         """Return whether the kernel could keep the attributes that a listing gives it."""
@@ -145,7 +148,7 @@ class CacheValidity:
         """Return the seconds of validity for a page of entries; call it inside `filling`."""
         if parent >= HISTORY_INO and not self._only_writer:
             return SHORT
-        if self._session.lease_remaining:
+        if self._session.rights().current:
             valid = self._seconds(parent)
         else:  # A hard link may belong to a directory outside the lease.
             valid = self._seconds(parent, *(a.ino for _, _, a in entries if a.nlink > 1))
@@ -199,7 +202,10 @@ class CacheValidity:
             self._start(self._new_expiry({new: ino}, max(unprotected)))
 
     def _seconds(self, *inos: int) -> float:
-        left = self._session.lease_remaining_for(*inos)
+        return self._seconds_under(self._session.rights(*inos))
+
+    def _seconds_under(self, rights: InodeRights) -> float:
+        left = rights.protected_until - self._lease_clock()
         if left < SHORT + MAX_REPLY_DELAY or self.expiring:
             return 0.0
         if self._only_writer:
@@ -207,9 +213,10 @@ class CacheValidity:
         self._start_period()
         return left // 1 if self._lasting else SHORT
 
-    def _is_on_path(self, ino: int) -> bool:
+    def _is_on_path(self, rights: InodeRights) -> bool:
         self._start_period()
-        return not self.expiring and self._session.place_remaining(ino) >= SHORT + MAX_REPLY_DELAY
+        left = rights.place_until - self._lease_clock()
+        return not self.expiring and left >= SHORT + MAX_REPLY_DELAY
 
     def _start_period(self) -> None:
         """Forget the names that have timed out, if it is time for that."""
@@ -235,10 +242,10 @@ class CacheValidity:
     def has_unprotected_names(self, directory: int) -> bool:
         """Return whether the kernel may still have names in a directory that no lease protects."""
         session = self._session
-        if not self._expiries or session.is_current(directory):
+        if not self._expiries or session.rights(directory).current:
             return False
         inos = (ino for expiry in self._expiries for ino in expiry.children.get(directory, ()))
-        return not all(ino and session.keeps_place(ino) for ino in inos)
+        return not all(ino and session.rights(ino).keeps_place for ino in inos)
 
     async def expire_outdated(self, directory: int) -> None:
         """See `NameExpiry.expire_outdated`."""

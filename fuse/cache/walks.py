@@ -47,7 +47,7 @@ class KernelWalks:
         if ino >= HISTORY_INO:
             return False
         period = session.lease_period
-        if not session.keeps_place(ino) and (
+        if not session.rights(ino).keeps_place and (
             validity.expiring or await session.peek(lambda txn: is_directory(txn.view, ino))
         ):
             session.note_unleased_read(ino, passing=True)

@@ -236,9 +236,10 @@ class Operations(binding.Operations):
         try:
             with self.cache.walks.through(parent):
                 attr = await self._inside(find(parent, name), parent)
-            if attr is None and parent < HISTORY_INO and not self._fs.session.is_current(parent):
+            session = self._fs.session
+            if attr is None and parent < HISTORY_INO and not session.rights(parent).current:
                 await self.cache.replaced.check_absent(parent, name, ctx)
-                if self._fs.session.is_current(parent):  # A new lease would cache the old answer.
+                if session.rights(parent).current:  # A new lease would cache the old answer.
                     attr = await self._inside(find(parent, name), parent)
             while may_race and (rival := self._races.rival_name(ctx.pid, (parent, name), attr)):
                 assert attr is not None  # noqa: S101 - an absent name has no rival
@@ -412,7 +413,7 @@ class Operations(binding.Operations):
             with suppress(FsError):  # it is gone already
                 replaced = await fs.getattr(other)
         is_retry = bool(self._sizes) and self._sizes.take_retry(ctx.pid, 0)
-        leased = all(map(fs.session.has_write_lease, {parent, new_parent}))
+        leased = all(fs.session.rights(ino).writable for ino in {parent, new_parent})
         known = (0, 0) if is_retry or leased else (moved, other)
         victim = (other or await self.cache.find_inherited(new_parent, new_name)) if replaces else 0
         self.cache.lingering.pin(victim)

@@ -111,10 +111,10 @@ class PrivilegeDropper:
         write that the kernel did not flag is accepted even while the cluster is unreachable.
         """
         session = self._fs.session
-        if not (
-            forced or session.is_fresh(ino) or (session.others_write_behind and session.in_touch)
-        ):
-            return
+        if not (forced or session.rights(ino).fresh):
+            awaits_flush = session.rights().pending_elsewhere and session.in_touch
+            if not awaits_flush:
+                return
         capability = ctx is not None or not self._xattrs
         # Added before the wait, so that a change during the wait removes the inode again.
         self.unprivileged.add(ino)

@@ -78,7 +78,7 @@ class AccessTimes:
         """
         session, pending = self._session, self._pending
         for inos in (await session.group_by_lease(pending)).values():
-            if spare_leases and session.is_leased_elsewhere(inos[0], claims=False):
+            if spare_leases and session.rights(inos[0]).leased_elsewhere:
                 continue
             for first in range(0, len(inos), BATCH):
                 part = {ino: pending[ino] for ino in inos[first : first + BATCH] if ino in pending}

@@ -122,7 +122,7 @@ class FileCommitter:
         if not buffer.size:
             return file.truncating_to < 0
         if (
-            not self._session.has_write_lease(file.ino)
+            not self._session.rights(file.ino).writable
             or file.in_doubt is not None
             or file.orphan
             or file.queued
@@ -180,7 +180,7 @@ class FileCommitter:
 
             return await self.commit_in_turn(file, then)
 
-        if file is None or self._session.has_write_lease(ino):
+        if file is None or self._session.rights(ino).writable:
             await self.commit_inode(ino)
         else:
             file.end_append()
@@ -257,7 +257,7 @@ class FileCommitter:
 
         Returns the segments to commit and the oldest GC epoch of their chunks, 0 without chunks.
         """
-        limit = INLINE_LEASED if self._session.has_write_lease(ino) else INLINE
+        limit = INLINE_LEASED if self._session.rights(ino).writable else INLINE
         if self._inline and buffer.size <= limit and not buffer.has_uploads:
             return buffer.segments(), 0
         return await self._upload(buffer)

@@ -186,7 +186,7 @@ class Compactor:
             extents.in_chunk(at, n, chunk.chunk_id, place, size)
             for (at, n), place in zip(ranges, places, strict=True)
         ]
-        if self._session.is_leased_elsewhere(ino, claims=False):  # Its new writer compacts it.
+        if self._session.rights(ino).leased_elsewhere:  # Its new writer compacts it.
             return
 
         def op(txn: Txn) -> int:

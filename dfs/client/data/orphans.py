@@ -118,7 +118,8 @@ class OrphanPurger:
                     self._scan_at = now + INTERVAL * self._random.uniform(1.0, 1.4)
                     self._scan_by = now + MAX_SCAN_GAP
                     wanted = self._scan_needed or self._session.has_peers
-                    if wanted and not self._session.leased_elsewhere:  # the holder scans itself
+                    # A holder of the write lease on `/` scans by itself.
+                    if wanted and not self._session.rights().leased_elsewhere:
                         self._scan_needed = False
                         await self.scan()
                 if await self.purge() and (self._scan_cursor or self._scan_needed):
@@ -191,7 +192,7 @@ class OrphanPurger:
         for root, group in (await session.group_by_lease(inos)).items():
             for first in range(0, len(group), BATCH):
                 batch = group[first : first + BATCH]
-                if urgent or not (root and session.is_leased_elsewhere(root)):
+                if urgent or not (root and session.rights(root).pending_elsewhere):
                     purged += await session.transact(partial(self._delete_in, batch))
                 for ino in batch:
                     self._journaled.pop(ino, None)
@@ -204,7 +205,7 @@ class OrphanPurger:
         """After EDQUOT, purge orphans, which still count as usage. Returns whether to retry."""
         if error.errno != errno.EDQUOT:
             return False
-        if behind := self._session.others_write_behind:  # a holder may have freed space
+        if behind := self._session.rights().pending_elsewhere:  # a holder may have freed space
             await self._session.refresh()
         closed = [await listener.close_unlinked() for listener in self._table.listeners]
         return await self._purge_now() or any(closed) or behind

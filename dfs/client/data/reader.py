@@ -94,7 +94,7 @@ class FileReader:
 
     def read_whole_nowait(self, file: OpenFile, limit: int) -> Buffer | None:
         """Return a whole file of up to `limit` bytes if it is clean, inline and in the view."""
-        if file.buffer or file.truncating_to >= 0 or not self._session.is_fresh(file.ino):
+        if file.buffer or file.truncating_to >= 0 or not self._session.rights(file.ino).fresh:
             return None
         txn = self._session.view.begin()
         try:
@@ -119,7 +119,7 @@ class FileReader:
 
         Both are cached in `file` until the file changes. `reach` is the end of the read-ahead.
         """
-        if not self._session.is_fresh(file.ino):
+        if not self._session.rights(file.ino).fresh:
             await self._session.read(lambda txn: txn.get(inode_key(file.ino)))
         cached = file.cached_extents
         if (

@@ -128,7 +128,7 @@ class InlineSpiller:
         for runs, chunk, gc_epoch in stored:  # one by one: the files may be in different leases
             ino = int.from_bytes(runs[0][0].key[:8])
             # A claim usually lapses while its batch waits, and `transact` requests it again.
-            local = session.has_write_lease(ino) or session.claims.may_claim(ino)
+            local = session.rights(ino).writable or session.claims.may_claim(ino)
             if session.generation == generation and local:
                 replace = partial(_replace, runs=runs, chunk=chunk)
                 self.bytes += await session.transact(replace, oldest=gc_epoch)

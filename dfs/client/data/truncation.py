@@ -76,7 +76,7 @@ class Truncator:
     def _truncate_nowait(self, file: OpenFile | None, ino: int, size: int) -> bool:
         """Fast path: truncate a clean file under the write lease."""
         busy = file is not None and (file.buffer or file.reserved or file.queued)
-        if busy or not self._session.has_write_lease(ino):
+        if busy or not self._session.rights(ino).writable:
             return False
         truncate, now = self._contents.truncate, self._clock.time_ns()
         if self._session.transact_nowait(lambda txn: truncate(txn, ino, size, now)) is None:

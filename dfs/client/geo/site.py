@@ -157,5 +157,5 @@ class _SessionVolume:
         if trio.current_time() > self._used_at + LINGER:
             self._orphans = None
             await self._session.close()
-        elif not session.leased_elsewhere and await orphans.scan():
+        elif not session.rights().leased_elsewhere and await orphans.scan():
             await orphans.purge()

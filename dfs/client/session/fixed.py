@@ -9,6 +9,7 @@ import trio
 
 from dfs.client.connect import Cluster
 from dfs.client.posix.attributes import fs_error
+from dfs.client.session.rights import InodeRights
 from dfs.client.session.session import DEADLINE, Session
 from dfs.errors import DfsError, FsError, NotFound
 from dfs.volume.localtxn import LocalTxn
@@ -17,6 +18,9 @@ from dfs.volume.view import Txn, View
 
 T = TypeVar("T")
 MAX_PREFETCH_NODES = 1000  # tree nodes of 8 KiB that `prefetch` requests at most
+_UNCHANGING = InodeRights(
+    fresh=True, current=True, protected_until=inf, keeps_place=True, place_until=inf
+)
 
 
 class FixedSession(Session):
@@ -55,15 +59,9 @@ class FixedSession(Session):
     async def refresh(self, *inos: int) -> None:
         """Do nothing, because later commits do not affect a restore point."""
 
-    @property
-    def view_is_current(self) -> bool:
-        """Always true."""
-        return True
-
-    @property
-    def lease_remaining(self) -> float:
-        """Unlimited."""
-        return inf
+    def rights(self, *inos: int) -> InodeRights:
+        """Every inode is current for ever, and none is writable."""
+        return _UNCHANGING
 
     async def read(self, op: Callable[[Txn], T]) -> T:
         """See `Session.read`."""

@@ -22,6 +22,7 @@ leases below that directory. A holder can therefore resolve the path to its leas
 import errno
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
+from math import inf
 from typing import TypeVar
 
 import trio
@@ -30,7 +31,7 @@ from dfs.base.ids import ROOT_INO, Ino
 from dfs.client.session.claim_client import ClaimClient
 from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.lease_planner import SharedWish
-from dfs.client.session.own_leases import LeasePhase, OwnLease
+from dfs.client.session.own_leases import OwnLease
 from dfs.client.session.shared_changes import SharedChanges
 from dfs.client.session.state import SessionState
 from dfs.client.session.subtree_leases import SubtreeLeases
@@ -62,6 +63,7 @@ class LeaseGuard:
         self._leases = state.own_leases
         self._subtrees = subtrees
         self._watcher = watcher
+        self.leases_below = subtrees.below
         self.claims = ClaimClient(state, subtrees, watcher)
         self.shared = SharedChanges(state, subtrees, self.claims)
         self._coverage = LeaseCoverage(state.leases)
@@ -97,21 +99,17 @@ class LeaseGuard:
         leases = self._leases
         if leases.volume is not None:
             return [leases.volume] if leases.use(leases.volume, self._now()) else []
+        if not (leases.subtrees and self._table.by_root):  # Shared leases protect nothing.
+            return []
         try:
-            return self._protectors(inos) if leases.subtrees else []
+            return self._protectors(inos)
         except Missing:
             return []
 
-    def seconds_protected(self, inos: Iterable[Ino]) -> float:
-        """For how long no other session changes these inodes without a recall. Raises nothing."""
-        found = self.protectors(inos)
-        held = found and all(own.phase is LeasePhase.HELD for own in found)
-        return self._leases.valid_until - self._now() if held else 0.0
-
-    def seconds_on_path(self, ino: Ino) -> float:
-        """Like `seconds_protected`, for the name and permissions of a directory above a lease."""
-        held = any(own.phase is LeasePhase.HELD for own in self._subtrees.below(ino))
-        return self._leases.valid_until - self._now() if held else 0.0
+    def path_protected_until(self, directory: Ino) -> float:
+        """Until when an own lease below a directory protects its place. Raises nothing."""
+        held = any(own.held for own in self.leases_below(directory))
+        return self._leases.valid_until if held else -inf
 
     def foreign_writers(self, inos: Iterable[Ino]) -> dict[Ino, Ino]:
         """The roots of other sessions' write leases on these inodes, each with one such inode."""
@@ -125,20 +123,11 @@ class LeaseGuard:
 
     # ------------------------------------------------------------------ reads
 
-    def _unflushed(self, inos: Iterable[Ino], began: float) -> dict[Ino, Ino]:
+    def unflushed(self, inos: Iterable[Ino], began: float) -> dict[Ino, Ino]:
+        """The `foreign_writers` that must flush before a read that started at `began`."""
         found, flushed = self.foreign_writers(inos), self._flushed
         since = began - FRESH_SECONDS
         return {root: ino for root, ino in found.items() if flushed.get(root, since - 1) < since}
-
-    def is_fresh(self, ino: Ino) -> bool:
-        """Whether the view may answer a read of the inode without a request. Raises nothing."""
-        try:
-            fresh = self._state.freshness.is_fresh and not self._unflushed((ino,), self._now())
-            if self._table.shared and self.claims.unflushed((items.inode_key(ino),), self._now()):
-                return False
-            return fresh or bool(self._protectors((ino,)))
-        except Missing:
-            return False
 
     async def try_read(self, op: Callable[[Txn], T], began: float) -> tuple[T] | None:
         """`(result,)` if the view may answer a read that started at `began`.
@@ -149,7 +138,7 @@ class LeaseGuard:
         result, error = attempt(op, txn)
         inos = inodes_in(txn.read)
         if not (self._leases.subtrees and self._protectors(inos)):
-            if state.active and (stale := self._unflushed(inos, began)):
+            if state.active and (stale := self.unflushed(inos, began)):
                 await self._flush(stale)
                 return None
             if self._table.shared and (claimed := self.claims.unflushed(txn.read, began)):

@@ -123,7 +123,7 @@ class LeaseHolder:
         """Start to return the lease."""
         state = self._state
         own = self._leases.volume
-        if own is not None and own.phase is LeasePhase.HELD:
+        if own is not None and own.held:
             log.info("volume %s: the leader recalled the write lease", state.volume.hex())
             state.planner.note_contended((ROOT_INO,), state.clock.monotonic(), True)
             self._leases.release(own)

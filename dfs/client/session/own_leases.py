@@ -38,7 +38,7 @@ class LeasePhase(Enum):
 class OwnLease:
     """A lease of this session."""
 
-    __slots__ = ("path", "phase", "row", "stopped", "used_at")
+    __slots__ = ("held", "path", "phase", "row", "stopped", "used_at")
 
     def __init__(self, row: Lease, now: float) -> None:
         self.row = row
@@ -49,7 +49,8 @@ class OwnLease:
     def enter(self, phase: LeasePhase) -> None:
         """Move on to the next phase."""
         self.phase = phase
-        # It is an attribute because every operation reads it.
+        # These are attributes because every operation reads them.
+        self.held = phase is LeasePhase.HELD
         self.stopped = phase in (LeasePhase.STOPPED, LeasePhase.RETURNING)
 
 
@@ -125,7 +126,7 @@ class OwnLeases:
         stops only after the recall hook has expired them. Operations continue until then, because
         the hook may have to wait for one.
         """
-        if own.phase is not LeasePhase.HELD:
+        if not own.held:
             return
         own.enter(LeasePhase.WANTED)
         expire_caches = self._hooks.lease_recall

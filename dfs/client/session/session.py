@@ -39,8 +39,9 @@ from dfs.client.session.lock_client import LockClient
 from dfs.client.session.lock_survey import LockSurvey
 from dfs.client.session.old_names import OldSessionNames
 from dfs.client.session.open_orphans import OpenOrphans, query_open_orphans
-from dfs.client.session.own_leases import LeasePhase
 from dfs.client.session.recovery import SessionRecovery
+from dfs.client.session.rights import InodeRights
+from dfs.client.session.rights_query import RightsQuery
 from dfs.client.session.state import SessionState
 from dfs.client.session.stranded import StrandedChanges
 from dfs.client.session.transactions import Change, TransactionRunner
@@ -97,6 +98,7 @@ class Session(OldSessionNames):
         self._watcher = Watcher(state, self._follower, self._holder, name, force=force)
         self._guard = LeaseGuard(state, self._holder.subtrees, self._watcher)
         self.claims = self._guard.claims
+        self._rights = RightsQuery(state, self._guard)
         self._committer = Committer(state, self._follower, self._holder)
         self.locks = LockClient(state, self._follower, self._guard, self._committer)
         self.lock_survey = LockSurvey(state, self.locks)
@@ -362,15 +364,19 @@ class Session(OldSessionNames):
         With `inos`, only the changes of these inodes count, which needs no request under a lease.
         """
         self._feed.warmup.note_used(inos)
-        if not (self.is_current(*inos) if inos and self._table.partitioned else self._holds_volume):
-            if inos:
-                self.note_unleased_read(*inos)
-            if inos and self._table.shared:
-                await self.confirm(inos, set())
+        if inos and self._table.partitioned:
+            if self.rights(*inos).current:
                 return
-            await self._guard.refresh(inos, self._holder.refresh)
-            if self._table.shared:
-                await (self.claims.flush(inos, set()) if inos else self.claims.flush_all())
+        elif self._leases.excludes_others(self._clock.monotonic()):
+            return
+        if inos:
+            self.note_unleased_read(*inos)
+        if inos and self._table.shared:
+            await self.confirm(inos, set())
+            return
+        await self._guard.refresh(inos, self._holder.refresh)
+        if self._table.shared:
+            await (self.claims.flush(inos, set()) if inos else self.claims.flush_all())
 
     async def confirm(
         self, inos: Collection[int], confirmed: set[int], *, claims: bool = True
@@ -388,22 +394,9 @@ class Session(OldSessionNames):
         """Count a read that a lease would have served; see `LeasePlanner.is_demand`."""
         self._holder.subtrees.note_demand(inos, wrote=False, passing=passing)
 
-    @property
-    def _holds_volume(self) -> bool:
-        return self._leases.excludes_others(self._clock.monotonic())
-
     async def wait_news(self) -> None:
         """COMPAT(0.1): wait until the view has changed or was confirmed."""
         await self._freshness.wait_news()
-
-    @property
-    def fresh(self) -> bool:
-        """Whether the view may answer reads without a request; see `Freshness`."""
-        return self._freshness.is_fresh
-
-    def is_fresh(self, ino: int) -> bool:
-        """`fresh` for one inode, which also takes subtree leases into account."""
-        return self._guard.is_fresh(ino) if self._table.partitioned else self._freshness.is_fresh
 
     @property
     def in_touch(self) -> bool:
@@ -414,23 +407,19 @@ class Session(OldSessionNames):
 
     # ------------------------------------------------------------------ other sessions
 
-    @property
-    def commits_locally(self) -> bool:
-        """Whether the write lease on `/` is valid, so that `transact` needs no request."""
-        return self._transactions.owns_volume
+    def rights(self, *inos: int) -> InodeRights:
+        """What the session may do with these inodes without a request, and until when.
 
-    def has_write_lease(self, ino: int) -> bool:
-        """Whether a change of this inode alone needs no request."""
-        if not self._lease.partial:
-            return self.commits_locally
-        if self._table.shared and self.claims.holds_file(ino):
-            return True
-        return any(own.row.write for own in self._guard.protectors((ino,)))
+        Without arguments, the result is for the whole volume. `fresh` then says only that the view
+        has the journal, and `leased_elsewhere` that another session holds the write lease on `/`.
+        The call counts as a use of the leases and claims on the inodes, which keeps them.
+        """
+        return self._rights.ask(inos)
 
     @property
     def has_read_lease(self) -> bool:
         """Whether the session holds any read lease."""
-        own = self._holder.subtrees.own
+        own = self._leases.subtrees
         return bool(own) and not all(each.row.write for each in own.values())
 
     async def group_by_lease(self, inos: Iterable[int]) -> dict[int, list[int]]:
@@ -450,26 +439,6 @@ class Session(OldSessionNames):
                 groups[next(filter(self._table.writer_at, roots or ()), shared)].append(left.pop())
         return groups
 
-    def is_current(self, *inos: int) -> bool:
-        """`view_is_current` for these inodes, which subtree leases can guarantee as well."""
-        if self._table.partitioned and self._guard.protectors(inos):
-            return True
-        return self.view_is_current
-
-    def lease_remaining_for(self, *inos: int) -> float:
-        """`lease_remaining` for these inodes, which subtree leases can protect as well."""
-        if self._table.partitioned and not self.exclusive:
-            return self._guard.seconds_protected(inos)
-        return self.lease_remaining
-
-    def keeps_place(self, ino: int) -> bool:
-        """`is_current` for an inode's name and permissions, which a lease below it protects too."""
-        return self.is_current(ino) or bool(self._holder.subtrees.below(ino))
-
-    def place_remaining(self, ino: int) -> float:
-        """`lease_remaining` for the name and permissions of a directory above a subtree lease."""
-        return self._guard.seconds_on_path(ino)
-
     @property
     def lease_period(self) -> int | None:
         """A number that changes before a lease protects more; None if a renewal could do that."""
@@ -483,56 +452,17 @@ class Session(OldSessionNames):
         """Whether an operation waits for another session that holds a lease."""
         return self._watcher.awaits_holder or self.claims.waiting > 0
 
-    def is_leased_elsewhere(self, ino: int, *, claims: bool = True) -> bool:
-        """Whether another session may have changes of the inode that are not in the journal.
-
-        Without `claims`, a file does not count if this session can claim it, which ends no lease.
-        """
-        try:
-            if self._table.shared and self.claims.is_foreign(ino, claims=claims):
-                return True
-            return self.leased_elsewhere or bool(self._guard.foreign_writers((ino,)))
-        except Missing:
-            return True
-
-    @property
-    def others_write_behind(self) -> bool:
-        """Whether another session holds any write lease."""
-        return self.leased_elsewhere or any(sid != self.sid for sid in self._table.writers)
-
     @property
     def added_usage(self) -> tuple[int, int]:
         """The bytes and inodes that local operations have added, but the view's USAGE lacks."""
         return self._lease.added_usage
 
     @property
-    def view_is_current(self) -> bool:
-        """Whether the write lease or exclusive mode guarantees that the view lacks no commit.
-
-        `is_only_writer` is weaker: another writer may have come since the view was confirmed.
-        """
-        if self._leases.volume is not None:
-            return self._holds_volume
-        return self.exclusive and self._freshness.is_fresh
-
-    @property
-    def lease_remaining(self) -> float:
-        """Seconds for which no other session changes the volume, even if this process stops.
-
-        A recall can shorten the time; see `on_lease_recall`.
-        """
-        own = self._leases.volume
-        protected = self.exclusive or (own is not None and own.phase is LeasePhase.HELD)
-        return LEASE_SECONDS - self._freshness.age if protected and self._state.active else 0.0
-
-    @property
-    def leased_elsewhere(self) -> bool:
-        """Whether another session holds the write lease on `/`, so that `read` may wait for it."""
-        return self._freshness.is_following or self._table.holder not in (0, self._state.sid)
-
-    @property
     def is_only_writer(self) -> bool:
-        """Whether the view shows no other session open for writing, responsive or not."""
+        """Whether the view shows no other session open for writing, responsive or not.
+
+        This is weaker than `InodeRights.current`: a writer may have come since the last reply.
+        """
         state = self._state
         return state.active and state.open_sessions.is_only_writer(state.sid)
 
@@ -574,7 +504,7 @@ class Session(OldSessionNames):
 
         This does not wait for that session, which suits figures that programs poll.
         """
-        if self.leased_elsewhere and self.in_touch:
+        if self.rights().leased_elsewhere and self.in_touch:
             return await self.peek(op)
         return await self.read(op)
 
@@ -731,7 +661,7 @@ class Session(OldSessionNames):
             "intents": self._committer.intents.count,
             "opens": self.generation,
             "delegation": self._lease.epoch,
-            "subtree_leases": len(self._holder.subtrees.own),
+            "subtree_leases": len(self._leases.subtrees),
             "shared_leases": sum(map(self.claims.is_holder, self._table.shared)),
             "claims": self.claims.granted,
             "pending": self._lease.pending_bytes,

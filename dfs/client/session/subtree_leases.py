@@ -148,7 +148,7 @@ class SubtreeLeases:
         for root, want, need in needs:
             own = self.own.get(root)
             whole = root == ROOT_INO and self._leases.volume is not None
-            if not (whole or (own is not None and own.phase is LeasePhase.HELD)):
+            if not (whole or (own is not None and own.held)):
                 continue
             path = (root, *self._ancestry(want))
             if need == LeaseNeed.RECALL:

@@ -50,11 +50,6 @@ class TransactionRunner:
         self._lease = state.lease
         self._leases = state.own_leases
 
-    @property
-    def owns_volume(self) -> bool:
-        """See `Session.commits_locally`."""
-        return self._leases.use(self._leases.volume, self._clock.monotonic())
-
     async def run(
         self,
         op: Callable[[Txn], T],

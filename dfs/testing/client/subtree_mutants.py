@@ -3,7 +3,7 @@
 import contextlib
 import math
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Any
 from unittest import mock
 
@@ -13,6 +13,7 @@ from dfs.client.session import quick_look
 from dfs.client.session.committer import Committer
 from dfs.client.session.intents import IntentSender
 from dfs.client.session.lease_guard import LeaseGuard
+from dfs.client.session.rights import InodeRights
 from dfs.client.session.session import Session
 from dfs.client.session.subtree_leases import SubtreeLeases
 from dfs.client.session.write_lease import WriteLease
@@ -86,6 +87,13 @@ async def _checked_once(_real: Any, self: LeaseGuard, inos: Any, refresh: Any) -
     await (self._flush(found) if found else refresh())
 
 
+def _leased_everywhere(real: Any, self: Session, *inos: int) -> Any:
+    rights = real(self, *inos)
+    if inos and self._leases.subtrees:
+        return InodeRights(**asdict(rights) | {"current": True, "keeps_place": True})
+    return rights
+
+
 def _without(keep: Callable[[LeaseGuard, int], bool]) -> _Patch:
     def obstacles(real: Any, self: LeaseGuard, txn: Any) -> dict[int, int]:
         return {root: ino for root, ino in real(self, txn).items() if keep(self, root)}
@@ -154,7 +162,7 @@ def _old_watch(real: Any, self: LeaseRecall, sid: int, access: Access) -> Any:
 
 
 _PATCHES: dict[str, list[_Patch]] = {
-    "never_flushed": [(LeaseGuard, "_unflushed", lambda *_: {})],
+    "never_flushed": [(LeaseGuard, "unflushed", lambda *_: {})],
     "checked_once": [(LeaseGuard, "refresh", _checked_once)],
     "stale_names": [(LeaseGuard, "confirm", _nothing)],
     "one_flush": [
@@ -166,9 +174,7 @@ _PATCHES: dict[str, list[_Patch]] = {
     ],
     "path_unprotected": [(LeaseGuard, "_below_displaced", lambda *_: {})],
     "early_echo": [(WriteLease, "hurry", lambda *_: 0)],
-    "leased_everywhere": [
-        (Session, "is_current", lambda real, s, *i: bool(s._holder.subtrees.own) or real(s, *i))
-    ],
+    "leased_everywhere": [(Session, "rights", _leased_everywhere)],
     "never_expires": [(SubtreeLeases, "renew", lambda real, self, _: real(self, math.inf))],
     "grant_is_no_write": [(ConflictWindow, "leased", lambda *_: None)],
     "table_ignored": [
