@@ -43,7 +43,7 @@ PUBLIC = {"dfs", "dfs.blocking", "dfs.errors"} | {
         *("filesystem", "fsck", "keys.keyspace_client", "keys.operations", "keys.store", "kv"),
         *("lifetime", "locations", "membership", "opening", "paths"),
         *("posix.attributes", "registry", "rollback", "session", "session.session", "snapshots"),
-        *("states", "treeremoval", "volume", "watch.events"),
+        *("session.rights", "states", "treeremoval", "volume", "watch.events"),
     )
 }
 PROGRAMS = ("metadata", "chunkserver", "fuse")

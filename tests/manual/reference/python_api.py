@@ -25,7 +25,8 @@ The names that this page and the page of [lower-level modules](python-lower-leve
 other name that one of these modules defined in release 0.4 or earlier, unless it begins with an underscore. The same holds for
 the methods and attributes of their classes. Later releases keep public names importable and accept the same arguments.
 They may add names, optional arguments and fields. Some members of `Session` and `FileSystem` have clearer names since
-release 0.3; their earlier names still work.
+release 0.3; their earlier names still work. So do the predicates that `Session.rights` replaces, such as `is_current`
+and `commits_locally`.
 
 All other modules are internal, including `dfs.cli`, `dfs.admin`, `dfs.rpc`, `dfs.wire` and the packages of the daemons. To
 automate administration, run the commands with [`--json`](json.md). Commands, flags and JSON fields are as stable as the
@@ -59,6 +60,7 @@ LOWER_LEVEL = {
     "paths": "Path lookup and directory traversal on a `FileSystem`.",
     "treeremoval": "Recursive removal on a `FileSystem`.",
     "session.session": "`Session`: the metadata transactions of a `FileSystem`.",
+    "session.rights": "`InodeRights`: the result of `Session.rights`.",
     "chunks.client": "`ChunkClient`: the file data of a `FileSystem`.",
     "fsck": "Check and repair a volume.",
     "locations": "Find the servers that have the data of a file.",
