@@ -246,11 +246,11 @@ class NetCluster(LocalCluster):
         for node in one_side:
             for peer in other_side:
                 self.deafen(node, peer)
-                self.rule(node, "OUTPUT", "-d", self.addresses[peer])
+                self.rule(node, "OUTPUT", "-d", self.network.addresses[peer])
 
     def deafen(self, node, peer):
         """Drop the packets from `peer` to `node`, but not those in the other direction."""
-        self.rule(node, "INPUT", "-s", self.addresses[peer])
+        self.rule(node, "INPUT", "-s", self.network.addresses[peer])
 
     def lose(self, node, share):
         """Drop a fraction of the packets that reach a node."""
