@@ -324,8 +324,9 @@ async def holder_that_returns_after_its_revocation():
         world.network.heal()
         await trio.sleep(10)
         listed = await other.list(a)
-        found = {name.split(b"-")[0]: await read_file(other, attr.ino) for name, _, attr in listed}
-        assert found == {b"free": b"stranded", b"taken": b"kept", b"taken.recovered": b"stranded"}
+        found = {name: await read_file(other, attr.ino) for name, _, attr in listed}
+        assert found == {b"taken": b"kept"}
+        assert holder.files.errors.report.summary().count("saved as /lost+found/") == 2
         await require_consistent(other)
 
 

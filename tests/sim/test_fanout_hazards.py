@@ -231,8 +231,7 @@ async def conflict_copy_in_a_directory_that_was_never_listed():
             await checkpoint(world, first)
         world.network.heal()
         await trio.sleep(8)
-        names = await first.session.read(lambda txn: txn.scan(items.group(a, items.ENTRY)))
-        assert any(b"file.recovered" in value for _, value in names), "lost"
+        assert "saved as /lost+found/" in second.files.errors.report.summary(), "lost"
 
 
 async def fetch_after_a_failover():

@@ -92,7 +92,7 @@ class WriteBack:
         if not length:
             return 0
         file.end_append()
-        if not cached and self._must_wait():
+        if not cached and self._must_wait(length):
             await self._throttle(file)
         while 0 <= file.append_start < offset + length:  # appended data needs its final offset
             if not self._commits.commit_nowait(file):
@@ -118,7 +118,7 @@ class WriteBack:
         if file.error is not None:
             _raise_write_back_error(file)
         self._session.check()
-        if self._must_wait():
+        if self._must_wait(len(data)):
             file.end_append()
             await self._throttle(file)
         length, reserved_to = len(data), -1
@@ -176,9 +176,12 @@ class WriteBack:
                 if buffer.loose.get(window, 0) == WINDOW and _may_pack(file, window):
                     self._uploads.start(buffer.pack_window(window))
 
-    def _must_wait(self) -> bool:
+    def _must_wait(self, coming: int = 0) -> bool:
+        """Whether the buffers are too full for `coming` more bytes."""
         dirty, uploading = self._dirty, self._uploads.bytes
-        return dirty.over_limit or uploading > MAX_DIRTY or not dirty.allowance.allows(uploading)
+        if dirty.over_limit or uploading > MAX_DIRTY:
+            return True
+        return not dirty.allowance.allows(max(uploading, dirty.size + coming))
 
     async def _throttle(self, file: OpenFile) -> None:
         """Commit the writer's file, then the oldest ones, until the client is below its limit.

@@ -18,7 +18,7 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.client.data import commits
 from dfs.client.filesystem import FileSystem
-from dfs.client.session.session import Session
+from dfs.client.session.committer import Committer
 from dfs.errors import DfsError, FsError
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
@@ -152,14 +152,14 @@ async def _write(
 
 @contextmanager
 def _broken(mutant: str | None) -> Iterator[None]:
-    async def again(_self: Session, _sent: "CommitTrace") -> bool:
+    async def again(_self: Committer, _sent: "CommitTrace", _deadline: float) -> bool:
         return False
 
     def fixed(_size: int, tail: int, _before: Any) -> int:
         return tail
 
     where, name, broken = {
-        "again": (Session, "outcome", again),
+        "again": (Committer, "outcome", again),
         "fixed": (commits, "append_offset", fixed),
     }.get(mutant or "", (_Log, "judge", _Log.judge))
     kept = getattr(where, name)

@@ -31,6 +31,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import LockClaim
 from dfs.client.filesystem import FileSystem
 from dfs.client.registry import open_volume_by_name
+from dfs.client.reintegration.crash import AfterConflict
 from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import Session
@@ -162,7 +163,13 @@ class _Client:
         while True:
             cluster = world.connect(self.name)
             with trio.CancelScope() as self.process, suppress(DfsError):
-                async with world.filesystem(cluster, "v", mode=mode, succession=recovery) as fs:
+                async with world.filesystem(
+                    cluster,
+                    "v",
+                    mode=mode,
+                    succession=recovery,
+                    after_conflict=AfterConflict.REOPEN,
+                ) as fs:
                     self.fs = fs
                     if self._older:
                         act_as_older_release(fs.session)

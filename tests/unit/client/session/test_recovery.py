@@ -14,9 +14,11 @@ class Successor(SessionRecovery):
     def __init__(self, *before):
         self.predecessors = before
         self.asked = []
+        self.named = []
 
     def before_open(self, nonce):
         self.asked.append(nonce)
+        self.named += self.predecessors
 
 
 async def dead(leader, mode):
@@ -31,7 +33,8 @@ async def dead(leader, mode):
 
 async def test_a_successor_opens_at_once_and_names_the_dead_session_only_once():
     leader = new_leader()
-    successor = Successor(await dead(leader, "rwx"))
+    dead_nonce = await dead(leader, "rwx")
+    successor = Successor(dead_nonce)
     start = trio.current_time()
     async with filesystem(leader, seed=2, mode="rw", succession=successor) as fs:
         assert trio.current_time() - start < 0.1
@@ -41,7 +44,7 @@ async def test_a_successor_opens_at_once_and_names_the_dead_session_only_once():
         await trio.sleep(1)
         assert await names(fs, ROOT_INO) == [b"d"]
         assert len(set(successor.asked)) == 2
-    assert (leader.calls["vol.succeed"], leader.calls["vol.open"]) == (1, 2)
+    assert successor.named.count(dead_nonce) == 1
 
 
 async def test_a_leader_of_an_older_version_is_asked_as_before(monkeypatch):

@@ -136,7 +136,7 @@ async def test_every_state_in_the_journal_is_a_prefix_of_the_operations():
     assert len(sizes) > 2  # it went out in parts
 
 
-async def test_a_fenced_holder_reports_conflicting_changes_and_keeps_the_others():
+async def test_a_holder_with_a_conflict_applies_nothing_and_revokes_its_handles():
     leader = delegating()
     async with holder(leader, flush=False) as fs:
         kept, kept_handle = await fs.create(ROOT_INO, b"kept", 0o644)
@@ -145,16 +145,16 @@ async def test_a_fenced_holder_reports_conflicting_changes_and_keeps_the_others(
         await fs.write(kept_handle, 0, b"lost")
         await fs.flush(kept_handle)  # acknowledged here
         await fs.write(kept_handle, 4, b"dirty")
-        new, handle = await fs.create(ROOT_INO, b"new", 0o644)
+        _, handle = await fs.create(ROOT_INO, b"new", 0o644)
         revoke_and_change(leader, kept.ino)
         fs.rpc.down = set()
         await trio.sleep(3)
-        with pytest.raises(FsError) as e:
-            await fs.fsync(kept_handle)
-        assert e.value.errno == errno.EIO
-        await fs.fsync(kept_handle)  # reported once
+        for revoked in (kept_handle, kept_handle, handle):
+            with pytest.raises(FsError) as e:
+                await fs.fsync(revoked)
+            assert e.value.errno == errno.EIO
         assert (await fs.getattr(kept.ino)).size == 0
-        assert (await fs.lookup(ROOT_INO, b"new")).ino == new.ino
+        assert await fs.find(ROOT_INO, b"new") is None
         await write_file(fs, ROOT_INO, b"after", b"z")
         await fs.release(handle)
 
@@ -209,8 +209,8 @@ async def test_a_commit_that_waits_does_not_outlive_the_lease(early):
             await trio.sleep(1)
             revoke_and_change(leader, attr.ino)
             fs.rpc.down = set()
-        assert errors == [errno.EIO]
-        await fs.fsync(handle)
+        await sync()
+        assert errors == [errno.EIO, errno.EIO]
         await fs.release(handle)
         assert await read_file(fs, attr.ino) == b""
 

@@ -15,8 +15,8 @@ async def test_a_lock_that_is_lost_in_the_barrier_is_not_reported_as_taken():
     async with filesystem(new_leader()) as fs:
 
         async def cross(_ino, _pid):
-            if fs.session.generation == 1:
-                fs.session.lose("the leader has closed it")
+            if not fs.crashes.revoked_upto:  # A reintegration finds the lock contested.
+                fs.crashes.stop_programs()
             await fs.session.refresh()
 
         fs.session.locks.keep_local()
@@ -26,4 +26,6 @@ async def test_a_lock_that_is_lost_in_the_barrier_is_not_reported_as_taken():
         with pytest.raises(FsError) as e:
             await locks.set(attr.ino, handle, 1, lock, flock=False, wait=True)
         assert e.value.errno == errno.EIO
-        await locks.set(attr.ino, handle, 1, lock, flock=False, wait=True)  # A retry succeeds.
+        assert not fs.session.locks.any_held
+        handle = await fs.open(attr.ino, writable=True)
+        await locks.set(attr.ino, handle, 1, lock, flock=False, wait=True)
