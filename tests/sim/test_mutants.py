@@ -4,13 +4,16 @@
 `expect_violation` then searches.
 """
 
+from functools import partial
+
 import pytest
 
 from dfs.cli.monitoring.sim_cmd import scenarios
+from dfs.testing.client.mounts.programs import WORKLOADS
 from dfs.testing.kv.directed import SCHEDULES
 from tests.sim import claim_stories, keyspace_stories, leader_stories
 from tests.sim.lease_stories import STORIES
-from tests.support.plugins.pinned import expect_violation
+from tests.support.plugins.pinned import SEEDS, expect_violation
 
 SCENARIOS = scenarios()
 
@@ -223,6 +226,18 @@ PINS = {
         "loser_keeps_inode": (21, "mixed versions"),
         "kept_not_fetched": (3, "nobody wrote"),
     },
+    "mounts": {
+        "unfenced": (11, "M5:"),
+        "early_rename": (0, "M2: a write is missing after its rename"),
+        "narrow_unlock": (2, "M2: a lock holder misses a change"),
+        "late_write": (303, "M2: a failed change has landed late"),
+        "provisional": (5, "M4:"),
+        "contested": (29, "M5:"),
+        "own_truncation": (492, "after the truncate of"),
+        "own_commit": (32, "M4: a record is repeated"),
+        "hasty_snapshot": (43, "M2: a snapshot lacks a change"),
+        "silent_unlock": (543, "M2: a lock holder misses a change"),
+    },
     "operator": {
         "no_probe": (25, "O2: health is OK, but the disk"),
         "no_audit": (35, "O1: coded is called healthy"),
@@ -332,6 +347,7 @@ DIRECTED = {
     "home": set(leader_stories.HOME),  # test_rare_mutants.py
     "keyspaces": set(keyspace_stories.STORIES),  # test_rare_mutants.py
     "kv": set(SCHEDULES),  # test_kv_directed.py
+    "mounts": {"early_record"},  # test_mounts.py
     "spool": set(claim_stories.STORIES),  # test_claim_hazards.py
     "subtrees": set(STORIES),  # test_lease_hazards.py
     "sweep": {"unaware"},  # tests/unit/metadata/gc/test_missed_rounds.py
@@ -353,7 +369,11 @@ CASES = [
 @pytest.mark.full
 @pytest.mark.parametrize(("name", "mutant"), CASES)
 def test_a_mutant_causes_its_violation(name, mutant):
-    expect_violation(lambda seed: SCENARIOS[name].run(seed, mutant=mutant), *PINS[name][mutant])
+    last_good, violation = PINS[name][mutant]
+    step = len(WORKLOADS) if name == "mounts" else 1  # These seeds have the same main workload.
+    seeds = SEEDS[last_good % step :: step]
+    run = partial(SCENARIOS[name].run, mutant=mutant)
+    expect_violation(run, last_good, violation, seeds=seeds)
 
 
 def test_every_mutant_has_a_test():

@@ -90,7 +90,7 @@ class Truncator:
     ) -> None:
         """Commit the earlier writes, cut what is left of the buffer, and cut the extents.
 
-        Reads and writes see the new size from the start, so they never see a half-truncated file.
+        Later reads wait. Other calls see the new size from the start, and no half-truncated file.
         """
         file.end_append()
         try:
