@@ -11,20 +11,17 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data import commits
+from dfs.client.data.openfile import OpenFile, WriteFate
 from dfs.client.filesystem import FileSystem
-from dfs.client.session.committer import Committer
 from dfs.errors import DfsError, FsError
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
-
-if TYPE_CHECKING:
-    from dfs.client.session.commit_trace import CommitTrace
 
 NAME = "appends"
 VOLUME = "v"
@@ -152,14 +149,15 @@ async def _write(
 
 @contextmanager
 def _broken(mutant: str | None) -> Iterator[None]:
-    async def again(_self: Committer, _sent: "CommitTrace", _deadline: float) -> bool:
-        return False
+    async def again(_self: commits.FileCommitter, file: OpenFile, _doubt: object) -> None:
+        file.in_doubt = None
+        file.fate = WriteFate.COMMIT  # Otherwise a failed fsync would prevent the repetition.
 
     def fixed(_size: int, tail: int, _before: Any) -> int:
         return tail
 
     where, name, broken = {
-        "again": (Committer, "outcome", again),
+        "again": (commits.FileCommitter, "_resolve_doubt", again),
         "fixed": (commits, "append_offset", fixed),
     }.get(mutant or "", (_Log, "judge", _Log.judge))
     kept = getattr(where, name)
