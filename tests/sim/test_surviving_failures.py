@@ -90,3 +90,21 @@ async def test_a_lock_that_was_being_closed_passes_on_after_the_replayed_writes(
         nursery.start_soon(survivor.start)
         await other.lock(await open_file(other, b"lock"), FLOCK)
         assert await content(other, b"value") == b"new"
+
+
+async def test_the_append_of_a_lone_mount_is_replayed_after_that_of_a_new_one():
+    with os.fdopen(os.memfd_create("handoff"), "rb") as log:
+        async with cluster_with_volume() as world:
+            survivor = Survivor(world, log.fileno())
+            await survivor.start()
+            await write_file(survivor.process.fs, 1, b"log", b"old ")
+            handle, _ = await survivor.open(b"log")
+            await survivor.process.fs.append(handle, b"own ")
+            survivor.kill()
+            async with mount(world, "b") as other:
+                theirs = await open_file(other, b"log")
+                await other.append(theirs, b"new ")
+                await other.fsync(theirs)
+                await survivor.start()
+                await trio.sleep(3)
+                assert await content(other, b"log") == b"old new own "

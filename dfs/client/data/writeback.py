@@ -165,7 +165,8 @@ class WriteBack:
         elif file.fate is WriteFate.FAILED:
             file.fate = WriteFate.GUARDED
         buffer.write(offset, data)
-        may_move = 0 <= file.append_start <= offset and self._session.has_peers
+        # A client that appends first may arrive only after this process has died.
+        may_move = 0 <= file.append_start <= offset and not self._session.exclusive
         dirty.recorder.data_written(file.ino, APPENDED if may_move else offset, data)
         dirty.size += buffer.size - before
         self._predictor.wrote(file)
