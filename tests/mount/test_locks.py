@@ -190,12 +190,11 @@ def test_a_mount_that_was_stopped_writes_nothing_over_the_next_owner(sides):
     """A resumed mount does not know yet that its locks now belong to other clients."""
     one, two = sides.mount("stopped"), sides.mount("stopped", which=1)
     process = int((sides.cluster.dir / "run" / "mount-stopped.pid").read_text())
-    with contextlib.ExitStack() as stack:
-        ours = stack.enter_context(open(one / "file", "w+b", buffering=0))
-        os.fsync(ours.fileno())
-        theirs = stack.enter_context(open(two / "file", "r+b", buffering=0))
+    ours = os.open(one / "file", os.O_RDWR | os.O_CREAT)
+    os.fsync(ours)
+    with open(two / "file", "r+b", buffering=0) as theirs:
         fcntl.flock(ours, fcntl.LOCK_EX)
-        ours.write(b"old")
+        os.write(ours, b"old")
         os.kill(process, signal.SIGSTOP)
         try:
             fcntl.flock(theirs, fcntl.LOCK_EX)
@@ -203,20 +202,16 @@ def test_a_mount_that_was_stopped_writes_nothing_over_the_next_owner(sides):
             fcntl.flock(theirs, fcntl.LOCK_UN)
         finally:
             os.kill(process, signal.SIGCONT)
-        with pytest.raises(OSError, match="Input/output"):
-            os.fsync(ours.fileno())
-        with pytest.raises(OSError, match="Input/output"):
-            fcntl.flock(ours, fcntl.LOCK_UN)
-        fcntl.flock(ours, fcntl.LOCK_EX)
-        assert os.pread(ours.fileno(), 9, 0) == b"newer"
-        ours.write(b"!")
-        fcntl.flock(ours, fcntl.LOCK_UN)
+        assert errno_of(fcntl.flock, ours, fcntl.LOCK_EX) == errno.EIO
+        assert errno_of(os.fsync, ours) == errno.EIO
+        assert errno_of(os.write, ours, b"!") == errno.EIO
+        assert errno_of(os.close, ours) == errno.EIO
         fcntl.flock(theirs, fcntl.LOCK_EX)
-        assert os.pread(theirs.fileno(), 9, 0) == b"new!r"
+        assert os.pread(theirs.fileno(), 9, 0) == b"newer"
     sides.umount("stopped", which=1)
     result = sides.umount("stopped", check=False)
-    # The write is lost unless it was committed just before the process was stopped.
-    assert result.returncode == ("changes were lost in /file" in result.stderr)
+    assert result.returncode == 1
+    assert "was fenced" in result.stderr
 
 
 # ------------------------------------------------------------------ programs

@@ -107,7 +107,7 @@ CALLS = {
         b"data",
         lambda b, c: (
             *("write", b.fh, b.offset, b"data"),
-            *(None if b.x_flags & 1 else c, bool(b.x_flags & 4)),
+            *(None if b.x_flags & 1 else c, bool(b.x_flags & 4), b.flags),
         ),
     ),
     "STATFS": (None, b"", lambda b, c: ("statfs", c)),
@@ -173,7 +173,8 @@ class Operations:
 
     enable_acl = enable_writeback_cache = xattrs = False
     locks = None
-    cache = SimpleNamespace(appends=SimpleNamespace(set_flags=lambda *_: None))
+    ignoring_flags = SimpleNamespace(set_flags=lambda *_: None)
+    cache = SimpleNamespace(appends=ignoring_flags, direct_reads=ignoring_flags)
     listings = ListingCache.NOTHING
 
     def listing_cache(self, handle):
