@@ -15,6 +15,7 @@ from dfs.client.reintegration.crash import AfterConflict
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
+from dfs.system import linux
 from dfs.testing.client.mounts.calls import CallAborted, CallRefused, ProgramCalls
 from dfs.testing.client.mounts.history import MountHistory
 from dfs.testing.client.mounts.mechanisms import Mechanism
@@ -102,7 +103,7 @@ class ClientMachine:
         """Start a process whenever the previous one was killed, or could not open the volume."""
         world = self._stage.world
         with ExitStack() as stack:
-            log = os.memfd_create("handoff") if self.survives else -1
+            log = linux.memfd_create("handoff") if self.survives else -1
             if self.survives:
                 stack.callback(os.close, log)
             while True:
