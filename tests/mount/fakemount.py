@@ -34,6 +34,7 @@ from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.paths import make_directories, read_path, resolve, write_path
 from dfs.client.posix import acl
 from dfs.client.registry import make_root
+from dfs.client.session.rights import InodeRights
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
 from dfs.fuse import mount, writeback
@@ -78,6 +79,14 @@ def stalled(write):
         return await write(self, handle, offset, data, *args, **more)
 
     return late
+
+
+def leased(session, *_inos):
+    """`Session.rights`, as under a read lease."""
+    until = session.cluster.clock.monotonic() + 10
+    return InodeRights(
+        fresh=True, current=True, protected_until=until, keeps_place=True, place_until=until
+    )
 
 
 resumed = trio.Event()
@@ -244,7 +253,7 @@ async def main(mountpoint, *flags):
     if "large" in flags:
         listing.LargeListings.__init__.__defaults__ = (100,)
         # Only a mount with a lease lists attributes, and the fake leader grants none beside `other`.
-        Session.lease_remaining = property(lambda _: 2.0)
+        Session.rights = leased
         operations.Operations.lookup = counting(operations.Operations.lookup)
     if "stalled" in flags:
         writeback.IDLE_TIMEOUT = mount.HAND_OVER = 0.1

@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
+from dfs.admin.mounts import fence_at
 from tests.mount.differential import errno_of
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("pyfuse3 delivers no locks")]
@@ -354,6 +355,8 @@ def test_a_counter_under_a_lock_stays_correct_despite_failures(cluster, tmp_path
         outcome = [
             (kind, process.communicate(timeout=60)[0].splitlines()) for kind, process in workers
         ]
+    if fence_at(mounts[0]):  # It has held a lock during its pause.
+        cluster.dfs("mount", "v", mounts[0])
     for kind in "01":
         lines = [line for k, found in outcome if k == kind for line in found]
         counted = [int(line) for line in lines if line.isdigit()]

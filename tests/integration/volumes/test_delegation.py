@@ -9,6 +9,7 @@ import time
 
 import pytest
 
+from dfs.admin.mounts import fence_at
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
@@ -46,7 +47,9 @@ WRITER = """
 import os, sys
 fd = os.open(sys.argv[1], os.O_CREAT | os.O_RDWR, 0o644)
 os.fsync(fd)
-os.write(fd, b"not synced")
+print("created", flush=True)
+sys.stdin.readline()
+os.write(fd, b"not synced" * 10_000)
 print("written", flush=True)
 sys.stdin.readline()
 for _ in range(2):
@@ -90,27 +93,29 @@ def test_a_stopped_holder_is_fenced(cluster, tmp_path):
         stdout=subprocess.PIPE,
         text=True,
     )
-    assert writer.stdout.readline() == "written\n"
+    assert writer.stdout.readline() == "created\n"
     pid = mount_pid(one)
+    for node in cluster.nodes:  # An idle mount would commit the write at once.
+        cluster.kill(node, ["chunkserver"])
+    print("write", file=writer.stdin, flush=True)
+    assert writer.stdout.readline() == "written\n"
     os.kill(pid, signal.SIGSTOP)
     try:
         began = time.monotonic()
+        cluster.up()
         assert cluster.dfs("--timeout", "40", "ls", "v:/", timeout=60).stdout
         two = cluster.mount("v", tmp_path / "two")
         (two / "held").write_text("the other's")
         waited = time.monotonic() - began
         print(f"  a stopped holder is waited for {waited:.1f} s")
-        assert 10 < waited < 40
+        assert waited > 10
         assert (two / "kept").read_bytes() == b"kept"
     finally:
         os.kill(pid, signal.SIGCONT)
     out, _ = writer.communicate("go on\n", timeout=60)
-    assert out.split() == [str(errno.EIO), "0"]  # the error is reported once
-    wait_until(lambda: (one / "held").read_text() == "the other's", what="the newer state")
+    assert out.split() == [str(errno.EIO)] * 2
+    wait_until(lambda: fence_at(one), what="the fence")
     assert (two / "held").read_text() == "the other's"
-    work(one, "again")
-    names = {f"again{i}" for i in range(12)}
-    wait_until(lambda: names <= set(os.listdir(two)), timeout=5, what="the names elsewhere")
     cluster.umount(two)
     cluster.mounts.remove(two)
     refused = cluster.dfs("umount", one, check=False)
