@@ -12,7 +12,7 @@ SMALL = OverloadShape(shared=3, alone=2, idle=10, slowdown=50, seconds=45)
 
 @pytest.mark.full
 def test_writers_go_on_and_return_to_full_speed():
-    found = scenario_overload.trace(1, SMALL)
+    found = scenario_overload.trace(2, SMALL)
     assert found.violations == []
     assert found.take_overs <= 2  # a writer that is alone may bring its volume to its machine
 
