@@ -202,12 +202,13 @@ def test_locks_survive_a_kill(sides):
 
 
 UNSYNCED = """
-import os, sys
+import os, signal, sys
 files = [open(f"{sys.argv[1]}/f{i}", "w+b", buffering=0) for i in range(12)]
 for file in files:
     file.write(b"synced")
     os.fsync(file.fileno())
 files[0].write(b", not synced")
+os.kill(int(sys.argv[2]), signal.SIGSTOP)  # An idle mount would commit the write at once.
 print("written", flush=True)
 input()
 def sync(file):
@@ -221,13 +222,13 @@ print([sync(file) for file in files], [sync(file) for file in files])
 
 
 @pytest.mark.full
-def test_lost_writes_are_reported_once(sides):
+def test_lost_writes_fence_the_next_process(sides):
     """Another client needed the volume while no process served the mount, so the lease was revoked."""
     mount = Mount(sides, "taken")
-    command = [sys.executable, "-c", UNSYNCED, mount.where]
+    server = mount.server()
+    command = [sys.executable, "-c", UNSYNCED, mount.where, str(server)]
     with subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as program:
         assert program.stdout.readline() == "written\n"
-        server = mount.server()
         os.kill(mount.supervisor, signal.SIGSTOP)
         try:
             os.kill(server, signal.SIGKILL)
@@ -238,7 +239,8 @@ def test_lost_writes_are_reported_once(sides):
         finally:
             os.kill(mount.supervisor, signal.SIGCONT)
         output, _ = program.communicate("\n")
-    assert output == f"{[errno.EIO] + [0] * 11} {[0] * 12}\n"
+    assert output == f"{[errno.EIO] * 12} {[errno.EIO] * 12}\n"
+    sides.cluster.dfs("mount", "taken", mount.where)
     assert (mount.where / "theirs").read_text() == "x"
     assert (other / "f0").read_bytes()[:6] == b"synced"
 
