@@ -32,9 +32,11 @@ class LockHistory:
         self._complete_after = 0  # The history lacks no grant after this event.
         self._grants: dict[tuple[LockTarget, RangeLock], int] = {}  # the oldest first
         self._ends: dict[SessionId, _SessionEnd] = {}  # the oldest first
+        self._forget_at: dict[SessionId, float] = {}  # ends that nobody awaits, the oldest first
 
     def note_grant(self, target: LockTarget, lock: RangeLock) -> None:
         """Record that a session has received a lock."""
+        self._forget_settled()
         if not self._ends:
             return
         self._events += 1
@@ -52,6 +54,7 @@ class LockHistory:
 
     def note_end(self, sid: SessionId) -> None:
         """Record the end of a session that may have had locks, before they are granted again."""
+        self._forget_settled()
         self._events += 1
         self._ends[sid] = _SessionEnd(self._events, self._now() + RETURN_TIMEOUT)
         if len(self._ends) > MAX_ENDED:
@@ -61,6 +64,19 @@ class LockHistory:
         """Record that the client of an ended session has returned, or never will."""
         if (end := self._ends.get(sid)) is not None:
             self._ends[sid] = end._replace(awaited_until=float("-inf"))
+            # A client whose reply is lost asks again, so the end stays for a while.
+            self._forget_at.setdefault(sid, self._now() + RETURN_TIMEOUT)
+
+    def _forget_settled(self) -> None:
+        """Drop the ends that nobody will ask about, and with the last of them all grants."""
+        while self._forget_at:
+            sid, due = next(iter(self._forget_at.items()))
+            if due > self._now():
+                break
+            del self._forget_at[sid]
+            self._ends.pop(sid, None)
+        if not self._ends:
+            self._grants.clear()
 
     @property
     def is_awaiting(self) -> bool:

@@ -13,6 +13,7 @@ from dfs.client.opening import open_volume, registry
 from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot
 from dfs.cluster.map import METADATA
 from dfs.metadata.gc.refcounts import RefCounts
+from dfs.metadata.leader import lock_history
 from dfs.metadata.leader.routing import VolumeDispatcher
 from dfs.monitor.poller import ClusterMonitor
 from dfs.s3.volumes import GatewayVolumes
@@ -117,6 +118,7 @@ def find_leaks(tmp_path, monkeypatch):
 
     monkeypatch.setattr(machines, "RefCounts", open_table)
     monkeypatch.setattr(sync_prediction, "MAX_DUE", 1)
+    monkeypatch.setattr(lock_history, "RETURN_TIMEOUT", 1.0)
     with machines.saving_cpu_time():
         yield find
 
