@@ -14,6 +14,7 @@ import trio
 from dfs.auth.grants import Grants
 from dfs.base.ids import ROOT_INO
 from dfs.client.clients import evict_client, list_clients
+from dfs.client.reintegration.crash import AfterConflict
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.session import open_session
 from dfs.client.session.state import SessionState
@@ -58,6 +59,7 @@ async def restart_all_nodes(world):
 async def start_holder(scene, holds, *, hard):
     """Mount the future victim, which holds a lease on a directory and a lock on a file in it."""
     options = {"deadline": inf} if hard else {}
+    options["after_conflict"] = AfterConflict.REOPEN  # Only the eviction may keep it out.
     victim = await scene.mount("victim", mode="rwx" if holds == "exclusive" else "rw", **options)
     directory = await mkdir(victim, b"work")
     if holds in ("subtree", "claims"):

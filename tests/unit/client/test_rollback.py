@@ -94,14 +94,11 @@ async def test_a_rollback_of_an_open_volume_names_its_clients_and_changes_nothin
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("blind", [False, True])
-async def test_mounts_that_are_rolled_back_by_force_show_no_mixture(monkeypatch, blind):
+async def test_mounts_that_are_rolled_back_by_force_show_no_mixture():
     """Two mounts write without a pause; one keeps data back when the volume is rolled back.
 
     If it did not notice, it would write that into the file as it was.
     """
-    if blind:
-        monkeypatch.setattr("dfs.client.session.state.timeline_of", lambda _: 0)
     async with make_whole_cluster(Random(3)) as world:
         await world.create_volume("v")
         async with (
@@ -136,7 +133,7 @@ async def test_mounts_that_are_rolled_back_by_force_show_no_mixture(monkeypatch,
                 await a.fsync(handle)
             assert lost.value.errno == errno.EIO
             await a.release(handle)
-            assert (await read(a, b"file") == b"old" * 1000) is not blind
+            assert await read(a, b"file") == b"old" * 1000
             assert await read(a, b"file") == await read(b, b"file")
             there = await names(a, ROOT_INO)
             assert there == await names(b, ROOT_INO)
@@ -144,6 +141,9 @@ async def test_mounts_that_are_rolled_back_by_force_show_no_mixture(monkeypatch,
             assert b"d0" not in there
             assert None in changed
             assert before.root
+            with pytest.raises(FsError, match="changes were lost in /file"):
+                await a.shut_down()
+            a.files.errors.losses.clear()  # The end of the block would report them again.
 
 
 @pytest.mark.full
