@@ -325,7 +325,7 @@ PINS = {
         "nodigest": (0, "equal copies have different digests"),
     },
     "volume": {
-        "no_barrier": (9, "C1:"),
+        "no_barrier": (21, "C1:"),
         "fold_drops": (4, "V2:"),
         "wrong_nlink": (4, "has nlink"),
         "newest_first": (0, "V4:"),
