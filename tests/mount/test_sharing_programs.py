@@ -36,7 +36,9 @@ class Machine:
 
     def mount(self):
         pid_file = self.cluster.dir / "run" / f"mount-{self.name}.pid"
-        self.cluster.dfs("mount", "--pid-file", pid_file, "v", self.top, beside=self.name)
+        # On a busy machine, an absence and its reconnection can outlast a soft mount's 30 s.
+        options = ("--hard", "--pid-file", pid_file)
+        self.cluster.dfs("mount", *options, "v", self.top, beside=self.name)
         self.pid = int(pid_file.read_text())
 
     def start_programs(self):
@@ -61,8 +63,13 @@ class Machine:
     def progress(self):
         """The successes of each program. None of them may have failed."""
         for kind, program in self.programs.items():
-            assert not program.poll(), (self.work / f"{kind}-{self.tag}.log").read_text()
+            assert not program.poll(), self.describe_failure(kind)
         return [len(successes(self.work, kind).get(self.tag, ())) for kind in PROGRAMS]
+
+    def describe_failure(self, kind):
+        output = (self.work / f"{kind}-{self.tag}.log").read_text()
+        mounts = (self.cluster.dir / "log" / "mount-v.log").read_text()
+        return f"{kind} on {self.tag} has failed:\n{output}\n{mounts}"
 
     def works(self):
         try:
