@@ -155,7 +155,6 @@ MUTANTS = {
     ),
     "operations are not kept": (LoggedChanges, "operation_applied", lambda *_: None),
     "writes are not kept": (LoggedChanges, "data_written", lambda *_: None),
-    "what was cut comes back": (LoggedChanges, "data_truncated", lambda *_: 0),
 }
 
 
@@ -170,7 +169,6 @@ SEEDS = {
     "a commit covers what is not restored yet": 24,
     "operations are not kept": 1,
     "writes are not kept": 0,
-    "what was cut comes back": 0,
 }
 
 

@@ -9,6 +9,7 @@ import trio
 from dfs.client.data.filelocks import LockClaim
 from dfs.client.session.recovery import SessionRecovery
 from dfs.errors import FsError
+from dfs.fuse.survive.change_log import LoggedChanges
 from dfs.testing.client.mounts.surviving import SurvivingProcess
 from tests.sim.plain_mounts import cluster_with_volume, content, mount, open_file
 from tests.unit.client.support import write_file
@@ -108,3 +109,21 @@ async def test_the_append_of_a_lone_mount_is_replayed_after_that_of_a_new_one():
                 await survivor.start()
                 await trio.sleep(3)
                 assert await content(other, b"log") == b"old new own "
+
+
+@pytest.mark.parametrize("records", [True, False], ids=["product", "mutant"])
+async def test_unstored_writes_that_were_cut_do_not_come_back(records, monkeypatch):
+    if not records:
+        monkeypatch.setattr(LoggedChanges, "data_truncated", lambda *_: None)
+    async with survivor_and_other() as (world, survivor, other):
+        handle, ino = await survivor.open(b"value")
+        for machine in world.machines:
+            world.network.block("a", machine.names()[1])  # its chunkserver
+        await survivor.process.fs.write(handle, 0, b"x" * 100_000)
+        await survivor.process.fs.setattr(ino, size=50_000)
+        survivor.kill()
+        world.network.heal()
+        await survivor.start()
+        await trio.sleep(3)
+        await other.session.refresh()
+        assert ((await other.getattr(ino)).size == 50_000) == records
