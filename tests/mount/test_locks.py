@@ -16,6 +16,7 @@ import pytest
 
 from dfs.admin.mounts import fence_at
 from tests.mount.differential import errno_of
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("pyfuse3 delivers no locks")]
 
@@ -209,6 +210,7 @@ def test_a_mount_that_was_stopped_writes_nothing_over_the_next_owner(sides):
         assert errno_of(os.close, ours) == errno.EIO
         fcntl.flock(theirs, fcntl.LOCK_EX)
         assert os.pread(theirs.fileno(), 9, 0) == b"newer"
+    wait_until(lambda: fence_at(one), what="the fence")
     sides.umount("stopped", which=1)
     result = sides.umount("stopped", check=False)
     assert result.returncode == 1
