@@ -1,7 +1,6 @@
-"""The life cycle of a mount: assembling its parts, mounting, serving, and shutting down cleanly."""
+"""The life cycle of a mount: assembling its parts, mounting, and serving until it ends."""
 
 import contextlib
-import errno
 import itertools
 import logging
 import os
@@ -9,7 +8,6 @@ import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from math import inf
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -17,7 +15,7 @@ from urllib.parse import quote
 import trio
 
 from dfs.admin.local_daemons import LocalDaemons
-from dfs.admin.local_waits import move_on_at_expiry, sampled_deadline
+from dfs.admin.local_waits import sampled_deadline
 from dfs.base.formatting import printable
 from dfs.base.idmap import IDENTITY, IdMap
 from dfs.base.ids import ROOT_INO
@@ -25,10 +23,10 @@ from dfs.client.data.atimes import AccessTimes
 from dfs.client.diskcache.cache import DiskCache
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.history.browsing import BrowsingFileSystem
-from dfs.client.outages import DEADLINE
 from dfs.daemon.metrics import MetricsPage, MetricsServer
 from dfs.daemon.metrics_socket import offer_metrics
-from dfs.errors import ConfigError, DfsError, FsError, leaves
+from dfs.errors import ConfigError, DfsError, leaves
+from dfs.fuse import ending
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.cache.eviction import evict_by_remounting
 from dfs.fuse.conflicts import ConflictReporter
@@ -50,31 +48,18 @@ from dfs.fuse.protocol import InitFeature
 from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.survive.supervisor import is_disconnected
 from dfs.fuse.transport import KERNEL, FuseTransport, default_transport
-from dfs.fuse.writeback import write_back
 from dfs.system.extras import extra_advice
 from dfs.system.mountinfo import mounts_at
-from dfs.system.progress import Pids, ProgressDeadline, SoftTimeout
+from dfs.system.progress import SoftTimeout
 from dfs.system.python_gc import freeze_startup_objects
-from dfs.system.shutdown_phase import (
-    POLL,
-    ShutdownPhase,
-    control_group,
-    current_phase,
-    must_outlive_programs,
-)
-from dfs.system.systemd import STOPPING, notify
 
 log = logging.getLogger(__name__)
 
 READ_AHEAD_KB = 1024  # the kernel's default of 128 makes 128 KiB requests
 MAX_BACKGROUND, CONGESTION = 64, 48
-HAND_OVER = 2.0  # seconds for the mount to become idle when all mounts are asked to flush
 DIRTY_PERCENT = 10  # of memory that may wait in the writeback cache; the kernel's default here is 1
 WARM_TIMEOUT = 0.2  # seconds that readiness waits for the warm-up to fetch tree nodes
-FLUSH_TIMEOUT = 60.0  # seconds that an unmount waits for dirty data
-COMMIT_PAUSE = 1.0  # seconds between the attempts of the last commit
 PORT_RETRY = 1.0  # seconds between the attempts of a successor to get the metrics port
-UNMOUNT_POLL = 1.0  # seconds between the checks whether a hard mount was unmounted
 SOURCE = 1000  # characters of a folder's path that /proc/mounts shows
 TIDY_TIMEOUT = 10.0  # seconds for cleanup that is optional or that other clients also do
 
@@ -394,7 +379,7 @@ async def serve(
     expected = [signal.SIGTERM, signal.SIGINT, *([signal.SIGUSR1] if recovery is not None else [])]
     if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # a login session ends with this one
         expected.append(signal.SIGHUP)
-    receiver = _last_signal_receiver if then_exits else trio.open_signal_receiver
+    receiver = ending.last_signal_receiver if then_exits else trio.open_signal_receiver
     daemons = LocalDaemons(fs.session.cluster.get_map().cluster_id)
     with receiver(*expected) as signals, contextlib.ExitStack() as stack:
         async with (
@@ -402,9 +387,12 @@ async def serve(
             trio.open_nursery() as nursery,
         ):
             transport, cache = mount.transport, mount.cache
-            nursery.start_soon(_until_signal, signals, fs, options, transport, cache, daemons)
+            nursery.start_soon(
+                ending.until_signal, signals, fs, options.mountpoint, transport, cache, daemons
+            )
             fs.session.on_flush(
-                partial(_collect_dirty_pages, options.mountpoint, transport, cache), first=True
+                partial(ending.collect_dirty_pages, options.mountpoint, transport, cache),
+                first=True,
             )
             tuned = (
                 None
@@ -413,7 +401,7 @@ async def serve(
             )
             nursery.start_soon(_report_ready, fs, options, ready, tuned)
             if options.exclusive:
-                nursery.start_soon(_until_lost, fs, transport)
+                nursery.start_soon(ending.until_lost, fs, transport)
             fill = partial(measure, fs, transport, cache, disk_cache=disk_cache)
             # The mount that replaces a fenced one needs its port and its socket.
             metrics = trio.CancelScope()
@@ -425,94 +413,14 @@ async def serve(
                 recovery.serving()
             with trio.CancelScope() as serving:
                 if fs.session.hard:
-                    nursery.start_soon(_end_hard_mount, fs, transport, serving, daemons)
+                    nursery.start_soon(ending.end_hard_mount, fs, transport, serving, daemons)
                 await transport.serve()
             fs.outages.limit_waiting(daemons)
             timeout = SoftTimeout(fs.session.deadline)
             give_up = stack.enter_context(sampled_deadline(timeout, daemons))
             on_unmounted()
             nursery.cancel_scope.cancel()
-        if reason := fs.session.fence_reason:  # Nothing is left to commit.
-            raise FsError(reason, errno.EIO)
-        if options.exclusive and fs.session.over and not fs.session.gave_up:
-            raise FsError(str(fs.session.eviction or _LOST), errno.EIO) from fs.session.eviction
-        with _move_on_unless_starved(FLUSH_TIMEOUT, daemons) as limit:
-            await _commit_last_writes(fs, give_up)
-        if limit.cancelled_caught:
-            raise FsError("written data could not be committed before the unmount", errno.EIO)
-        if lost := describe_losses(fs):  # A program may have ignored its error.
-            raise FsError(lost, errno.EIO)
-
-
-def describe_losses(fs: FileSystem) -> str:
-    """Say what the mount has lost in its life, and what the user should do; "" if nothing."""
-    if fs.session.fence_reason:
-        return fs.session.fence_reason
-    conflict, lost = fs.crashes.message, fs.files.errors.report.summary()
-    return conflict if lost in conflict else "; ".join(filter(None, (conflict, lost)))
-
-
-def _move_on_unless_starved(
-    seconds: float, daemons: Pids
-) -> contextlib.AbstractContextManager[trio.CancelScope]:
-    """As `trio.move_on_after`, without counting the time in which one of `daemons` is starved."""
-    return move_on_at_expiry(ProgressDeadline(SoftTimeout(seconds), daemons, trio.current_time))
-
-
-async def _commit_last_writes(fs: FileSystem, give_up: ProgressDeadline) -> None:
-    """Repeat the last commit of a soft mount until `give_up`.
-
-    An attempt fails at once while chunkservers restart, and after the session's fixed deadline
-    while daemons are starved.
-    """
-    error = await _try_last_commit(fs)
-    with move_on_at_expiry(give_up):
-        while error is not None:
-            await trio.sleep(COMMIT_PAUSE)
-            error = await _try_last_commit(fs)
-    if error is not None:
-        raise error
-
-
-async def _try_last_commit(fs: FileSystem) -> FsError | None:
-    """Commit everything. Return an error that another attempt may overcome, and raise any other.
-
-    An EIO does not mean that writes are lost. They may wait in their files or in the session's
-    batches, or for a new session after a lost lease. The error may also be that of an earlier
-    write-back, whose data this attempt has committed. Real losses are in the loss report, which
-    `serve` checks even after a success.
-    """
-    try:
-        await fs.shut_down()
-    except FsError as e:
-        if e.errno != errno.EIO or fs.session.hard or fs.session.has_ended:
-            raise
-        errors = fs.files.errors
-        unfinished = errors.uncommitted() or fs.session.has_pending
-        if errors.report.summary() and not unfinished:
-            raise
-        return e
-    return None
-
-
-@contextlib.contextmanager
-def _last_signal_receiver(*numbers: int) -> Iterator[AsyncIterator[int]]:
-    """Receive these signals, and ignore them afterwards, when the process is ending anyway.
-
-    Stop signals often come in pairs, and trio passes unread ones on to the previous handler. The
-    default handler would kill the process before it closes its session and reports lost writes.
-    """
-    early: list[int] = []
-    for number in numbers:
-        signal.signal(number, lambda received, _frame: early.append(received))
-    try:
-        with trio.open_signal_receiver(*numbers) as signals:
-            for received in early:
-                signal.raise_signal(received)
-            yield signals
-    finally:
-        for number in numbers:
-            signal.signal(number, signal.SIG_IGN)
+        await ending.finish(fs, give_up, daemons)
 
 
 def _health_problem(fs: FileSystem) -> str:
@@ -522,66 +430,6 @@ def _health_problem(fs: FileSystem) -> str:
             " log, mount the volume again, and restart its programs"
         )
     return "" if fs.session.in_touch else "the volume's leader does not answer"
-
-
-async def _collect_dirty_pages(
-    mountpoint: str, transport: FuseTransport, cache: KernelCache
-) -> None:
-    """Collect the pages that are dirty now, even if programs keep the mount from becoming idle."""
-    limit = trio.move_on_after(HAND_OVER)
-
-    async def wait() -> None:
-        with limit:
-            await transport.wait_idle()
-
-    if not await write_back(mountpoint, wait) or limit.cancelled_caught:
-        for ino in cache.possibly_dirty():  # This is the last resort, as it drops clean pages too.
-            await cache.invalidator.wait_inode(ino, inf)
-
-
-async def _collect_last_pages(
-    fs: FileSystem, mountpoint: str, transport: FuseTransport, cache: KernelCache
-) -> None:
-    """Collect all of the kernel's dirty pages, and report their loss if the caller gives up."""
-    try:
-        while not await write_back(mountpoint, transport.wait_idle, cache.drop_open_pages):
-            if not cache.possibly_dirty():
-                break
-    except trio.Cancelled:
-        if not is_disconnected(transport.device):  # An unmount has written them.
-            why = "it was open, and the kernel may hold unsynced writes"
-            fs.files.errors.report_losses(cache.possibly_dirty(), why)
-        raise
-
-
-_LOST = (
-    "the exclusive session was lost, together with changes that were not yet on stable storage:"
-    " mount again, and let the programs recover as after a crash"
-)
-
-
-async def _until_lost(fs: FileSystem, transport: FuseTransport) -> None:
-    lost = trio.Event()
-    fs.session.on_fenced(lambda _held, _inos: lost.set())
-    if not fs.session.over:
-        await lost.wait()
-    if not fs.session.gave_up:
-        log.error("unmounting: %s", fs.session.eviction or fs.session.fence_reason or _LOST)
-    transport.stop()
-
-
-async def _end_hard_mount(
-    fs: FileSystem, transport: FuseTransport, serving: trio.CancelScope, daemons: Pids
-) -> None:
-    """Limit the waits after an unmount, because the transport serves until its handlers return."""
-    while not (is_disconnected(transport.device) or fs.session.gave_up):  # noqa: ASYNC110 - the transport waits on the device
-        await trio.sleep(UNMOUNT_POLL)
-    fs.outages.limit_waiting(daemons)
-    # Reads of `.snapshots` wait in sessions of their own, which do not give up.
-    if not fs.session.gave_up:
-        with _move_on_unless_starved(DEADLINE, daemons):
-            await trio.sleep_forever()
-    serving.relative_deadline = UNMOUNT_POLL
 
 
 async def _report_ready(
@@ -604,54 +452,3 @@ async def _report_ready(
         await fs.session.wait_warm()
     freeze_startup_objects()
     ready()
-
-
-async def _exit_for_upgrade(fs: FileSystem) -> None:
-    """Commit and die for an upgrade; the next process finds the rest in the handoff log."""
-    log.info("handing the mount over to a new process")
-    try:
-        with trio.move_on_after(FLUSH_TIMEOUT):
-            await fs.shut_down()
-    except DfsError as e:
-        log.warning("not everything is committed: %s", e)
-    os.kill(os.getpid(), signal.SIGKILL)
-
-
-async def _until_signal(
-    signals: AsyncIterator[int],
-    fs: FileSystem,
-    options: MountOptions,
-    transport: FuseTransport,
-    cache: KernelCache,
-    daemons: Pids,
-) -> None:
-    group = control_group()  # a shutdown moves the process
-    number = await anext(signals)
-    if number == signal.SIGUSR1:
-        await _exit_for_upgrade(fs)
-    if await trio.to_thread.run_sync(must_outlive_programs, group, abandon_on_cancel=True):
-        log.info("the machine is shutting down: serving until its programs have stopped")
-        while current_phase() in (ShutdownPhase.ARMED, ShutdownPhase.PROGRAMS):  # noqa: ASYNC110 - another process sets it
-            await trio.sleep(POLL)
-    log.info("%s: unmounting", signal.Signals(number).name)
-    notify(STOPPING)
-    if fs.session.fence_reason:  # It can commit nothing, and its path may lead to another mount.
-        transport.stop()
-        return
-    fs.outages.limit_waiting(daemons)
-    # The mount must still be serving to receive the kernel's dirty pages.
-    collect = partial(_collect_last_pages, fs, options.mountpoint, transport, cache)
-    collected = False
-    try:
-        with _move_on_unless_starved(FLUSH_TIMEOUT, daemons):
-            if not options.read_only:
-                await collect()
-                collected = True
-            await fs.shut_down()
-    except DfsError as e:
-        log.warning("not everything is committed: %s", e)
-    # Programs have kept writing into the kernel's cache while the commit waited for the cluster.
-    if collected and cache.possibly_dirty():
-        with _move_on_unless_starved(FLUSH_TIMEOUT, daemons):
-            await collect()
-    transport.stop()

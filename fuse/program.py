@@ -28,8 +28,9 @@ from dfs.client.session.session import DEADLINE
 from dfs.daemon.metrics import parse_listen
 from dfs.daemon.metrics_socket import SOCKET_VARIABLE
 from dfs.errors import ConfigError, DfsError, VolumeDeleted, leaves, to_wire
+from dfs.fuse.ending import describe_losses
 from dfs.fuse.memory.governor import memory_governor, prepare_for_budget
-from dfs.fuse.mount import MountOptions, describe_losses, serve
+from dfs.fuse.mount import MountOptions, serve
 from dfs.fuse.mountpoint import check_mountpoint
 from dfs.fuse.session_files import session_files
 from dfs.fuse.survive.key_log import LoggedKey

@@ -37,7 +37,7 @@ from dfs.client.registry import make_root
 from dfs.client.session.rights import InodeRights
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
-from dfs.fuse import mount, writeback
+from dfs.fuse import ending, mount, writeback
 from dfs.fuse.cache import coherence, eviction, invalidator
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.handlers import listing, operations
@@ -256,12 +256,12 @@ async def main(mountpoint, *flags):
         Session.rights = leased
         operations.Operations.lookup = counting(operations.Operations.lookup)
     if "stalled" in flags:
-        writeback.IDLE_TIMEOUT = mount.HAND_OVER = 0.1
+        writeback.IDLE_TIMEOUT = ending.HAND_OVER = 0.1
         FileSystem.write = stalled(FileSystem.write)
     if "held" in flags:
         FileSystem.shut_down = held(FileSystem.shut_down)
     if "hurried" in flags:
-        mount.FLUSH_TIMEOUT = 0.5
+        ending.FLUSH_TIMEOUT = 0.5
     if "unwanted" in flags:
         for kind in (KernelTransport, LibfuseTransport):
             kind.mount = mount_and_end(kind.mount)

@@ -35,9 +35,9 @@ WORK += "def work():\n  end = time.process_time() + 0.1\n  while time.process_ti
 HURRIED_MOUNT = """
 import sys
 from dfs.client import outage_watch
-from dfs.fuse import mount, program
-program.DEADLINE = mount.DEADLINE = outage_watch.DEADLINE = 5.0
-mount.FLUSH_TIMEOUT = 6.0
+from dfs.fuse import ending, program
+program.DEADLINE = ending.DEADLINE = outage_watch.DEADLINE = 5.0
+ending.FLUSH_TIMEOUT = 6.0
 sys.exit(program.main(sys.argv[3:]))
 """
 

@@ -11,7 +11,8 @@ import yaml
 
 from dfs.admin.shutdown import MOUNTS_TIMEOUT
 from dfs.csi.identity import NAME
-from dfs.fuse.mount import FLUSH_TIMEOUT, TIDY_TIMEOUT
+from dfs.fuse.ending import FLUSH_TIMEOUT
+from dfs.fuse.mount import TIDY_TIMEOUT
 from dfs.mountservice.container_main import HANDOVER_TIMEOUT
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"

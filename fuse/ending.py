@@ -1,0 +1,234 @@
+"""The end of a mount: what stops it, and how its last writes reach the cluster."""
+
+import contextlib
+import errno
+import logging
+import os
+import signal
+from collections.abc import AsyncIterator, Iterator
+from functools import partial
+from math import inf
+
+import trio
+
+from dfs.admin.local_waits import move_on_at_expiry
+from dfs.client.filesystem import FileSystem
+from dfs.client.outages import DEADLINE
+from dfs.errors import DfsError, FsError
+from dfs.fuse.cache.coherence import KernelCache
+from dfs.fuse.survive.supervisor import is_disconnected
+from dfs.fuse.transport import FuseTransport
+from dfs.fuse.writeback import write_back
+from dfs.system.progress import Pids, ProgressDeadline, SoftTimeout
+from dfs.system.shutdown_phase import (
+    POLL,
+    ShutdownPhase,
+    control_group,
+    current_phase,
+    must_outlive_programs,
+)
+from dfs.system.systemd import STOPPING, notify
+
+log = logging.getLogger(__name__)
+
+HAND_OVER = 2.0  # seconds for the mount to become idle when all mounts are asked to flush
+FLUSH_TIMEOUT = 60.0  # seconds that an unmount waits for dirty data
+COMMIT_PAUSE = 1.0  # seconds between the attempts of the last commit
+UNMOUNT_POLL = 1.0  # seconds between the checks whether a hard mount was unmounted
+_LOST = (
+    "the exclusive session was lost, together with changes that were not yet on stable storage:"
+    " mount again, and let the programs recover as after a crash"
+)
+
+
+@contextlib.contextmanager
+def last_signal_receiver(*numbers: int) -> Iterator[AsyncIterator[int]]:
+    """Receive these signals, and ignore them afterwards, when the process is ending anyway.
+
+    Stop signals often come in pairs, and trio passes unread ones on to the previous handler. The
+    default handler would kill the process before it closes its session and reports lost writes.
+    """
+    early: list[int] = []
+    for number in numbers:
+        signal.signal(number, lambda received, _frame: early.append(received))
+    try:
+        with trio.open_signal_receiver(*numbers) as signals:
+            for received in early:
+                signal.raise_signal(received)
+            yield signals
+    finally:
+        for number in numbers:
+            signal.signal(number, signal.SIG_IGN)
+
+
+async def until_signal(
+    signals: AsyncIterator[int],
+    fs: FileSystem,
+    mountpoint: str,
+    transport: FuseTransport,
+    cache: KernelCache,
+    daemons: Pids,
+) -> None:
+    """Wait for a signal, and then commit and stop the mount, or exit for an upgrade."""
+    group = control_group()  # a shutdown moves the process
+    number = await anext(signals)
+    if number == signal.SIGUSR1:
+        await _exit_for_upgrade(fs)
+    if await trio.to_thread.run_sync(must_outlive_programs, group, abandon_on_cancel=True):
+        log.info("the machine is shutting down: serving until its programs have stopped")
+        while current_phase() in (ShutdownPhase.ARMED, ShutdownPhase.PROGRAMS):  # noqa: ASYNC110 - another process sets it
+            await trio.sleep(POLL)
+    log.info("%s: unmounting", signal.Signals(number).name)
+    notify(STOPPING)
+    if fs.session.fence_reason:  # It can commit nothing, and its path may lead to another mount.
+        transport.stop()
+        return
+    fs.outages.limit_waiting(daemons)
+    # The mount must still be serving to receive the kernel's dirty pages.
+    collect = partial(_collect_last_pages, fs, mountpoint, transport, cache)
+    collected = False
+    try:
+        with _move_on_unless_starved(FLUSH_TIMEOUT, daemons):
+            if not fs.read_only:
+                await collect()
+                collected = True
+            await fs.shut_down()
+    except DfsError as e:
+        log.warning("not everything is committed: %s", e)
+    # Programs have kept writing into the kernel's cache while the commit waited for the cluster.
+    if collected and cache.possibly_dirty():
+        with _move_on_unless_starved(FLUSH_TIMEOUT, daemons):
+            await collect()
+    transport.stop()
+
+
+async def _exit_for_upgrade(fs: FileSystem) -> None:
+    """Commit and die for an upgrade; the next process finds the rest in the handoff log."""
+    log.info("handing the mount over to a new process")
+    try:
+        with trio.move_on_after(FLUSH_TIMEOUT):
+            await fs.shut_down()
+    except DfsError as e:
+        log.warning("not everything is committed: %s", e)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+async def until_lost(fs: FileSystem, transport: FuseTransport) -> None:
+    """Stop an exclusive mount when it loses its session."""
+    lost = trio.Event()
+    fs.session.on_fenced(lambda _held, _inos: lost.set())
+    if not fs.session.over:
+        await lost.wait()
+    if not fs.session.gave_up:
+        log.error("unmounting: %s", fs.session.eviction or fs.session.fence_reason or _LOST)
+    transport.stop()
+
+
+async def end_hard_mount(
+    fs: FileSystem, transport: FuseTransport, serving: trio.CancelScope, daemons: Pids
+) -> None:
+    """Limit the waits after an unmount, because the transport serves until its handlers return."""
+    while not (is_disconnected(transport.device) or fs.session.gave_up):  # noqa: ASYNC110 - the transport waits on the device
+        await trio.sleep(UNMOUNT_POLL)
+    fs.outages.limit_waiting(daemons)
+    # Reads of `.snapshots` wait in sessions of their own, which do not give up.
+    if not fs.session.gave_up:
+        with _move_on_unless_starved(DEADLINE, daemons):
+            await trio.sleep_forever()
+    serving.relative_deadline = UNMOUNT_POLL
+
+
+async def collect_dirty_pages(
+    mountpoint: str, transport: FuseTransport, cache: KernelCache
+) -> None:
+    """Collect the pages that are dirty now, even if programs keep the mount from becoming idle."""
+    limit = trio.move_on_after(HAND_OVER)
+
+    async def wait() -> None:
+        with limit:
+            await transport.wait_idle()
+
+    if not await write_back(mountpoint, wait) or limit.cancelled_caught:
+        for ino in cache.possibly_dirty():  # This is the last resort, as it drops clean pages too.
+            await cache.invalidator.wait_inode(ino, inf)
+
+
+async def _collect_last_pages(
+    fs: FileSystem, mountpoint: str, transport: FuseTransport, cache: KernelCache
+) -> None:
+    """Collect all of the kernel's dirty pages, and report their loss if the caller gives up."""
+    try:
+        while not await write_back(mountpoint, transport.wait_idle, cache.drop_open_pages):
+            if not cache.possibly_dirty():
+                break
+    except trio.Cancelled:
+        if not is_disconnected(transport.device):  # An unmount has written them.
+            why = "it was open, and the kernel may hold unsynced writes"
+            fs.files.errors.report_losses(cache.possibly_dirty(), why)
+        raise
+
+
+async def finish(fs: FileSystem, give_up: ProgressDeadline, daemons: Pids) -> None:
+    """Make the last commit after the unmount. Raises `FsError` if the mount has lost anything."""
+    session = fs.session
+    if session.fence_reason:  # Nothing is left to commit.
+        raise FsError(session.fence_reason, errno.EIO)
+    if session.exclusive and session.over and not session.gave_up:
+        raise FsError(str(session.eviction or _LOST), errno.EIO) from session.eviction
+    with _move_on_unless_starved(FLUSH_TIMEOUT, daemons) as limit:
+        await commit_last_writes(fs, give_up)
+    if limit.cancelled_caught:
+        raise FsError("written data could not be committed before the unmount", errno.EIO)
+    if lost := describe_losses(fs):  # A program may have ignored its error.
+        raise FsError(lost, errno.EIO)
+
+
+async def commit_last_writes(fs: FileSystem, give_up: ProgressDeadline) -> None:
+    """Repeat the last commit of a soft mount until `give_up`.
+
+    An attempt fails at once while chunkservers restart, and after the session's fixed deadline
+    while daemons are starved.
+    """
+    error = await _try_last_commit(fs)
+    with move_on_at_expiry(give_up):
+        while error is not None:
+            await trio.sleep(COMMIT_PAUSE)
+            error = await _try_last_commit(fs)
+    if error is not None:
+        raise error
+
+
+async def _try_last_commit(fs: FileSystem) -> FsError | None:
+    """Commit everything. Return an error that another attempt may overcome, and raise any other.
+
+    An EIO does not mean that writes are lost. They may wait in their files or in the session's
+    batches, or for a new session after a lost lease. The error may also be that of an earlier
+    write-back, whose data this attempt has committed. Real losses are in the loss report, which
+    `finish` checks even after a success.
+    """
+    try:
+        await fs.shut_down()
+    except FsError as e:
+        if e.errno != errno.EIO or fs.session.hard or fs.session.has_ended:
+            raise
+        errors = fs.files.errors
+        unfinished = errors.uncommitted() or fs.session.has_pending
+        if errors.report.summary() and not unfinished:
+            raise
+        return e
+    return None
+
+
+def describe_losses(fs: FileSystem) -> str:
+    """Say what the mount has lost in its life, and what the user should do; "" if nothing."""
+    if fs.session.fence_reason:
+        return fs.session.fence_reason
+    conflict, lost = fs.crashes.message, fs.files.errors.report.summary()
+    return conflict if lost in conflict else "; ".join(filter(None, (conflict, lost)))
+
+
+def _move_on_unless_starved(
+    seconds: float, daemons: Pids
+) -> contextlib.AbstractContextManager[trio.CancelScope]:
+    """As `trio.move_on_after`, without counting the time in which one of `daemons` is starved."""
+    return move_on_at_expiry(ProgressDeadline(SoftTimeout(seconds), daemons, trio.current_time))
