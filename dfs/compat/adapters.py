@@ -16,7 +16,7 @@ from dfs.cluster import joint_quorum
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.errors import ConfigError, FsError
 from dfs.system.future import ResultCallback, ResultWaiter
-from dfs.volume import entries, items
+from dfs.volume import entries, extents, items
 
 IsOwn = Callable[[entries.JournalEntry, int], bool]  # COMPAT(0.4): an argument of `JournalFeed`
 
@@ -115,3 +115,8 @@ def first_after(losses: Sequence[tuple[bytes, bytes, int]], at: bytes) -> bytes 
 def find_secret() -> bytes:
     """The user's secret; raises `ConfigError`.  Blocking."""
     return canonical(read_secret())
+
+
+def truncate_extents(found: Sequence[extents.Extent], size: int) -> list[extents.Extent]:
+    """COMPAT(0.4): return the extents as they will be after a truncation to `size`."""
+    return [e if e.end <= size else e.part(e.offset, size) for e in found if e.offset < size]

@@ -134,7 +134,8 @@ class KernelCache:
         if keys is None:
             for parent, name in inodes.all_names():
                 invalidator.queue_entry(parent, name)
-            cached = inodes.all()
+            # The table lacks the files that an earlier process of the mount has opened.
+            cached = sorted({*inodes.all(), *self.open_inodes.all()} - {inodes.root})
             for ino in cached:
                 invalidator.queue_inode(ino)
             self.sizes.changed(*cached)

@@ -590,12 +590,16 @@ def cuts_beside_commits(patch):
         if file.truncating_to < 0:
             await self._truncate_in_turn(file, size, None, mock.Mock())
 
+    async def poll(_file):  # The truncation is not in the queue.
+        await trio.sleep(0.001)
+
     patch(Truncator, "truncate", truncate)
+    patch(reader, "wait_for_changes", poll)
 
 
 def cuts_what_is_dirty_only(patch):
     """During a truncation, the committed data is shown untruncated."""
-    patch(reader, "truncate_extents", lambda found, _size: found)
+    patch(OpenFile, "truncating_to", property(lambda _: -1, lambda *_: None))
     patch(Files, "overlay", lambda _, attr: attr)
 
 

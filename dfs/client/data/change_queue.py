@@ -22,6 +22,12 @@ from dfs.client.data.tasks import BackgroundTasks, Work
 T = TypeVar("T")
 
 
+async def wait_for_changes(file: OpenFile) -> None:
+    """Wait until the changes that are queued now have ended."""
+    async with file.turn:
+        pass
+
+
 class ChangeQueues:
     """Runs the changes of each file one at a time, in the order of their arrival."""
 
@@ -41,11 +47,6 @@ class ChangeQueues:
             self._leave(file)
             raise
         return await self._tasks.run_for_caller(change, partial(self._end_turn, file))
-
-    async def wait(self, file: OpenFile) -> None:
-        """Wait until the changes that are queued now have ended."""
-        async with file.turn:
-            pass
 
     def _end_turn(self, file: OpenFile) -> None:
         file.turn.release()

@@ -73,7 +73,7 @@ class Files:
         self.dirty = dirty = DirtyFiles(session.cluster.clock, table, quota, recorder)
         self.errors = errors = WriteErrors(session, table, dirty, handles)
         self._uploads = uploads = ChunkUploader(session, chunks, quota, tasks)
-        self._queues = queues = ChangeQueues(table, tasks)
+        queues = ChangeQueues(table, tasks)
         self.commits = commits = FileCommitter(
             session, contents, quota, table, dirty, uploads, errors, self._compactor, queues
         )
@@ -210,8 +210,6 @@ class Files:
             length = max(0, MAX_SIZE - offset)
             offset = min(offset, MAX_SIZE)
         file = handle.file
-        if file.truncating_to >= 0:  # It is given up after a conflict if its caller has left.
-            await self._queues.wait(file)
         if file.fate is not WriteFate.COMMIT:
             await self._drop_if_superseded(file)
         # Another client may append first, so appended data has no offset until it is committed. A

@@ -7,6 +7,7 @@ from operator import attrgetter
 
 from dfs.base.codec import Buffer
 from dfs.client.data.cache import ChunkCache, join
+from dfs.client.data.change_queue import wait_for_changes
 from dfs.client.data.contents import find_extents, scan_extents
 from dfs.client.data.handles import READAHEAD_MAX, FileHandle
 from dfs.client.data.openfile import OpenFile
@@ -43,6 +44,10 @@ class FileReader:
         out the appended data that is not committed.
         """
         file = handle.file
+        # A running truncation is given up after a conflict if its caller has left. A read that
+        # showed its result early would then have seen a state that the file never had.
+        while file.truncating_to >= 0:
+            await wait_for_changes(file)
         if file.buffer and offset + length <= _visible_end(file, hides_appends):
             dirty = file.buffer.overlapping(offset, offset + length)
             if len(dirty) == 1 and dirty[0].start <= offset and dirty[0].end >= offset + length:
@@ -58,9 +63,9 @@ class FileReader:
             reach=offset + length if ahead is None else ahead[1],
             random_access=ahead is None and not handle.sequential_reads,
         )
+        if file.truncating_to >= 0:  # It has begun during the lookup.
+            return await self.read(handle, offset, length, hides_appends=hides_appends)
         # Nothing yields from here to the fetch, so the buffer and the extents are consistent.
-        if file.truncating_to >= 0:
-            size, committed = file.truncating_to, truncate_extents(committed, file.truncating_to)
         visible_end = _visible_end(file, hides_appends)
         length = min(length, max(size, visible_end) - offset)
         if length <= 0:
@@ -229,11 +234,6 @@ def barely_used(plan: Sequence[extents.Piece]) -> set[bytes]:
     for piece in plan:
         used[piece.chunk_id] += piece.length
     return {chunk_id for chunk_id, length in used.items() if length <= SMALL_READ}
-
-
-def truncate_extents(found: Sequence[extents.Extent], size: int) -> list[extents.Extent]:
-    """Return the extents as they will be after a truncation to `size`."""
-    return [e if e.end <= size else e.part(e.offset, size) for e in found if e.offset < size]
 
 
 def scan_ahead(

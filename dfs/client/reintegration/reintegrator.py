@@ -172,7 +172,7 @@ class Reintegration:
             await replay.resolve(session, recent)
             if locks_are_safe:
                 await replay.rehearse(session, scratch)
-                replay.require_names_unused(recent, self._sessions.sids)
+                await replay.require_names_unused(session, recent, self._sessions.sids)
                 await self._require_buffers_current(session, scratch, recent)
         # Locks that are released by now matter only if work from under them is still to come.
         relies_on_locks = replay.waiting or self._errors.uncommitted() or self._lost.locks.any_held

@@ -19,6 +19,7 @@ from dfs.client.session.stranded import StrandedChanges, StrandedOperation
 from dfs.errors import DfsError, NotFound
 from dfs.volume import items
 from dfs.volume.extents import Extent
+from dfs.volume.items import Inode
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.view import Txn, View
 
@@ -86,16 +87,34 @@ class StrandedReplay:
             why = "the cluster no longer knows whether it has received the change of"
             raise ReplayConflict(why, *merge.subjects(self.waiting[0]))
 
-    def require_names_unused(self, recent: RecentCommits, own: Container[int]) -> None:
+    async def require_names_unused(
+        self, session: Session, recent: RecentCommits, own: Container[int]
+    ) -> None:
         """Look for names that another client has created and removed again, like a lock file.
 
-        The state of the volume does not show such a use, so only the journal can.
+        The state of the volume does not show such a use, so only the journal can. If the leader
+        has dropped a part of it, any change of the directory may have been that use.
         """
         changes = (key for op in self.waiting for key in op.txn.changes)
         names = {key for key in changes if key[8] == items.ENTRY}
-        for key in recent.by_others(own, self._stranded.view.seq):
+        known = self._stranded.view.seq
+        for key in recent.by_others(own, known):
             if key in names:
                 raise ReplayConflict("another client has used the same name in", _inode_of(key))
+        if recent.since <= known:
+            return
+        for directory in sorted({_inode_of(key) for key in names}):
+            current = await session.read(partial(merge.find_inode, ino=directory))
+            if current is not None and not self._is_as_first_seen(directory, current):
+                raise ReplayConflict("another client may have used the same name in", directory)
+
+    def _is_as_first_seen(self, directory: int, current: Inode) -> bool:
+        """Whether a directory is as the first operation in it found it."""
+        key = items.inode_key(directory)
+        for op in self.waiting:
+            if value := op.txn.seen.get(key):
+                return merge.same_version(current, Inode.decode(value))
+        return False
 
     async def rehearse(self, session: Session, scratch: View) -> None:
         """Apply all operations to a copy of the session's view.

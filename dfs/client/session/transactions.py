@@ -119,13 +119,20 @@ class TransactionRunner:
             conflicts += 1
             self._committer.counts["conflicts"] += 1
             if self._clock.monotonic() > give_up:
-                raise FsError(
-                    f"{conflicts} conflicts on volume {self._state.volume.hex()}", errno.EIO
-                )
+                raise self._not_committed(conflicts)
             if turn is not None and conflicts == FASTER:
                 await turn()
             elif conflicts > 4:  # Other clients commit faster than one round trip: add jitter.
                 await trio.sleep(self._state.cluster.random.uniform(0, 0.002 * min(conflicts, 50)))
+
+    def _not_committed(self, attempts: int) -> FsError:
+        state = self._state
+        return FsError(
+            f"a change of volume {state.volume.hex()} was not committed within {state.deadline:g} s"
+            f" (attempts: {attempts}), because other clients kept changing the same items or the"
+            " leader was slow: check `dfs health`, and try again",
+            errno.EIO,
+        )
 
     async def _wait_for_result(self, submission: Submission, give_up: float) -> bool:
         """Return whether a submitted transaction has committed.

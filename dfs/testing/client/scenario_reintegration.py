@@ -339,7 +339,7 @@ def _broken(mutant: str | None) -> AbstractContextManager[Any]:
 
     if mutant == "partial":
         return mock.patch.multiple(
-            replay.StrandedReplay, rehearse=answer, require_names_unused=lambda *_: None
+            replay.StrandedReplay, rehearse=answer, require_names_unused=answer
         )
     patches: dict[str, tuple[object, str, Callable[..., Any]]] = {
         "discard": (Session, "set_reintegrator", lambda *_: None),

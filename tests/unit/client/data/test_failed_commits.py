@@ -89,6 +89,35 @@ async def test_a_read_shows_no_truncation_that_is_then_given_up():
         assert seen in (b"old", b"new")
 
 
+async def test_a_read_shows_no_truncation_that_begins_during_it(monkeypatch):
+    async def slow_lookup(*args, **kwargs):
+        found = await lookup(*args, **kwargs)
+        await trio.sleep(0.0005)
+        return found
+
+    async def read():
+        seen.append(bytes(await first.read(own, 0, 99)))
+
+    seen = []
+    async with two_mounts(file=b"old") as (world, first, second, own, other):
+        ino = (await first.lookup(1, b"file")).ino
+        await first.read(own, 0, 99)
+        world.network.isolate("a")
+        await second.write(other, 0, b"new")
+        await second.fsync(other)
+        world.network.heal()
+        lookup = first.files.reader._find_committed
+        monkeypatch.setattr(first.files.reader, "_find_committed", slow_lookup)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(read)
+            await trio.sleep(0.0001)
+            with trio.move_on_after(0.001):
+                await first.setattr(ino, size=0)
+        await trio.sleep(1)
+        assert await content(second, b"file") == b"new"
+        assert seen[0] in (b"old", b"new")
+
+
 async def test_the_lock_of_a_closed_file_stays_until_earlier_writes_are_committed():
     async def heal_later():
         await trio.sleep(5)

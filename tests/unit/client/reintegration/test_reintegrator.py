@@ -16,7 +16,7 @@ from dfs.client.reintegration import conflict_copies, reintegrator, replay
 from dfs.client.reintegration.crash import AfterConflict
 from dfs.client.session.session import Session
 from dfs.errors import FsError
-from dfs.fuse.mount import _commit_last_writes
+from dfs.fuse.ending import commit_last_writes
 from dfs.system.progress import ProgressDeadline
 from dfs.volume import entries, extents, items
 from dfs.volume.check import check
@@ -168,6 +168,20 @@ async def test_a_lock_file_that_another_client_has_created_and_removed_is_a_conf
             await other.unlink(o.top, b"job.lock")
         assert "the same name in /top" in o.fs.crashes.message
         assert await o.files() == {"old": b"old"}
+
+
+@pytest.mark.parametrize("same_directory", [False, True])
+async def test_without_the_journal_any_change_of_the_directory_is_a_conflict(same_directory):
+    async with outage() as o:
+        await write_file(o.fs, o.top, b"job.lock", b"")
+        async with o.takeover() as other:
+            directory = o.top if same_directory else ROOT_INO
+            await write_file(other, directory, b"job.lock", b"")
+            await other.unlink(directory, b"job.lock")
+            await other.session.commit_pending()
+            o.leader.checkpoint(VOLUME)
+        assert ("the same name in /top" in o.fs.crashes.message) == same_directory
+        assert ("job.lock" in await o.files()) != same_directory
 
 
 @pytest.mark.parametrize("kind", ["file", "directory"])
@@ -332,7 +346,7 @@ async def test_the_last_commit_of_a_mount_goes_on_while_its_lost_session_is_repl
         o.fs.session.lose("the lease was revoked")
         async with trio.open_nursery() as nursery:
             give_up = ProgressDeadline(600, tuple, trio.current_time)
-            nursery.start_soon(_commit_last_writes, o.fs, give_up)
+            nursery.start_soon(commit_last_writes, o.fs, give_up)
             await trio.sleep(100)  # Several attempts fail.
             async with o.takeover():
                 assert o.fs.session.over

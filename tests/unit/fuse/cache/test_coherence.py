@@ -1,7 +1,11 @@
 """What a mount remembers about the changes of other clients."""
 
+import os
+
+import trio
+
 from dfs.base.ids import ROOT_INO
-from tests.unit.client.support import filesystem, new_leader, write_file
+from tests.unit.client.support import VOLUME, filesystem, new_leader, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 
@@ -17,3 +21,20 @@ async def test_a_restarted_mount_remembers_only_changes_of_inodes_that_the_kerne
         await fs.session.refresh()
         assert cached in cache.sizes
         assert unused not in cache.sizes
+
+
+async def test_a_restarted_mount_that_has_missed_changes_drops_the_pages_of_inherited_files():
+    leader, kernel = new_leader(), RecordingInvalidator()
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
+        mapped = await write_file(fs, ROOT_INO, b"mapped", b"data")
+        cache = handlers(fs, kernel).cache
+        cache.inherit()
+        cache.inherit_handle(0, mapped, os.O_RDONLY)
+        cache.sizes.forget(mapped)
+        fs.rpc.down = {1, 2, 3}
+        await trio.sleep(10)
+        await other.setattr(mapped, size=1)
+        leader.checkpoint(VOLUME)
+        fs.rpc.down = set()
+        await fs.session.refresh()
+        assert mapped in cache.sizes
