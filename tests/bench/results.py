@@ -18,6 +18,7 @@ from compare import SLOW_IS_BIG
 from turns import advantage
 
 RIVALS = ("GlusterFS", "MooseFS")
+OTHER = "dfs-other"  # another version of dfs
 
 
 def load(path):
@@ -109,7 +110,19 @@ def rate_table(found):
 def cpu_table(found):
     names = [name for name in systems_of(found) if name != "local"]
     lines = [[f"`{w}`", *(cell(found[w], name, cpu_ms) for name in names)] for w in found]
+    if {"dfs", OTHER} <= set(names):
+        names.append("Ratio")
+        for line, rounds in zip(lines, found.values(), strict=True):
+            line.append(cpu_ratio(rounds))
     return markdown(["CPU ms per operation", *names], lines)
+
+
+def cpu_ratio(rounds):
+    """The CPU time of dfs in each round, relative to that of the other version."""
+    pairs = [(each["dfs"], each[OTHER]) for each in rounds if {"dfs", OTHER} <= each.keys()]
+    pairs = [pair for pair in pairs if not any(map(failed, pair)) and cpu_ms(pair[1])]
+    found = [cpu_ms(this) / cpu_ms(other) for this, other in pairs]
+    return with_range(found, "{:.2f}".format) if found else ""
 
 
 def captions(found):

@@ -2,6 +2,7 @@
 
     .venv/bin/python tests/bench/rivals.py [--brief | --scale X] [--runs N] [--round-trip MS]
                                            [--only a,b] [--systems a,b] [--json FILE [--resume]]
+                                           [--beside CHECKOUT]
     .venv/bin/python tests/bench/rivals.py --report FILE... [--only a,b]
 
 Needs root.  All systems run side by side (`systems.py`) and take turns after every workload, or after
@@ -13,7 +14,8 @@ every group of workloads that need each other's files.  The order rotates.  Ther
 
 The tables show the median and the range of the rounds.  The ratio compares dfs with the better of
 MooseFS and GlusterFS within each round, and above 1 is in favour of dfs.  A third table has the CPU
-time of all daemons and mounts.
+time of all daemons and mounts.  `--beside` adds another version of dfs as the system `dfs-other`, and
+the ratio of this version's CPU time to that one's.
 """
 
 import argparse
@@ -27,6 +29,7 @@ import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -173,7 +176,8 @@ def start_systems(stack, args):
     if not args.keep:
         stack.callback(shutil.rmtree, base)
     base.chmod(0o755)  # PostgreSQL runs as a user of its own
-    systems = [SYSTEMS[name](base / name) for name in args.systems]
+    kinds = SYSTEMS | {results.OTHER: partial(Dfs, checkout=args.beside)}
+    systems = [kinds[name](base / name) for name in args.systems]
     with ThreadPoolExecutor() as pool:
         return dict(zip(args.systems, pool.map(stack.enter_context, systems), strict=True))
 
@@ -205,6 +209,7 @@ def parse_arguments():
     add("--runs", type=int, default=1, help="rounds; use at least 3 for published figures")
     add("--only", type=names, default=["*"], help="workloads, patterns, `single` or `shared`")
     add("--systems", type=names, default=list(SYSTEMS))
+    add("--beside", type=lambda text: Path(text).resolve(), metavar="CHECKOUT", help="of dfs")
     add("--round-trip", type=float, default=0, metavar="MS", help="between any two processes")
     add("--json", type=Path, help="append each result to this file (default: a new temporary file)")
     add("--resume", action="store_true", help="add the rounds that the last series in --json lacks")
@@ -226,6 +231,10 @@ def parse_arguments():
     for name in [] if args.report else args.systems:
         if not all(map(shutil.which, SYSTEMS[name].programs)):
             parser.error(f"{name} is not installed: apt-get install {SYSTEMS[name].packages}")
+    if args.beside:
+        if not (args.beside / "dfs" / "__init__.py").exists():
+            parser.error(f"{args.beside} is not a checkout of dfs")
+        args.systems.append(results.OTHER)
     return args
 
 

@@ -134,15 +134,19 @@ class LocalDisk(ComparedSystem):
 
 
 class Dfs(ComparedSystem):
-    """A cluster of three nodes."""
+    """A cluster of three nodes, which runs this version or that in another checkout."""
 
     disks, volume_options = 0, ()
 
-    def __init__(self, base):
+    def __init__(self, base, checkout=None):
         super().__init__(base)
         self.cluster = LocalCluster(base, disks=self.disks)
         self.pid_files = f"{self.cluster.dir}/run/*.pid"
         self.cli = f"DFS_CLUSTER={self.cluster.dir}/cluster.json {sys.executable} -m dfs.cli.main"
+        if checkout is not None:
+            # Without PYTHONSAFEPATH, the working directory would choose the version.
+            self.cluster.env |= {"PYTHONPATH": str(checkout), "PYTHONSAFEPATH": "1"}
+            self.cli = f"PYTHONPATH={shlex.quote(str(checkout))} PYTHONSAFEPATH=1 {self.cli}"
 
     def start(self):
         self.cluster.init().up()

@@ -109,3 +109,10 @@ def test_damaged_and_half_renamed_messages_do_not_count_as_delivered(sharing, tm
 
 def test_an_extraction_ends_at_its_deadline_and_counts_its_files(sharing, tmp_path):
     assert sharing.extract(tmp_path / "tree", 25) == sharing.count_files(tmp_path) == 25
+
+
+def test_the_cpu_time_is_compared_with_another_version_within_each_round(bench):
+    rows = saved("w", (1, 1), (1, 1))
+    for row, peer, cpu in zip(rows, ["dfs", "dfs-other"] * 2, (3, 2, 8, 4), strict=True):
+        row.update(peer=peer, daemon_cpu_s=cpu, systems=["dfs", "dfs-other"])
+    assert "| 1.75 (1.50 to 2.00) |" in bench.results.report(rows, [["w"]])
