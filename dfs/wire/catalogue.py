@@ -609,7 +609,8 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "has reported to the current leader that it has read that far, or has been unresponsive for 9 minutes; "
             "otherwise the caller asks again. The inodes are those that a session has open, and 0 stands for any. "
             "`told` is false while a writing session does not report its open files; files that this session unlinked "
-            "may then be open without being listed.",
+            "may then be open without being listed. It is also false for 9 minutes after the leader has ended the "
+            "session of an unresponsive client. With `seq` 0, the caller's own session is left out.",
             needed=3,
         ),
         "vol.delegate": RpcMethod(

@@ -56,7 +56,8 @@ async def purge(cluster: Cluster, info: VolumeInfo, inos: list[int]) -> int:
 async def _free(session: Session, inos: list[int]) -> list[int]:
     """The orphans that are known not to be open."""
     if not session.has_peers:
-        return inos if session.is_only_writer else []  # an older program may have them open
+        # An older program may have them open, or a client that is about to return.
+        return inos if session.is_only_writer and await session.is_last_client() else []
     seq, give_up = session.view.seq, trio.current_time() + TIMEOUT
     while trio.current_time() < give_up:
         held = await session.query_open_orphans(seq)

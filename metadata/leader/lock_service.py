@@ -175,6 +175,7 @@ class LockService:
 
     async def _close_dead(self, term: LeaderTerm, dead: tuple[SessionRecord, ...]) -> None:
         """Close unresponsive sessions, which fences their later requests."""
+        term.recall.expect_return()
         await self._close(term, dead, "a conflicting lock request")
 
     def _notify_change(self) -> None:

@@ -6,6 +6,7 @@ that a session has timed out.
 """
 
 import logging
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from enum import Enum, auto
@@ -72,6 +73,7 @@ class LeaseRecall:
         self._revoking: set[SessionId] = set()  # holders that `_revoke_when_due` watches
         self._ended = False
         self._contact_at = self._wanted_at = clock.monotonic()  # the last request, and recall
+        self._return_expected_until = -math.inf
 
     def touch(self, sid: SessionId) -> None:
         """Record that a request of the session arrived or is being answered."""
@@ -329,6 +331,15 @@ class LeaseRecall:
                     self._revoking.add(holder)
                     self._nursery.start_soon(self._revoke_when_due, holder)
 
+    def expect_return(self) -> None:
+        """Record that the leader is about to end a session whose client may only be paused."""
+        self._return_expected_until = self._clock.monotonic() + REPORT_TIMEOUT
+
+    @property
+    def expects_return(self) -> bool:
+        """Whether such a client may still return, and need the files that it has open."""
+        return self._clock.monotonic() < self._return_expected_until
+
     async def _revoke_when_due(self, holder: SessionId) -> None:
         """Close a recalled holder's session when it times out or makes no progress."""
         core, timers = self._core, self.timers
@@ -351,6 +362,7 @@ class LeaseRecall:
                     now - recall.began_at,
                     timers.idle_time(holder, now),
                 )
+                self.expect_return()
                 try:
                     await self._submit(RevokeLease(core.epoch) if whole else Close((holder,)))
                 except DfsError as e:

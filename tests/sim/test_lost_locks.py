@@ -11,6 +11,7 @@ from dfs.client.reintegration import reintegrator
 from dfs.client.reintegration.crash import AfterConflict
 from dfs.errors import FsError
 from dfs.metadata.leader import lock_history
+from dfs.volume.items import inode_key
 from tests.sim.client_scene import FLOCK, lease_whole_volume, locked_file, play
 from tests.unit.client.support import read_file, write_file
 
@@ -235,3 +236,26 @@ def test_a_lone_client_keeps_its_lock_through_an_outage_that_ends_its_session():
         assert not await try_lock(await scene.mount("other"), ino)
 
     play(story)
+
+
+@pytest.mark.parametrize("returns", [True, False])
+@pytest.mark.parametrize("others", [1, 2])
+def test_the_unlinked_open_files_of_an_absent_client_are_kept_for_nine_minutes(returns, others):
+    async def script(scene):
+        fs, _, _ = await holder_with_lock(scene)
+        attr, handle = await fs.create(ROOT_INO, b"scratch", 0o600)
+        await fs.unlink(ROOT_INO, b"scratch")
+        await fs.write(handle, 0, b"data")
+        await fs.fsync(handle)
+        other = await take_over(scene)
+        await other.list(ROOT_INO)
+        if others == 2:
+            await scene.mount("third")
+        await trio.sleep(60 if returns else 600)
+        if returns:
+            await come_back(scene, fs)
+            assert bytes(await fs.read(handle, 0, 9)) == b"data"
+        else:
+            assert await other.session.read(lambda txn: txn.get(inode_key(attr.ino))) is None
+
+    play(script)

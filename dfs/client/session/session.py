@@ -478,6 +478,12 @@ class Session(OldSessionNames):
         """
         return await query_open_orphans(self._state, seq)
 
+    async def is_last_client(self) -> bool:
+        """For a session without peers: whether no client that has lost its session may return."""
+        reply = await self.query_open_orphans(0)
+        # COMPAT(0.4): such a leader expects nobody, and waits in vain for this session's report.
+        return reply is None or not reply.caught_up or reply.all_writers_report
+
     # ------------------------------------------------------------------ transactions
 
     async def read(self, op: Callable[[Txn], T]) -> T:
