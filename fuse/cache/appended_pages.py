@@ -41,6 +41,10 @@ class AppendedPages:
                 del self._readers[ino]
                 self._unread.discard(ino)
 
+    def has_readers(self, ino: int) -> bool:
+        """Return whether any handle reads this file through the page cache."""
+        return ino in self._readers
+
     def was_read(self, handle: int) -> None:
         """Note that a READ is being answered."""
         if self._unread:

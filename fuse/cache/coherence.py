@@ -250,12 +250,25 @@ class KernelCache:
     async def _raise_size(self, ino: int) -> None:
         """Raise the kernel's size of an open file to that in the view."""
         with suppress(FsError):  # the handle is open, even if the file is gone by now
-            if size := (await self._fs.getattr(ino)).size:
-                self.appends.size_reported(ino, size)
-                # The kernel sets the size, then waits for the last page. The READ of that page
-                # may get no worker while all workers are waiting here.
-                with trio.move_on_after(EXTEND_WAIT):
-                    await self.invalidator.extend(ino, size)
+            await self._extend(ino, (await self._fs.getattr(ino)).size)
+
+    async def _extend(self, ino: int, size: int) -> None:
+        if size:
+            self.appends.size_reported(ino, size)
+            # The kernel sets the size, then waits for the last page. The READ of that page may get
+            # no worker while all workers are waiting here.
+            with trio.move_on_after(EXTEND_WAIT):
+                await self.invalidator.extend(ino, size)
+
+    async def deliver_size(self, attr: Attr) -> None:
+        """Make sure that a follower of a shared log can read as far as its `fstat` is about to say.
+
+        While an append is in flight, the kernel passes the size of a reply to the caller but keeps
+        its own. A read would end before that size, and an access to a mapping would get SIGBUS.
+        """
+        if self.appends.contested(attr.ino) and self.appends.pages.has_readers(attr.ino):
+            await self.invalidator.wait_current(attr.ino)  # An old last page must not grow.
+            await self._extend(attr.ino, attr.size)
 
     async def refresh_direct(self, ino: int, reader: int | None = None) -> None:
         """Prepare the answer to a GETATTR of a file that is read with O_DIRECT.

@@ -455,6 +455,8 @@ class Operations(binding.Operations):
                 if checks and self._fs.session.claims.is_shared(ino):
                     return await self._permissions(ino)
             attr = await self.cache.replaced.attributes(ino)
+            if self._appends:
+                await self.cache.deliver_size(attr)
         except FsError as e:
             if not opened:
                 self._note_estale(e, ctx)
@@ -477,6 +479,8 @@ class Operations(binding.Operations):
             await self.cache.refresh_direct(ino)
         await self.cache.walks.before_attributes(ino)
         attr = await self.cache.replaced.attributes(ino)
+        if self._appends:
+            await self.cache.deliver_size(attr)
         return self._attributes(attr), attr.btime
 
     @fuse_handler

@@ -2,6 +2,8 @@
 
 import mmap
 import os
+import subprocess
+import sys
 
 import pytest
 
@@ -42,6 +44,25 @@ def test_a_follower_never_reads_an_append_at_its_provisional_offset(mount):
             os.close(fd)
     assert seen == [log, log]
     assert m.other("read", "log") == log.decode()
+
+
+def test_a_follower_can_read_as_far_as_fstat_says_while_its_mount_appends(mount):
+    m = mount()
+    path = m.path / "log"
+    path.write_bytes(b"start;")
+    reader = os.open(path, os.O_RDONLY)
+    script = "import os\nwhile True: os.write(1, b'a')"
+    with path.open("ab") as log:
+        logger = subprocess.Popen([sys.executable, "-c", script], stdout=log)
+    try:
+        for _ in range(50):
+            assert m.other("append", "log", "b" * 5000) == "ok"
+            m.other("hear")
+            assert os.pread(reader, 1, os.fstat(reader).st_size - 1) in (b"a", b"b")
+    finally:
+        logger.kill()
+        logger.wait()
+        os.close(reader)
 
 
 def test_direct_reads_follow_the_size_that_another_client_sets(mount):
