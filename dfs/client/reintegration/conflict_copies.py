@@ -2,12 +2,15 @@
 
 Each owner gets a directory of its own there, such as `/lost+found/20260131T120000Z-uid1000-1f`,
 with the original paths below it. Only the owner has access, because another client may have
-restricted the originals in the meantime. No program finds a copy beside the working names.
+restricted the originals in the meantime. A directory of another user that may have kept the owner
+away from the original is copied with its permissions, so it does the same for the copy. No program
+finds a copy beside the working names.
 """
 
 import logging
+import stat
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -18,6 +21,7 @@ from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.commits import FileCommitter
 from dfs.client.data.inode_paths import InodePaths
 from dfs.client.data.writebuffer import WriteBuffer
+from dfs.client.posix import acl
 from dfs.client.posix.attributes import FLAG_XATTRS, get_inode, patch_inode
 from dfs.client.posix.namespace import Namespace
 from dfs.client.reintegration.merge import find_inode, write_extents
@@ -37,6 +41,8 @@ LOST_AND_FOUND = b"lost+found"
 PARALLEL = 64  # files that are copied at once, and so share commits
 PAGE = 128  # extents per transaction
 _PRIVATE = 0o700
+_TOP = 0o755
+_PASSABLE = 0o111
 
 
 class SavedCopy(NamedTuple):
@@ -46,13 +52,24 @@ class SavedCopy(NamedTuple):
     whole: bool  # False: a part of the data is missing
 
 
+class _Directory(NamedTuple):
+    """A directory on the way to a copy."""
+
+    name: bytes
+    mode: int
+    uid: int
+    gid: int
+    access_acl: bytes | None = None  # as stored
+
+
 class _CopyPlan(NamedTuple):
     """An empty copy that does not exist yet."""
 
     ino: int
     inode: Inode
     extras: list[tuple[bytes, bytes]]  # its extended attributes, or the target of a link
-    names: list[bytes]  # the original's path
+    parents: list[_Directory]  # of the original's path
+    name: bytes
 
 
 class ConflictCopies:
@@ -151,8 +168,19 @@ class ConflictCopies:
         path = await read_view(session, self._view, partial(self._paths.path, ino))
         if ino not in self._numbers:
             self._numbers[ino] = await session.allocate_ino()
-        names = [name for name in path.split(b"/") if name]
-        return _CopyPlan(self._numbers[ino], inode, extras, names)
+        *names, name = (part for part in path.split(b"/") if part)
+        parents = await read_view(session, self._view, partial(self._parents, names, inode))
+        return _CopyPlan(self._numbers[ino], inode, extras, parents, name)
+
+    def _parents(self, names: list[bytes], file: Inode, txn: Txn) -> list[_Directory]:
+        """Return directories that admit the file's owner only if those with these names did."""
+        parents = []
+        directory: int | None = ROOT_INO
+        for name in names:
+            entry = None if directory is None else self._namespace.find(txn, directory, name)
+            directory = None if entry is None else entry[1]
+            parents.append(_parent_for(file, name, directory, txn))
+        return parents
 
     def _extend(
         self,
@@ -182,34 +210,75 @@ class ConflictCopies:
 
     def _insert(self, session: Session, plan: _CopyPlan, txn: Txn) -> None:
         root = get_inode(txn, ROOT_INO)
-        top = self._new_directory(0o755, root)
-        parent = self._directory(session, txn, ROOT_INO, LOST_AND_FOUND, top)
         stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(self._now // 10**9))
-        own = f"{stamp}-uid{plan.inode.uid}-{self._sid:x}".encode()
-        for name in (own, *plan.names[:-1]):
-            private = self._new_directory(_PRIVATE, plan.inode)
-            parent = self._directory(session, txn, parent, name, private)
-        name = plan.names[-1]
+        own_name = f"{stamp}-uid{plan.inode.uid}-{self._sid:x}".encode()
+        top = _Directory(LOST_AND_FOUND, _TOP, root.uid, root.gid)
+        own = _Directory(own_name, _PRIVATE, plan.inode.uid, plan.inode.gid)
+        parent = self._directory(session, txn, ROOT_INO, top, _may_hold_copies)
+        for directory in (own, *plan.parents):
+            parent = self._directory(session, txn, parent, directory, _has_same_access)
+        name = plan.name
         while self._namespace.find(txn, parent, name) is not None:
             name = _other_name(name)
         self._namespace.adopt(txn, parent, name, plan.ino, plan.inode, self._now, admitted=True)
         for key, value in plan.extras:
             txn.put(plan.ino.to_bytes(8) + key[8:], value)
 
-    def _new_directory(self, mode: int, owner: Inode) -> Inode:
-        now = self._now
-        return Inode(DIR, mode, owner.uid, owner.gid, nlink=2, atime=now, mtime=now, btime=now)
-
-    def _directory(self, session: Session, txn: Txn, parent: int, name: bytes, new: Inode) -> int:
+    def _directory(
+        self,
+        session: Session,
+        txn: Txn,
+        parent: int,
+        wanted: _Directory,
+        fits: Callable[[Inode, _Directory], bool],
+    ) -> int:
         """Find or create a directory. A name that is taken by anything else is passed over."""
+        name = wanted.name
         while (entry := self._namespace.find(txn, parent, name)) is not None:
             _, ino, kind = entry
-            if kind == DIR and (new.mode != _PRIVATE or get_inode(txn, ino).uid == new.uid):
+            if kind == DIR and fits(get_inode(txn, ino), wanted):
                 return ino
             name = _other_name(name)
         ino = session.mint_ino()
-        self._namespace.adopt(txn, parent, name, ino, new, self._now, admitted=True)
+        now = self._now
+        new = Inode(
+            DIR, wanted.mode, wanted.uid, wanted.gid, nlink=2, atime=now, mtime=now, btime=now
+        )
+        if wanted.access_acl is not None:
+            new.flags = FLAG_XATTRS
+            txn.put(items.xattr_key(ino, acl.ACCESS), wanted.access_acl)
+        self._namespace.adopt(txn, parent, name, ino, new, now, admitted=True)
         return ino
+
+
+def _parent_for(file: Inode, name: bytes, original: int | None, txn: Txn) -> _Directory:
+    """Return the copy of a directory above `file`. `original` is None if it is unknown."""
+    private = _Directory(name, _PRIVATE, file.uid, file.gid)
+    if original is None:
+        return _Directory(name, _PRIVATE, uid=0, gid=0)
+    inode = get_inode(txn, original)
+    if file.uid in (0, inode.uid):
+        return private
+    access_acl = txn.get(items.xattr_key(original, acl.ACCESS))
+    if access_acl is None and inode.mode & _PASSABLE == _PASSABLE:
+        return private
+    # Only the kernel knows the owner's groups, so it must decide as it did for the original.
+    return _Directory(name, inode.mode, inode.uid, inode.gid, access_acl)
+
+
+def _has_same_access(existing: Inode, wanted: _Directory) -> bool:
+    if wanted.mode == _PRIVATE:  # The files of one owner can have different groups.
+        return (existing.uid, existing.mode) == (wanted.uid, wanted.mode)
+    return (existing.uid, existing.gid, existing.mode) == (wanted.uid, wanted.gid, wanted.mode)
+
+
+def _may_hold_copies(existing: Inode, wanted: _Directory) -> bool:
+    """Whether all owners can reach their copies in it, and no other user can replace them.
+
+    `dfs fsck --repair` creates a private `lost+found`, whose files must not become accessible.
+    """
+    is_trusted = existing.uid in (0, wanted.uid) and not existing.mode & stat.S_IWOTH
+    return is_trusted and existing.mode & _PASSABLE == _PASSABLE
 
 
 def _other_name(name: bytes) -> bytes:

@@ -154,7 +154,7 @@ async def test_a_fenced_client_refuses_every_call_and_says_what_to_do():
         async with o.takeover() as other:
             await other.mkdir(o.top, b"today", 0o755)
         for call in (o.fs.getattr(o.top), o.fs.opendir(o.top), o.fs.open(o.old), o.fs.statfs()):
-            with pytest.raises(FsError, match=r"changed /top/today.*fenced: mount") as caught:
+            with pytest.raises(FsError, match=r"changed /top/today.*fenced: stop") as caught:
                 await call
             assert caught.value.errno == errno.EIO
         assert not o.leader.volumes[VOLUME].sessions
@@ -184,17 +184,25 @@ async def test_without_the_journal_any_change_of_the_directory_is_a_conflict(sam
         assert ("job.lock" in await o.files()) != same_directory
 
 
-@pytest.mark.parametrize("kind", ["file", "directory"])
-async def test_a_name_that_is_taken_does_not_prevent_the_saving(kind):
+@pytest.mark.parametrize(
+    ("mode", "uid", "name"),
+    [
+        (None, 0, "lost+found~"),
+        (0o755, 0, "lost+found"),
+        (0o700, 0, "lost+found~"),
+        (0o777, 0, "lost+found~"),
+        (0o755, 5, "lost+found~"),
+    ],
+)
+async def test_a_lost_and_found_that_is_closed_or_unsafe_is_passed_over(mode, uid, name):
     async with outage() as o:
         await put(o.fs, o.old, b" ours")
         async with o.takeover() as other:
             await put(other, o.old, b" theirs")
-            if kind == "file":
+            if mode is None:
                 await write_file(other, ROOT_INO, b"lost+found", b"mine")
             else:
-                await other.mkdir(ROOT_INO, b"lost+found", 0o755)
-        name = "lost+found~" if kind == "file" else "lost+found"
+                await other.mkdir(ROOT_INO, b"lost+found", mode, Caller(uid, uid))
         assert [*(await o.files(ROOT_INO))[name].values()] == [{"top": {"old": b"old ours"}}]
 
 
@@ -226,6 +234,34 @@ async def test_copies_from_a_removed_directory_are_open_to_no_further_user():
         copy = await o.fs.lookup(top.ino, b"new")
         assert (copy.mode, copy.uid, await o.fs.listxattr(copy.ino)) == (0o700, 9, [b"user.note"])
         assert (await o.saved(9), await o.saved(0)) == ({"new": b"secret"}, {"link": b"new"})
+
+
+@pytest.mark.parametrize(
+    ("mode", "owner", "has_acl", "expected"),
+    [
+        (0o750, 9, False, (0o750, 7, 8)),
+        (0o755, 9, True, (0o755, 7, 8)),
+        (0o755, 9, False, (0o700, 9, 0)),
+        (0o750, 7, False, (0o700, 7, 0)),
+    ],
+)
+async def test_a_directory_that_keeps_out_the_owner_does_so_for_the_copy(
+    mode, owner, has_acl, expected
+):
+    rules = [(1, 7, -1), (2, 0, 9), (4, 5, -1), (16, 5, -1), (32, 5, -1)]
+    denial = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *rule) for rule in rules)
+    async with outage() as o:
+        await o.fs.setattr(o.top, mode=mode)
+        if has_acl:
+            await o.fs.setxattr(o.top, acl.ACCESS, denial)
+        await o.fs.setattr(o.old, uid=owner)
+        await put(o.fs, o.old, b" ours")
+        async with o.takeover() as other:
+            await put(other, o.old, b" theirs")
+        top = await o.fs.lookup((await o.folders())[owner].ino, b"top")
+        assert (top.mode, top.uid, top.gid) == expected
+        assert await o.fs.listxattr(top.ino) == [acl.ACCESS] * has_acl
+        assert await o.saved(owner) == {"old": b"old ours"}
 
 
 async def test_a_file_is_not_created_below_a_directory_whose_chmod_was_rejected():
