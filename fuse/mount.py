@@ -427,7 +427,7 @@ def _health_problem(fs: FileSystem) -> str:
     if fs.session.fence_reason:  # The reason names files, and the endpoint has no authentication.
         return (
             "the mount is fenced, because it has lost changes or locks to another client: see its"
-            " log, mount the volume again, and restart its programs"
+            " log, stop its programs, and mount the volume again"
         )
     return "" if fs.session.in_touch else "the volume's leader does not answer"
 

@@ -155,6 +155,7 @@ def test_a_mount_that_lost_a_lock_fails_every_call_until_one_command_replaces_it
             with never_bare(where):
                 result = cluster.dfs("mount", "v", where, *options[where.name])
             assert "one of its locks" in result.stderr
+            assert f"process {os.getpid()} " in result.stderr
             assert len(mounts_at(where)) == 1
             assert (where / "data").read_text() == "cached"
             assert_fails(partial(os.pread, files[where], 6, 0))

@@ -138,6 +138,7 @@ def mount(
       dfs mount --at "yesterday 14:00" photos /mnt/before
     """
     from dfs.admin.local import LAUNCH, environment
+    from dfs.admin.mount_users import summarize, users
     from dfs.admin.mounts import (
         check_mount_point,
         fence_at,
@@ -147,6 +148,7 @@ def mount(
         start_mount,
         upgrade_mount,
     )
+    from dfs.system.mountinfo import mounts_at
 
     if upgrade:
         upgrade_mount(mountpoint)
@@ -168,6 +170,8 @@ def mount(
     where = check_mount_point(mountpoint)
     if fence := fence_at(where):
         warn(f"replacing the fenced mount on {click.format_filename(mountpoint)}: {fence.reason}")
+        if programs := users(mounts_at(where)[-1]):
+            warn(f"restart what still uses it, which may rely on lost locks: {summarize(programs)}")
     found = run_async(_find, file, volume, values["at"])
     if values["cache_dir"]:
         run_async(_check_disk_cache, Path(values["cache_dir"]), where)

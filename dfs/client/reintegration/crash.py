@@ -68,8 +68,8 @@ class ClientCrashes:
             fences = had_locks
         if fences:
             advice = (
-                "The client is fenced: mount or open the volume again, and restart its programs,"
-                " which recover as after a crash"
+                "The client is fenced: stop its programs, mount or open the volume again, and"
+                " restart the programs, which recover as after a crash"
             )
         else:
             advice = "All files that were open fail with EIO: restart the programs that use them"
