@@ -273,6 +273,7 @@ async def mounted(
                 nursery.start_soon(cache.pins.run)
                 nursery.start_soon(cache.lingering.run)
                 nursery.start_soon(cache.validity.run)
+                nursery.start_soon(cache.grown.run)
                 nursery.start_soon(operations.idle_commits.run)
                 nursery.start_soon(
                     evict_by_remounting, cache.inodes, invalidator, options.mountpoint, where

@@ -23,6 +23,7 @@ from dfs.fuse.cache.appends import AppendTracker
 from dfs.fuse.cache.direct_reads import DirectReads
 from dfs.fuse.cache.direct_writes import DirectWrites
 from dfs.fuse.cache.dirty_pages import DirtyPages
+from dfs.fuse.cache.grown_files import GrownFiles
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.lingering import LingeringFiles
@@ -42,7 +43,6 @@ from dfs.volume import items
 from dfs.volume.coverage import is_directory
 from dfs.volume.tree import Missing
 
-EXTEND_WAIT = 1.0  # seconds that an open waits for the kernel to accept a larger size
 MAPPED_WAIT = 60.0  # seconds that setting a time waits for the dirty pages of a mapping
 DROP_WAIT = 10.0  # seconds that an unmount waits for the pages of one file
 
@@ -101,6 +101,7 @@ class KernelCache:
         self.shown_acls = ShownAcls(hooks.on_shown_acl)
         self.sizes = StaleSizes(hooks.on_retry)
         self.appends = AppendTracker(fs, self.open_inodes, self.sizes, invalidator)
+        self.grown = GrownFiles(fs, invalidator, self.sizes, self.appends)
         self.direct_reads = DirectReads(fs.session, self.open_inodes, invalidator)
         self.direct_writes = DirectWrites(fs)
         self.dirty_pages = DirtyPages(fs, invalidator, self.possibly_dirty)
@@ -138,6 +139,7 @@ class KernelCache:
             cached = sorted({*inodes.all(), *self.open_inodes.all()} - {inodes.root})
             for ino in cached:
                 invalidator.queue_inode(ino)
+                self.grown.changed(ino)
             self.sizes.changed(*cached)
             self.outdated.changed(inodes.root, *(ino for ino in cached if ino < HISTORY_INO))
             self.prefill.forget_all()
@@ -159,6 +161,7 @@ class KernelCache:
                     continue
                 invalidator.queue_inode(ino)
                 self.sizes.changed(ino)
+                self.grown.changed(ino)
                 self.prefill.forget(ino)
 
     def _is_cached(self, ino: int) -> bool:
@@ -250,15 +253,7 @@ class KernelCache:
     async def _raise_size(self, ino: int) -> None:
         """Raise the kernel's size of an open file to that in the view."""
         with suppress(FsError):  # the handle is open, even if the file is gone by now
-            await self._extend(ino, (await self._fs.getattr(ino)).size)
-
-    async def _extend(self, ino: int, size: int) -> None:
-        if size:
-            self.appends.size_reported(ino, size)
-            # The kernel sets the size, then waits for the last page. The READ of that page may get
-            # no worker while all workers are waiting here.
-            with trio.move_on_after(EXTEND_WAIT):
-                await self.invalidator.extend(ino, size)
+            await self.grown.extend(ino, (await self._fs.getattr(ino)).size)
 
     async def deliver_size(self, attr: Attr) -> None:
         """Make sure that a follower of a shared log can read as far as its `fstat` is about to say.
@@ -267,8 +262,8 @@ class KernelCache:
         its own. A read would end before that size, and an access to a mapping would get SIGBUS.
         """
         if self.appends.contested(attr.ino) and self.appends.pages.has_readers(attr.ino):
-            await self.invalidator.wait_current(attr.ino)  # An old last page must not grow.
-            await self._extend(attr.ino, attr.size)
+            with suppress(FsError):  # The file may be gone by now.
+                await self.grown.deliver(attr.ino, attr.size)
 
     async def refresh_direct(self, ino: int, reader: int | None = None) -> None:
         """Prepare the answer to a GETATTR of a file that is read with O_DIRECT.

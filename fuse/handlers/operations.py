@@ -442,11 +442,14 @@ class Operations(binding.Operations):
     # ------------------------------------------------------------------ attributes
 
     @fuse_handler
-    async def getattr(self, ino: int, ctx: Any, opened: bool = False) -> EntryAttributes:
-        """GETATTR; `opened` means that it came through a handle, so the kernel will not retry."""
+    async def getattr(self, ino: int, ctx: Any, opened: bool | None = None) -> EntryAttributes:
+        """GETATTR; `opened` means that it came through a handle, so the kernel will not retry.
+
+        pyfuse3 does not say that, and passes None.
+        """
         try:
             if ino in self._direct_reads.files:
-                await self.cache.refresh_direct(ino, ctx.pid if opened else None)
+                await self.cache.refresh_direct(ino, None if opened is False else ctx and ctx.pid)
             if not opened:
                 if ctx and await self.cache.outdated.before_retry(ctx.pid, ino):
                     self._sizes.expect_retry(ctx.pid)

@@ -203,7 +203,7 @@ class SquashedOperations(MappedOperations):
     # ------------------------------------------------------------------ attributes
 
     @fuse_handler
-    async def getattr(self, ino: int, ctx: Any, opened: bool = False) -> EntryAttributes:
+    async def getattr(self, ino: int, ctx: Any, opened: bool | None = None) -> EntryAttributes:
         """GETATTR; it fails once after a lookup that root was not allowed to make."""
         if self._refused and self._refused.pop(ctx.pid, 0) == ino:
             raise fs_error(errno.EACCES)

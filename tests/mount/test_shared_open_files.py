@@ -4,8 +4,11 @@ import mmap
 import os
 import subprocess
 import sys
+from functools import partial
 
 import pytest
+
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 
@@ -63,6 +66,17 @@ def test_a_follower_can_read_as_far_as_fstat_says_while_its_mount_appends(mount)
         logger.kill()
         logger.wait()
         os.close(reader)
+
+
+def test_a_copy_from_an_open_file_includes_what_another_client_has_appended(mount):
+    m = mount()
+    (m.path / "log").write_bytes(b"start;")
+    with (m.path / "log").open("rb") as source, (m.path / "copy").open("wb") as copy:
+        assert m.other("append", "log", "more") == "ok"
+        m.other("hear")
+        copy_last = partial(os.copy_file_range, source.fileno(), copy.fileno(), 9, offset_src=6)
+        wait_until(copy_last, what="the kernel has the new size")
+    assert (m.path / "copy").read_bytes() == b"more"
 
 
 def test_direct_reads_follow_the_size_that_another_client_sets(mount):

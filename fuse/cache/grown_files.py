@@ -1,0 +1,77 @@
+"""Raising the kernel's size of open files that another client has extended.
+
+An invalidation leaves the old size in place. `read` and `stat` then ask for the new one, but
+copy_file_range(2), splice(2) and mappings do not, and would end at the old size for ever.
+"""
+
+import logging
+
+import trio
+
+from dfs.client.filesystem import FileSystem
+from dfs.client.posix.attributes import get_attr
+from dfs.errors import FsError
+from dfs.fuse.cache.appends import AppendTracker
+from dfs.fuse.cache.invalidator import Invalidator
+from dfs.fuse.cache.stale_sizes import StaleSizes
+
+log = logging.getLogger(__name__)
+
+DELAY = 0.5  # seconds in which the changes of a file are collected
+EXTEND_WAIT = 1.0  # seconds to wait for the kernel to accept a larger size
+
+
+class GrownFiles:
+    """The open files whose size in the kernel may be too small."""
+
+    def __init__(
+        self, fs: FileSystem, invalidator: Invalidator, sizes: StaleSizes, appends: AppendTracker
+    ) -> None:
+        self._fs = fs
+        self._invalidator = invalidator
+        self._sizes = sizes
+        self._appends = appends
+        self._changed: set[int] = set()
+        self._has_work = trio.Event()
+
+    def changed(self, ino: int) -> None:
+        """Note that another client has changed a cached inode."""
+        if self._fs.files.is_open(ino):
+            self._changed.add(ino)
+            self._has_work.set()
+
+    async def run(self) -> None:
+        """Pass on the new sizes until cancelled."""
+        while True:
+            await self._has_work.wait()
+            await trio.sleep(DELAY)
+            changed = self._changed
+            self._changed = set()
+            self._has_work = trio.Event()
+            for ino in filter(self._fs.files.is_open, changed):
+                try:
+                    await self.deliver(ino, await self._size(ino))
+                except FsError as e:  # The file's next use reports it.
+                    log.debug("size of inode %x: %s", ino, e)
+
+    async def _size(self, ino: int) -> int:
+        """The size in the view. An idle descriptor must not make a lease holder commit."""
+        attr = await self._fs.session.read_committed(lambda txn: get_attr(txn, ino))
+        return self._fs.files.overlay(attr).size
+
+    async def deliver(self, ino: int, size: int) -> None:
+        """Raise the kernel's size of a file to one that the view has just had."""
+        await self._invalidator.wait_current(ino)  # An old last page must not become longer.
+        await self.extend(ino, size)
+        if await self._size(ino) < size:  # A truncation has come in between.
+            self._invalidator.queue_inode(ino)
+            self._sizes.changed(ino)
+
+    async def extend(self, ino: int, size: int) -> None:
+        """Raise the kernel's size of a file whose pages are current."""
+        if size:
+            self._appends.size_reported(ino, size)
+            # The kernel sets the size, then waits for the last page. The READ of that page may get
+            # no worker while all workers are waiting here.
+            with trio.move_on_after(EXTEND_WAIT):
+                await self._invalidator.extend(ino, size)
