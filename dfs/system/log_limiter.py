@@ -4,6 +4,7 @@ import logging
 
 LINES = 100  # of one message in a minute
 MINUTE = 60.0  # seconds
+UNLIMITED = {"unlimited": True}  # the `extra` of a line that is the only record of something
 
 
 class LogLimiter(logging.Filter):
@@ -16,6 +17,8 @@ class LogLimiter(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Whether to write the record."""
+        if getattr(record, "unlimited", False):
+            return True
         if not 0 <= record.created - self._since < MINUTE:
             self._since = record.created
             self._counts.clear()

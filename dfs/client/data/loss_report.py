@@ -5,6 +5,7 @@ import os
 from collections.abc import Collection
 
 from dfs.base.formatting import printable
+from dfs.system.log_limiter import UNLIMITED
 
 log = logging.getLogger(__name__)
 
@@ -23,7 +24,7 @@ class LossReport:
         text = printable(os.fsdecode(path))
         if copy:
             text += f" ({'saved' if whole else 'partly saved'} as {printable(os.fsdecode(copy))})"
-        log.error("lost changes to %s: %s", text, why)
+        log.error("lost changes to %s: %s", text, why, extra=UNLIMITED)
         self.count += 1
         self.first = [*self.first, text][:NAMED]
         return text

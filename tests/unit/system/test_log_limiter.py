@@ -2,6 +2,7 @@
 
 import logging
 
+from dfs.client.data.loss_report import LossReport
 from dfs.system.log_limiter import LINES, LogLimiter
 
 
@@ -25,3 +26,12 @@ def test_repeats_of_a_message_are_limited_per_minute():
     assert written[-1] == "closed the connection of x"
     log("closed the connection of %s", 5e8, "y")  # the clock was set back
     assert written[-1] == "closed the connection of y"
+
+
+def test_every_lost_file_is_logged(caplog):
+    caplog.handler.addFilter(limiter := LogLimiter())
+    report = LossReport()
+    for i in range(2 * LINES):
+        report.add(b"/file%d" % i, "a conflict")
+    caplog.handler.removeFilter(limiter)
+    assert len(caplog.records) == 2 * LINES
