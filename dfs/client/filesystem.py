@@ -784,10 +784,12 @@ class FileSystem:
             if self.durable_close and h.writable:
                 await self._sync_session()
         except FsError as e:
-            self._note_failed_sync(h, e)
+            if h.writable and not h.revoked:
+                self._errors.mark_reported(h.ino)
+                self._writeback.note_reported_failure(h.file, e)
             raise
         if h.writable:
-            self._errors.check(h)
+            self._errors.check_close(h)
 
     async def fsync(self, handle: int) -> None:
         """Commit the file's writes, and wait until they are durable on a majority of the replicas.
@@ -801,14 +803,11 @@ class FileSystem:
                 await self._writeback.flush(h.file)
             await self._sync_session()
         except FsError as e:
-            self._note_failed_sync(h, e)
+            if h.writable and not h.revoked:
+                self._errors.acknowledge_sync(h)
+                self._writeback.note_reported_failure(h.file, e)
             raise
-        self._errors.check(h)
-
-    def _note_failed_sync(self, h: FileHandle, error: FsError) -> None:
-        if h.writable and not h.revoked:
-            self._errors.acknowledge(h)
-            self._writeback.note_reported_failure(h.file, error)
+        self._errors.check_sync(h)
 
     def fsync_with_callback(self, handle: int, then: Callable[[bool], None]) -> bool:
         """Fast path of `fsync` that needs no task, for inline data under the write lease.
@@ -895,13 +894,13 @@ class FileSystem:
         Raises EIO if acknowledged changes to the directory were lost.
         """
         h = self.handles.directory(handle)
-        self._errors.check(h)
+        self._errors.check_sync(h)
         try:
             await self._sync_session()
         except FsError:
-            self._errors.acknowledge(h)
+            self._errors.acknowledge_sync(h)
             raise
-        self._errors.check(h)
+        self._errors.check_sync(h)
 
     async def readdir(
         self, handle: int, cookie: int = 0, limit: int = SCAN

@@ -5,8 +5,10 @@ client, so that the next owner sees them. Writes that cannot be committed must n
 next owner's data later:
 
 - Those to the locked file are discarded, and the unlock reports that loss.
-- Those to other files stay buffered, but only until another client changes their file. A lock
-  that ends with its handle reports no error, and stays until they are committed.
+- Those to other files stay buffered, and the unlock fails with their error. Unless they are
+  appends, they stay only until another client changes their file.
+- A lock that ends with its handle can report no error. It therefore outlasts an outage. After
+  other errors, appends too are committed only if no other client has changed their file.
 
 A lock ends at the latest when the handle through which it was taken is closed. If the session is
 lost, `dfs.client.reintegration` takes the locks again or revokes the handles.
@@ -143,7 +145,12 @@ class FileLocks:
     async def _commit_despite_outage(self, files: list[OpenFile]) -> None:
         while files:
             failures = await self._files.writeback.commit_each(files)
-            files = [file for file, error in failures.items() if error.errno == errno.EIO]
+            files = []
+            for file, error in failures.items():
+                if error.errno == errno.EIO:
+                    files.append(file)
+                else:  # The next owner may need the lock to free space.
+                    self._files.dirty.guard(file)
             if files:
                 await trio.sleep(RETRY_DELAY)
 
@@ -184,7 +191,7 @@ class FileLocks:
             return True
         if not self._locks.holds(target, owner):
             return True
-        if handle.writable and self._errors.is_pending(handle):
+        if handle.writable and self._errors.is_unreported(handle):
             return False
         return all(map(self._files.commits.commit_nowait, self._files_to_commit(handle)))
 
@@ -209,8 +216,8 @@ class FileLocks:
             raise own_error
         if handle.writable:  # Another owner's unlock may have discarded this owner's writes too.
             self._errors.check(handle)
-        for error in failures.values():
-            if error.errno == errno.EIO:  # Other errors concern one file, which reports them.
+        for file, error in failures.items():
+            if file.buffer or error.errno == errno.EIO:  # Otherwise the file was deleted.
                 raise error
 
 

@@ -1,9 +1,13 @@
 """The one record of lost changes, and their reports to the programs that made them.
 
 A write is acknowledged before it is committed, so a later call has to report its loss. As in Linux,
-each loss has a number, and each handle remembers the highest number that it has reported. Every
-handle that was open at the time therefore reports the loss once. So does a handle that is opened
-before any call has reported it.
+each loss has a number, and each handle remembers the highest number that its `fsync` has reported.
+Every handle that was open at the time therefore reports the loss in one `fsync`. So does a handle
+that is opened before any call has reported it.
+
+Other calls report the loss earlier, but do not spare `fsync` its report, because their results may
+reach nobody. A child process closes its copy of each descriptor at exec(2), for example, and few
+programs check an unlock. Until that `fsync`, one change or unlock fails, and every close.
 
 `LossReport` also logs each loss by path, and remembers it for the unmount.
 """
@@ -134,7 +138,7 @@ class WriteErrors:
         """Spare a new handle the loss that another call has already reported."""
         loss = self.losses.get(handle.ino)
         if loss is not None and loss.reported:
-            handle.last_loss = loss.number
+            handle.last_loss = handle.last_synced_loss = loss.number
 
     def closed(self, ino: int) -> None:
         """Forget a loss that no handle is left to report."""
@@ -145,27 +149,57 @@ class WriteErrors:
             del self.losses[ino]
 
     def is_pending(self, handle: FileHandle | DirHandle) -> bool:
+        """Whether `check_sync` and `check_close` would raise an error."""
+        return self._has_loss_after(handle, handle.last_synced_loss)
+
+    def is_unreported(self, handle: FileHandle | DirHandle) -> bool:
         """Whether `check` would raise an error."""
+        return self._has_loss_after(handle, handle.last_loss)
+
+    def _has_loss_after(self, handle: FileHandle | DirHandle, number: int) -> bool:
         if handle.revoked:
             return True
         loss = self.losses.get(handle.ino)
         if loss is None or loss.audience is LossAudience.NO_HANDLE:
             return False
-        return loss.number > handle.last_loss or loss.audience is LossAudience.EVERY_CALL
+        return loss.number > number or loss.audience is LossAudience.EVERY_CALL
 
     def check(self, handle: FileHandle | DirHandle) -> None:
         """Raise EIO if the handle is revoked, or has not yet reported its inode's latest loss."""
-        if self.is_pending(handle):
-            handle.require_valid()
-            error = _loss_error(handle.ino, self.losses[handle.ino])
+        if self.is_unreported(handle):
+            error = self._error(handle)
             self.acknowledge(handle)
             raise error
+
+    def check_sync(self, handle: FileHandle | DirHandle) -> None:
+        """`check` for an `fsync`, whatever other calls have reported."""
+        if self.is_pending(handle):
+            error = self._error(handle)
+            self.acknowledge_sync(handle)
+            raise error
+
+    def check_close(self, handle: FileHandle) -> None:
+        """`check` for a close, after which other descriptors may still use the handle."""
+        if self.is_pending(handle):
+            error = self._error(handle)
+            self.mark_reported(handle.ino)
+            raise error
+
+    def _error(self, handle: FileHandle | DirHandle) -> FsError:
+        handle.require_valid()
+        return _loss_error(handle.ino, self.losses[handle.ino])
 
     def acknowledge(self, handle: FileHandle | DirHandle) -> None:
         """Count the error that the caller is about to raise as the handle's report of a loss."""
         if (loss := self.losses.get(handle.ino)) is not None:
             handle.last_loss = loss.number
             self.mark_reported(handle.ino)
+
+    def acknowledge_sync(self, handle: FileHandle | DirHandle) -> None:
+        """`acknowledge` the error of an `fsync`."""
+        if (loss := self.losses.get(handle.ino)) is not None:
+            handle.last_synced_loss = loss.number
+        self.acknowledge(handle)
 
     def check_inode(self, ino: int) -> None:
         """Raise EIO for a loss that no call has reported, before a truncation would hide it."""

@@ -160,6 +160,7 @@ async def test_writes_that_fail_to_commit_at_unlock_are_not_committed_later():
         await refused(errno.ENOSPC, fs.unlock(handle, LockClaim(1)))
         leader.chunks.full = False
         await refused(errno.ENOSPC, fs.unlock(other, LockClaim(2)))  # it may have written, too
+        await refused(errno.ENOSPC, fs.fsync(handle))
         await fs.fsync(handle)
         assert (await fs.getattr(fs.handles.file(handle).file.ino)).size == 0
         await fs.release(handle)

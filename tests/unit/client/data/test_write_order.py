@@ -59,6 +59,57 @@ async def test_a_file_whose_data_does_not_fit_is_not_published():
         leader.chunks.full = False
 
 
+async def append_under_a_lock_on_full_disks(leader, fs):
+    _, lock = await fs.create(1, b"lock", 0o644)
+    attr, journal = await fs.create(1, b"journal", 0o644)
+    await fs.lock(lock, LockClaim(1, flock=True))
+    await fs.append(journal, LARGE)
+    leader.chunks.full = True
+    return lock, journal, attr.ino
+
+
+async def append_elsewhere(leader, other, ino):
+    handle = await other.open(ino, writable=True)
+    await other.append(handle, b"next")
+    await other.release(handle)
+    leader.chunks.full = False
+    await trio.sleep(5)
+
+
+async def test_an_unlock_fails_if_earlier_writes_to_another_file_do_not_fit():
+    async with two_clients() as (leader, fs, _):
+        lock, journal, ino = await append_under_a_lock_on_full_disks(leader, fs)
+        assert await error_of(fs.unlock(lock, LockClaim(1, flock=True))) == errno.ENOSPC
+        leader.chunks.full = False
+        await fs.fsync(journal)
+        assert await read_file(fs, ino) == LARGE
+
+
+async def test_an_append_that_a_closed_lock_has_overtaken_does_not_follow_the_next_owners():
+    async with two_clients() as (leader, fs, other):
+        lock, journal, ino = await append_under_a_lock_on_full_disks(leader, fs)
+        await fs.release(lock)
+        await append_elsewhere(leader, other, ino)
+        assert await error_of(fs.fsync(journal)) == errno.EIO
+        assert await read_file(fs, ino) == b"next"
+
+
+async def test_only_fsync_ends_the_report_of_a_loss():
+    """A child process closes its copy of the descriptor, and nobody sees that result."""
+    async with two_clients() as (leader, fs, other):
+        _, journal, ino = await append_under_a_lock_on_full_disks(leader, fs)
+        assert await error_of(fs.flush(journal)) == errno.ENOSPC
+        await append_elsewhere(leader, other, ino)
+        assert await error_of(fs.flush(journal)) == errno.EIO
+        assert await error_of(fs.append(journal, b"refused")) == errno.EIO
+        await fs.append(journal, b"accepted")
+        assert await error_of(fs.flush(journal)) == errno.EIO
+        assert await error_of(fs.fsync(journal)) == errno.EIO
+        await fs.fsync(journal)
+        await fs.flush(journal)
+        assert await read_file(fs, ino) == b"nextaccepted"
+
+
 @pytest.mark.parametrize("how", ["unlock", "close", "downgrade"])
 async def test_the_end_of_a_lock_follows_the_writes_to_all_files(how):
     claim = LockClaim(1, flock=how == "close")
@@ -173,7 +224,7 @@ LOSS_CALLS = {
 
 @pytest.mark.parametrize("first", LOSS_CALLS)
 @pytest.mark.parametrize("second", LOSS_CALLS)
-async def test_each_handle_reports_a_loss_once_and_later_handles_do_not(first, second):
+async def test_each_handle_reports_a_loss_until_its_fsync_and_later_handles_do_not(first, second):
     async with two_clients() as (_, fs, _):
         attr, one = await fs.create(1, b"f", 0o644)
         await fs.write(one, 0, b"lost")
@@ -181,6 +232,8 @@ async def test_each_handle_reports_a_loss_once_and_later_handles_do_not(first, s
         two = await fs.open(attr.ino, writable=True)  # before any report
         for handle, call in ((one, first), (two, second)):
             assert await error_of(LOSS_CALLS[call](fs, handle)) == errno.EIO
+            if call != "fsync":
+                assert await error_of(fs.fsync(handle)) == errno.EIO
             await LOSS_CALLS[call](fs, handle)
         three = await fs.open(attr.ino, writable=True)
         await LOSS_CALLS[first](fs, three)
