@@ -339,7 +339,8 @@ _TYPES = (
         "A mount is fenced, so its programs get EIO",
         "The mount was cut off or suspended for over 15 s, and another client changed the same"
         " files or took one of its locks. The mount has saved its unsynced files, if it had any,"
-        " in /lost+found of the volume. The check ends when the mount is replaced or unmounted."
+        " in /lost+found of the volume. A forced rollback also fences mounts, which then save"
+        " nothing. The check ends when the mount is replaced or unmounted."
         " Under Docker and Kubernetes, it ends when the containers that have the mount stop.",
         "Stop the mount's programs, run `dfs mount` again on that machine, and start them. Or"
         " restart its containers. Then look for saved files in /lost+found.",

@@ -144,7 +144,7 @@ def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
     "--force",
     is_flag=True,
     help="Roll back even if the volume is in use. Its mounts switch to the contents of the "
-    "snapshot and lose their unsynced writes.",
+    "snapshot. Those with unsynced changes or locks lose them, and are fenced.",
 )
 @click.argument("volume", shell_complete=volume_names)
 @click.argument("name", shell_complete=snapshot_names)
