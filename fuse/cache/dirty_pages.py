@@ -9,7 +9,7 @@ Writing pages back takes none of them, unlike `fsync` or `close` in a helper pro
 a worker for the WRITE requests, so RENAME and LINK are exempt from the limit of workers.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 
 import trio
 
@@ -36,7 +36,7 @@ class DirtyPages:
         self._fs = fs
         self._invalidator = invalidator
         self._possibly_dirty = possibly_dirty
-        self._collecting: list[dict[int, FsError]] = []  # for each call, the failed WRITEs by inode
+        self._refused: dict[int, FsError] = {}  # open files of which the kernel has discarded pages
 
     async def before_link(self, ino: int) -> None:
         """Collect the pages of a file. Raises the error of a page that could not be written."""
@@ -48,36 +48,40 @@ class DirtyPages:
         if not self._fs.handles or parent >= HISTORY_INO:
             return
 
-        def affected(txn: Txn) -> Iterable[int]:
+        def affected(txn: Txn) -> Collection[int]:
             entry = self._fs.namespace.find(txn, parent, name)
             return () if entry is None else self._dirty_files(txn, entry[1])
 
         if files := await self._fs.session.peek(affected):
             await self._collect(files)
 
-    def _dirty_files(self, txn: Txn, moved: int) -> Iterable[int]:
+    def _dirty_files(self, txn: Txn, moved: int) -> Collection[int]:
         if self._fs.files.is_open(moved):
             return self._possibly_dirty() & {moved}
         if not is_directory(txn.view, moved):
             return ()
         return [ino for ino in self._possibly_dirty() if _may_be_below(txn, ino, moved)]
 
-    async def _collect(self, files: Iterable[int]) -> None:
-        failures: dict[int, FsError] = {}
-        self._collecting.append(failures)
-        try:
-            with trio.move_on_after(WRITE_WAIT):
-                for ino in files:
-                    await self._invalidator.write_back(ino, WRITE_WAIT)
-                    if ino in failures:  # The kernel has discarded the page.
-                        raise failures[ino]
-        finally:
-            self._collecting = [each for each in self._collecting if each is not failures]
+    async def _collect(self, files: Collection[int]) -> None:
+        with trio.move_on_after(WRITE_WAIT):
+            for ino in files:
+                await self._invalidator.write_back(ino, WRITE_WAIT)
+        for ino in files:
+            if (error := self._refused.get(ino)) is not None:
+                raise FsError(str(error), error.errno)
 
     def write_failed(self, ino: int, error: FsError) -> None:
-        """Note that a WRITE of dirty pages was refused."""
-        for failures in self._collecting:
-            failures[ino] = error
+        """Note that a WRITE of dirty pages was refused, so that the kernel discards them."""
+        self._refused[ino] = error
+
+    def synced(self, ino: int) -> None:
+        """Note an FSYNC. The kernel sends it only once it has reported the refused pages."""
+        self._refused.pop(ino, None)
+
+    def forget_closed(self) -> None:
+        """Forget the refused pages of files whose last `close` has reported them."""
+        for ino in self._refused.keys() - self._possibly_dirty() if self._refused else ():
+            del self._refused[ino]
 
 
 def _may_be_below(txn: Txn, ino: int, directory: int) -> bool:

@@ -28,6 +28,8 @@ class WritebackCache(RecordingInvalidator):
         return entry.st_ino
 
     async def write_back(self, ino, timeout):
+        if ino not in self.dirty:
+            return True
         handle, data = self.dirty.pop(ino)
         with contextlib.suppress(FUSEError):
             await self.operations.write(handle, 0, data)
@@ -58,11 +60,17 @@ async def test_dirty_pages_are_committed_before_their_file_gets_a_new_name(how, 
         assert (await fs.getattr(ino)).size == 3
 
 
-async def test_a_rename_fails_if_a_dirty_page_of_its_file_is_refused():
+@pytest.mark.parametrize("earlier", [False, True])
+async def test_a_rename_fails_if_a_dirty_page_of_its_file_is_refused(earlier):
     async with filesystem(new_leader(quota_bytes=1 << 20), mode="rwx") as fs:
         kernel = WritebackCache(fs)
-        await kernel.create(1, b"f", bytes(2 << 20))
+        ino = await kernel.create(1, b"f", bytes(2 << 20))
+        handle, _ = kernel.dirty[ino]
+        if earlier:
+            await kernel.write_back(ino, 1)
         with pytest.raises(FUSEError) as caught:
             await kernel.operations.rename(1, b"f", 1, b"g", 0, CALLER)
         assert caught.value.errno == errno.EDQUOT
         assert await fs.find(1, b"g") is None
+        await kernel.operations.fsync(handle, False)
+        await kernel.operations.rename(1, b"f", 1, b"g", 0, CALLER)
