@@ -636,6 +636,7 @@ class FileSystem:
             raise fs_error(errno.ESTALE, f"inode {ino:x} was unlinked")
         if truncate:
             self._errors.check_inode(ino)
+            self._errors.settle(ino)  # The program replaces all that the file has lost.
         h = FileHandle(self.files.open(ino), readable=readable, writable=writable)
         self._errors.opened(h)
         handle = self.handles.add(h)

@@ -136,7 +136,7 @@ class LoggedHandles(OpenInodes):
         for handle in self._unreported.values():
             if handle.ino not in errors.losses:  # Another handle has reported it.
                 errors.record(handle.ino, INHERITED)
-                errors.mark_reported(handle.ino)
+                errors.settle(handle.ino)
         for number, handle in handles.items():
             if number not in self._unreported:
                 errors.opened(handle)

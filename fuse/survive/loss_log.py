@@ -48,7 +48,7 @@ class LoggedLosses:
         if loss.audience is not LossAudience.EACH_HANDLE:
             record += (int(loss.audience),)
             other_kind, kind = _KINDS
-        elif loss.reported:
+        elif loss.settled:
             self._handoff.drop(kind, number)
             return
         self._records[ino] = number

@@ -50,6 +50,7 @@ class FileLocks:
 
     def __init__(self, session: Session, files: Files, handles: HandleTable) -> None:
         self._locks = session.locks
+        self._time_ns = session.cluster.clock.time_ns
         self._files = files
         self._errors = files.errors
         self._handles = handles
@@ -66,12 +67,20 @@ class FileLocks:
         await self._wait_for_closing(handle)
         if shared or claim.flock:  # These requests may release an exclusive lock of the owner.
             await self._commit(handle, target, claim.owner)
+        if not self._has_locks(handle):
+            handle.locked_since = self._time_ns()
         handle.locks = (handle.locks or frozenset()) | {(claim.flock, claim.owner)}
         outcome = await self._locks.request(WAIT if wait else TAKE, target, lock)
         handle.require_valid()
         if outcome != DONE:
             assert isinstance(outcome, int)  # noqa: S101 - only TEST returns a lock
             raise fs_error(outcome)
+
+    def _has_locks(self, handle: FileHandle) -> bool:
+        for flock, owner in handle.locks or ():
+            if self._locks.holds(LockTarget(handle.ino, flock), owner):
+                return True
+        return False
 
     def unlock_nowait(self, handle: FileHandle, claim: LockClaim) -> bool:
         """Fast path of `unlock`. False: use `unlock`, which has to wait or to raise an error."""
@@ -217,7 +226,9 @@ class FileLocks:
         if handle.writable:  # Another owner's unlock may have discarded this owner's writes too.
             self._errors.check(handle)
         for file, error in failures.items():
-            if file.buffer or error.errno == errno.EIO:  # Otherwise the file was deleted.
+            # Writes that do not fit can stay for long, and must not fail every later unlock.
+            under_lock = bool(file.buffer) and file.mtime >= handle.locked_since
+            if under_lock or error.errno == errno.EIO:
                 raise error
 
 

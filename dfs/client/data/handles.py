@@ -15,11 +15,12 @@ SLACK = 2 << 20  # bytes by which the kernel's own read-ahead may deliver reads 
 class OpenHandle:
     """What the handles of files and of directories have in common."""
 
-    __slots__ = ("last_loss", "last_synced_loss", "revoked")
+    __slots__ = ("last_loss", "last_synced_loss", "revoked", "spared_loss")
 
     def __init__(self) -> None:
         self.last_loss = 0  # the last that it has reported; see `dfs.client.data.write_errors`
         self.last_synced_loss = 0  # the last that its `fsync` has reported
+        self.spared_loss = 0  # one that a call had reported before this handle was opened
         self.revoked = ""  # why all calls fail; see `dfs.client.reintegration.crash`
 
     def require_valid(self) -> None:
@@ -32,8 +33,8 @@ class FileHandle(OpenHandle):
     """One open of a file: its access mode, its locks and its read-ahead state."""
 
     __slots__ = (
-        "file", "locks", "next_read", "prefetched_to", "readable", "sequential_reads", "window",
-        "writable",
+        "file", "locked_since", "locks", "next_read", "prefetched_to", "readable",
+        "sequential_reads", "window", "writable",
     )  # fmt: skip
 
     def __init__(self, file: OpenFile, *, readable: bool, writable: bool) -> None:
@@ -42,6 +43,7 @@ class FileHandle(OpenHandle):
         self.readable = readable
         self.writable = writable
         self.locks: frozenset[tuple[bool, int]] | None = None  # (flock, owner) of those it took
+        self.locked_since = 0  # when it last asked for a lock while it had none, like `mtime`
         self.next_read = 0  # the offset at which a sequential reader continues
         self.sequential_reads = 0
         self.prefetched_to = 0

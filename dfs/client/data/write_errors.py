@@ -3,11 +3,12 @@
 A write is acknowledged before it is committed, so a later call has to report its loss. As in Linux,
 each loss has a number, and each handle remembers the highest number that its `fsync` has reported.
 Every handle that was open at the time therefore reports the loss in one `fsync`. So does a handle
-that is opened before any call has reported it.
+that is opened before any `fsync` has reported it.
 
 Other calls report the loss earlier, but do not spare `fsync` its report, because their results may
 reach nobody. A child process closes its copy of each descriptor at exec(2), for example, and few
-programs check an unlock. Until that `fsync`, one change or unlock fails, and every close.
+programs check an unlock. Until that `fsync`, one change or unlock fails, and every close. A handle
+that is opened after any report is spared those errors.
 
 `LossReport` also logs each loss by path, and remembers it for the unmount.
 """
@@ -50,6 +51,7 @@ class InodeLoss:
     audience: LossAudience
     errno: int = errno.EIO
     reported: bool = False  # by at least one call
+    settled: bool = False  # An `fsync` has reported it, or the file was replaced after a report.
 
 
 class WriteErrors:
@@ -58,7 +60,7 @@ class WriteErrors:
     def __init__(
         self, session: Session, table: FileTable, dirty: DirtyFiles, handles: HandleTable
     ) -> None:
-        self.losses: dict[int, InodeLoss] = {}  # until they are reported and have no handle
+        self.losses: dict[int, InodeLoss] = {}  # until they are settled and have no handle
         self.report = LossReport()
         self.listeners: list[Callable[[int], None]] = []  # for changes of an inode's loss
         self._last_number = 0
@@ -138,18 +140,20 @@ class WriteErrors:
         """Spare a new handle the loss that another call has already reported."""
         loss = self.losses.get(handle.ino)
         if loss is not None and loss.reported:
-            handle.last_loss = handle.last_synced_loss = loss.number
+            handle.last_loss = handle.spared_loss = loss.number
+            if loss.settled:
+                handle.last_synced_loss = loss.number
 
     def closed(self, ino: int) -> None:
         """Forget a loss that no handle is left to report."""
         loss = self.losses.get(ino)
         if loss is None or loss.audience is not LossAudience.EACH_HANDLE:
             return
-        if loss.reported and not self._handles.of_inode(ino):
+        if loss.settled and not self._handles.of_inode(ino):
             del self.losses[ino]
 
     def is_pending(self, handle: FileHandle | DirHandle) -> bool:
-        """Whether `check_sync` and `check_close` would raise an error."""
+        """Whether `check_sync` would raise an error."""
         return self._has_loss_after(handle, handle.last_synced_loss)
 
     def is_unreported(self, handle: FileHandle | DirHandle) -> bool:
@@ -180,7 +184,7 @@ class WriteErrors:
 
     def check_close(self, handle: FileHandle) -> None:
         """`check` for a close, after which other descriptors may still use the handle."""
-        if self.is_pending(handle):
+        if self._has_loss_after(handle, max(handle.last_synced_loss, handle.spared_loss)):
             error = self._error(handle)
             self.mark_reported(handle.ino)
             raise error
@@ -198,8 +202,16 @@ class WriteErrors:
     def acknowledge_sync(self, handle: FileHandle | DirHandle) -> None:
         """`acknowledge` the error of an `fsync`."""
         if (loss := self.losses.get(handle.ino)) is not None:
-            handle.last_synced_loss = loss.number
-        self.acknowledge(handle)
+            handle.last_loss = handle.last_synced_loss = loss.number
+            self.settle(handle.ino)
+
+    def settle(self, ino: int) -> None:
+        """Spare later handles the inode's loss, if it has one."""
+        loss = self.losses.get(ino)
+        if loss is not None and not loss.settled and loss.audience is not LossAudience.NO_HANDLE:
+            loss.reported = loss.settled = True
+            self._notify(ino)
+        self.closed(ino)
 
     def check_inode(self, ino: int) -> None:
         """Raise EIO for a loss that no call has reported, before a truncation would hide it."""
@@ -213,8 +225,6 @@ class WriteErrors:
         loss = self.losses.get(ino)
         if loss is not None and not loss.reported and loss.audience is not LossAudience.NO_HANDLE:
             loss.reported = True
-            self._notify(ino)
-        self.closed(ino)
 
     def raise_unreported(self) -> None:
         """Raise EIO if files have lost changes, and no call has reported that."""

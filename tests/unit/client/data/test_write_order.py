@@ -79,7 +79,10 @@ async def append_elsewhere(leader, other, ino):
 async def test_an_unlock_fails_if_earlier_writes_to_another_file_do_not_fit():
     async with two_clients() as (leader, fs, _):
         lock, journal, ino = await append_under_a_lock_on_full_disks(leader, fs)
-        assert await error_of(fs.unlock(lock, LockClaim(1, flock=True))) == errno.ENOSPC
+        claim = LockClaim(1, flock=True)
+        assert await error_of(fs.unlock(lock, claim)) == errno.ENOSPC
+        await fs.lock(lock, claim)
+        await fs.unlock(lock, claim)  # Nothing was written under this lock.
         leader.chunks.full = False
         await fs.fsync(journal)
         assert await read_file(fs, ino) == LARGE
@@ -108,6 +111,22 @@ async def test_only_fsync_ends_the_report_of_a_loss():
         await fs.fsync(journal)
         await fs.flush(journal)
         assert await read_file(fs, ino) == b"nextaccepted"
+
+
+@pytest.mark.parametrize("replaces", [False, True])
+async def test_a_new_handle_syncs_no_loss_that_only_a_close_has_reported(replaces):
+    async with two_clients() as (_, fs, _):
+        attr, writer = await fs.create(1, b"f", 0o644)
+        await fs.write(writer, 0, b"lost")
+        fs.files.errors.discard_writes(fs.handles.file(writer).file, "a test")
+        assert await error_of(fs.flush(writer)) == errno.EIO
+        await fs.release(writer)
+        handle = await fs.open(attr.ino, writable=True, truncate=replaces)
+        await fs.write(handle, 0, b"new")
+        await fs.flush(handle)
+        if not replaces:
+            assert await error_of(fs.fsync(handle)) == errno.EIO
+        await fs.fsync(handle)
 
 
 @pytest.mark.parametrize("how", ["unlock", "close", "downgrade"])
