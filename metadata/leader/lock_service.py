@@ -175,7 +175,8 @@ class LockService:
 
     async def _close_dead(self, term: LeaderTerm, dead: tuple[SessionRecord, ...]) -> None:
         """Close unresponsive sessions, which fences their later requests."""
-        term.recall.expect_return()
+        for session in dead:
+            term.recall.expect_return(session.sid)
         await self._close(term, dead, "a conflicting lock request")
 
     def _notify_change(self) -> None:

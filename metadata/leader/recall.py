@@ -331,9 +331,11 @@ class LeaseRecall:
                     self._revoking.add(holder)
                     self._nursery.start_soon(self._revoke_when_due, holder)
 
-    def expect_return(self) -> None:
+    def expect_return(self, sid: SessionId) -> None:
         """Record that the leader is about to end a session whose client may only be paused."""
-        self._return_expected_until = self._clock.monotonic() + REPORT_TIMEOUT
+        session = self._core.sessions.get(sid)
+        if session is not None and session.mode != EXCLUSIVE:  # Such a client ends with it.
+            self._return_expected_until = self._clock.monotonic() + REPORT_TIMEOUT
 
     @property
     def expects_return(self) -> bool:
@@ -362,7 +364,7 @@ class LeaseRecall:
                     now - recall.began_at,
                     timers.idle_time(holder, now),
                 )
-                self.expect_return()
+                self.expect_return(holder)
                 try:
                     await self._submit(RevokeLease(core.epoch) if whole else Close((holder,)))
                 except DfsError as e:

@@ -251,6 +251,7 @@ def test_the_unlinked_open_files_of_an_absent_client_are_kept_for_nine_minutes(r
         await other.list(ROOT_INO)
         if others == 2:
             await scene.mount("third")
+        await other.files.orphans.free_quota(FsError("a directory is full", errno.EDQUOT))
         await trio.sleep(60 if returns else 600)
         if returns:
             await come_back(scene, fs)

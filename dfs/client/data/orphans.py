@@ -146,7 +146,7 @@ class OrphanPurger:
     async def purge(self, *, urgent: bool = False) -> int:
         """Delete the tracked orphans that no client has open, and return their number."""
         async with self._purging:
-            purged = await self._delete(await self._find_unused(urgent=urgent), urgent=urgent)
+            purged = await self._delete(await self._find_unused(), urgent=urgent)
             if self._promote_journaled() or purged:
                 self._purge_delay = BATCH_DELAY
             more = self._new or self._journaled
@@ -164,7 +164,7 @@ class OrphanPurger:
             self._journaled[ino] = self._new.pop(ino)
         return bool(ready)
 
-    async def _find_unused(self, *, urgent: bool) -> list[int]:
+    async def _find_unused(self) -> list[int]:
         session, candidates = self._session, self._journaled
         if not session.has_peers:
             candidates.update(self._new)
@@ -177,7 +177,7 @@ class OrphanPurger:
             own = [ino for ino, orphan in candidates.items() if orphan.ours]
             if len(own) == len(candidates) or not session.is_only_writer:
                 return own
-            return [*candidates] if urgent or await session.is_last_client() else own
+            return [*candidates] if await session.is_last_client() else own
         reply = await session.query_open_orphans(self._seq)
         if reply is None:
             cutoff = self._clock.monotonic() - UNCONFIRMED_DELAY
