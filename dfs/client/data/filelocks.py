@@ -8,7 +8,8 @@ next owner's data later:
 - Those to other files stay buffered, and the unlock fails with their error. Unless they are
   appends, they stay only until another client changes their file.
 - A lock that ends with its handle can report no error. It therefore outlasts an outage. After
-  other errors, appends too are committed only if no other client has changed their file.
+  other errors, the files that were written under it report the error, and even their appends are
+  committed only if no other client has changed the file.
 
 A lock ends at the latest when the handle through which it was taken is closed. If the session is
 lost, `dfs.client.reintegration` takes the locks again or revokes the handles.
@@ -147,19 +148,23 @@ class FileLocks:
                 await self._commit(handle, target, claim.owner)
             except FsError as e:
                 caller.resolve(e)
-                await self._commit_despite_outage(self._files_to_commit(handle))
+                await self._commit_despite_outage(handle)
             self._locks.unlock(target, lock)
         await self._files.close(handle.file)
 
-    async def _commit_despite_outage(self, files: list[OpenFile]) -> None:
+    async def _commit_despite_outage(self, handle: FileHandle) -> None:
+        files = self._files_to_commit(handle)
         while files:
             failures = await self._files.writeback.commit_each(files)
             files = []
             for file, error in failures.items():
                 if error.errno == errno.EIO:
                     files.append(file)
-                else:  # The next owner may need the lock to free space.
+                elif _has_writes_under_lock(file, handle):
+                    # The lock must pass on, because its next owner may be the one to free space.
                     self._files.dirty.guard(file)
+                    why = f"a lock has ended before they could be committed: {error}"
+                    self._errors.record(file.ino, why).errno = error.errno
             if files:
                 await trio.sleep(RETRY_DELAY)
 
@@ -226,10 +231,13 @@ class FileLocks:
         if handle.writable:  # Another owner's unlock may have discarded this owner's writes too.
             self._errors.check(handle)
         for file, error in failures.items():
-            # Writes that do not fit can stay for long, and must not fail every later unlock.
-            under_lock = bool(file.buffer) and file.mtime >= handle.locked_since
-            if under_lock or error.errno == errno.EIO:
+            if error.errno == errno.EIO or _has_writes_under_lock(file, handle):
                 raise error
+
+
+def _has_writes_under_lock(file: OpenFile, locked: FileHandle) -> bool:
+    """Older writes that do not fit can stay for long, and must not fail every later unlock."""
+    return bool(file.buffer) and file.mtime >= locked.locked_since
 
 
 def _to_request(

@@ -97,6 +97,16 @@ async def test_an_append_that_a_closed_lock_has_overtaken_does_not_follow_the_ne
         assert await read_file(fs, ino) == b"next"
 
 
+async def test_an_append_that_a_closed_lock_has_overtaken_is_not_confirmed_in_a_replaced_file():
+    async with two_clients() as (leader, fs, other):
+        lock, journal, _ = await append_under_a_lock_on_full_disks(leader, fs)
+        await fs.release(lock)
+        await write_file(other, 1, b"compacted", b"")
+        await other.rename(1, b"compacted", 1, b"journal")
+        leader.chunks.full = False
+        assert await error_of(fs.fsync(journal)) == errno.ENOSPC
+
+
 async def test_only_fsync_ends_the_report_of_a_loss():
     """A child process closes its copy of the descriptor, and nobody sees that result."""
     async with two_clients() as (leader, fs, other):
