@@ -30,7 +30,10 @@ ANY = 1 << 63  # stands for an unknown size, until the next append reveals it
 class AppendTracker:
     """The handles that are in append mode; it is true while there are any."""
 
-    __slots__ = ("_ends", "_fs", "_handles", "_inodes", "_invalidator", "_moved", "_sizes", "pages")
+    __slots__ = (
+        "_ends", "_fs", "_handles", "_inodes", "_invalidator", "_moved", "_sizes", "known_sizes",
+        "pages",
+    )  # fmt: skip
 
     def __init__(
         self, fs: FileSystem, inodes: OpenInodes, sizes: StaleSizes, invalidator: Invalidator
@@ -41,6 +44,8 @@ class AppendTracker:
         self._invalidator = invalidator
         self._handles: dict[int, int] = {}  # handle -> inode
         self._ends: dict[int, set[int]] = {}  # inode -> the sizes that the kernel may have for it
+        # inode -> the size that the kernel had after its last append, or was raised to since
+        self.known_sizes: dict[int, int] = {}
         self._moved: set[int] = set()  # inodes with pages at wrong offsets
         self.pages = AppendedPages(fs.session, inodes, invalidator)
 
@@ -66,6 +71,7 @@ class AppendTracker:
         ino = self._handles.pop(handle, None)
         if ino is not None and ino not in self._handles.values():
             del self._ends[ino]
+            self.known_sizes.pop(ino, None)
             self._moved.discard(ino)
 
     def contested(self, ino: int) -> bool:
@@ -83,6 +89,12 @@ class AppendTracker:
             ends.add(size)
             if len(ends) > MAX_SIZES:
                 self._ends[ino] = {ANY, *sorted(ends)[-MAX_SIZES // 2 :]}
+
+    def size_raised(self, ino: int, size: int) -> None:
+        """Note a size that a notification is about to set, unless the kernel's is larger."""
+        self.size_reported(ino, size)
+        if ino in self._ends:
+            self.known_sizes[ino] = max(size, self.known_sizes.get(ino, 0))
 
     def moved(self, ino: int) -> None:
         """Invalidate a file whose appended data was committed at another offset."""
@@ -102,6 +114,7 @@ class AppendTracker:
         # The kernel may have taken in a larger size after it chose this offset.  It keeps that
         # size, so the next append starts there.
         self._ends[ino] = {end, *(size for size in ends if end < size < ANY)}
+        self.known_sizes[ino] = end
         right = not (self._fs.session.has_peers or self._sizes.may_be_stale(ino))
         at = offset if right else -1
         more = not end % PAGE and (offset % PAGE > 0 or len(data) >= LONG_WRITE)

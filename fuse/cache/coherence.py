@@ -255,15 +255,25 @@ class KernelCache:
         with suppress(FsError):  # the handle is open, even if the file is gone by now
             await self.grown.extend(ino, (await self._fs.getattr(ino)).size)
 
-    async def deliver_size(self, attr: Attr) -> None:
+    async def deliver_size(self, attr: Attr, reader: int | None = None) -> None:
         """Make sure that a follower of a shared log can read as far as its `fstat` is about to say.
 
         While an append is in flight, the kernel passes the size of a reply to the caller but keeps
         its own. A read would end before that size, and an access to a mapping would get SIGBUS.
+        After a truncation, the kernel would instead pad reads with zeros up to its own size. See
+        `refresh_direct` for `reader`.
         """
-        if self.appends.contested(attr.ino) and self.appends.pages.has_readers(attr.ino):
+        ino = attr.ino
+        if not (self.appends.contested(ino) and self.appends.pages.has_readers(ino)):
+            return
+        known = self.appends.known_sizes.get(ino, 0)
+        if attr.size > known:  # Not otherwise, because the kernel then ignores the reply.
             with suppress(FsError):  # The file may be gone by now.
-                await self.grown.deliver(attr.ino, attr.size)
+                await self.grown.deliver(ino, attr.size)
+        elif attr.size < known and reader is not None:
+            self.appends.known_sizes[ino] = attr.size
+            await self.invalidator.wait_current(ino)
+            await self.outdated.fetch(ino, reader)
 
     async def refresh_direct(self, ino: int, reader: int | None = None) -> None:
         """Prepare the answer to a GETATTR of a file that is read with O_DIRECT.

@@ -33,6 +33,7 @@ class GrownFiles:
         self._appends = appends
         self._changed: set[int] = set()
         self._has_work = trio.Event()
+        self._extending: dict[trio.Event, int] = {}  # the end of a notification -> its inode
 
     def changed(self, ino: int) -> None:
         """Note that another client has changed a cached inode."""
@@ -62,16 +63,28 @@ class GrownFiles:
     async def deliver(self, ino: int, size: int) -> None:
         """Raise the kernel's size of a file to one that the view has just had."""
         await self._invalidator.wait_current(ino)  # An old last page must not become longer.
-        await self.extend(ino, size)
-        if await self._size(ino) < size:  # A truncation has come in between.
+        await self.extend(ino, min(size, await self._size(ino)))
+        if await self._size(ino) < size:  # Another client has truncated it in between.
             self._invalidator.queue_inode(ino)
             self._sizes.changed(ino)
 
     async def extend(self, ino: int, size: int) -> None:
         """Raise the kernel's size of a file whose pages are current."""
-        if size:
-            self._appends.size_reported(ino, size)
+        if not size:
+            return
+        self._appends.size_raised(ino, size)
+        done = trio.Event()
+        self._extending[done] = ino
+        try:
             # The kernel sets the size, then waits for the last page. The READ of that page may get
             # no worker while all workers are waiting here.
             with trio.move_on_after(EXTEND_WAIT):
                 await self._invalidator.extend(ino, size)
+        finally:
+            del self._extending[done]
+            done.set()
+
+    async def truncated(self, ino: int) -> None:
+        """Delay the reply to a truncation, which a size from before it must not follow."""
+        for done in [done for done, each in self._extending.items() if each == ino]:
+            await done.wait()

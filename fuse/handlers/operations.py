@@ -447,9 +447,10 @@ class Operations(binding.Operations):
 
         pyfuse3 does not say that, and passes None.
         """
+        reader = None if opened is False or ctx is None else ctx.pid
         try:
             if ino in self._direct_reads.files:
-                await self.cache.refresh_direct(ino, None if opened is False else ctx and ctx.pid)
+                await self.cache.refresh_direct(ino, reader)
             if not opened:
                 if ctx and await self.cache.outdated.before_retry(ctx.pid, ino):
                     self._sizes.expect_retry(ctx.pid)
@@ -459,7 +460,7 @@ class Operations(binding.Operations):
                     return await self._permissions(ino)
             attr = await self.cache.replaced.attributes(ino)
             if self._appends:
-                await self.cache.deliver_size(attr)
+                await self.cache.deliver_size(attr, reader)
         except FsError as e:
             if not opened:
                 self._note_estale(e, ctx)
@@ -520,6 +521,8 @@ class Operations(binding.Operations):
             if self._direct_writes and self._exclusive and _sets_only_times(fields):
                 change = self._direct_writes.set_times(ino, change)
             changed = await change
+            if fields.update_size:
+                await self.cache.grown.truncated(ino)
         except FsError as e:
             changed = self.cache.removed.attributes_or_raise(e, ino)
             self.cache.removed.change(changed, changes, self._time_ns())
