@@ -264,7 +264,8 @@ class KernelCache:
         `refresh_direct` for `reader`.
         """
         ino = attr.ino
-        if not (self.appends.contested(ino) and self.appends.pages.has_readers(ino)):
+        is_followed = self.appends.contested(ino) and self.appends.pages.has_readers(ino)
+        if not (is_followed and self.sizes.may_be_stale(ino)):
             return
         known = self.appends.known_sizes.get(ino, 0)
         if attr.size > known:  # Not otherwise, because the kernel then ignores the reply.

@@ -619,6 +619,8 @@ class Operations(binding.Operations):
                 truncate=bool(flags & os.O_TRUNC),
                 refreshed=refreshed,
             )
+            if flags & os.O_TRUNC:
+                await self.cache.grown.truncated(ino)
         except FsError as e:
             if e.errno == errno.ESTALE:
                 self.cache.pins.open_failed()

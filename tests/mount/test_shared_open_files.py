@@ -68,6 +68,28 @@ def test_a_follower_can_read_as_far_as_fstat_says_while_its_mount_appends(mount)
         os.close(reader)
 
 
+@pytest.mark.parametrize("by_open", [False, True])
+def test_no_earlier_size_of_a_shared_log_reaches_the_kernel_after_a_truncation(mount, by_open):
+    m = mount()
+    path = m.path / "log"
+    path.touch()
+    script = "import os\nwhile True: os.fstat(0)"
+    with path.open("rb") as followed, path.open("ab") as log:
+        monitor = subprocess.Popen([sys.executable, "-c", script], stdin=followed)
+        try:
+            for _ in range(100):
+                assert m.other("append", "log", "bbbb") == "ok"
+                m.other("hear")
+                if by_open:
+                    path.write_bytes(b"")
+                else:
+                    log.truncate(0)
+                assert os.lseek(log.fileno(), 0, os.SEEK_END) == 0
+        finally:
+            monitor.kill()
+            monitor.wait()
+
+
 def test_a_copy_from_an_open_file_includes_what_another_client_has_appended(mount):
     m = mount()
     (m.path / "log").write_bytes(b"start;")
