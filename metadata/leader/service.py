@@ -152,6 +152,8 @@ class VolumeService:
         for rival, heard_ago in () if force else self._responsive(term, found):
             await term.confirm_leadership()
             raise in_use(self._name(term.core), mode, rival, heard_ago)
+        for rival in found:
+            term.recall.expect_return(rival.sid)
         await self._close_for(term, found, f"an open of mode {mode}")
 
     def _name(self, core: LeaderCore) -> str:

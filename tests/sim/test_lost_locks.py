@@ -260,3 +260,18 @@ def test_the_unlinked_open_files_of_an_absent_client_are_kept_for_nine_minutes(r
             assert await other.session.read(lambda txn: txn.get(inode_key(attr.ino))) is None
 
     play(script)
+
+
+def test_an_exclusive_client_keeps_the_unlinked_files_of_the_client_that_it_has_displaced():
+    async def script(scene):
+        fs = await scene.mount("holder", delegate=False)
+        attr, handle = await fs.create(ROOT_INO, b"scratch", 0o600)
+        await fs.unlink(ROOT_INO, b"scratch")
+        await fs.fsync(handle)
+        scene.world.network.isolate("holder")
+        await trio.sleep(20)
+        other = await scene.mount("other", mode="rwx")
+        await trio.sleep(60)
+        assert await other.session.read(lambda txn: txn.get(inode_key(attr.ino))) is not None
+
+    play(script)
