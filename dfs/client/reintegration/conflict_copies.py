@@ -8,7 +8,6 @@ finds a copy beside the working names.
 """
 
 import logging
-import stat
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -43,6 +42,7 @@ PAGE = 128  # extents per transaction
 _PRIVATE = 0o700
 _TOP = 0o755
 _PASSABLE = 0o111
+_SHARED_WRITE = 0o022  # With an ACL, the bits of the group are its mask.
 
 
 class SavedCopy(NamedTuple):
@@ -277,7 +277,7 @@ def _may_hold_copies(existing: Inode, wanted: _Directory) -> bool:
 
     `dfs fsck --repair` creates a private `lost+found`, whose files must not become accessible.
     """
-    is_trusted = existing.uid in (0, wanted.uid) and not existing.mode & stat.S_IWOTH
+    is_trusted = existing.uid in (0, wanted.uid) and not existing.mode & _SHARED_WRITE
     return is_trusted and existing.mode & _PASSABLE == _PASSABLE
 
 

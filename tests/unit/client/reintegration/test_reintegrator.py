@@ -190,7 +190,8 @@ async def test_without_the_journal_any_change_of_the_directory_is_a_conflict(sam
         (None, 0, "lost+found~"),
         (0o755, 0, "lost+found"),
         (0o700, 0, "lost+found~"),
-        (0o777, 0, "lost+found~"),
+        (0o757, 0, "lost+found~"),
+        (0o775, 0, "lost+found~"),
         (0o755, 5, "lost+found~"),
     ],
 )
