@@ -439,6 +439,7 @@ class FileSystem:
         self._require_writable(ino, parent)
         now, unnamed = self._time_ns(), self.files.is_unnamed(ino)
         await self._commits.commit_inode(ino)  # see `dfs.client.data.earlier_writes`
+        self._errors.check_new_name(ino)
         attr = await self.session.transact(
             lambda txn: self.namespace.link(txn, ino, parent, name, now, unnamed=unnamed)
         )
@@ -495,7 +496,7 @@ class FileSystem:
             whiteout = whiteout or (await self.session.allocate_ino(), ROOT)
         now = self._time_ns()
         removal = PendingRemoval(self._removals)
-        earlier = EarlierWrites(self.files.dirty, self._commits)
+        earlier = EarlierWrites(self.files.dirty, self._commits, self._errors)
 
         def op(txn: Txn) -> tuple[int, int]:
             is_open, rename = partial(removal.may_be_open, txn), self.namespace.rename

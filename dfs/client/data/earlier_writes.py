@@ -5,12 +5,13 @@ the rename were committed first, other clients would find the new name without t
 crash, the name would stay without it, and the file that it replaced would be gone.
 """
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from dfs.client.data.commits import FileCommitter
 from dfs.client.data.dirty import DirtyFiles
 from dfs.client.data.openfile import OpenFile
+from dfs.client.data.write_errors import WriteErrors
 from dfs.client.posix.attributes import get_inode
 from dfs.volume import items
 from dfs.volume.coverage import ancestry
@@ -26,15 +27,26 @@ class _MustCommitFirst(Exception):
         self.files = files
 
 
+class _HasLostWrites(Exception):
+    """The same for a file that must not be published."""
+
+    def __init__(self, ino: int) -> None:
+        self.ino = ino
+
+
 class EarlierWrites:
     """The files that were dirty when one call began."""
 
-    def __init__(self, dirty: DirtyFiles, commits: FileCommitter) -> None:
+    def __init__(self, dirty: DirtyFiles, commits: FileCommitter, errors: WriteErrors) -> None:
+        self._errors = errors
         self._files = dict(dirty.files)
         self._commits = commits
 
-    def require_committed(self, txn: Txn, moved: Iterable[int]) -> None:
+    def require_committed(self, txn: Txn, moved: Sequence[int]) -> None:
         """Call this in the transaction, which alone knows the inodes that its names refer to."""
+        for ino in moved:
+            if self._errors.has_unsettled_loss(ino):
+                raise _HasLostWrites(ino)
         if not self._files:
             return
         found: list[OpenFile] = []
@@ -53,6 +65,9 @@ class EarlierWrites:
                 return await transact()
             except _MustCommitFirst as e:
                 files = e.files
+            except _HasLostWrites as e:
+                self._errors.check_new_name(e.ino)
+                continue
             for file in files:
                 self._files.pop(file.ino, None)
                 file.end_append()

@@ -51,7 +51,7 @@ class InodeLoss:
     audience: LossAudience
     errno: int = errno.EIO
     reported: bool = False  # by at least one call
-    settled: bool = False  # An `fsync` has reported it, or the file was replaced after a report.
+    settled: bool = False  # by the error of an `fsync`, `rename` or `link`, or by a rewrite
 
 
 class WriteErrors:
@@ -219,6 +219,18 @@ class WriteErrors:
         if loss is not None and not loss.reported and loss.audience is LossAudience.EACH_HANDLE:
             self.mark_reported(ino)
             raise _loss_error(ino, loss)
+
+    def has_unsettled_loss(self, ino: int) -> bool:
+        """Whether `check_new_name` would raise an error."""
+        loss = self.losses.get(ino)
+        return loss is not None and not loss.settled and loss.audience is LossAudience.EACH_HANDLE
+
+    def check_new_name(self, ino: int) -> None:
+        """Raise EIO once before a file that has lost writes is published, as by a shell script."""
+        if self.has_unsettled_loss(ino):
+            error = _loss_error(ino, self.losses[ino])
+            self.settle(ino)
+            raise error
 
     def mark_reported(self, ino: int) -> None:
         """Record that a call has reported the inode's loss, if it has one."""
