@@ -194,6 +194,7 @@ class KernelCache:
         """Drop all state of an inode that the kernel has forgotten."""
         self.removed.forget(ino)
         self.outdated.forget(ino)
+        self.dirty_pages.forget(ino)
         self.lingering.release(ino)
         self.sizes.evicted(ino)
         self.prefill.forget(ino)

@@ -36,16 +36,17 @@ class DirtyPages:
         self._fs = fs
         self._invalidator = invalidator
         self._possibly_dirty = possibly_dirty
-        self._refused: dict[int, FsError] = {}  # open files of which the kernel has discarded pages
+        self._refused: dict[int, FsError] = {}  # the files of which the kernel has discarded pages
 
     async def before_link(self, ino: int) -> None:
         """Collect the pages of a file. Raises the error of a page that could not be written."""
         if self._fs.files.is_open(ino) and ino in self._possibly_dirty():
             await self._collect([ino])
+        self._raise_if_refused(ino)
 
     async def before_rename(self, parent: int, name: bytes) -> None:
         """The same for the file that has this name, or for all files below that directory."""
-        if not self._fs.handles or parent >= HISTORY_INO:
+        if not (self._fs.handles or self._refused) or parent >= HISTORY_INO:
             return
 
         def affected(txn: Txn) -> Collection[int]:
@@ -59,7 +60,7 @@ class DirtyPages:
         if self._fs.files.is_open(moved):
             return self._possibly_dirty() & {moved}
         if not is_directory(txn.view, moved):
-            return ()
+            return self._refused.keys() & {moved}
         return [ino for ino in self._possibly_dirty() if _may_be_below(txn, ino, moved)]
 
     async def _collect(self, files: Collection[int]) -> None:
@@ -67,21 +68,25 @@ class DirtyPages:
             for ino in files:
                 await self._invalidator.write_back(ino, WRITE_WAIT)
         for ino in files:
-            if (error := self._refused.get(ino)) is not None:
-                raise FsError(str(error), error.errno)
+            self._raise_if_refused(ino)
+
+    def _raise_if_refused(self, ino: int) -> None:
+        """The kernel reports that to one `close`, which may be that of a child process."""
+        if (error := self._refused.get(ino)) is not None:
+            if not self._fs.files.is_open(ino):  # A user can still move the remains away.
+                self.forget(ino)
+            raise FsError(str(error), error.errno)
 
     def write_failed(self, ino: int, error: FsError) -> None:
         """Note that a WRITE of dirty pages was refused, so that the kernel discards them."""
         self._refused[ino] = error
 
-    def synced(self, ino: int) -> None:
-        """Note an FSYNC. The kernel sends it only once it has reported the refused pages."""
-        self._refused.pop(ino, None)
+    def forget(self, ino: int) -> None:
+        """Forget the refused pages of a file that is rewritten, evicted or synced.
 
-    def forget_closed(self) -> None:
-        """Forget the refused pages of files whose last `close` has reported them."""
-        for ino in self._refused.keys() - self._possibly_dirty() if self._refused else ():
-            del self._refused[ino]
+        The kernel sends FSYNC only after an earlier `fsync` has reported them.
+        """
+        self._refused.pop(ino, None)
 
 
 def _may_be_below(txn: Txn, ino: int, directory: int) -> bool:

@@ -620,6 +620,7 @@ class Operations(binding.Operations):
                 refreshed=refreshed,
             )
             if flags & os.O_TRUNC:
+                self.cache.dirty_pages.forget(ino)
                 await self.cache.grown.truncated(ino)
         except FsError as e:
             if e.errno == errno.ESTALE:
@@ -817,7 +818,7 @@ class Operations(binding.Operations):
         def settled(done: bool) -> None:
             then(done and not self._appends.has_misplaced_pages(fh))
 
-        self.cache.dirty_pages.synced(self.cache.open_inodes.inode(fh))
+        self.cache.dirty_pages.forget(self.cache.open_inodes.inode(fh))
         try:
             if datasync and self._direct_writes.has_synced_data(fh):
                 then(True)
@@ -829,7 +830,7 @@ class Operations(binding.Operations):
     @fuse_handler
     async def fsync(self, fh: int, datasync: bool) -> None:
         """FSYNC, by the general route that can block."""
-        self.cache.dirty_pages.synced(self.cache.open_inodes.inode(fh))
+        self.cache.dirty_pages.forget(self.cache.open_inodes.inode(fh))
         if datasync and self._direct_writes.has_synced_data(fh):
             return
         await self._fs.fsync(fh)
@@ -853,7 +854,6 @@ class Operations(binding.Operations):
         self._privileges.released(self.cache.open_inodes.inode(fh))
         self.cache.released(fh)
         await self._fs.release(fh)
-        self.cache.dirty_pages.forget_closed()
 
     # ------------------------------------------------------------------ directories
 
