@@ -275,3 +275,24 @@ def test_an_exclusive_client_keeps_the_unlinked_files_of_the_client_that_it_has_
         assert await other.session.read(lambda txn: txn.get(inode_key(attr.ino))) is not None
 
     play(script)
+
+
+def test_a_reader_that_closes_the_unlinked_file_of_an_absent_client_does_not_purge_it():
+    async def script(scene):
+        fs, locked, _ = await holder_with_lock(scene)
+        other = await scene.mount("other")
+        attr, handle = await fs.create(ROOT_INO, b"scratch", 0o600)
+        await fs.write(handle, 0, b"data")
+        await fs.fsync(handle)
+        reader = await other.open(attr.ino)
+        await fs.unlink(ROOT_INO, b"scratch")
+        await fs.fsync(handle)
+        scene.world.network.isolate("holder")
+        await trio.sleep(20)
+        assert await try_lock(other, locked)
+        assert not other.session.has_peers
+        await other.release(reader)
+        await trio.sleep(60)
+        assert await other.session.read(lambda txn: txn.get(inode_key(attr.ino))) is not None
+
+    play(script)

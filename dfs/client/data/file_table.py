@@ -50,6 +50,10 @@ class FileTable:
         if file.handles:
             self.open_orphans.add(file.ino)
 
+    def _mark_removed_elsewhere(self, file: OpenFile) -> None:
+        file.removed_elsewhere |= not file.orphan
+        self.mark_orphan(file)
+
     def mark_linked(self, file: OpenFile) -> None:
         """Record that an unnamed file has received its first name."""
         file.unnamed = file.orphan = False
@@ -69,7 +73,7 @@ class FileTable:
                         # Writes during an outage need the inode, and so does their reintegration.
                         self._session.prefetch_inode(file.ino)
                 elif key.startswith(_ORPHANS) and (file := self.files.get(items.suffix_u64(key))):
-                    self.mark_orphan(file)
+                    self._mark_removed_elsewhere(file)
                     if file.unnamed:  # A cancelled `link` may have given it a name.
                         self.request_orphan_check()
 
@@ -94,7 +98,7 @@ class FileTable:
                 for file in list(self.files.values()):
                     links = await self._session.read(partial(_link_count, file.ino))
                     if links == 0:
-                        self.mark_orphan(file)
+                        self._mark_removed_elsewhere(file)
                     elif links and file.unnamed:
                         self.mark_linked(file)
             except FsError as e:

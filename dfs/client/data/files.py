@@ -183,7 +183,7 @@ class Files:
         """Delete an orphan that this client no longer has open."""
         if file := self.table.files.get(ino):
             self.dirty.drop(file)
-        await self.orphans.release(ino)
+        await self.orphans.release(ino, ours=file is None or not file.removed_elsewhere)
 
     def overlay(self, attr: Attr) -> Attr:
         """Apply uncommitted writes and a running truncation to committed attributes, in place."""

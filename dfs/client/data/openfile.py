@@ -39,9 +39,9 @@ class OpenFile:
     __slots__ = (
         "append_rest", "append_start", "appender", "base_version", "buffer", "cached_extents",
         "commit_count", "dirty_since", "error", "expected_writes", "fate", "handles", "in_doubt",
-        "ino", "mtime", "orphan", "previous_writes", "queued", "quotas", "replaced_path",
-        "reserved", "reserved_from", "rewritten", "size", "sync_count", "truncating_to", "turn",
-        "unnamed", "writes",
+        "ino", "mtime", "orphan", "previous_writes", "queued", "quotas", "removed_elsewhere",
+        "replaced_path", "reserved", "reserved_from", "rewritten", "size", "sync_count",
+        "truncating_to", "turn", "unnamed", "writes",
     )  # fmt: skip
 
     def __init__(self, ino: int) -> None:
@@ -50,6 +50,7 @@ class OpenFile:
         self.queued = 0  # changes that run or wait; see `dfs.client.data.change_queue`
         self.turn = trio.Semaphore(1)  # held for the change that runs
         self.orphan = False  # the file has no name, so its last close purges it
+        self.removed_elsewhere = False  # another client has made it an orphan
         self.unnamed = False  # it was created with O_TMPFILE, so `link` may still give it a name
         self.replaced_path = b""  # see `REPLACED_XATTR`; only a commit reads it
         # Committed state, cached from the view.

@@ -42,7 +42,7 @@ class _Candidate(NamedTuple):
     """An orphan that this client does not have open."""
 
     since: float
-    ours: bool  # this client unlinked or closed it, so it does not belong to an older client
+    ours: bool  # This client has unlinked it, so it does not belong to an older or absent one.
 
 
 class OrphanPurger:
@@ -76,12 +76,15 @@ class OrphanPurger:
         self._scan_needed = True
         self._rescheduled.set()
 
-    async def release(self, ino: int) -> None:
-        """Purge an orphan that this client no longer has open: now if possible, otherwise later."""
+    async def release(self, ino: int, *, ours: bool = True) -> None:
+        """Purge an orphan that this client no longer has open: now if possible, otherwise later.
+
+        `ours` is false if another client has removed the file, and so may still have it open.
+        """
         if self._session.mode != "rw":
             return
         now = self._clock.monotonic()
-        if not self._session.has_peers:
+        if ours and not self._session.has_peers:
             try:
                 await self._delete([ino])
             except FsError as e:
@@ -89,7 +92,7 @@ class OrphanPurger:
             else:
                 return
         if len(self._new) + len(self._journaled) < MAX_TRACKED:
-            self._new[ino] = _Candidate(now, ours=True)
+            self._new[ino] = _Candidate(now, ours)
         else:
             self._scan_needed = True
         self._purge_delay, self._quota_futile_until = BATCH_DELAY, -math.inf
