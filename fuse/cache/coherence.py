@@ -292,7 +292,7 @@ class KernelCache:
         change = self.sizes.change_of(ino)
         size = (await self.replaced.attributes(ino)).size
         if change > file.delivered:
-            await self.invalidator.wait_current(ino)  # An old last page must not become longer.
+            await self.grown.drop_old_pages(ino)
             await self._raise_size(ino)
             file.delivered = change
             if size < file.size and reader is not None:

@@ -62,11 +62,19 @@ class GrownFiles:
 
     async def deliver(self, ino: int, size: int) -> None:
         """Raise the kernel's size of a file to one that the view has just had."""
-        await self._invalidator.wait_current(ino)  # An old last page must not become longer.
+        if not await self.drop_old_pages(ino):
+            self.changed(ino)
+            return
         await self.extend(ino, min(size, await self._size(ino)))
         if await self._size(ino) < size:  # Another client has truncated it in between.
             self._invalidator.queue_inode(ino)
             self._sizes.changed(ino)
+
+    async def drop_old_pages(self, ino: int) -> bool:
+        """Return whether the kernel has no old last page, which would be extended with zeros."""
+        invalidator = self._invalidator
+        # The queue can be stuck behind a name whose directory is locked by a waiting request.
+        return await invalidator.wait_current(ino) or await invalidator.write_back(ino, EXTEND_WAIT)
 
     async def extend(self, ino: int, size: int) -> None:
         """Raise the kernel's size of a file whose pages are current."""

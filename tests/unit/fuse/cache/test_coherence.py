@@ -38,3 +38,23 @@ async def test_a_restarted_mount_that_has_missed_changes_drops_the_pages_of_inhe
         fs.rpc.down = set()
         await fs.session.refresh()
         assert mapped in cache.sizes
+
+
+async def test_no_size_is_raised_over_an_old_last_page():
+    async def stuck(*_arguments):
+        return False
+
+    async def extend(_ino, size):
+        raised.append(size)
+
+    raised, kernel = [], RecordingInvalidator()
+    kernel.wait_current = kernel.write_back = stuck
+    kernel.extend = extend
+    async with filesystem(new_leader()) as fs:
+        ino = await write_file(fs, ROOT_INO, b"log", b"data")
+        grown = handlers(fs, kernel).cache.grown
+        await grown.deliver(ino, 4)
+        assert not raised
+        del kernel.wait_current
+        await grown.deliver(ino, 4)
+        assert raised == [4]
