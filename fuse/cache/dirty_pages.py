@@ -14,11 +14,11 @@ from collections.abc import Callable, Collection
 import trio
 
 from dfs.base.ids import HISTORY_INO
+from dfs.client.data.earlier_writes import may_be_below
 from dfs.client.filesystem import FileSystem
 from dfs.errors import FsError
 from dfs.fuse.cache.invalidator import Invalidator
-from dfs.volume import items
-from dfs.volume.coverage import ancestry, is_directory
+from dfs.volume.coverage import is_directory
 from dfs.volume.view import Txn
 
 # Seconds. A program can dirty the pages of a file below a renamed directory as fast as they are
@@ -42,7 +42,7 @@ class DirtyPages:
         """Collect the pages of a file. Raises the error of a page that could not be written."""
         if self._fs.files.is_open(ino) and ino in self._possibly_dirty():
             await self._collect([ino])
-        self._raise_if_refused(ino)
+        self._raise_if_refused([ino])
 
     async def before_rename(self, parent: int, name: bytes) -> None:
         """The same for the file that has this name, or for all files below that directory."""
@@ -57,25 +57,25 @@ class DirtyPages:
             await self._collect(files)
 
     def _dirty_files(self, txn: Txn, moved: int) -> Collection[int]:
-        if self._fs.files.is_open(moved):
-            return self._possibly_dirty() & {moved}
-        if not is_directory(txn.view, moved):
+        is_open = self._fs.files.is_open(moved)
+        if not (is_open or is_directory(txn.view, moved)):
             return self._refused.keys() & {moved}
-        return [ino for ino in self._possibly_dirty() if _may_be_below(txn, ino, moved)]
+        files = self._possibly_dirty() | self._refused.keys()
+        if is_open:
+            return files & {moved}
+        return [ino for ino in files if may_be_below(txn.view, ino, moved)]
 
     async def _collect(self, files: Collection[int]) -> None:
         with trio.move_on_after(WRITE_WAIT):
             for ino in files:
                 await self._invalidator.write_back(ino, WRITE_WAIT)
-        for ino in files:
-            self._raise_if_refused(ino)
+        self._raise_if_refused(files)
 
-    def _raise_if_refused(self, ino: int) -> None:
-        """The kernel reports that to one `close`, which may be that of a child process."""
-        if (error := self._refused.get(ino)) is not None:
-            if not self._fs.files.is_open(ino):  # A user can still move the remains away.
-                self.forget(ino)
-            raise FsError(str(error), error.errno)
+    def _raise_if_refused(self, files: Collection[int]) -> None:
+        """Fail once. The kernel reports that to one `close`, which may be a child process's."""
+        errors = [self._refused.pop(ino) for ino in files if ino in self._refused]
+        if errors:
+            raise errors[0]
 
     def write_failed(self, ino: int, error: FsError) -> None:
         """Note that a WRITE of dirty pages was refused, so that the kernel discards them."""
@@ -87,11 +87,3 @@ class DirtyPages:
         The kernel sends FSYNC only after an earlier `fsync` has reported them.
         """
         self._refused.pop(ino, None)
-
-
-def _may_be_below(txn: Txn, ino: int, directory: int) -> bool:
-    value = txn.get(items.inode_key(ino))
-    if value is None:
-        return False
-    has_other_names = items.Inode.decode(value).nlink > 1
-    return has_other_names or directory in ancestry(txn.view, ino)

@@ -521,6 +521,8 @@ class Operations(binding.Operations):
             if self._direct_writes and self._exclusive and _sets_only_times(fields):
                 change = self._direct_writes.set_times(ino, change)
             changed = await change
+            if changes["size"] == 0:
+                self.cache.dirty_pages.forget(ino)
             if fields.update_size:
                 await self.cache.grown.truncated(ino)
         except FsError as e:

@@ -5,7 +5,7 @@ the rename were committed first, other clients would find the new name without t
 crash, the name would stay without it, and the file that it replaced would be gone.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import TypeVar
 
 from dfs.client.data.commits import FileCommitter
@@ -28,10 +28,10 @@ class _MustCommitFirst(Exception):
 
 
 class _HasLostWrites(Exception):
-    """The same for a file that must not be published."""
+    """The same for files that must not be published."""
 
-    def __init__(self, ino: int) -> None:
-        self.ino = ino
+    def __init__(self, inos: list[int]) -> None:
+        self.inos = inos
 
 
 class EarlierWrites:
@@ -44,19 +44,10 @@ class EarlierWrites:
 
     def require_committed(self, txn: Txn, moved: Sequence[int]) -> None:
         """Call this in the transaction, which alone knows the inodes that its names refer to."""
-        for ino in moved:
-            if self._errors.has_unsettled_loss(ino):
-                raise _HasLostWrites(ino)
-        if not self._files:
-            return
-        found: list[OpenFile] = []
-        for ino in moved:
-            if ino in self._files:
-                found.append(self._files[ino])
-            elif get_inode(txn, ino).kind == items.DIR:
-                found += [f for f in self._files.values() if _may_be_below(txn.view, f.ino, ino)]
-        if found:
-            raise _MustCommitFirst(found)
+        if lost := _moved_among(txn, moved, self._errors.unsettled()):
+            raise _HasLostWrites(lost)
+        if dirty := _moved_among(txn, moved, self._files):
+            raise _MustCommitFirst([self._files[ino] for ino in dirty])
 
     async def precede(self, transact: Callable[[], Awaitable[T]]) -> T:
         """Run a transaction, and before it the commits that `require_committed` asks for."""
@@ -66,7 +57,7 @@ class EarlierWrites:
             except _MustCommitFirst as e:
                 files = e.files
             except _HasLostWrites as e:
-                self._errors.check_new_name(e.ino)
+                self._errors.check_new_name(*e.inos)
                 continue
             for file in files:
                 self._files.pop(file.ino, None)
@@ -76,7 +67,19 @@ class EarlierWrites:
                 await self._commits.commit(file)
 
 
-def _may_be_below(view: View, ino: int, directory: int) -> bool:
+def _moved_among(txn: Txn, moved: Sequence[int], files: Collection[int]) -> list[int]:
+    """Return those of `files` that are `moved`, or may be below one of those."""
+    found = []
+    for ino in moved if files else ():
+        if ino in files:
+            found.append(ino)
+        elif get_inode(txn, ino).kind == items.DIR:
+            found += [file for file in files if may_be_below(txn.view, file, ino)]
+    return found
+
+
+def may_be_below(view: View, ino: int, directory: int) -> bool:
+    """Whether a file may have a name below a directory. It knows the place of only one name."""
     value = view.get(items.inode_key(ino))
     if value is None:
         return False

@@ -220,16 +220,22 @@ class WriteErrors:
             self.mark_reported(ino)
             raise _loss_error(ino, loss)
 
-    def has_unsettled_loss(self, ino: int) -> bool:
-        """Whether `check_new_name` would raise an error."""
+    def unsettled(self) -> list[int]:
+        """The inodes for which `check_new_name` would raise an error."""
+        return [ino for ino in self.losses if self._is_unsettled(ino)]
+
+    def _is_unsettled(self, ino: int) -> bool:
         loss = self.losses.get(ino)
         return loss is not None and not loss.settled and loss.audience is LossAudience.EACH_HANDLE
 
-    def check_new_name(self, ino: int) -> None:
-        """Raise EIO once before a file that has lost writes is published, as by a shell script."""
-        if self.has_unsettled_loss(ino):
-            error = _loss_error(ino, self.losses[ino])
+    def check_new_name(self, *inos: int) -> None:
+        """Raise EIO once before files that have lost writes are published, as by a shell script."""
+        errors = {
+            ino: _loss_error(ino, self.losses[ino]) for ino in inos if self._is_unsettled(ino)
+        }
+        for ino in errors:
             self.settle(ino)
+        for error in errors.values():
             raise error
 
     def mark_reported(self, ino: int) -> None:

@@ -123,20 +123,22 @@ async def test_only_fsync_ends_the_report_of_a_loss():
         assert await read_file(fs, ino) == b"nextaccepted"
 
 
-@pytest.mark.parametrize("how", ["rename", "link"])
+@pytest.mark.parametrize("how", ["rename", "link", "directory"])
 async def test_a_file_whose_loss_only_a_close_has_reported_is_not_published(how):
     async with two_clients() as (_, fs, other):
-        attr, writer = await fs.create(1, b"tmp", 0o644)
+        top = (await fs.mkdir(1, b"top", 0o755)).ino
+        attr, writer = await fs.create(top, b"tmp", 0o644)
         await fs.write(writer, 0, b"lost")
         fs.files.errors.discard_writes(fs.handles.file(writer).file, "a test")
         assert await error_of(fs.flush(writer)) == errno.EIO
         await fs.release(writer)
         publish = {
-            "rename": lambda: fs.rename(1, b"tmp", 1, b"file"),
+            "rename": lambda: fs.rename(top, b"tmp", 1, b"file"),
+            "directory": lambda: fs.rename(1, b"top", 1, b"file"),
             "link": lambda: fs.link(attr.ino, 1, b"file"),
         }[how]
         assert await error_of(publish()) == errno.EIO
-        assert await names(other, 1) == [b"tmp"]
+        assert await names(other, 1) == [b"top"]
         await publish()
 
 

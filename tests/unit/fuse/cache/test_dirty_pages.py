@@ -65,25 +65,28 @@ async def test_a_rename_fails_if_a_dirty_page_of_its_file_is_refused(earlier):
     async with filesystem(new_leader(quota_bytes=1 << 20), mode="rwx") as fs:
         kernel = WritebackCache(fs)
         ino = await kernel.create(1, b"f", bytes(2 << 20))
-        handle, _ = kernel.dirty[ino]
         if earlier:
             await kernel.write_back(ino, 1)
         with pytest.raises(FUSEError) as caught:
             await kernel.operations.rename(1, b"f", 1, b"g", 0, CALLER)
         assert caught.value.errno == errno.EDQUOT
         assert await fs.find(1, b"g") is None
-        await kernel.operations.fsync(handle, False)
         await kernel.operations.rename(1, b"f", 1, b"g", 0, CALLER)
 
 
-async def test_one_rename_fails_after_the_close_of_a_file_whose_page_was_refused():
+@pytest.mark.parametrize("what", ["file", "file with a reader", "directory"])
+async def test_one_rename_fails_after_the_close_of_a_file_whose_page_was_refused(what):
     async with filesystem(new_leader(quota_bytes=1 << 20), mode="rwx") as fs:
         kernel = WritebackCache(fs)
-        ino = await kernel.create(1, b"f", bytes(2 << 20))
+        top = (await fs.mkdir(1, b"top", 0o755)).ino
+        ino = await kernel.create(top, b"f", bytes(2 << 20))
         handle, _ = kernel.dirty[ino]
         await kernel.write_back(ino, 1)
         await kernel.operations.release(handle)
+        if what == "file with a reader":
+            await kernel.operations.open(ino, os.O_RDONLY, CALLER)
+        old = (1, b"top") if what == "directory" else (top, b"f")
         with pytest.raises(FUSEError) as caught:
-            await kernel.operations.rename(1, b"f", 1, b"g", 0, CALLER)
+            await kernel.operations.rename(*old, 1, b"g", 0, CALLER)
         assert caught.value.errno == errno.EDQUOT
-        await kernel.operations.rename(1, b"f", 1, b"g", 0, CALLER)
+        await kernel.operations.rename(*old, 1, b"g", 0, CALLER)
