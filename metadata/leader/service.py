@@ -329,7 +329,7 @@ class VolumeService:
         now = self._clock.monotonic()
         users = deletion.client_sessions(term.core.sessions.values())
         if not seq:  # A session without peers asks this way, and sends no reports.
-            users = [session for session in users if session.sid != sid]
+            users = tuple(session for session in users if session.sid != sid)
         found = term.open_orphans.usage(seq, users, lambda s: timers.idle_time(s, now))
         if term.recall.expects_return:  # That client's last report may lack its newest orphans.
             found = found._replace(told=False)
