@@ -144,7 +144,7 @@ class OutdatedInodes:
 
     async def fetch(self, ino: int, thread: int) -> None:
         """Make the kernel fetch the attributes of a file that a thread has open."""
-        if self._prober is not None:
+        if self._prober is not None and thread != self._prober.pid:
             with trio.move_on_after(TIMEOUT):
                 async with self._turn:
                     path = await self._fs.session.peek(partial(self._path, ino))
