@@ -399,6 +399,17 @@ class FileCommitter:
             if requested:
                 locks.unlock(target, _APPEND_LOCK)
 
+    def size_with_writes(self, file: OpenFile, size: int) -> int:
+        """Return a file's size if the view has `size`.
+
+        The view can get a commit before the reply does, and until then the buffer still has its
+        appended data. A follower that saw that data counted twice would map too much.
+        """
+        attempt = self._in_flight.get(file)
+        if attempt is not None and attempt.has_appends and self._session.is_in_view(attempt.trace):
+            return size + max(0, file.buffer.end - attempt.segments[-1].end)
+        return file.size_with_writes(size)
+
     def has_landed(self, file: OpenFile, last_commit: LastCommit) -> bool:
         """Whether all buffered writes are in a commit that took effect, but got no reply.
 

@@ -195,7 +195,7 @@ class Files:
         file = self.dirty.files.get(attr.ino)
         if file is not None:
             data = attr.size - attr.holes + file.buffer.size
-            attr.size = file.size_with_writes(attr.size)
+            attr.size = self.commits.size_with_writes(file, attr.size)
             attr.holes = max(0, attr.size - data)
             attr.mtime = max(file.mtime, attr.mtime)
             attr.ctime = max(file.mtime, attr.ctime)

@@ -177,7 +177,7 @@ class JournalFollower:
     def _on_data(self, parts: Sequence[tuple[Any, ...]], changed: list[bytes]) -> None:
         state, lease = self._state, self._state.lease
         foreign = False
-        for sid, number, _, effects in parts:
+        for sid, number, results, effects in parts:
             if sid != state.sid:
                 foreign = True
                 self.feed.warmup.note_foreign(effects)
@@ -187,6 +187,8 @@ class JournalFollower:
                     state.planner.note_foreign(effects, state.clock.monotonic())
             elif lease.is_pending(number):
                 lease.confirm(state.view, number, state.view.seq)
+            else:
+                state.commit_in_view = state.nonce, (number, state.view.seq, results)
         if changed and foreign:
             state.hooks.notify_changed(changed)
         elif changed:

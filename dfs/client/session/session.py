@@ -561,6 +561,13 @@ class Session(OldSessionNames):
         """
         return self._transactions.run_nowait(op, oldest, settling=settling)
 
+    def is_in_view(self, trace: CommitTrace) -> bool:
+        """Whether the view has a transaction, whose caller may not have got the result yet."""
+        nonce, last = self._state.commit_in_view
+        if trace.in_doubt:
+            return trace.nonce == nonce and bool(trace.result_from(last))
+        return bool(trace.committed)
+
     async def outcome(self, sent: CommitTrace) -> bool | None:
         """Whether a transaction took effect whose reply was lost; None if that cannot be known.
 

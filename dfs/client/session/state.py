@@ -110,6 +110,8 @@ class SessionState:
         # Reset when a session opens. `InodeAllocator` writes the first, `Committer` the second.
         self.inodes_allocated = 0
         self.traced_nonce = b""  # `nonce` if the last commit request has a `CommitTrace`
+        # The last validated commit that the view has, and the `nonce` of its session.
+        self.commit_in_view: tuple[bytes, LastCommit] = b"", ()
         self.traced_since: int | None = None  # the view's entry before it, while it is in flight
 
     def _enter(self, phase: SessionPhase) -> None:
