@@ -160,9 +160,10 @@ class FileLocks:
             for file, error in failures.items():
                 if error.errno == errno.EIO:
                     files.append(file)
-                elif _has_writes_under_lock(file, handle):
+                elif _must_report(file, handle):
                     # The lock must pass on, because its next owner may be the one to free space.
                     self._files.dirty.guard(file)
+                    file.failure_known = True
                     why = f"a lock has ended before they could be committed: {error}"
                     self._errors.record(file.ino, why).errno = error.errno
             if files:
@@ -231,13 +232,19 @@ class FileLocks:
         if handle.writable:  # Another owner's unlock may have discarded this owner's writes too.
             self._errors.check(handle)
         for file, error in failures.items():
-            if error.errno == errno.EIO or _has_writes_under_lock(file, handle):
+            if error.errno == errno.EIO or _must_report(file, handle):
+                if handle not in self._closing:  # Otherwise no program receives the error.
+                    for each in failures:
+                        each.failure_known = True
                 raise error
 
 
-def _has_writes_under_lock(file: OpenFile, locked: FileHandle) -> bool:
-    """Older writes that do not fit can stay for long, and must not fail every later unlock."""
-    return bool(file.buffer) and file.mtime >= locked.locked_since
+def _must_report(file: OpenFile, locked: FileHandle) -> bool:
+    """Whether the end of a lock has to report that the file's writes do not fit.
+
+    Such writes can stay for long, and must not fail the unlocks of all later locks.
+    """
+    return bool(file.buffer) and (file.mtime >= locked.locked_since or not file.failure_known)
 
 
 def _to_request(

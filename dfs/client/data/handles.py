@@ -15,12 +15,12 @@ SLACK = 2 << 20  # bytes by which the kernel's own read-ahead may deliver reads 
 class OpenHandle:
     """What the handles of files and of directories have in common."""
 
-    __slots__ = ("last_loss", "last_synced_loss", "revoked", "spared_loss")
+    __slots__ = ("last_closed_loss", "last_loss", "last_synced_loss", "revoked")
 
     def __init__(self) -> None:
         self.last_loss = 0  # the last that it has reported; see `dfs.client.data.write_errors`
         self.last_synced_loss = 0  # the last that its `fsync` has reported
-        self.spared_loss = 0  # one that a call had reported before this handle was opened
+        self.last_closed_loss = 0  # the last that the close of one of its descriptors has reported
         self.revoked = ""  # why all calls fail; see `dfs.client.reintegration.crash`
 
     def require_valid(self) -> None:

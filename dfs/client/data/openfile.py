@@ -38,10 +38,10 @@ class OpenFile:
 
     __slots__ = (
         "append_rest", "append_start", "appender", "base_version", "buffer", "cached_extents",
-        "commit_count", "dirty_since", "error", "expected_writes", "fate", "handles", "in_doubt",
-        "ino", "mtime", "orphan", "previous_writes", "queued", "quotas", "removed_elsewhere",
-        "replaced_path", "reserved", "reserved_from", "rewritten", "size", "sync_count",
-        "truncating_to", "turn", "unnamed", "writes",
+        "commit_count", "dirty_since", "error", "expected_writes", "failure_known", "fate",
+        "handles", "in_doubt", "ino", "mtime", "orphan", "previous_writes", "queued", "quotas",
+        "removed_elsewhere", "replaced_path", "reserved", "reserved_from", "rewritten", "size",
+        "sync_count", "truncating_to", "turn", "unnamed", "writes",
     )  # fmt: skip
 
     def __init__(self, ino: int) -> None:
@@ -64,6 +64,7 @@ class OpenFile:
         self.commit_count = 0
         self.in_doubt: CommitInDoubt | None = None
         self.error: FsError | None = None  # of a background commit; it refuses the next write
+        self.failure_known = False  # A call has failed because these writes were not committed.
         self.fate = WriteFate.COMMIT
         self.base_version: int | None = None  # `Inode.dataver` when the unfinished commits began
         self.truncating_to = -1  # the size that a running truncation sets; -1: none is running
@@ -104,6 +105,7 @@ class OpenFile:
     def forget_failures(self) -> None:
         """Record that the writes of all earlier attempts have left the buffer."""
         self.error = None
+        self.failure_known = False
         self.fate = WriteFate.COMMIT
         self.base_version = None
 

@@ -7,7 +7,7 @@ that is opened before any `fsync` has reported it.
 
 Other calls report the loss earlier, but do not spare `fsync` its report, because their results may
 reach nobody. A child process closes its copy of each descriptor at exec(2), for example, and few
-programs check an unlock. Until that `fsync`, one change or unlock fails, and every close. A handle
+programs check an unlock. Until that `fsync`, one change or unlock fails, and one close. A handle
 that is opened after any report is spared those errors.
 
 `LossReport` also logs each loss by path, and remembers it for the unmount.
@@ -140,7 +140,7 @@ class WriteErrors:
         """Spare a new handle the loss that another call has already reported."""
         loss = self.losses.get(handle.ino)
         if loss is not None and loss.reported:
-            handle.last_loss = handle.spared_loss = loss.number
+            handle.last_loss = handle.last_closed_loss = loss.number
             if loss.settled:
                 handle.last_synced_loss = loss.number
 
@@ -184,8 +184,9 @@ class WriteErrors:
 
     def check_close(self, handle: FileHandle) -> None:
         """`check` for a close, after which other descriptors may still use the handle."""
-        if self._has_loss_after(handle, max(handle.last_synced_loss, handle.spared_loss)):
+        if self._has_loss_after(handle, max(handle.last_synced_loss, handle.last_closed_loss)):
             error = self._error(handle)
+            handle.last_closed_loss = self.losses[handle.ino].number
             self.mark_reported(handle.ino)
             raise error
 

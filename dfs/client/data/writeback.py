@@ -208,6 +208,7 @@ class WriteBack:
     def note_reported_failure(self, file: OpenFile, error: FsError) -> None:
         """Record that a writer's `fsync` or `close` has failed with this error."""
         file.error = None
+        file.failure_known = True
         self._dirty.guard(file)
         # Writes are not given up for lack of space. An exclusive session has no other writer to
         # harm, and its kernel would go on showing the data.

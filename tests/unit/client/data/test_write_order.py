@@ -88,6 +88,21 @@ async def test_an_unlock_fails_if_earlier_writes_to_another_file_do_not_fit():
         assert await read_file(fs, ino) == LARGE
 
 
+async def test_one_unlock_fails_for_writes_from_before_its_lock():
+    async with two_clients() as (leader, fs, _):
+        _, lock = await fs.create(1, b"lock", 0o644)
+        _, data = await fs.create(1, b"data", 0o644)
+        await fs.write(data, 0, LARGE)
+        leader.chunks.full = True
+        await trio.sleep(0.1)
+        claim = LockClaim(1, flock=True)
+        await fs.lock(lock, claim)
+        assert await error_of(fs.unlock(lock, claim)) == errno.ENOSPC
+        await fs.lock(lock, claim)
+        await fs.unlock(lock, claim)
+        leader.chunks.full = False
+
+
 async def test_an_append_that_a_closed_lock_has_overtaken_does_not_follow_the_next_owners():
     async with two_clients() as (leader, fs, other):
         lock, journal, ino = await append_under_a_lock_on_full_disks(leader, fs)
@@ -116,7 +131,7 @@ async def test_only_fsync_ends_the_report_of_a_loss():
         assert await error_of(fs.flush(journal)) == errno.EIO
         assert await error_of(fs.append(journal, b"refused")) == errno.EIO
         await fs.append(journal, b"accepted")
-        assert await error_of(fs.flush(journal)) == errno.EIO
+        await fs.flush(journal)
         assert await error_of(fs.fsync(journal)) == errno.EIO
         await fs.fsync(journal)
         await fs.flush(journal)
@@ -259,6 +274,19 @@ async def test_a_follower_never_reads_an_append_at_its_provisional_offset():
         whole = await read_file(fs, ino)
         assert len(seen) > len(whole) // 2
         assert whole.startswith(seen)
+
+
+async def test_the_size_never_counts_an_append_twice():
+    async with two_clients() as (_, fs, _), trio.open_nursery() as nursery:
+        attr, handle = await fs.create(1, b"log", 0o644)
+        await fs.append(handle, b"record")
+        fs.rpc.lose_answer = 1.0
+        nursery.start_soon(fs.fsync, handle)
+        await trio.sleep(0.1)
+        fs.rpc.lose_answer = 0.0
+        await fs.session.refresh()
+        await fs.append(handle, b"next")
+        assert (await fs.getattr(attr.ino)).size == 10
 
 
 LOSS_CALLS = {
