@@ -160,7 +160,7 @@ class FileLocks:
             for file, error in failures.items():
                 if error.errno == errno.EIO:
                     files.append(file)
-                elif _must_report(file, handle):
+                elif self._must_report(file, handle):
                     # The lock must pass on, because its next owner may be the one to free space.
                     self._files.dirty.guard(file)
                     file.failure_known = True
@@ -168,6 +168,16 @@ class FileLocks:
                     self._errors.record(file.ino, why).errno = error.errno
             if files:
                 await trio.sleep(RETRY_DELAY)
+
+    def _must_report(self, file: OpenFile, locked: FileHandle) -> bool:
+        """Whether the end of a lock has to report that the file's writes do not fit.
+
+        Such writes can stay for long, and must fail neither readers nor all later writers.
+        """
+        held = (lock for _, lock in self._locks.locks_on(locked.ino))
+        if not (file.buffer and any(lock.kind == EXCLUSIVE for lock in held)):
+            return False
+        return file.mtime >= locked.locked_since or not file.failure_known
 
     async def _wait_for_closing(self, handle: FileHandle) -> None:
         """Wait until the locks of the file's closed handles have ended.
@@ -232,19 +242,11 @@ class FileLocks:
         if handle.writable:  # Another owner's unlock may have discarded this owner's writes too.
             self._errors.check(handle)
         for file, error in failures.items():
-            if error.errno == errno.EIO or _must_report(file, handle):
+            if error.errno == errno.EIO or self._must_report(file, handle):
                 if handle not in self._closing:  # Otherwise no program receives the error.
                     for each in failures:
                         each.failure_known = True
                 raise error
-
-
-def _must_report(file: OpenFile, locked: FileHandle) -> bool:
-    """Whether the end of a lock has to report that the file's writes do not fit.
-
-    Such writes can stay for long, and must not fail the unlocks of all later locks.
-    """
-    return bool(file.buffer) and (file.mtime >= locked.locked_since or not file.failure_known)
 
 
 def _to_request(

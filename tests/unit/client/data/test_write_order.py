@@ -96,6 +96,8 @@ async def test_one_unlock_fails_for_writes_from_before_its_lock():
         leader.chunks.full = True
         await trio.sleep(0.1)
         claim = LockClaim(1, flock=True)
+        await fs.lock(lock, claim, shared=True)
+        await fs.unlock(lock, claim)  # A reader goes on working.
         await fs.lock(lock, claim)
         assert await error_of(fs.unlock(lock, claim)) == errno.ENOSPC
         await fs.lock(lock, claim)
