@@ -28,7 +28,6 @@ import subprocess
 import sys
 import tempfile
 import time
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -177,9 +176,8 @@ def start_systems(stack, args):
         stack.callback(shutil.rmtree, base)
     base.chmod(0o755)  # PostgreSQL runs as a user of its own
     kinds = SYSTEMS | {results.OTHER: partial(Dfs, checkout=args.beside)}
-    systems = [kinds[name](base / name) for name in args.systems]
-    with ThreadPoolExecutor() as pool:
-        return dict(zip(args.systems, pool.map(stack.enter_context, systems), strict=True))
+    # One at a time, or two clusters of dfs would find the same ports free.
+    return {name: stack.enter_context(kinds[name](base / name)) for name in args.systems}
 
 
 def open_series(args):
