@@ -340,6 +340,7 @@ def test_a_write_behind_error_is_reported_once_by_the_next_call(mount):
     raises(errno.EIO, os.close, fds["close"])
     m.other("repair")
     fds["close"] = os.open(m.path / "close", os.O_RDWR)
+    raises(errno.EIO, os.fsync, fds["close"])  # as by `sync FILE` after a shell's redirection
     for how, fd in fds.items():
         os.fsync(fd)
         os.close(fd)

@@ -186,6 +186,9 @@ async def test_an_unknown_outcome_is_reported_to_every_appender():
         for ask, handle in zip(asks, handles, strict=True):
             with pytest.raises(FsError):
                 await ask(handle)
+        for handle in handles[1:3]:  # The result of a close may have reached nobody.
+            with pytest.raises(FsError):
+                await own.fsync(handle)
         for handle in handles:
             await own.append(handle, b"!")
             await own.fsync(handle)
