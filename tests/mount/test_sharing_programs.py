@@ -36,7 +36,8 @@ class Machine:
 
     def mount(self):
         pid_file = self.cluster.dir / "run" / f"mount-{self.name}.pid"
-        # On a busy machine, an absence and its reconnection can outlast a soft mount's 30 s.
+        # On a busy machine, a pause or partition and the recovery from it can exceed the 30 s
+        # after which a soft mount returns EIO.
         options = ("--hard", "--pid-file", pid_file)
         self.cluster.dfs("mount", *options, "v", self.top, beside=self.name)
         self.pid = int(pid_file.read_text())
