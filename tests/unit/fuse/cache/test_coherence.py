@@ -1,7 +1,9 @@
 """What a mount remembers about the changes of other clients."""
 
 import os
+from types import SimpleNamespace
 
+import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
@@ -58,3 +60,26 @@ async def test_no_size_is_raised_over_an_old_last_page():
         del kernel.wait_current
         await grown.deliver(ino, 4)
         assert raised == [4]
+
+
+@pytest.mark.parametrize("by_open", [False, True])
+async def test_a_truncation_is_answered_after_an_earlier_size_has_reached_the_kernel(by_open):
+    async def slow_extend(_ino, _size):
+        await trio.sleep(0.5)
+        events.append("extended")
+
+    events, kernel = [], RecordingInvalidator()
+    kernel.extend = slow_extend
+    caller = SimpleNamespace(pid=7, uid=0, gid=0, umask=0)
+    async with filesystem(new_leader()) as fs, trio.open_nursery() as nursery:
+        ino = await write_file(fs, ROOT_INO, b"log", b"data")
+        operations = handlers(fs, kernel)
+        nursery.start_soon(operations.cache.grown.deliver, ino, 4)
+        await trio.sleep(0.1)
+        if by_open:
+            await operations.open(ino, os.O_WRONLY | os.O_TRUNC, caller)
+        else:
+            others = ("mode", "uid", "gid", "atime", "mtime", "ctime")
+            fields = SimpleNamespace(update_size=True, **{f"update_{n}": False for n in others})
+            await operations.setattr(ino, SimpleNamespace(st_size=0), fields, None, caller)
+        assert events == ["extended"]
