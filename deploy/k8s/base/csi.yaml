@@ -20,8 +20,8 @@ allowVolumeExpansion: true
 reclaimPolicy: Delete
 volumeBindingMode: Immediate
 ---
-# For databases. A ReadWriteOnce or ReadWriteOncePod claim is mounted exclusively: one machine writes, and its
-# kernel caches writes until they are synced. The volume is retained when its claim is deleted.
+# For databases. A ReadWriteOnce or ReadWriteOncePod claim is mounted exclusively: only one machine writes.
+# The mount is hard, so a database waits out an outage. The volume is retained when its claim is deleted.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
@@ -30,3 +30,4 @@ provisioner: csi.dfs
 allowVolumeExpansion: true
 reclaimPolicy: Retain
 volumeBindingMode: Immediate
+mountOptions: [hard]

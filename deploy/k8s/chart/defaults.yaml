@@ -158,6 +158,8 @@ storageClasses:
   reclaimPolicy: Delete
 - name: dfs-db
   reclaimPolicy: Retain
+  mountOptions:
+  - hard
 snapshots: false
 monitoringNamespace: monitoring
 serviceMonitor:

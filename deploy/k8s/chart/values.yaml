@@ -110,7 +110,7 @@ kv:  # the key-value gateway; see docs/kv-http.md. Its values mean the same as t
 # {name: dfs-archive, reclaimPolicy: Retain, parameters: {erasure: "4+2"}}; see docs/erasure-coding.md.
 storageClasses:
   - {name: dfs, reclaimPolicy: Delete}
-  - {name: dfs-db, reclaimPolicy: Retain}
+  - {name: dfs-db, reclaimPolicy: Retain, mountOptions: [hard]}
 snapshots: false  # needs the CRDs and the controller of external-snapshotter
 
 monitoringNamespace: monitoring  # the network policies admit scrapes from here

@@ -34,6 +34,10 @@ optional keys are restored only for the values of release 0.2.
     {{- if eq $old (cat $requests.cpu $requests.memory) }}{{ $_ := mergeOverwrite $requests (get $defaults $key).resources.requests }}{{ end -}}
   {{- end -}}
 {{- end -}}
+{{- /* COMPAT(0.4): its class dfs-db is not hard. Kubernetes allows changing the mount options of a class. */ -}}
+{{- range .Values.storageClasses -}}
+  {{- if and (eq (toString .name) "dfs-db") (not (hasKey . "mountOptions")) }}{{ $_ := set . "mountOptions" (list "hard") }}{{ end -}}
+{{- end -}}
 {{- $selector := merge dict (.Values.mounts.nodeSelector | default dict) (.Values.csiNode.nodeSelector | default dict) -}}
 {{- range list .Values.mounts .Values.csiNode }}{{ $_ := set . "nodeSelector" $selector }}{{ end -}}
 {{- $_ := set .Values "namespace" (.Values.namespace | default .Release.Namespace) -}}
