@@ -72,7 +72,7 @@ class MountOptions:
     volume: str
     folder: bytes = b"/"  # the directory of the volume that becomes the mount's root
     read_only: bool = False
-    exclusive: bool = False  # needs an exclusive session; enables the kernel's writeback cache
+    exclusive: bool = False  # needs an exclusive session
     xattrs: bool | None = None  # see `serves_xattrs`
     acls: bool | None = None  # whether ACLs can be set; None leaves that to the volume's setting
     relatime: bool = False
@@ -270,6 +270,8 @@ async def mounted(
     try:
         with guarded(where) if recovery is None else recovery.guarded(where):
             async with trio.open_nursery() as nursery:
+                if not fs.read_only and (fs.session.exclusive or fs.chunk_store.encrypts):
+                    nursery.start_soon(fs.files.cleaner.look_later)
                 nursery.start_soon(cache.pins.run)
                 nursery.start_soon(cache.lingering.run)
                 nursery.start_soon(cache.validity.run)
@@ -365,8 +367,8 @@ async def serve(
 ) -> None:
     """Mount, call `ready`, and serve until a stop signal or an unmount; then commit dirty data.
 
-    An exclusive mount also ends when it loses its session, because the kernel's cached writes would
-    overwrite the later changes of other clients.
+    An exclusive mount also ends when it loses its session, because it does not invalidate the
+    kernel's caches, and their pages would overwrite the later changes of other clients.
 
     The timeouts for the last writes pause while a local daemon of the cluster is starved, because
     giving up discards those writes.
@@ -446,7 +448,7 @@ async def _report_ready(
     """
     # The result is ignored: a volume without a quorum is mounted all the same.
     await run_visitor("stat", "--", options.mountpoint)
-    tune(options.mountpoint, writeback=options.exclusive)
+    tune(options.mountpoint, writeback=fs.kernel_times)
     if on_tuned is not None:
         on_tuned()
     with trio.move_on_after(WARM_TIMEOUT):

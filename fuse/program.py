@@ -32,6 +32,7 @@ from dfs.fuse.ending import describe_losses
 from dfs.fuse.memory.governor import memory_governor, prepare_for_budget
 from dfs.fuse.mount import MountOptions, serve
 from dfs.fuse.mountpoint import check_mountpoint
+from dfs.fuse.protocol import InitFeature
 from dfs.fuse.session_files import session_files
 from dfs.fuse.survive.key_log import LoggedKey
 from dfs.fuse.survive.recovery import MountRecovery
@@ -211,7 +212,7 @@ async def mount(
                 key_cache=None if recovery is None else LoggedKey(recovery.log),
                 cache_bytes=arguments.cache << 20,
                 clear_privileges=False,
-                kernel_times=arguments.exclusive,
+                kernel_times=_has_writeback_cache(arguments, recovery),
                 copy_writes=False,  # the transport never reuses the buffer of a write
                 durable_close=arguments.durable_close,
                 after_conflict=AfterConflict(arguments.after_conflict),
@@ -250,6 +251,14 @@ async def mount(
                         outcome.set("")
                 log.info("unmounted %s", options.mountpoint)
         nursery.cancel_scope.cancel()
+
+
+def _has_writeback_cache(arguments: argparse.Namespace, recovery: MountRecovery | None) -> bool:
+    """COMPAT(0.4): its exclusive mounts have the cache, and the kernel keeps it in an upgrade."""
+    agreement = recovery.requests.agreement if recovery is not None else None
+    if agreement is not None:
+        return InitFeature.WRITEBACK_CACHE in agreement.features
+    return bool(arguments.exclusive and arguments.writeback_cache)
 
 
 def _publish_losses(fs: FileSystem, outcome: MountOutcome, *, has_successor: bool) -> None:

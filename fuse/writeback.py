@@ -1,7 +1,7 @@
 """Collecting the kernel's dirty pages while files of the mount are still open.
 
 An unmount writes dirty pages back, but a mount that is in use cannot be unmounted. Data that
-programs wrote to a mapping, or to an exclusive mount, would then be lost with the mount.
+programs wrote to a mapping, or into the writeback cache, would then be lost with the mount.
 
 syncfs(2) starts the write-back, but does not wait for the replies of a FUSE file system, so this
 module waits until the transport is idle. Newer kernels do not even wait for a write-back that is

@@ -82,6 +82,7 @@ class Collector(Worker):
         self._in_vain = 0  # the last of them if it found nothing to free, otherwise 0
         self._held_since = inf  # since when every cycle was held up
         self.report: dict[str, Any] = {}
+        self._families: dict[bytes, int] = {}  # of that cycle; see `RefCounts.families`
 
     def run_urgently(self, *, dry: bool = False) -> None:
         """Delete all garbage now, or only measure it (`dry`). A paused worker ignores this."""
@@ -121,6 +122,7 @@ class Collector(Worker):
                 self._interval = self._retry = min(self._usual, 2 * self._retry)
             raise
         self.report = report = {**report, "held_up": [*holds, *report["held_up"]]}
+        self._families = dict(report.pop("families", ()))
         self._in_vain = 0 if _may_free_space(report) else self._begun
         self._ended = self._env.clock.monotonic()
         self._held_since = min(self._held_since, self._ended) if report["held_up"] else inf
@@ -206,7 +208,7 @@ class Collector(Worker):
         return {**last, **last["totals"], "held": len(last["held_up"])} if last else {}
 
     def handlers(self) -> dict[str, Handler]:
-        """`gc.status`, `gc.run`, `gc.wanted` and `gc.why`."""
+        """`gc.status`, `gc.run`, `gc.wanted`, `gc.why` and `gc.family`."""
 
         def status(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
             return (self._volumes.leads(SYSTEM_VOLUME), self.report, self.status()), b""
@@ -225,7 +227,16 @@ class Collector(Worker):
             path = self._env.disk.path(FILE)
             return (tuple(await self._env.processes.run(f"{JOB}:about", path, args[0])),), b""
 
-        return {"gc.status": status, "gc.run": run, "gc.wanted": wanted, "gc.why": why}
+        def family(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+            return (self._families.get(args[0], 0) if self.report else None,), b""
+
+        return {
+            "gc.status": status,
+            "gc.run": run,
+            "gc.wanted": wanted,
+            "gc.why": why,
+            "gc.family": family,
+        }
 
 
 def _may_free_space(report: dict[str, Any]) -> bool:

@@ -18,7 +18,7 @@ from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon import credential_rollout
 from dfs.daemon.gc_cycle import GcCycleKeeper
 from dfs.daemon.health import Health, failing_workers, watch_disk, watch_map
-from dfs.daemon.job_pool import WorkerProcesses
+from dfs.daemon.job_pool import WorkerProcesses, run_dedicated
 from dfs.daemon.metrics import MetricsPage, measure_disk_level, measure_members
 from dfs.daemon.workers import ListedWorker, lines
 from dfs.daemon.workers import handlers as worker_handlers
@@ -51,7 +51,7 @@ from dfs.metadata.recode_host import RecodeHost
 from dfs.metadata.space_survey import SpaceSurvey
 from dfs.metadata.store.engine import DEFAULTS, Store
 from dfs.metadata.store.options import LsmOptions
-from dfs.metadata.sums.service import SumsService
+from dfs.metadata.sums.service import CLEANING_JOB, SumsService
 from dfs.metadata.sums.stores import SumsInMemory, SumsOnDisk, SumsStore
 from dfs.metadata.sync.discard import Discard
 from dfs.metadata.sync.handoff import BlobHandoff
@@ -236,9 +236,15 @@ class MetadataNode:
     def _sums_service(self, blobs: BlobClient, processes: WorkerProcesses) -> SumsService:
         env = self._env
         tables: SumsStore = SumsInMemory(blobs)
-        if self._hosts_jobs:
-            tables = SumsOnDisk(Path(env.disk.path("sums")), processes, self._get_map)
-        return SumsService(env, self._number, self._get_map, tables)
+        if not self._hosts_jobs:
+            return SumsService(env, self._number, self._get_map, tables)
+        tables = SumsOnDisk(Path(env.disk.path("sums")), processes, self._get_map)
+
+        async def clean(volume: bytes) -> None:
+            arguments = self._get_map().encode(), self._number, volume
+            await run_dedicated(trio.sleep_forever, CLEANING_JOB, *arguments)
+
+        return SumsService(env, self._number, self._get_map, tables, clean)
 
     async def _serve_as_member(
         self,

@@ -53,7 +53,7 @@ class ClusterRecoder:
 
     async def _convert(self, info: VolumeInfo, found: list[ExtentToRecopy]) -> int:
         cluster = self._cluster
-        await self._check_upgraded(info)
+        await require_yielding_sessions(cluster, info.volume_id)
         async with open_session(cluster, info.volume_id, name=YIELDING_SESSION) as session:
             salt = session.params["salt"]
             chunks = ChunkClient(
@@ -63,17 +63,18 @@ class ClusterRecoder:
             contents = FileContents(Namespace(salt), clear_privileges=False)
             return await recopy_extents(session, contents, chunks, found)
 
-    async def _check_upgraded(self, info: VolumeInfo) -> None:
-        """COMPAT(0.3): its leaders would end the session of a stalled exclusive mount for ours."""
-        current = self._cluster.get_map()
-        for number in current.volume_replicas(info.volume_id):
-            address = current.address(METADATA, number)
-            try:
-                (status,), _ = await self._cluster.rpc.call(address, "node.status", timeout=5)
-            except (Unreachable, DeadlineExceeded):
-                continue  # It cannot serve our session either.
-            if "disk_fault" not in status:
-                raise Busy(f"{status['name']} runs version {status['version']}: upgrade it")
+
+async def require_yielding_sessions(cluster: Cluster, volume: bytes) -> None:
+    """COMPAT(0.3): its leaders would end the session of a stalled exclusive mount for ours."""
+    current = cluster.get_map()
+    for number in current.volume_replicas(volume):
+        address = current.address(METADATA, number)
+        try:
+            (status,), _ = await cluster.rpc.call(address, "node.status", timeout=5)
+        except (Unreachable, DeadlineExceeded):
+            continue  # It cannot serve our session either.
+        if "disk_fault" not in status:
+            raise Busy(f"{status['name']} runs version {status['version']}: upgrade it")
 
 
 async def recode(map_bytes: bytes, number: int) -> None:

@@ -118,10 +118,11 @@ DISK_CACHE_OPTIONS = (
 MOUNT_OPTIONS = (
     _switch("read-only", "Mount read-only. Every change fails with EROFS.", negative="read-write"),
     MountOptionSpec("at", "Read the volume as it was at TIME.", "TIME", in_config=False),
-    _switch(
-        "exclusive",
-        "Make this mount the only writer of the volume, and turn on the kernel's writeback cache."
-        " Intended for databases.",
+    _switch("exclusive", "Make this mount the only writer of the volume. Intended for databases."),
+    MountOptionSpec(
+        "writeback-cache",
+        "Let the kernel collect small writes, if the mount is exclusive. A quota then does not stop"
+        " write, and only fsync and close report that it is exceeded.",
     ),
     _switch(
         "durable-close",

@@ -56,6 +56,7 @@ _READS = _OPENS | {
     "vol.withdraw",
     "vol.usage",
     "sums.get",
+    "sums.wasteful",
     "vol.flushed",
     "vol.lock",
     "vol.granted",

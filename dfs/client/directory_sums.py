@@ -1,11 +1,12 @@
 """Asks the metadata nodes for the sums below directories; see `metadata/sums/README.md`."""
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from dfs.client.connect import Cluster
 from dfs.cluster.map import METADATA
-from dfs.errors import DfsError, Forbidden, NoQuorum, UnknownMethod, VolumeDeleted
+from dfs.errors import Busy, DfsError, Forbidden, NoQuorum, UnknownMethod, VolumeDeleted
+from dfs.volume.dead_space import DataSpace
 from dfs.volume.directory_quotas import MAX_SUMS_WAIT
 
 TIMEOUT = 3.0  # seconds for a reply, beyond the node's wait
@@ -32,6 +33,13 @@ class SumsAnswer(NamedTuple):
     age: float  # seconds; without sums, for how long the node has been counting
     problem: str  # why the last update failed
     sums: dict[int, DirectoryTotals] | None  # None until the volume has been counted once
+    # COMPAT(0.4): its nodes send neither of these.
+    held: dict[int, int] | None = None  # bytes by directory; see `dfs.volume.held`
+    space: DataSpace | None = None
+
+    def held_in(self, ino: int) -> int:
+        """The bytes that count towards a directory's quota. There must be `sums`."""
+        return (self.sums or {})[ino].bytes if self.held is None else self.held[ino]
 
 
 class SumsReader:
@@ -48,15 +56,32 @@ class SumsReader:
         The node waits for up to `wait` seconds until its sums are at most `max_age` seconds older
         than the request. Raises `NoQuorum`, `UnknownMethod`, `Forbidden` or `VolumeDeleted`.
         """
-        current, now = self._cluster.get_map(), self._cluster.clock.monotonic
         args = self._volume, tuple(inos), max_age, wait
+        is_current, seq, age, problem, rows, *more = await self._call("sums.get", args, wait)
+        if rows is None:
+            return SumsAnswer(is_current, seq, age, problem, None)
+        sums = dict(zip(inos, map(DirectoryTotals._make, rows), strict=True))
+        if not more:
+            return SumsAnswer(is_current, seq, age, problem, sums)
+        held = dict(zip(inos, more[0], strict=True))
+        return SumsAnswer(is_current, seq, age, problem, sums, held, DataSpace(*more[1]))
+
+    async def read_wasteful(self) -> tuple[DataSpace, Sequence[bytes]]:
+        """Return the current space, and the prefixes of the chunks to clean. Raises as `read`."""
+        space, chunks, *_ = await self._call("sums.wasteful", (self._volume,), 2 * MAX_SUMS_WAIT)
+        if space is None:
+            raise Busy("the metadata node is still counting")
+        return DataSpace(*space), chunks
+
+    async def _call(self, method: str, args: tuple[Any, ...], wait: float) -> tuple[Any, ...]:
+        current, now = self._cluster.get_map(), self._cluster.clock.monotonic
         failures: dict[str, DfsError] = {}
         replicas = current.volume_replicas(self._volume)
         for node in sorted(replicas, key=lambda n: n in self._failed and now() < self._failed[n]):
             self._failed[node] = now() + 60  # also if the caller gives up first
             try:
-                (is_current, seq, age, problem, rows, *_), _ = await self._cluster.rpc.call(
-                    current.address(METADATA, node), "sums.get", args, timeout=wait + TIMEOUT
+                reply, _ = await self._cluster.rpc.call(
+                    current.address(METADATA, node), method, args, timeout=wait + TIMEOUT
                 )
             except (Forbidden, VolumeDeleted):
                 raise
@@ -64,13 +89,10 @@ class SumsReader:
                 failures[current.name_of(node)] = e
                 continue
             self._failed.pop(node, None)
-            sums = None
-            if rows is not None:
-                sums = dict(zip(inos, map(DirectoryTotals._make, rows), strict=True))
-            return SumsAnswer(is_current, seq, age, problem, sums)
+            return tuple(reply)
         if old := [name for name, e in failures.items() if isinstance(e, UnknownMethod)]:
             raise UnknownMethod(
-                f"the sums of directories need release 0.4: upgrade the nodes {', '.join(old)}"
+                f"`{method}` needs a newer release: upgrade the nodes {', '.join(old)}"
             )
         reasons = "; ".join(f"{name}: {e}" for name, e in failures.items())
         raise NoQuorum(f"no metadata node returns the sums of directories ({reasons})")
@@ -79,9 +101,14 @@ class SumsReader:
         self, inos: Sequence[int], *, wait: float
     ) -> tuple[dict[int, DirectoryTotals], float]:
         """Like `read`, but wait for the volume's first count. Returns the sums and their age."""
+        answer = await self.read_first(inos, wait=wait)
+        return answer.sums or {}, answer.age
+
+    async def read_first(self, inos: Sequence[int], *, wait: float) -> SumsAnswer:
+        """Like `read_counted`, but return the whole answer."""
         answer = await self.read(inos, max_age=0, wait=wait)
         while answer.sums is None:
             if answer.problem:
                 raise NoQuorum(f"the directories cannot be counted: {answer.problem}")
             answer = await self.read(inos, max_age=answer.age + MAX_SUMS_WAIT, wait=MAX_SUMS_WAIT)
-        return answer.sums, answer.age
+        return answer

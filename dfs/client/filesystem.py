@@ -38,6 +38,7 @@ from dfs.client.lookups import CurrentNames
 from dfs.client.outage_watch import GAVE_UP, OutageWatch
 from dfs.client.posix import attributes, listing, namespace, privileges
 from dfs.client.posix.attributes import Attr, fs_error
+from dfs.client.posix.held_bytes import reserved_end
 from dfs.client.posix.listing import Entry, Name
 from dfs.client.posix.namespace import Caller, Namespace
 from dfs.client.reintegration.crash import AfterConflict, ClientCrashes
@@ -60,7 +61,10 @@ SCAN = 256  # directory entries per read
 
 
 class FsStats(NamedTuple):
-    """The result of `statfs`, in bytes and inodes. A total of 0 means that no limit is known."""
+    """The result of `statfs`, in bytes and inodes. A total of 0 means that no limit is known.
+
+    `used` is what the quota counts. Without a quota of bytes, it is the sum of the file sizes.
+    """
 
     total: int
     free: int
@@ -103,6 +107,7 @@ class FileSystem:
         self.session = session
         self.read_only = session.mode != "rw"
         self.durable_close = durable_close
+        self.kernel_times = kernel_times
         self.loss: BaseException | None = None  # the last error that `shut_down` raised
         self.quota = Quota(session.params, session)
         self.namespace = Namespace(session.params["salt"], bits=hash_bits, quota=self.quota)
@@ -162,7 +167,7 @@ class FileSystem:
                 self._encrypted = True
                 self._commits.disable_inline()
         async with trio.open_nursery() as nursery:
-            self.quota.directories.nursery = nursery
+            self.quota.estimate.nursery = nursery
             await nursery.start(self.files.run)
             if not self.read_only:
                 self.session.on_flush(self._writeback.commit_all)
@@ -286,7 +291,8 @@ class FileSystem:
                 self._errors.check(h)
                 check = h.require_valid
             self._errors.check_inode(ino)
-            await self.files.truncator.truncate(ino, size, check)
+            if not await self.ranges.grow_into_reservation(ino, size, check):
+                await self.files.truncator.truncate(ino, size, check)
             if mode is uid is gid is atime is mtime is ctime is None:
                 return await self.getattr(ino)
         now = self._time_ns()
@@ -339,15 +345,23 @@ class FileSystem:
         now, value = self._time_ns(), bytes(immutable(value))
         if self._clear_privileges and name == privileges.CAPABILITY:
             await self._commits.commit_inode(ino)  # otherwise an earlier write would remove it
-        await self.session.transact(
-            lambda txn: attributes.set_xattr(txn, ino, name, value, now, flags, groups)
-        )
+
+        def op(txn: Txn) -> None:
+            change = partial(attributes.set_xattr, txn, ino, name, value, now, flags, groups)
+            self.namespace.change_xattr(txn, ino, name, change)
+
+        await self.files.orphans.retry_on_quota(partial(self.session.transact, op))
 
     async def removexattr(self, ino: int, name: bytes) -> None:
         """Remove an extended attribute; raises ENODATA."""
         self._require_writable(ino)
         now = self._time_ns()
-        await self.session.transact(lambda txn: attributes.remove_xattr(txn, ino, name, now))
+
+        def op(txn: Txn) -> None:
+            change = partial(attributes.remove_xattr, txn, ino, name, now)
+            self.namespace.change_xattr(txn, ino, name, change)
+
+        await self.session.transact(op)
 
     # ------------------------------------------------------------------ names
 
@@ -677,8 +691,8 @@ class FileSystem:
         """Buffer all of `data` and return its length. The caller may then reuse the buffer.
 
         A write that fails has no effect. It fails once after a failed write-back of the file. With
-        `cached`, an outage does not cause that: the data comes from a page cache, which would
-        discard it.
+        `cached`, neither an outage nor a lack of room fails it: the data comes from a page cache,
+        which would discard it.
         """
         h = self._writable(handle)
         if self._copy_writes:
@@ -717,24 +731,44 @@ class FileSystem:
         if end > attributes.MAX_SIZE:
             raise fs_error(errno.EFBIG)
         attr = await self.getattr(self._file_to_change(handle)[0].ino)
+        needed = max(0, end - max(start, attr.size), end - start - attr.size + attr.holes)
 
         def admit(txn: Txn) -> None:
+            inode = attributes.get_inode(txn, attr.ino)
+            more = needed - max(0, reserved_end(txn, attr.ino, inode) - attr.size)
             if self.quota.by_directory and attr.nlink:
-                parent = attributes.get_inode(txn, attr.ino).parent
-                self.quota.admit_in(txn, parent, end - attr.size, 0)
-            self.quota.admit(txn.get, end - attr.size, 0)
+                self.quota.admit_in(txn, inode.parent, more, 0)
+            self.quota.admit(txn.get, more, 0)
 
-        if end > attr.size:
+        if needed:
             await self.files.orphans.retry_on_quota(partial(self.session.read_committed, admit))
-        needed = max(end - max(start, attr.size), end - start - attr.size + attr.holes)
         total, free = self._capacity()
         if total and needed > free:
             raise fs_error(errno.ENOSPC, f"{needed} bytes are needed, and {free} are free")
 
-    async def allocate(self, handle: int, end: int) -> None:
-        """Extend a file with zeros to at least `end` bytes. Raises EDQUOT."""
+    async def allocate(
+        self,
+        handle: int,
+        end: int,
+        *,
+        start: int | None = None,
+        keep_size: bool = False,
+        zero: bool = False,
+    ) -> None:
+        """Reserve quota for writes to [start, end), as fallocate(2) does. Raises EDQUOT.
+
+        `start` is the end of the file by default. The file is extended with zeros, unless
+        `keep_size` is set. `zero` also replaces the data in the range.
+        """
         file, check = self._file_to_change(handle)
-        await self.ranges.clear(file, 0, 0, end, check)
+        if end > attributes.MAX_SIZE:
+            raise fs_error(errno.EFBIG)
+        size = (await self.getattr(file.ino)).size
+        start = min(size, end) if start is None else start
+        stop = max(start, min(size, end)) if keep_size else end
+        await self.ranges.allocate(file, start, stop, check, replace=zero)
+        if keep_size and end > size:
+            await self.ranges.reserve(file, end, check)
 
     async def clear(self, handle: int, start: int, end: int, *, extend: bool = False) -> None:
         """Punch the hole [start, end). With `extend`, the file grows to `end` if it is shorter."""
@@ -792,6 +826,8 @@ class FileSystem:
             raise
         if h.writable:
             self._errors.check_close(h)
+            if self.kernel_times:  # Few programs sync what they write into the writeback cache.
+                self._writeback.report_overdraft(h.file)
 
     async def fsync(self, handle: int) -> None:
         """Commit the file's writes, and wait until they are durable on a majority of the replicas.
@@ -810,6 +846,7 @@ class FileSystem:
                 self._writeback.note_reported_failure(h.file, e)
             raise
         self._errors.check_sync(h)
+        self._writeback.report_overdraft(h.file)
 
     def fsync_with_callback(self, handle: int, then: Callable[[bool], None]) -> bool:
         """Fast path of `fsync` that needs no task, for inline data under the write lease.
@@ -820,7 +857,7 @@ class FileSystem:
         h = self.handles.file(handle)
 
         def synced(result: bool | DfsError) -> None:
-            then(result is True and not self._errors.is_pending(h))
+            then(result is True and not (self._errors.is_pending(h) or h.file.overdraft))
 
         return self._begin_fsync(h) and self.session.sync_with_callback(synced)
 

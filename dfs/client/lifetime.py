@@ -82,6 +82,8 @@ async def filesystem_of(
                     await fs.shut_down()
                 raise
             await fs.shut_down()
+            if not fs.stores_inline and fs.chunk_store.encrypts:
+                await fs.files.cleaner.finish()
         except trio.Cancelled:
             raise
         except BaseException as e:

@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
 from typing import Any, NamedTuple
 
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.data.quota import read_limits
+from dfs.client.data.quota import read_limits, read_usage
 from dfs.client.data.recopy import recopy
 from dfs.client.data.replication import prepare_erasure, set_copies, validate_copies
 from dfs.client.opening import open_volume
@@ -71,6 +71,6 @@ async def change_volume(
         await set_copies(volume.fs.session, redundancy)
         on_change(f"{'scheme' if scheme else 'number of copies'} for new data")
         await volumes.update_params(name, {"copies": redundancy})
-        with progress((await volume.fs.statfs()).used) as advance:
+        with progress((await read_usage(volume.fs.session))[0]) as advance:
             done = await recopy(volume.fs.session, volume.fs.namespace, volume.chunks, advance)
     return ChangedVolume(*limits, done.lost)

@@ -14,7 +14,8 @@ from dfs.monitor.report import VolumeCondition, VolumeSummary
 
 def _quota_share(volume: VolumeSummary) -> float:
     """The used share of the tighter quota, or -1 if there is none or the usage is unknown."""
-    limits = (volume.bytes, volume.quota_bytes), (volume.inodes, volume.quota_inodes)
+    size = None if volume.bytes is None else volume.counted_bytes
+    limits = (size, volume.quota_bytes), (volume.inodes, volume.quota_inodes)
     return max((used / most for used, most in limits if most and used is not None), default=-1)
 
 

@@ -66,7 +66,7 @@ class DirectoryWatch:
         full: dict[DirectoryQuota, list[str]] = {}
         for ino, sums in (answer.sums or {}).items():
             quota = quotas[ino]
-            levels = fullness(sums.bytes, sums.inodes, quota.bytes, quota.files)
+            levels = fullness(answer.held_in(ino), sums.inodes, quota.bytes, quota.files)
             if texts := [text for _, text in levels]:
                 full[quota] = texts
         if unnamed := [quota for quota in full if (key, quota.ino) not in self._paths]:

@@ -44,7 +44,9 @@ def _measure_volume(page: MetricsPage, volume: VolumeSummary) -> None:
     for state in VolumeCondition:
         page.gauge("volume_state", text, state == volume.health.state, **label, state=state.value)
     if volume.bytes is not None:
-        page.gauge("volume_bytes", "Bytes that count towards the quota", volume.bytes, **label)
+        page.gauge(
+            "volume_bytes", "Bytes that count towards the quota", volume.counted_bytes, **label
+        )
     if volume.inodes is not None:
         page.gauge("volume_inodes", "Inodes that count towards the quota", volume.inodes, **label)
     if volume.quota_bytes:

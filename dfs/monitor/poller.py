@@ -22,6 +22,7 @@ from dfs.monitor.checks import evaluate, movements
 from dfs.monitor.directory_checks import DirectoryWatch
 from dfs.monitor.disk_locations import DiskLocations
 from dfs.monitor.granted_sessions import read_granted_sessions
+from dfs.monitor.held_bytes import HeldBytesWatch
 from dfs.monitor.loss_audit import LossAudit
 from dfs.monitor.lost_files import LostFileSearch
 from dfs.monitor.mutes import Mutes, read_mutes
@@ -50,6 +51,7 @@ class ClusterMonitor:
         self._cluster = cluster
         self._volumes = VolumeTracker(cluster)
         self._directories = DirectoryWatch(cluster)
+        self._held_bytes = HeldBytesWatch(cluster)
         self._policies = PolicyWatcher(cluster, timeout=TIMEOUT)
         self._backups: list[BackupSummary] = []
         self._mutes: Mutes = {}
@@ -82,6 +84,7 @@ class ClusterMonitor:
                 volume.backups.append(replace(backup, volume=volume.name, last_success=last))
         if listed := has_quorum and "volumes" not in seen.failures:
             await self._name_lost_files(seen)
+            await self._held_bytes.update(seen.volumes)
             if quotas := self._volumes.directory_quotas:
                 await _attempt(seen, "directories", partial(self._directories.check, quotas=quotas))
         elif isinstance(seen.failures.get("volumes"), Forbidden):

@@ -171,6 +171,12 @@ class VolumeSummary:
     site_actors: int = 0  # items in the version vector of a site
     invalid_settings: list[str] = field(default_factory=list)  # each with its remedy
     health: VolumeHealth = field(default_factory=VolumeHealth)
+    held_bytes: int | None = None  # what its quota counts; `bytes` is the sum of the file sizes
+
+    @property
+    def counted_bytes(self) -> int:
+        """`held_bytes`, or the sizes of the files if those are unknown."""
+        return (self.bytes or 0) if self.held_bytes is None else self.held_bytes
 
     @property
     def redundancy(self) -> Redundancy:

@@ -157,7 +157,7 @@ def _stripes(seen: ClusterObservation) -> Iterator[Finding]:
 
 
 def _quota(volume: VolumeSummary) -> Iterator[tuple[str, str]]:
-    used = volume.bytes or 0, volume.inodes or 0
+    used = volume.counted_bytes, volume.inodes or 0
     for reached, text in fullness(*used, volume.quota_bytes, volume.quota_inodes):
         yield "QUOTA_REACHED" if reached else "QUOTA_NEAR", text
 

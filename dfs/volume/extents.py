@@ -31,7 +31,7 @@ MANY = 256  # extents that are removed one by one rather than as a range
 FRAGMENTED = 16  # extents in one window that are still fine
 MAX_PATCHED = 384  # the same for a window that consists mostly of old data around overwrites
 OLD_SHARE = 2 / 3  # "mostly"; a rewrite then costs at most three bytes for each new one
-SMALL_GAP = 4 << 10  # bytes of hole that compaction fills with zeros
+SMALL_GAP = (4 << 10) - 1  # bytes of hole that compaction fills with zeros; a page stays free
 
 
 class Extent(NamedTuple):

@@ -73,8 +73,8 @@ _TABLE = (
     VolumeParameter(
         "quota_bytes",
         partial(_limit, parse_bytes),
-        "Limit on the sum of all file sizes, such as 500M or 10GiB (units are powers of 1024), or"
-        " `none`.",
+        "Limit on the bytes that the files hold, such as 500M or 10GiB (units are powers of 1024),"
+        " or `none`.",
         default="none",
         flag="--quota-bytes",
         docker="size",

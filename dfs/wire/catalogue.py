@@ -754,10 +754,24 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
         "sums.get": RpcMethod(
             PROGRAM,
             (_VOLUME, ("inos", many("inode numbers", COUNT)), ("max_age", SECONDS), ("wait", SECONDS)),
-            "(is_current, seq, age, problem, ((bytes, files, directories), ...) or None)",
+            "(is_current, seq, age, problem, ((bytes, files, directories), ...) or None[, (held, ...), space])",
             "Returns the [sums below directories](../../metadata/sums/README.md) from this node's own table; it is not "
             "forwarded. The node first waits up to `wait` seconds for sums that are at most `max_age` seconds older "
-            "than the request. None means that the first count of the volume is not complete.",
+            "than the request. None means that the first count of the volume is not complete. Directory 0 stands for "
+            "the whole volume, with its orphans. `space` is a `dfs.volume.dead_space.DataSpace`.",
+        ),
+        "sums.wasteful": RpcMethod(
+            PROGRAM,
+            (_VOLUME,),
+            "(space or None, (prefix, ...))",
+            "Updates the table like `sums.get`, and returns the chunks that should be cleaned. None means that the "
+            "update has not finished in time.",
+        ),
+        "sums.clean": RpcMethod(
+            NODE,
+            (_VOLUME,),
+            "()",
+            "Makes this node update the table of a volume in the background, and free its dead space if that is due.",
         ),
         "vol.usages": RpcMethod(
             PROGRAM,
@@ -964,6 +978,13 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "(({name: value}, ...) or None,)",
             "Describes the chunks whose IDs start with `prefix` (`dfs.metadata.gc.refcounts.RefCounts.about`). None "
             "means that this node does not run the collector.",
+        ),
+        "gc.family": RpcMethod(
+            ANYBODY,
+            (("salt", BYTES),),
+            "(bytes or None,)",
+            "Returns the size of the chunks that the last GC cycle has kept for the volumes with this salt. None means "
+            "that this node does not run the collector.",
         ),
         "gc.round": RpcMethod(
             NODE,

@@ -109,7 +109,7 @@ class KernelCache:
         self.pins = OpenRetryPins(fs, hooks.on_pin)
         self.lingering = LingeringFiles(fs, self.inodes, invalidator, hooks.on_linger)
         # With the writeback cache, the kernel's pages may be newer than the file system's content.
-        self.prefill = PagePrefill(fs, None if exclusive else store)
+        self.prefill = PagePrefill(fs, None if fs.kernel_times else store)
         self._mappable: dict[int, int] = {}  # handle that allows a writable mapping -> inode
         self._inherited_until = 0.0  # when the replies of the previous process have expired
         if not exclusive:
@@ -208,14 +208,18 @@ class KernelCache:
         if flags & os.O_DIRECT:
             self.direct_reads.opened(handle, flags)
             self.direct_writes.opened(handle, flags)
+        if flags & os.O_ACCMODE == os.O_RDWR:
+            self._mappable[handle] = ino
         if self._exclusive:
             return
         if flags & os.O_ACCMODE != os.O_WRONLY and not flags & os.O_DIRECTORY:
             self.appends.pages.add_reader(handle)
         if flags & os.O_APPEND:
             self.appends.opened(handle, ino)
-        if flags & os.O_ACCMODE == os.O_RDWR:
-            self._mappable[handle] = ino
+
+    def is_mappable(self, handle: int) -> bool:
+        """Return whether a handle allows a writable mapping."""
+        return handle in self._mappable
 
     def released(self, handle: int) -> None:
         """Unregister a file handle."""
@@ -301,12 +305,13 @@ class KernelCache:
 
     async def write_back_mappings(self, ino: int) -> None:
         """Make the kernel write the dirty pages of a file, if it may have a writable mapping."""
-        if ino in self._mappable.values():
+        # With the writeback cache, a write to a mapping does not set the time when it arrives.
+        if not self._fs.kernel_times and ino in self._mappable.values():
             await self.invalidator.write_back(ino, MAPPED_WAIT)
 
     def possibly_dirty(self) -> set[int]:
         """Return the inodes for which the kernel may hold writes that it has acknowledged."""
-        if self._fs.session.exclusive:
+        if self._fs.kernel_times:
             return {handle.ino for handle in self._fs.handles.files() if handle.writable}
         return set(self._mappable.values())
 

@@ -1,8 +1,8 @@
 """Keeping a rename or link behind the writes that the kernel still holds as dirty pages.
 
-Programs publish a file by renaming it, and may close it afterwards. An exclusive mount has not yet
-seen such a file's data, and no mount has seen what was written through a mapping. A crash would
-leave the new name without that data. Like ext4, the mount therefore has the pages written first.
+Programs publish a file by renaming it, and may close it afterwards. The kernel may still hold
+what was written through a mapping or into the writeback cache. A crash would leave the new name
+without that data. Like ext4, the mount therefore has the pages written first.
 
 During the request, the kernel holds the locks of the directories and of the inodes that it names.
 Writing pages back takes none of them, unlike `fsync` or `close` in a helper process. It needs only

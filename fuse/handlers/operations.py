@@ -32,8 +32,10 @@ from dfs.fuse.cache.inodes import Name
 from dfs.fuse.cache.validity import SHORT, ListingCache
 from dfs.fuse.callers import Requester, groups_of
 from dfs.fuse.forms import ReplyForms
+from dfs.fuse.handlers.blocks import extra_blocks, fetch_extra_blocks
 from dfs.fuse.handlers.file_handles import DOTS, find_by_handle
 from dfs.fuse.handlers.idle_commits import IdleCommits
+from dfs.fuse.handlers.overdraft import MAX_OVERDRAFT, OverdraftLimit
 from dfs.fuse.handlers.privileges import CAP_FSETID, PrivilegeDropper, has_capability
 from dfs.fuse.handlers.readdir import DirectoryReader
 from dfs.fuse.handlers.wrapper import fuse_handler
@@ -103,8 +105,9 @@ class Operations(binding.Operations):
         self._start_predicted_commits = fs.files.writeback.start_predicted_commits
         self.enable_acl = enforce_acls or acls  # the name that pyfuse3 reads
         self._xattrs = MountXattrs(fs, cache, xattrs or acls, self.enable_acl, sets_acls=acls)
+        self._exclusive = fs.session.exclusive
         # The kernel may own written data, sizes and times if no other client can write.
-        self._exclusive = self.enable_writeback_cache = fs.session.exclusive
+        self.enable_writeback_cache = fs.session.exclusive and fs.kernel_times
         self._new_attributes = forms.attributes
         self._atimes = atimes
         self._on_target = on_target
@@ -118,6 +121,7 @@ class Operations(binding.Operations):
         self._privileges = PrivilegeDropper(
             fs, cache.invalidator, self._capable, self._groups_of, xattrs=self.xattrs
         )
+        self._overdraft = OverdraftLimit(fs, cache.is_mappable)
         self._time_ns = fs.session.cluster.clock.time_ns
 
     def after_reply(self) -> None:
@@ -185,10 +189,15 @@ class Operations(binding.Operations):
         if self._appends:
             self._appends.size_reported(attr.ino, size)
         entry.st_blocks = attr.blocks if attr.holes else (size + 511) >> 9
-        if not size and self._exclusive and self._fs.files.is_open(attr.ino):
+        if not size and self.enable_writeback_cache and self._fs.files.is_open(attr.ino):
             # The kernel may hold data of the file, and shows its own size beside this number.
             # Programs such as `tar --sparse` take a file without blocks for one hole.
             entry.st_blocks = 1
+        if attr.has_xattrs:
+            extra = extra_blocks(self._fs.session, attr)
+            entry.st_blocks += extra or 0
+            if extra is None:  # The kernel's GETATTR can wait for the rest.
+                entry.attr_timeout = 0.0
         entry.st_atime_ns = attr.atime
         entry.st_mtime_ns = attr.mtime
         entry.st_ctime_ns = attr.ctime
@@ -458,7 +467,7 @@ class Operations(binding.Operations):
                 await self.cache.outdated.correct(ino, ctx)
                 if checks and self._fs.session.claims.is_shared(ino):
                     return await self._permissions(ino)
-            attr = await self.cache.replaced.attributes(ino)
+            attr = await self._whole_attributes(ino)
             if self._appends:
                 await self.cache.deliver_size(attr, reader)
         except FsError as e:
@@ -469,6 +478,13 @@ class Operations(binding.Operations):
             if ctx is not None and not self._exclusive:
                 self._races.begin_walk(ctx.pid)
         return self._attributes(attr)
+
+    async def _whole_attributes(self, ino: int) -> Attr:
+        """Return attributes from which `_fill` can count all blocks."""
+        attr = await self.cache.replaced.attributes(ino)
+        if await fetch_extra_blocks(self._fs.session, attr):
+            return await self.cache.replaced.attributes(ino)
+        return attr
 
     async def _permissions(self, ino: int) -> EntryAttributes:
         """Fast path: uncached attributes of a shared directory, without its pending sums."""
@@ -482,7 +498,7 @@ class Operations(binding.Operations):
         if ino in self._direct_reads.files:
             await self.cache.refresh_direct(ino)
         await self.cache.walks.before_attributes(ino)
-        attr = await self.cache.replaced.attributes(ino)
+        attr = await self._whole_attributes(ino)
         if self._appends:
             await self.cache.deliver_size(attr)
         return self._attributes(attr), attr.btime
@@ -518,7 +534,7 @@ class Operations(binding.Operations):
                 owner = self._fill(self._blank(), await self._fs.getattr(ino)).st_uid
                 await self._privileges.empty_setattr(ino, ctx, owner)
             change = self._fs.setattr(ino, **changes, through=fh)
-            if self._direct_writes and self._exclusive and _sets_only_times(fields):
+            if self._direct_writes and self.enable_writeback_cache and _sets_only_times(fields):
                 change = self._direct_writes.set_times(ino, change)
             changed = await change
             if changes["size"] == 0:
@@ -533,10 +549,11 @@ class Operations(binding.Operations):
         return self._attributes(changed)
 
     @fuse_handler
-    async def statfs(self, _ctx: Any) -> StatvfsData:
-        """STATFS."""
+    async def statfs(self, _ctx: Any, ino: int = ROOT_INO) -> StatvfsData:
+        """STATFS, with the quota that applies to an inode; pyfuse3 passes none."""
         await self.cache.lingering.catch_up()
-        stats = await self._fs.statfs(self.root_directory)
+        is_root = ino == ROOT_INO or ino >= HISTORY_INO
+        stats = await self._fs.statfs(self.root_directory if is_root else ino)
         found = StatvfsData()
         found.f_bsize = found.f_frsize = BLOCK_SIZE
         total = stats.total or NO_LIMIT
@@ -616,7 +633,7 @@ class Operations(binding.Operations):
             handle = await self._fs.open(
                 ino,
                 # To write a part of a page the kernel reads the page first.
-                readable=mode != os.O_WRONLY or self._exclusive,
+                readable=mode != os.O_WRONLY or self.enable_writeback_cache,
                 writable=mode != os.O_RDONLY,
                 truncate=bool(flags & os.O_TRUNC),
                 refreshed=refreshed,
@@ -641,7 +658,7 @@ class Operations(binding.Operations):
             with suppress(FsError):  # the handle is open, even if the file is gone meanwhile
                 if self._atimes.record_access(await self._fs.getattr(ino)):
                     self.cache.invalidator.expire_attributes(ino)
-        if self._exclusive and mode != os.O_RDONLY:
+        if self.enable_writeback_cache and mode != os.O_RDONLY:
             # The kernel may have cached `st_blocks` 0; see `_fill`.
             with suppress(FsError):  # the handle is open, even if the file is gone by now
                 if not (await self._fs.getattr(ino)).size:
@@ -727,6 +744,8 @@ class Operations(binding.Operations):
         """READ. The result is a `Buffer`, which pyfuse3's signature does not allow for."""
         if self._direct_reads.files:
             await self._direct_reads.before_read(fh)
+        if self._fs.quota.overdraft > MAX_OVERDRAFT:
+            await self._overdraft.before_read(fh, offset, size)
         data = await self._fs.read(fh, offset, size)
         self._appends.pages.was_read(fh)
         return data
@@ -747,43 +766,46 @@ class Operations(binding.Operations):
         """
         if (ino := self.cache.open_inodes.inode(fh)) not in self._privileges.unprivileged:
             await self._privileges.before_write(ino, ctx, forced=kill_privileges)
-        # A shared mount without `locks` uses pyfuse3, which cannot tell pages from a write(2).
-        cached = ctx is None and (self._exclusive or self.locks is not None)
+        # pyfuse3 does not tell pages from a write(2).
+        cached = ctx is None and (flags is not None or self.enable_writeback_cache)
         write = self._appends.write if self._appends else self._fs.write
         try:
             written = await write(fh, offset, data, cached=cached)
         except FsError as e:
             if cached:
                 self.cache.dirty_pages.write_failed(ino, e)
-            raise
+                raise
+            if flags is not None or not await self._overdraft.may_be_pages(fh, offset, data, e):
+                raise
+            written = await write(fh, offset, data, cached=True)
         if self._direct_writes.must_sync(fh, flags, written):
             await self._direct_writes.sync(fh)
         return written
 
     @fuse_handler
     async def fallocate(self, fh: int, mode: int, start: int, length: int, ctx: Any) -> None:
-        """FALLOCATE; it reserves nothing, because space is allocated when data is written."""
+        """FALLOCATE, which reserves quota. The cluster allocates space when data is written."""
         end = start + length
         if not mode & PUNCH_HOLE:
             await self._fs.require_room(fh, start, end)
         await self._privileges.drop(self.cache.open_inodes.inode(fh), ctx)
         if mode & PUNCH_HOLE:
             await self._fs.clear(fh, start, end)
-        elif mode & ZERO_RANGE:
-            await self._fs.clear(fh, start, end, extend=not mode & KEEP_SIZE)
-        elif not mode & KEEP_SIZE:
-            await self._fs.allocate(fh, end)
+            return
+        keep_size, zero = bool(mode & KEEP_SIZE), bool(mode & ZERO_RANGE)
+        await self._fs.allocate(fh, end, start=start, keep_size=keep_size, zero=zero)
 
     @fuse_handler
     async def lseek(self, fh: int, start: int, whence: int) -> int:
         """LSEEK for SEEK_DATA and SEEK_HOLE.
 
         Dirty pages in the kernel would look like holes, so they are written back first. If that
-        takes too long, the whole file counts as data. An exclusive mount waits without a limit,
+        takes too long, the whole file counts as data. With the writeback cache there is no limit,
         because until then only the kernel knows the file's size.
         """
         fs, ino = self._fs, self.cache.open_inodes.inode(fh)
-        if await self.cache.invalidator.write_back(ino, inf if fs.session.exclusive else SEEK_WAIT):
+        timeout = inf if self.enable_writeback_cache else SEEK_WAIT
+        if await self.cache.invalidator.write_back(ino, timeout):
             find = fs.find_data if whence == os.SEEK_DATA else fs.find_hole
             return await find(fh, start)
         size = (await fs.getattr(ino)).size
@@ -803,10 +825,10 @@ class Operations(binding.Operations):
     async def flush(self, fh: int) -> None:
         """FLUSH, sent by each close(2): commit the file's buffered writes.
 
-        An exclusive mount disables it with ENOSYS. There, close(2) still writes the dirty pages and
-        reports their errors, and RELEASE starts the commit. `--durable-close` needs the request.
+        An exclusive mount disables it with ENOSYS, and RELEASE starts the commit. `--durable-close`
+        needs the request, and so does the writeback cache, to report an exceeded quota.
         """
-        if self._exclusive and not self._fs.durable_close:
+        if self._exclusive and not (self._fs.durable_close or self.enable_writeback_cache):
             raise _ENOSYS
         await self._fs.flush(fh)
         if self._appends:

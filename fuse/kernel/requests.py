@@ -243,7 +243,7 @@ class RequestDecoder:
 
     async def statfs(self, head: Head, _body: memoryview) -> Buffer:
         """Return the volume's capacity and usage."""
-        return replies.statfs(await self._operations.statfs(_caller(head)))
+        return replies.statfs(await self._operations.statfs(_caller(head), head[3]))
 
     async def access(self, head: Head, body: memoryview) -> Buffer:
         """Check a mask of access(2)."""

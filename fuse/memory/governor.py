@@ -56,7 +56,7 @@ async def _govern(
         except ConfigError as e:  # programs may have files open, so the mount must continue
             log.warning("this mount is outside the memory budget: %s", e)
             return
-        queue = _write_queue(handoff) if volume.fs.session.exclusive else None
+        queue = _write_queue(handoff) if volume.fs.kernel_times else None
         if queue is not None:
             stack.callback(queue.close)
         share = MemoryShare(ledger, queue.fit if queue else lambda _: None)

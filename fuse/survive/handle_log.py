@@ -119,7 +119,7 @@ class LoggedHandles(OpenInodes):
                 handles[old.number] = DirHandle(old.ino)
                 continue
             mode = old.flags & os.O_ACCMODE
-            readable = mode != os.O_WRONLY or fs.session.exclusive
+            readable = mode != os.O_WRONLY or fs.kernel_times
             file = fs.files.open(old.ino)
             file.unnamed = file.unnamed or old.unnamed
             handles[old.number] = FileHandle(file, readable=readable, writable=mode != os.O_RDONLY)

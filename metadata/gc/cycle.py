@@ -27,7 +27,7 @@ from dfs.cluster import chunk_replicas, stand_ins
 from dfs.cluster.map import CHUNK, METADATA, ClusterNode
 from dfs.env import Priority
 from dfs.errors import DfsError, InvalidArgument, UnknownMethod, VolumeDeleted, VolumeNotFound
-from dfs.metadata.gc import accounts, deleted_volumes, orphans, reclaimable
+from dfs.metadata.gc import accounts, dead_pages, deleted_volumes, orphans, reclaimable
 from dfs.metadata.gc import refcounts as table
 from dfs.metadata.gc.budget import PhaseBudget
 from dfs.metadata.gc.counting import RootCounter, Unreadable
@@ -162,7 +162,12 @@ class GcCycle:
             roots.named.update(listed)
             if not self._dry:
                 report.forgotten = await deleted_volumes.forget(self._cluster, registry)
+        earlier_heads = self._counts.heads()
         await self._count(roots)
+        if not self._dry:
+            families = self._counts.families()
+            due = dead_pages.candidates(volumes, roots.heads, earlier_heads, families, number)
+            await dead_pages.request_cleaning(self._cluster, due)
         await self._enforce_user_limits(volumes, marks, roots)
         if not self._waits:
             await self._check_new_objects(ready, number)

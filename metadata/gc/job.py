@@ -30,6 +30,8 @@ def about(path: str, prefix: bytes) -> list[dict[str, Any]]:
 async def collect(map_bytes: bytes, path: str, urgent: bool, dry: bool) -> dict[str, Any]:
     """Run a GC cycle with the database at `path`, and return its report as a codec value.
 
+    The further field `families` has the pairs of `RefCounts.families`.
+
     Replicas may move meanwhile, so the process follows the cluster map like any client.
     """
     first = ClusterMap.decode(map_bytes)
@@ -50,7 +52,7 @@ async def collect(map_bytes: bytes, path: str, urgent: bool, dry: bool) -> dict[
             cluster = Cluster(endpoint, keeper, blobs, clock, random)
             report = await run_cycle(cluster, counts, urgent=urgent, dry=dry)
             nursery.cancel_scope.cancel()
-    return report.as_dict()
+        return {**report.as_dict(), "families": tuple(counts.families().items())}
 
 
 async def run_cycle(cluster: Cluster, counts: RefCounts, *, urgent: bool, dry: bool) -> GcReport:

@@ -113,7 +113,7 @@ class QuotaEnforcer:
             size = await self._measure(root, usual, budget)
             # Correct clients may replicate all data of an erasure-coded volume.
             stored = size.stored // ((asked and replicas_in(items.decode_copies(asked))) or usual)
-            taken = max(size.files, stored, size.items - PER_INODE * size.inodes)
+            taken = max(stored, size.items - PER_INODE * size.inodes)
             self._update_note(f"{name} bytes", taken, limits[0], BYTES)
             self._update_note(f"{name} inodes", size.inodes, limits[1], INODES)
             family = info.params.get("salt", b"")

@@ -1,7 +1,7 @@
-"""Serves `sums.get`, and keeps the tables of the volumes that have been asked about."""
+"""Serves the methods `sums.*`, and keeps the tables of the volumes that have been asked about."""
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from math import inf
 from typing import Any
@@ -10,7 +10,7 @@ import trio
 
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Env, Handler, Reply, RequestContext
-from dfs.errors import Busy, DfsError, InvalidArgument, VolumeDeleted, VolumeNotFound
+from dfs.errors import Busy, DfsError, InUse, InvalidArgument, VolumeDeleted, VolumeNotFound
 from dfs.metadata.sums.stores import SumsStore
 from dfs.metadata.sums.table import SummedTree
 from dfs.volume.directory_quotas import MAX_SUMS, MAX_SUMS_WAIT
@@ -18,11 +18,14 @@ from dfs.volume.entries import JOURNALED
 
 log = logging.getLogger(__name__)
 
+CLEANING_JOB = "dfs.metadata.cleaning_job:clean"
 INTERVAL = 60.0  # seconds between the updates that no request has asked for
 UNUSED = 7 * 24 * 3600.0  # seconds without a request after which a table is deleted
 MAX_REST = 5.0  # seconds; otherwise a volume rests for as long as its last update took
 RETRY = 2.0  # seconds after a failed update
 MARK_TIMEOUT = 10.0  # seconds for one `vol.mark`, which waits only briefly for the tree
+
+CleanVolume = Callable[[bytes], Awaitable[None]]  # see `dfs.metadata.cleaning_job`
 
 
 @dataclass(slots=True)
@@ -34,6 +37,7 @@ class _KeptVolume:
     current_at: float = -inf  # the table has everything that was committed before
     wanted_at: float = -inf  # what requests need `current_at` to be
     error: DfsError | None = None  # of the last update
+    cleans: bool = False  # the collector has asked for it, and the dead space may be too large
     wanted: trio.Event = field(default_factory=trio.Event)
     updated: trio.Event = field(default_factory=trio.Event)
 
@@ -42,12 +46,20 @@ class SumsService:
     """The sums of directories on one metadata node. It does nothing for other volumes."""
 
     def __init__(
-        self, env: Env, number: int, get_map: Callable[[], ClusterMap], store: SumsStore
+        self,
+        env: Env,
+        number: int,
+        get_map: Callable[[], ClusterMap],
+        store: SumsStore,
+        clean: CleanVolume | None = None,
     ) -> None:
         self._env = env
         self._get_map = get_map
         self._number = number
         self._store = store
+        self._clean = clean
+        self._cleaning: set[bytes] = set()  # also those that wait for their turn
+        self._one_cleaning = trio.Lock()
         self._now = env.clock.monotonic
         self._kept: dict[bytes, _KeptVolume] = {}
         self._nursery: trio.Nursery | None = None
@@ -59,8 +71,12 @@ class SumsService:
             self._keep(volume)
 
     def handlers(self) -> dict[str, Handler]:
-        """`sums.get`."""
-        return {"sums.get": self._get}
+        """`sums.get`, `sums.wasteful` and `sums.clean`."""
+        return {
+            "sums.get": self._get,
+            "sums.wasteful": self._wasteful,
+            "sums.clean": self._on_clean,
+        }
 
     def _keep(self, volume: bytes) -> _KeptVolume:
         if self._nursery is None:
@@ -75,6 +91,38 @@ class SumsService:
         if len(inos) > MAX_SUMS:
             raise InvalidArgument(f"one request can name at most {MAX_SUMS} directories")
         kept = self._keep(volume)
+        is_current = await self._await_update(kept, max_age, wait)
+        problem = str(kept.error or "")
+        tree, sums = await self._store.read(volume, inos)
+        if tree is None:
+            return (False, 0, self._now() - kept.since, problem, None), b""
+        age = max(0, self._env.clock.time_ns() - tree.time) / 1e9
+        rows = tuple((size, files, directories) for size, files, directories, _ in sums)
+        held = tuple(held for *_, held in sums)
+        space = tuple(await self._store.space(volume))
+        return (is_current, tree.seq, age, problem, rows, held, space), b""
+
+    async def _wasteful(
+        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        (volume,) = args
+        kept = self._keep(volume)
+        if not await self._await_update(kept, 0.0, MAX_SUMS_WAIT):
+            return (None, ()), b""
+        space = await self._store.space(volume)
+        chunks = await self._store.wasteful(volume) if space.excess else []
+        return (tuple(space), tuple(chunks)), b""
+
+    async def _on_clean(
+        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        kept = self._keep(args[0])
+        kept.cleans = True
+        await self._await_update(kept, 0.0, 0.0)
+        return (), b""
+
+    async def _await_update(self, kept: _KeptVolume, max_age: float, wait: float) -> bool:
+        """Return whether the table is at most `max_age` seconds older than this call."""
         kept.asked = self._now()
         needed = kept.asked - min(max_age, UNUSED)
         if kept.current_at < needed:
@@ -87,12 +135,7 @@ class SumsService:
                     break
         if isinstance(kept.error, VolumeDeleted | VolumeNotFound):
             raise type(kept.error)(str(kept.error))
-        is_current, problem = kept.current_at >= needed, str(kept.error or "")
-        tree, sums = await self._store.read(volume, inos)
-        if tree is None:
-            return (False, 0, self._now() - kept.since, problem, None), b""
-        age = max(0, self._env.clock.time_ns() - tree.time) / 1e9
-        return (is_current, tree.seq, age, problem, sums), b""
+        return kept.current_at >= needed
 
     async def _run(self, volume: bytes, kept: _KeptVolume) -> None:
         """Update one table until it is unused or its volume is gone, and then delete it."""
@@ -103,12 +146,31 @@ class SumsService:
             if self._now() > kept.asked + UNUSED:
                 break
             if kept.current_at < kept.wanted_at or self._is_due(volume, kept):
-                await trio.sleep(await self._try_update(volume, kept))
+                rest = await self._try_update(volume, kept)
+                if kept.cleans and volume not in self._cleaning and self._nursery is not None:
+                    self._cleaning.add(volume)
+                    self._nursery.start_soon(self._clean_if_due, volume, kept)
+                await trio.sleep(rest)
         try:
             await self._store.remove(volume)
         except DfsError as e:
             log.warning("the sums of volume %s are not deleted: %s", volume.hex(), e)
         del self._kept[volume]
+
+    async def _clean_if_due(self, volume: bytes, kept: _KeptVolume) -> None:
+        """Clean a volume once. After a failure, a later update of its table tries again."""
+        kept.cleans = False
+        try:
+            if self._clean is not None and (await self._store.space(volume)).excess:
+                async with self._one_cleaning:
+                    await self._clean(volume)
+        except DfsError as e:
+            level = logging.DEBUG if isinstance(e, InUse) else logging.INFO
+            log.log(level, "the dead space of volume %s is not freed now: %s", volume.hex(), e)
+            kept.cleans = True
+            await trio.sleep(INTERVAL / 2)
+        finally:
+            self._cleaning.discard(volume)
 
     def _is_due(self, volume: bytes, kept: _KeptVolume) -> bool:
         """Clients ask the first replica, so the others update their tables only on request."""

@@ -11,11 +11,15 @@ import trio
 from dfs.cluster.map import ClusterMap
 from dfs.env import Processes
 from dfs.metadata.leader.checkpoint import worker_blobs
-from dfs.metadata.sums.table import SummedTree, Sums, SumsTable, opened_table, remove_table
+from dfs.metadata.sums.summary import Sums
+from dfs.metadata.sums.table import SummedTree, SumsTable, opened_table, remove_table
 from dfs.rpc.blobs import BlobClient
+from dfs.volume.dead_space import DataSpace
 
 JOB = "dfs.metadata.sums.stores:advance_in_worker"
-SUFFIX = ".sums1"  # the number is the format; a table is only a cache, so it is never converted
+WASTEFUL_JOB = "dfs.metadata.sums.stores:wasteful_in_worker"
+SUFFIX = ".sums2"  # the number is the format; a table is only a cache, so it is never converted
+OLD_SUFFIX = ".sums1"  # COMPAT(0.4)
 TURN = 2.0  # seconds of reading one volume's tree, after which other volumes get their turn
 TIMEOUT = 30.0  # seconds for a request for tree nodes
 
@@ -35,6 +39,14 @@ class SumsStore(Protocol):
 
     async def read(self, volume: bytes, inos: Sequence[int]) -> SumsReading:
         """See `SumsTable.read`."""
+        ...
+
+    async def space(self, volume: bytes) -> DataSpace:
+        """See `SumsTable.space`."""
+        ...
+
+    async def wasteful(self, volume: bytes) -> list[bytes]:
+        """See `SumsTable.wasteful`."""
         ...
 
     async def remove(self, volume: bytes) -> None:
@@ -57,9 +69,13 @@ class SumsOnDisk:
         return str(self._directory / f"{volume.hex()}{SUFFIX}")
 
     def volumes(self) -> list[bytes]:
-        """See `SumsStore.volumes`."""
-        tables = self._directory.glob("[0-9a-f]" * 32 + SUFFIX)
-        return [bytes.fromhex(path.stem) for path in tables]
+        """See `SumsStore.volumes`. The tables of the previous format are deleted."""
+        name = "[0-9a-f]" * 32
+        old = [*self._directory.glob(name + OLD_SUFFIX)]
+        for path in old:
+            remove_table(str(path))
+        tables = [*self._directory.glob(name + SUFFIX), *old]
+        return [*{bytes.fromhex(path.stem) for path in tables}]
 
     async def advance(self, volume: bytes, to: SummedTree) -> bool:
         """See `SumsStore.advance`."""
@@ -72,6 +88,14 @@ class SumsOnDisk:
         """See `SumsStore.read`."""
         return await trio.to_thread.run_sync(_read, self._path(volume), inos, limiter=self._thread)
 
+    async def space(self, volume: bytes) -> DataSpace:
+        """See `SumsStore.space`."""
+        return await trio.to_thread.run_sync(_space, self._path(volume), limiter=self._thread)
+
+    async def wasteful(self, volume: bytes) -> list[bytes]:
+        """See `SumsStore.wasteful`. It sorts many rows, so it does not use the thread of reads."""
+        return list(await self._processes.run(WASTEFUL_JOB, self._path(volume)))
+
     async def remove(self, volume: bytes) -> None:
         """See `SumsStore.remove`."""
         await trio.to_thread.run_sync(remove_table, self._path(volume), limiter=self._thread)
@@ -82,6 +106,19 @@ def _read(path: str, inos: Sequence[int]) -> SumsReading:
         return None, ()
     with opened_table(path) as table:
         return table.read(inos)
+
+
+def _space(path: str) -> DataSpace:
+    if not Path(path).exists():
+        return DataSpace()
+    with opened_table(path) as table:
+        return table.space()
+
+
+def wasteful_in_worker(path: str) -> list[bytes]:
+    """The job of `SumsOnDisk.wasteful`."""
+    with opened_table(path) as table:
+        return table.wasteful()
 
 
 def _confirm(path: str, tree: SummedTree) -> bool:
@@ -119,6 +156,14 @@ class SumsInMemory:
     async def read(self, volume: bytes, inos: Sequence[int]) -> SumsReading:
         """See `SumsStore.read`."""
         return self._tables[volume].read(inos) if volume in self._tables else (None, ())
+
+    async def space(self, volume: bytes) -> DataSpace:
+        """See `SumsStore.space`."""
+        return self._tables[volume].space() if volume in self._tables else DataSpace()
+
+    async def wasteful(self, volume: bytes) -> list[bytes]:
+        """See `SumsStore.wasteful`."""
+        return self._tables[volume].wasteful() if volume in self._tables else []
 
     async def remove(self, volume: bytes) -> None:
         """See `SumsStore.remove`."""

@@ -10,25 +10,36 @@ from typing import Any, NamedTuple
 from dfs.base.codec import pack, unpack
 from dfs.base.ids import ROOT_INO
 from dfs.errors import Corrupt, StoreFailed
-from dfs.volume import items
+from dfs.metadata.sums import chunk_use
+from dfs.metadata.sums.chunk_use import ChunkUse
+from dfs.metadata.sums.summary import (
+    LARGEST,
+    NO_DIRECTORY,
+    NOTHING,
+    InodePart,
+    LeafSummary,
+    Sums,
+    plus,
+    summarize,
+)
+from dfs.volume.dead_space import DataSpace
+from dfs.volume.held import WHOLE_VOLUME
 from dfs.volume.node import TreeNode, decode
 
 BATCH_NODES = 256  # tree nodes in memory, for each level
-LARGEST = (1 << 63) - 1  # integer in SQLite; a writer can put any number into an inode
 _SCHEMA = """
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = NORMAL;
 CREATE TABLE IF NOT EXISTS node (id BLOB PRIMARY KEY, level INT, summary BLOB, counted INT);
 CREATE INDEX IF NOT EXISTS uncounted ON node (counted) WHERE counted = 0;
 CREATE TABLE IF NOT EXISTS directory (
-    ino INTEGER PRIMARY KEY, parent INT, bytes TEXT, files INT, directories INT
+    ino INTEGER PRIMARY KEY, parent INT, bytes TEXT, files INT, directories INT, held TEXT
 );
+CREATE TABLE IF NOT EXISTS border (ino INTEGER PRIMARY KEY, part BLOB);
 CREATE TABLE IF NOT EXISTS head (one INTEGER PRIMARY KEY, root BLOB, seq INT, time INT);
 """
 
 FetchNodes = Callable[[Sequence[bytes]], Awaitable[dict[bytes, bytes]]]
-Sums = tuple[int, int, int]  # bytes, files and directories below a directory
-_NOTHING = 0, 0, 0
 
 
 class SummedTree(NamedTuple):
@@ -46,7 +57,7 @@ class SumsTable:
         """Open or create the database. Raises `sqlite3.Error`."""
         self._db = sqlite3.connect(path)
         try:
-            self._db.executescript(_SCHEMA)
+            self._db.executescript(_SCHEMA + chunk_use.SCHEMA)
         except sqlite3.Error:
             self._db.close()
             raise
@@ -59,8 +70,23 @@ class SumsTable:
         """Return the summed tree, if there is one yet, and the sums of these directories in it."""
         with self._db:
             self._db.execute("BEGIN")  # An update may commit between two queries.
-            rows = (self._directory(ino)[1] for ino in inos)
-            return self._head(), tuple((min(row[0], LARGEST), row[1], row[2]) for row in rows)
+            return self._head(), tuple(map(self._sums, inos))
+
+    def _sums(self, ino: int) -> Sums:
+        if ino == WHOLE_VOLUME:
+            found = plus(self._directory(ROOT_INO)[1], self._directory(NO_DIRECTORY)[1])
+        else:
+            found = self._directory(ino)[1]
+        size, files, directories, held = found
+        return min(size, LARGEST), files, directories, min(held, LARGEST)
+
+    def space(self) -> DataSpace:
+        """Return the live and dead bytes of the summed tree."""
+        return ChunkUse(self._db).space()
+
+    def wasteful(self) -> list[bytes]:
+        """Return the prefixes of the chunks that should be cleaned now."""
+        return ChunkUse(self._db).wasteful()
 
     def confirm(self, tree: SummedTree) -> bool:
         """Record the newer entry and time if the table has this tree; return whether it has."""
@@ -106,7 +132,7 @@ class SumsTable:
 
     def _store(self, nodes: Sequence[tuple[bytes, TreeNode]]) -> None:
         rows = [
-            (name, node.level, pack(tuple(node.values) if node.level else _summary(node)))
+            (name, node.level, pack(tuple(node.values) if node.level else tuple(summarize(node))))
             for name, node in nodes
         ]
         with self._db:
@@ -117,7 +143,7 @@ class SumsTable:
         level, summary = self._db.execute(query, (name,)).fetchone()
         return level, unpack(summary)
 
-    def _changed_leaves(self, old: bytes, new: bytes) -> Iterator[tuple[int, Any]]:
+    def _changed_leaves(self, old: bytes, new: bytes) -> Iterator[tuple[int, LeafSummary]]:
         """Yield (-1 or 1, summary) for the leaves of only one tree, and forget the old nodes."""
         levels: dict[int, Counter[bytes]] = defaultdict(Counter)
         for sign, root in ((-1, old), (1, new)):
@@ -135,24 +161,44 @@ class SumsTable:
                 if level:
                     levels[level - 1].update(dict.fromkeys(summary, sign))
                 else:
-                    yield sign, summary
+                    yield sign, LeafSummary(*summary)
 
     # ------------------------------------------------------------------ sums of directories
 
     def _switch(self, to: SummedTree) -> None:
         head = self._head()
-        added: dict[int, Sums] = defaultdict(lambda: _NOTHING)  # directly in a directory
+        added: dict[int, Sums] = defaultdict(lambda: NOTHING)  # directly in a directory
         parents: dict[int, int] = {}  # of the directories in changed leaves; 0: removed
-        for sign, (contents, directories) in self._changed_leaves(
-            head.root if head else b"", to.root
-        ):
-            for parent, *sums in contents:
-                added[parent] = _plus(added[parent], sums, sign)
-            for ino, parent in directories:
+        borders: dict[int, list[int]] = defaultdict(lambda: [*InodePart()])  # their changes
+        chunks = ChunkUse(self._db)
+        for sign, leaf in self._changed_leaves(head.root if head else b"", to.root):
+            for parent, *sums in leaf.contents:
+                added[parent] = plus(added[parent], sums, sign)
+            for ino, parent in leaf.directories:
                 parents[ino] = parent if sign > 0 else parents.get(ino, 0)
+            for ino, *part in leaf.borders:
+                borders[ino] = [a + sign * b for a, b in zip(borders[ino], part, strict=True)]
+            chunks.count(leaf, sign)
+        chunks.flush()
+        for ino, change in borders.items():
+            if any(change):
+                self._change_border(ino, change, added)
         self._propagate(added, parents)
         self._db.execute("DELETE FROM node WHERE counted = 0")  # of trees that were given up
         self._db.execute("INSERT OR REPLACE INTO head VALUES (1, ?, ?, ?)", to)
+
+    def _change_border(self, ino: int, change: Sequence[int], added: dict[int, Sums]) -> None:
+        """Count the extra bytes of an inode whose items may span leaves, from all its parts."""
+        row = self._db.execute("SELECT part FROM border WHERE ino = ?", (ino,)).fetchone()
+        old = InodePart(*unpack(row[0])) if row else InodePart()
+        new = InodePart(*(a + b for a, b in zip(old, change, strict=True)))
+        for sign, whole in ((-1, old), (1, new)):
+            if whole.home and whole.extra:
+                added[whole.home] = plus(added[whole.home], (0, 0, 0, whole.extra), sign)
+        if any(new):
+            self._db.execute("INSERT OR REPLACE INTO border VALUES (?, ?)", (ino, pack(tuple(new))))
+        else:
+            self._db.execute("DELETE FROM border WHERE ino = ?", (ino,))
 
     def _propagate(self, added: dict[int, Sums], parents: dict[int, int]) -> None:
         """Update the changed directories and their old and new ancestors, each of them once."""
@@ -162,10 +208,10 @@ class SumsTable:
             if (ino := wanted.pop()) and ino not in old:
                 old[ino] = self._directory(ino)
                 wanted += old[ino][0], parents.setdefault(ino, old[ino][0])
-        new = {ino: _plus(sums, added.get(ino, _NOTHING)) for ino, (_, sums) in old.items()}
+        new = {ino: plus(sums, added.get(ino, NOTHING)) for ino, (_, sums) in old.items()}
         for parent, sums in old.values():
             if parent:
-                new[parent] = _plus(new[parent], sums, -1)
+                new[parent] = plus(new[parent], sums, -1)
         waiting = Counter(parents.values())  # for the sums of so many subdirectories
         ready = [ino for ino in new if not waiting[ino]]
         while ready:
@@ -173,7 +219,7 @@ class SumsTable:
             parent, sums = parents[ino], new.pop(ino)
             self._put_directory(ino, parent, sums)
             if parent:
-                new[parent] = _plus(new[parent], sums)
+                new[parent] = plus(new[parent], sums)
                 waiting[parent] -= 1
                 if not waiting[parent]:
                     ready.append(parent)
@@ -181,44 +227,22 @@ class SumsTable:
             raise Corrupt(f"directory {min(new):x} is its own ancestor: run `dfs fsck`")
 
     def _directory(self, ino: int) -> tuple[int, Sums]:
-        query = "SELECT parent, bytes, files, directories FROM directory WHERE ino = ?"
+        query = "SELECT parent, bytes, files, directories, held FROM directory WHERE ino = ?"
         row = self._db.execute(query, (ino,)).fetchone() if ino <= LARGEST else None
-        return (row[0], (int(row[1]), row[2], row[3])) if row else (0, _NOTHING)
+        return (row[0], (int(row[1]), row[2], row[3], int(row[4]))) if row else (0, NOTHING)
 
     def _put_directory(self, ino: int, parent: int, sums: Sums) -> None:
         if parent or any(sums):
             # Sparse files can add up to more than SQLite's 64 bits, so the bytes are text.
-            row = ino, parent, str(sums[0]), *sums[1:]
-            self._db.execute("INSERT OR REPLACE INTO directory VALUES (?, ?, ?, ?, ?)", row)
+            size, files, directories, held = sums
+            row = ino, parent, str(size), files, directories, str(held)
+            self._db.execute("INSERT OR REPLACE INTO directory VALUES (?, ?, ?, ?, ?, ?)", row)
         else:
             self._db.execute("DELETE FROM directory WHERE ino = ?", (ino,))
 
     def _head(self) -> SummedTree | None:
         row = self._db.execute("SELECT root, seq, time FROM head").fetchone()
         return SummedTree(*row) if row else None
-
-
-def _plus(a: Sums, b: Sequence[int], sign: int = 1) -> Sums:
-    return a[0] + sign * b[0], a[1] + sign * b[1], a[2] + sign * b[2]
-
-
-def _summary(leaf: TreeNode) -> tuple[Any, ...]:
-    """What a leaf adds: ((parent, bytes, files, directories), ...), ((directory, parent), ...)."""
-    contents: dict[int, Sums] = defaultdict(lambda: _NOTHING)
-    directories = []
-    for key, value in zip(leaf.keys, leaf.values, strict=True):
-        if key[8] != items.INODE or not ROOT_INO < (ino := int.from_bytes(key[:8])) <= LARGEST:
-            continue
-        inode = items.decode(value, items.INODE_FIELDS)
-        kind, parent = inode[items.F_KIND], inode[items.F_PARENT]
-        if inode[items.F_NLINK] <= 0 or not 0 < parent <= LARGEST:  # An orphan is in no directory.
-            continue
-        if kind == items.DIR:
-            directories.append((ino, parent))
-        size = max(0, inode[items.F_SIZE]) if kind == items.REG else 0
-        contents[parent] = _plus(contents[parent], (size, kind != items.DIR, kind == items.DIR))
-    rows = ((parent, min(size, LARGEST), *counts) for parent, (size, *counts) in contents.items())
-    return tuple(rows), tuple(directories)
 
 
 @contextlib.contextmanager

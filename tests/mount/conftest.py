@@ -32,8 +32,11 @@ def pytest_generate_tests(metafunc):
     marks = {mark.name for mark in metafunc.definition.iter_markers()}
     own_mounts = "sides" in inspect.signature(metafunc.function).parameters
     if "also_exclusive" in marks and "shared_only" not in marks and not own_mounts:
-        mounts = [("posix",), ("exclusive", "--exclusive")]
-        metafunc.parametrize("default_mount", mounts, ids=["shared", "exclusive"])
+        cached = pytest.param(
+            ("cached", "--exclusive", "--writeback-cache"), marks=pytest.mark.full
+        )
+        mounts = [("posix",), ("exclusive", "--exclusive"), cached]
+        metafunc.parametrize("default_mount", mounts, ids=["shared", "exclusive", "cached"])
 
 
 class Sides:

@@ -36,7 +36,7 @@ def test_one_of_two_mounts_wins_a_rename_across_directories(sides, make):
 
 @pytest.mark.parametrize("how", ["rename", "link", "directory"])
 def test_an_exclusive_mount_stores_an_open_file_before_it_gets_a_new_name(sides, how):
-    top = sides.mount("published", "--exclusive") / how
+    top = sides.mount("published", "--exclusive", "--writeback-cache") / how
     (top / "work").mkdir(parents=True)
     data = "x" * 100_000
     with open(top / "work" / "f", "w") as file:

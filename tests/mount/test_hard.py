@@ -84,7 +84,7 @@ def test_programs_wait_can_be_killed_and_mounts_can_be_ended(cluster, service, t
         "shared": [],
         "exclusive": ["--exclusive"],
         "survive": ["--survive", "--exclusive"],
-        "forced": ["--exclusive"],
+        "forced": ["--exclusive", "--writeback-cache"],
         "unmounted": [],
         "pyfuse3": ["--transport=pyfuse3"],
     }

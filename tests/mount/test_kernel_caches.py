@@ -19,7 +19,10 @@ def cached_bytes(path):
 
 
 def test_only_the_given_mount_forgets_its_pages(sides):
-    files = [sides.mount(volume, "--exclusive") / "f" for volume in ("dropped", "kept")]
+    files = [
+        sides.mount(volume, "--exclusive", "--writeback-cache") / "f"
+        for volume in ("dropped", "kept")
+    ]
     for file in files:
         with file.open("wb", buffering=0) as stream:
             stream.write(b"x" * SIZE)

@@ -127,7 +127,9 @@ def test_a_remount_keeps_the_dirty_pages_of_an_exclusive_mount(cluster, tmp_path
     cluster.dfs("volume", "create", "v")
     (tmp_path / "sitecustomize.py").write_text(OLD_KERNEL)
     cluster.env["PYTHONPATH"] = f"{tmp_path}:{ROOT}"
-    m = MeteredMount(cluster, "v", tmp_path / "mnt", "--exclusive", "--survive")
+    m = MeteredMount(
+        cluster, "v", tmp_path / "mnt", "--exclusive", "--writeback-cache", "--survive"
+    )
     (m / "mapped").write_bytes(b"......")
     with (m / "mapped").open("r+b") as file:
         pages = mmap.mmap(file.fileno(), 0)

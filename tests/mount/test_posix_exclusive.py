@@ -1,4 +1,4 @@
-"""Exclusive mounts, where the kernel buffers writes. Modules marked `also_exclusive` use one too.
+"""Exclusive mounts with the writeback cache. Modules marked `also_exclusive` use one too.
 
 With the writeback cache, the kernel owns file sizes and times and decides when to write pages. It
 therefore does work that a shared mount does in its handlers.
@@ -30,7 +30,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 
-EXCLUSIVE = ("exclusive", "--exclusive")
+EXCLUSIVE = ("exclusive", "--exclusive", "--writeback-cache")
 
 
 @pytest.fixture
@@ -210,7 +210,6 @@ def test_a_stopped_holder_is_fenced_and_ends(sides):
 
     assert keep("fsync") == 0
     pid = mount_pid(old)
-    # The data stays in the kernel, which first asks the mount for the file's capabilities.
     assert keep("write") == 0
     os.kill(pid, signal.SIGSTOP)
     try:

@@ -174,7 +174,7 @@ def content_changes(s, *, to_the_same_size):
 
 def test_content_operations_change_the_same_times_as_on_tmpfs(same, default_mount):
     # On an exclusive mount, a truncation to the same size leaves the times as they are.
-    same(lambda s: content_changes(s, to_the_same_size="--exclusive" not in default_mount))
+    same(lambda s: content_changes(s, to_the_same_size="--writeback-cache" not in default_mount))
 
 
 def test_a_mapping_that_was_written_changes_mtime_by_msync(same):

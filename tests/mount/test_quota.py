@@ -3,11 +3,14 @@
 import errno
 import json
 import os
+import signal
 import subprocess
+import sys
 import time
 
 import pytest
 
+from dfs.fuse.transport import KERNEL, default_transport
 from tests.mount.differential import content, create, errno_of
 from tests.support.waiting import wait_until
 
@@ -20,9 +23,9 @@ def limited(sides):
     """`limited(NAME, *options)`: a new volume made with these options of the command line."""
     made = []
 
-    def make(name, *options):
+    def make(name, *options, mount=()):
         sides.cluster.dfs("volume", "create", *options, name)
-        where = sides.cluster.mount(name, sides.base / f"quota-{name}")
+        where = sides.cluster.mount(name, sides.base / f"quota-{name}", *mount)
         made.append(where)
         return where
 
@@ -36,11 +39,12 @@ def info(sides, name):
     return json.loads(sides.cluster.dfs("volume", "info", "--json", name).stdout)
 
 
-def test_a_write_is_refused_before_it_is_acknowledged(sides, limited):
+@pytest.mark.parametrize("mount", [(), ("--exclusive",)], ids=["shared", "exclusive"])
+def test_a_write_is_refused_before_it_is_acknowledged(sides, limited, mount):
     """write(2) returns EDQUOT. Data that it accepted is stored by fsync, which never returns
     EDQUOT.
     """
-    m = limited("q1", "--quota-bytes", "4MiB")
+    m = limited(f"q1-{len(mount)}", "--quota-bytes", "4MiB", mount=mount)
     s = os.statvfs(m)
     assert s.f_blocks * s.f_frsize == 4 * MIB
     fd = os.open(m / "f", os.O_CREAT | os.O_RDWR)
@@ -53,7 +57,7 @@ def test_a_write_is_refused_before_it_is_acknowledged(sides, limited):
     assert errno_of(os.write, fd, b"x") == errno.EDQUOT
     assert os.pwrite(fd, b"over what is there", 100) == 18
     os.fsync(fd)
-    assert errno_of(os.ftruncate, fd, 4 * MIB + 1) == errno.EDQUOT
+    assert errno_of(os.posix_fallocate, fd, 4 * MIB, 1) == errno.EDQUOT
     assert errno_of(create, m / "g", b"x") == errno.EDQUOT
     os.close(fd)
     want = b"".join(bytes([i]) * (1 << 16) for i in range(64))
@@ -94,14 +98,61 @@ def test_deleting_truncating_and_raising_the_quota_allow_writes_again(sides, lim
         assert time.monotonic() < deadline, "the mount has not heard that there is no quota"
 
 
+@pytest.mark.kernel_transport("pyfuse3 has no fallocate")
 @pytest.mark.full
-def test_holes_count_by_size(limited):
-    m = limited("q3", "--quota-bytes", "1MiB")
-    fd = os.open(m / "f", os.O_CREAT | os.O_RDWR)
-    assert errno_of(os.pwrite, fd, b"end", MIB) == errno.EDQUOT
-    assert os.pwrite(fd, b"end", MIB - 3) == 3
-    os.close(fd)
-    assert os.statvfs(m).f_bavail == 0
+def test_df_du_and_volume_info_agree_on_holes_allocations_and_attributes(sides, limited):
+    m = limited("q3", "--quota-bytes", "16MiB")
+
+    def used():
+        stats = os.statvfs(m)
+        blocks = sum(os.stat(path).st_blocks for path in m.iterdir())
+        assert (stats.f_blocks - stats.f_bfree) * stats.f_frsize == blocks * 512
+        return blocks * 512
+
+    create(m / "f", bytes(MIB))
+    os.truncate(m / "f", 1 << 40)
+    assert used() == MIB
+    subprocess.run(["fallocate", "--offset", "512K", "--length", "2M", m / "f"], check=True)
+    assert used() == 5 * MIB // 2
+    subprocess.run(["fallocate", "--punch-hole", "--length", "512K", m / "f"], check=True)
+    create(m / "log", b"")
+    subprocess.run(["fallocate", "--keep-size", "--length", "3M", m / "log"], check=True)
+    assert (used(), os.listxattr(m / "log")) == (5 * MIB, [])
+    os.setxattr(m / "f", "user.a", bytes(8192 - len("user.a")))
+    assert used() == 5 * MIB + 8192
+    subprocess.run(["sync", m], check=True)
+    wait_until(lambda: info(sides, "q3")["held_bytes"] == used(), 30, "the commit")
+    assert info(sides, "q3")["bytes"] == 1 << 40
+
+
+MAPPING_WRITER = """
+import mmap, os, sys
+fd = os.open(sys.argv[1], os.O_CREAT | os.O_RDWR)
+os.ftruncate(fd, 1 << 32)
+mapping = mmap.mmap(fd, 0)
+for n in range(1 << 12):
+    mapping[n << 20 : (n + 1) << 20] = bytes([1 + n % 200]) * (1 << 20)
+    try:
+        mapping.flush()
+    except OSError as e:
+        print(n, e.errno, flush=True)
+"""
+
+
+@pytest.mark.full
+@pytest.mark.both_transports
+def test_mapped_pages_are_kept_beyond_the_quota_until_the_writer_gets_sigbus(sides, limited):
+    m = limited("q-mapped", "--quota-bytes", "2MiB")
+    command = [sys.executable, "-c", MAPPING_WRITER, m / "f"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=200, check=False)
+    assert done.returncode == -signal.SIGBUS, done.stderr
+    reports = [tuple(map(int, line.split())) for line in done.stdout.splitlines()]
+    assert reports == [(n, errno.EDQUOT) for n in range(2, len(reports) + 2)]
+    assert 30 < len(reports) < 64
+    with open(m / "f", "rb") as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        for n in range(len(reports) + 2):
+            assert file.read(MIB) == bytes([1 + n]) * MIB
 
 
 @pytest.mark.full
@@ -148,18 +199,18 @@ def test_two_mounts_keep_to_one_quota(sides, limited):
 
 
 @pytest.mark.full
-def test_an_exclusive_mount_reports_the_quota_at_fsync(sides):
-    """The kernel accepts writes before the mount sees them, and drops the data that it cannot write
-    back.
-    """
+def test_the_writeback_cache_keeps_what_does_not_fit_and_reports_it_at_fsync(sides):
     sides.cluster.dfs("volume", "create", "--quota-bytes", "1MiB", "q7")
-    m = sides.cluster.mount("q7", sides.base / "quota-q7", "--exclusive")
+    m = sides.cluster.mount("q7", sides.base / "quota-q7", "--exclusive", "--writeback-cache")
     try:
         create(m / "fits", bytes(500_000))
         fd = os.open(m / "f", os.O_CREAT | os.O_WRONLY)
-        os.write(fd, bytes(MIB))
+        os.write(fd, b"x" * MIB)
         assert errno_of(os.fsync, fd) == errno.EDQUOT
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
         os.close(fd)
+        assert content(m / "f") == b"x" * MIB
+        assert errno_of(create, m / "closed", b"x") == errno.EDQUOT
         os.unlink(m / "f")
         create(m / "again", bytes(500_000))
         assert content(m / "fits") == content(m / "again") == bytes(500_000)
@@ -204,6 +255,10 @@ def test_a_mounted_directory_shows_and_obeys_its_quota(sides, limited, tmp_path)
     finally:
         cluster.umount(team)
         cluster.mounts.remove(team)
+    if default_transport() == KERNEL:  # pyfuse3 does not say which inode is asked about.
+        for path in (whole / "team", whole / "team" / "old"):
+            assert os.statvfs(path).f_blocks * 4096 == 2 * MIB
+        assert os.statvfs(whole).f_blocks * 4096 > 2 * MIB
     assert errno_of(os.rename, whole / "team" / "old", whole / "out") == errno.EXDEV
     (tmp_path / "large").write_bytes(bytes(2 * MIB))
     refused = cluster.dfs("put", tmp_path / "large", "q-directory:/team/", check=False)

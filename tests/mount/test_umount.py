@@ -125,7 +125,7 @@ def test_a_mount_that_was_detached_leaves_the_next_one_alone(sides, held):
 @pytest.mark.parametrize(
     ("options", "write"),
     [
-        (("--exclusive",), "f.write(b'x' * 3_000_000)"),
+        (("--exclusive", "--writeback-cache"), "f.write(b'x' * 3_000_000)"),
         ((), "f.truncate(3_000_000); m = mmap.mmap(f.fileno(), 0); m[:] = b'x' * 3_000_000"),
     ],
 )

@@ -27,71 +27,20 @@ from dfs.client.snapshots import clone_volume, create_snapshot
 from dfs.client.transfer.job import SyncJob, SyncObserver, SyncOptions
 from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.sync import TreeSync
-from dfs.client.volume import Volume
 from dfs.errors import DfsError, Forbidden, FsError, InvalidArgument, StoreFailed, UnknownMethod
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.metadata.sums import service
 from dfs.metadata.sums.stores import SumsInMemory
-from dfs.monitor.poller import ClusterMonitor
 from dfs.s3.store.bucket import Bucket
-from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.geo.site_cluster import make_sites
 from dfs.testing.simulator.network import SimEndpoint
 from dfs.wire.geo_report import MIRROR, SITE
 from tests.sim import linked_sites
+from tests.sim.quota_cluster import fails, quota_cluster
 from tests.sim.volume_setup import make_volume
 from tests.support.plugins.tiers import tiered
 from tests.unit.s3.store.support import put, upload
-
-
-class QuotaCluster:
-    """A cluster with the volume "v"."""
-
-    def __init__(self, world, volume):
-        self.world, self.volume, self.operator = world, volume, world.connect("admin")
-
-    @contextlib.asynccontextmanager
-    async def client(self, name="client", volume="v", **options):
-        async with self.world.filesystem(self.world.connect(name), volume, **options) as fs:
-            yield Volume(fs, fs.chunk_store)
-
-    def session(self):
-        return open_session(self.operator, self.volume, mode="ro")
-
-    async def limit(self, client, path, size=None, files=None):
-        await client.mkdir(path, parents=True)
-        ino = (await client.stat(path)).ino
-        async with self.session() as session:
-            await set_quota(session, ino, size, files)
-        await client.fs.session.refresh()
-        return ino
-
-    async def listed(self, volume="v"):
-        async with self.client("lister", volume) as client:
-            session = client.fs.session
-            found = await locate_quotas(session, (await session.read(read_quotas)).values())
-        return [(path, quota.bytes) for quota, path in found]
-
-    def first_replica(self):
-        return self.world.machines[self.world.map.volume_replicas(self.volume)[0] - 1]
-
-    async def health(self):
-        report = await ClusterMonitor(self.world.connect("monitor")).poll()
-        return {c.code: c.details for c in report.checks if c.code.startswith("DIRECTORY")}
-
-
-@contextlib.asynccontextmanager
-async def quota_cluster(seed=1):
-    async with make_whole_cluster(Random(seed)) as world:
-        yield QuotaCluster(world, await make_volume(world, "v"))
-
-
-@contextlib.contextmanager
-def fails(code):
-    with pytest.raises(FsError) as raised:
-        yield
-    assert raised.value.errno == code
 
 
 @pytest.fixture
@@ -107,7 +56,7 @@ def sent(monkeypatch):
     return counts
 
 
-async def walked(client):
+async def walked(client, *, holes=True):
     """Directory -> [bytes, files, directories], with each file at its primary name."""
     found = {attr.ino: attr async for _, attr in client.walk("/")}
     sums = {ROOT_INO: [0, 0, 0]} | {ino: [0, 0, 0] for ino, attr in found.items() if attr.is_dir}
@@ -116,7 +65,7 @@ async def walked(client):
         above = ino
         while above != ROOT_INO:
             above = parents[above]
-            sums[above][0] += attr.size if attr.is_file else 0
+            sums[above][0] += attr.size - (0 if holes else attr.holes) if attr.is_file else 0
             sums[above][2 if attr.is_dir else 1] += 1
     return {ino: tuple(row) for ino, row in sums.items()}
 
@@ -187,7 +136,7 @@ async def test_a_client_knows_the_usage_exactly_while_sums_arrive_at_random_time
     async def read_sums():
         while True:
             await trio.sleep(random.uniform(0, 0.3))
-            await client.fs.quota.directories.read_sums(random.choice([0, 0.5]))
+            await client.fs.quota.estimate.read_sums(random.choice([0, 0.5]))
 
     async with quota_cluster(seed) as cluster, cluster.client(delegate=seed % 2 == 0) as client:
         limited = {path: await cluster.limit(client, path, 900, 9) for path in ("a", "a/b", "c")}
@@ -197,7 +146,7 @@ async def test_a_client_knows_the_usage_exactly_while_sums_arrive_at_random_time
             for _ in range(20):
                 await change_randomly(client, random, 12)
                 await trio.sleep(random.uniform(0, 0.2))
-                sums = await walked(client)
+                sums = await walked(client, holes=False)
                 for ino in sums.keys() & limited.values():
                     used = client.fs.quota.directories._usage(ino)
                     assert used == (sums[ino][0], sums[ino][1] + sums[ino][2])
@@ -220,7 +169,7 @@ async def test_nested_quotas_refuse_growth_at_the_byte_and_moves_across_their_bo
                 await two.write(bytes(501))
             await two.write(bytes(500))
             with fails(errno.EDQUOT):
-                await two.truncate(501)
+                await two.write(b"x")
         await client.mkdir("a/b/sub")
         with fails(errno.EDQUOT):
             await client.symlink("a/b/sub/link", "x")

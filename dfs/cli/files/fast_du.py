@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator, Sequence
 
 from dfs.cli.display.progress_line import ProgressLine
-from dfs.client.directory_sums import DirectoryTotals, SumsReader
+from dfs.client.directory_sums import DirectoryTotals, SumsAnswer, SumsReader
 from dfs.client.filesystem import FileSystem
 from dfs.volume.directory_quotas import MAX_SUMS
 from dfs.volume.items import DIR
@@ -18,8 +18,16 @@ async def read_sums(
     fs: FileSystem, volume: str, inos: Sequence[int], wait: float = WAIT
 ) -> tuple[dict[int, DirectoryTotals], float]:
     """Return the sums of directories and their age, after the first count of the volume."""
+    answer = await read_answer(fs, volume, inos, wait)
+    return answer.sums or {}, answer.age
+
+
+async def read_answer(
+    fs: FileSystem, volume: str, inos: Sequence[int], wait: float = WAIT
+) -> SumsAnswer:
+    """Like `read_sums`, but return the whole answer."""
     with ProgressLine(f"counting volume {volume}"):
-        return await SumsReader(fs.session.cluster, fs.session.volume).read_counted(inos, wait=wait)
+        return await SumsReader(fs.session.cluster, fs.session.volume).read_first(inos, wait=wait)
 
 
 async def fast_usages(

@@ -26,7 +26,9 @@ from dfs.cli.display.tables import print_table
 from dfs.errors import Forbidden, InvalidArgument, NotFound
 
 if TYPE_CHECKING:
+    from dfs.client.directory_sums import SumsAnswer
     from dfs.client.filesystem import FileSystem
+    from dfs.volume.directory_quotas import DirectoryQuota
 
 
 @click.group(cls=CommandGroup)
@@ -62,7 +64,7 @@ async def _changing(cluster_path: str | None, name: str) -> AsyncIterator["FileS
     "size",
     type=limit_of_bytes,
     metavar="SIZE",
-    help="Limit on the sum of the file sizes, such as 500M or 10GiB, or `none`.",
+    help="Limit on the bytes that the files hold, such as 500M or 10GiB, or `none`.",
 )
 @click.option(
     "--files",
@@ -84,7 +86,7 @@ def set_(
       dfs quota set photos:/docs --bytes 10GiB --files 50000
     """
     from dfs.cli.common.lookup import stat_location
-    from dfs.cli.files.fast_du import read_sums
+    from dfs.cli.files.fast_du import read_answer
     from dfs.client.quota_settings import set_quota
 
     if size is None and files is None:
@@ -95,12 +97,11 @@ def set_(
             attr = await stat_location(fs, place)
             if not attr.is_dir:
                 raise InvalidArgument(f"{place} is not a directory, so it cannot have a quota")
-            sums, age = await read_sums(fs, place.volume, [attr.ino])
+            answer = await read_answer(fs, place.volume, [attr.ino])
             limits = await set_quota(fs.session, attr.ino, size, files)
-        used = sums[attr.ino]
-        row = _row(place.text, limits.bytes, limits.files, used.bytes, used.inodes, age)
+        row = _row(place.text, limits, answer)
         click.echo(f"{place}: {_bytes(row)}, {_files(row)} files")
-        if 0 < limits.bytes < used.bytes or 0 < limits.files < used.inodes:
+        if 0 < limits.bytes < row["held_bytes"] or 0 < limits.files < row["files"]:
             warn(f"{place} is over its quota already, so it cannot grow until files are deleted")
         return row
 
@@ -155,21 +156,20 @@ def prune(cluster_path: str | None, volume: str) -> JsonObject:
 def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
     """List the directories of VOLUME that have a quota, with their usage."""
     from dfs.cli.common import client
-    from dfs.cli.files.fast_du import read_sums
+    from dfs.cli.files.fast_du import read_answer
     from dfs.client.quota_settings import locate_quotas, read_quotas
 
     async def work() -> list[JsonObject]:
         async with client.volume(cluster_file(cluster_path), volume, mode="ro") as (fs, _):
             if not (quotas := await fs.session.read(read_quotas)):
                 return []
-            sums, age = await read_sums(fs, volume, [*quotas])
+            answer = await read_answer(fs, volume, [*quotas])
             await fs.session.refresh()
             located = await locate_quotas(fs.session, quotas.values())
         rows = []
         for limits, path in located:
-            used = (0, 0) if path is None else (sums[limits.ino].bytes, sums[limits.ino].inodes)
             text = None if path is None else VolumeLocation(volume, path, directory=True).text
-            rows.append(_row(text, limits.bytes, limits.files, *used, age))
+            rows.append(_row(text, limits, answer))
         return rows
 
     rows = run_async(work)
@@ -185,16 +185,23 @@ def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
         click.echo(f"usage as of {human_duration(rows[0]['age'])} ago")
 
 
-def _row(
-    path: str | None, quota_bytes: int, quota_files: int, size: int, files: int, age: float
-) -> JsonObject:
-    limits = {"quota_bytes": quota_bytes or None, "quota_files": quota_files or None}
-    return {"path": path, "bytes": size, "files": files, **limits, "age": round(age, 3)}
+def _row(path: str | None, limits: "DirectoryQuota", answer: "SumsAnswer") -> JsonObject:
+    """`path` is None for a deleted directory, whose number another inode may have by now."""
+    used = None if path is None else (answer.sums or {})[limits.ino]
+    return {
+        "path": path,
+        "bytes": used.bytes if used else 0,
+        "held_bytes": answer.held_in(limits.ino) if used else 0,
+        "files": used.inodes if used else 0,
+        "quota_bytes": limits.bytes or None,
+        "quota_files": limits.files or None,
+        "age": round(answer.age, 3),
+    }
 
 
 def _bytes(row: dict[str, Any]) -> str:
     limit = row["quota_bytes"]
-    return human_size(row["bytes"]) + (f" of {human_size(limit)}" if limit else "")
+    return human_size(row["held_bytes"]) + (f" of {human_size(limit)}" if limit else "")
 
 
 def _files(row: dict[str, Any]) -> str:

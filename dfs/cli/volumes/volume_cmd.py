@@ -261,22 +261,28 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
 @json_option
 @click.argument("name", shell_complete=volume_names)
 def info(cluster_path: str | None, as_json: bool, name: str) -> None:
-    """Show the settings, usage and metadata replicas of a volume."""
+    """Show the settings, usage and metadata replicas of a volume.
+
+    The contents are the sum of the file sizes. Quotas count the held bytes, which leave out holes.
+    The space is that of file data before compression and replication. Dead space is the unused
+    part of chunks that still have live data. The space for history is as of the last GC cycle.
+    """
     from dfs.cli.common.client import volume as open_volume
-    from dfs.client.data.quota import read_limits
+    from dfs.cli.volumes.volume_space import read_space, space_lines
+    from dfs.client.data.quota import read_limits, read_usage
     from dfs.client.data.replication import read_copies
     from dfs.volume.retention import DEFAULT
 
     async def work() -> dict[str, Any]:
         file = cluster_file(cluster_path)
         async with open_volume(file, name, mode="ro") as (fs, _):
-            stats = await fs.statfs()
+            size, inodes = await read_usage(fs.session)
             limits = await read_limits(fs.session)
             cluster = fs.session.cluster
             found = entry_as_dict(with_default_copies(await _entry(fs, name), cluster.get_map()))
             found.update(
-                bytes=stats.used,
-                inodes=stats.inodes,
+                bytes=size,
+                inodes=inodes,
                 quota_bytes=limits[0] or None,
                 quota_files=limits[1] or None,
                 copies=await read_copies(fs.session) or found["params"]["n"],
@@ -287,7 +293,7 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
                     for n in cluster.get_map().volume_replicas(bytes.fromhex(found["id"]))
                 ],
             )
-            return found
+            return found | await read_space(fs, name)
 
     found = run_async(work)
     if as_json:
@@ -297,6 +303,7 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
     click.echo(f"  made        {local_time(found['params']['created'])}")
     click.echo(f"  class       {found['params']['class']}, {copies_in_words(found['copies'])}")
     click.echo(f"  contents    {human_size(found['bytes'])}, {count(found['inodes'], 'inode')}")
+    click.echo("\n".join(space_lines(found)))
     click.echo(f"  quota       {quota_in_words(found['quota_bytes'], found['quota_files'])}")
     click.echo(
         f"  history     {found['params'].get('history', DEFAULT) or 'visible to operators only'}"

@@ -318,7 +318,7 @@ class FileCommitter:
             self._remove_segments(file, part)
             file.note_own_change()
             file.cached_extents, file.size, file.rewritten = None, done[0], True
-            self._quota.committed(file, done[0])
+            self._quota.committed(file)
             if done[1]:
                 self._schedule_compaction(file, part)
             segments = segments[len(part) :]
@@ -458,14 +458,14 @@ class FileCommitter:
         self, file: OpenFile, done: list[DirtySegment], began: float, size: int, fragmented: bool
     ) -> None:
         """Update the file's state after the committed segments have left its buffer."""
-        if file.reserved:
-            self._quota.committed(file, size)
         self._dirty.files.pop(file.ino, None)
         if file.append_start >= 0:
             if size != done[-1].end:
                 for listener in self._table.listeners:
                     listener.append_moved(file.ino)
             _rebase_appended(file, size)
+        if file.reserved:
+            self._quota.committed(file)
         if file.buffer.size:
             file.dirty_since = began
             self._dirty.files[file.ino] = file

@@ -2,13 +2,22 @@
 
 import errno
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from dfs.client.data.writebuffer import ChunkUpload, DirtySegment
-from dfs.client.posix.attributes import fs_error, get_inode, patch_inode, without_privileges
+from dfs.client.posix.attributes import (
+    FLAG_XATTRS,
+    fs_error,
+    get_inode,
+    patch_inode,
+    without_privileges,
+)
+from dfs.client.posix.held_bytes import home_of, reserved_end
 from dfs.client.posix.namespace import Namespace
 from dfs.client.posix.privileges import drop_capabilities
+from dfs.errors import FsError
 from dfs.volume import effects as fx
-from dfs.volume import extents, holes, items, tree
+from dfs.volume import extents, held, holes, items, tree
 from dfs.volume.items import DIR, REG, Inode
 from dfs.volume.overlay import Item
 from dfs.volume.predecessor import KeyRangeIndex, last_before
@@ -21,9 +30,21 @@ FRAGMENTED = 32  # extents per 4 MiB of a file that trigger compaction
 INLINE_SHARE = 8
 MAX_CHUNK_ITEM = 128  # bytes; a longer extent item must be inline
 NEAR = 16 << 20  # extents up to so many bytes apart are looked up together
-MAX_COUNTED = 1000  # extents that a truncation reads to count the data that it removes
+MAX_COUNTED = 1000  # extents that one transaction reads to count the data that it removes
 STEP = 256  # extents (of up to 16 KiB each) that a copy, punch or seek handles per transaction
 REACH = 512 << 20  # bytes around scattered writes whose extents are looked up in one step
+
+
+class Uncounted(FsError):
+    """A truncation removes too many extents of a sparse file to count them; see `DataCount`."""
+
+
+class DataCount(NamedTuple):
+    """The progress of counting the non-hole bytes of a file from some offset on."""
+
+    offset: int  # up to which they are counted
+    bytes: int = 0
+    is_complete: bool = False
 
 
 class ScatteredLookup:
@@ -147,16 +168,54 @@ class FileContents:
             joined = merge_inline(old, run) if all_inline and old else run
             txn.extend(extents.plan_write(ino, old, joined))
         self._changed(txn, ino, inode, size, now, data, admitted=True)
+        if inode.dataver:
+            self._namespace.discarded(sum([e.length for e in new]) - data)
         return size, fragmented
 
-    def truncate(self, txn: Txn, ino: int, size: int, now: int) -> None:
-        """Shrink the file, or extend it with zeros."""
+    def truncate(
+        self, txn: Txn, ino: int, size: int, now: int, counted: DataCount | None = None
+    ) -> None:
+        """Shrink the file, or extend it with a hole. Raises `Uncounted`, unless it is `counted`.
+
+        As on ext4, space that is reserved beyond the end stays only if the file grows.
+        """
         inode, data = _regular(txn, ino), 0
         if size < inode.size:
-            if holes.known(inode.flags, inode.dataver):
-                data = -_data_beyond(txn, ino, size)
+            data = -_data_removed(txn, ino, inode, size, counted)
             txn.extend(extents.plan_truncate(ino, scan_extents(txn, ino, size, size), size))
-        self._changed(txn, ino, inode, size, now, data)
+        self._changed(txn, ino, inode, size, now, data, reserved=0 if size <= inode.size else None)
+
+    def allocate(
+        self, txn: Txn, ino: int, zeros: extents.Extent, end: int, now: int, *, replace: bool
+    ) -> tuple[int, int]:
+        """Fill the holes from `zeros.offset` towards `end` with references to that chunk of zeros.
+
+        `replace` also replaces the data. The file grows if it is shorter. Returns its size and the
+        offset reached, which is before `end` if the range needs or has more than `STEP` extents.
+        """
+        inode, start = _regular(txn, ino), zeros.offset
+        old, end = _first_extents(txn, ino, start, min(end, start + STEP * zeros.length))
+        whole = extents.Extent(start, end - start, None)
+        if replace:
+            _punch(txn, ino, old, start, end)
+        for gap in extents.plan_read([] if replace else old, start, end - start):
+            if gap.kind == extents.HOLE:
+                txn.extend([part.put(ino) for part in _tiled(zeros, gap.offset, gap.length)])
+        size = max(inode.size, end)
+        data = whole.length - extents.shared([whole], old)
+        if data or replace:
+            self._changed(txn, ino, inode, size, now, data)
+        return size, end
+
+    def reserve(self, txn: Txn, ino: int, end: int, now: int) -> None:
+        """Reserve space from the end of a file up to `end`, without changing its size."""
+        inode = _regular(txn, ino)
+        before = max(inode.size, reserved_end(txn, ino, inode))
+        if end > before:
+            self._namespace.charge(txn, 0, 0, held=end - before, directory=home_of(ino, inode))
+            txn.put(items.xattr_key(ino, held.RESERVED), held.encode_reserved(end))
+            flags = items.F_FLAGS, fx.SET, inode.flags | FLAG_XATTRS
+            patch_inode(txn, ino, flags, (items.F_CTIME, fx.LAST, now))
 
     def replace(
         self, txn: Txn, ino: int, seen: Sequence[extents.Extent], new: Sequence[extents.Extent]
@@ -169,10 +228,12 @@ class FileContents:
         txn.extend(extents.plan_write(ino, old, new))
         inode = get_inode(txn, ino)
         if gaps := holes.known(inode.flags, inode.dataver):  # the new extents may fill holes
-            gaps += sum([e.length for e in old]) - sum([e.length for e in new])
-            flags = holes.noted(inode.flags, inode.dataver, gaps)
-            if flags != inode.flags:
+            filled = min(gaps, sum([e.length for e in new]) - sum([e.length for e in old]))
+            if filled:
+                flags = holes.noted(inode.flags, inode.dataver, gaps - filled)
                 patch_inode(txn, ino, (items.F_FLAGS, fx.SET, flags))
+                home = home_of(ino, inode)
+                self._namespace.charge(txn, 0, 0, held=filled, admitted=True, directory=home)
         return True
 
     def replace_unchanged(
@@ -201,8 +262,11 @@ class FileContents:
             data = -extents.shared([extents.Extent(start, end - start, None)], old)
             _punch(txn, ino, old, start, end)
         size = max(inode.size, min_size)
+        reserved = reserved_end(txn, ino, inode)
+        if start < reserved <= end:  # Only the end of a reservation can be given back.
+            reserved = start
         if start < end or size != inode.size:
-            self._changed(txn, ino, inode, size, now, data)
+            self._changed(txn, ino, inode, size, now, data, reserved=reserved)
         return size, end
 
     def clone(
@@ -244,8 +308,12 @@ class FileContents:
         data: int,
         *,
         admitted: bool = False,
+        reserved: int | None = None,
     ) -> None:
-        """Update the inode and the volume's usage. `data` is the change in non-hole bytes."""
+        """Update the inode and the volume's usage.
+
+        `data` is the change in non-hole bytes, and `reserved` a lower `reserved_end`.
+        """
         changes: list[fx.Change] = [(items.F_DATAVER, fx.ADD, 1)]
         if now:
             # The attributes or names may have changed after the data was written.
@@ -263,8 +331,34 @@ class FileContents:
         if self._clear_privileges:
             drop_capabilities(txn, ino, inode)
         patch_inode(txn, ino, *changes)
-        directory = inode.parent if inode.nlink else 0
-        self._namespace.charge(txn, size - inode.size, 0, admitted=admitted, directory=directory)
+        growth = size - holes.known(flags, inode.dataver + 1) - held.data_bytes(inode)
+        if inode.flags & FLAG_XATTRS and (size != inode.size or reserved is not None):
+            growth += _shorten_reservation(txn, ino, inode, size, reserved)
+        home = home_of(ino, inode)
+        self._namespace.charge(
+            txn, size - inode.size, 0, held=growth, admitted=admitted, directory=home
+        )
+
+
+def _shorten_reservation(txn: Txn, ino: int, inode: Inode, size: int, end: int | None) -> int:
+    """Follow a new size or `reserved_end`, and return the change in the bytes beyond the end."""
+    before = reserved_end(txn, ino, inode)
+    after = before if end is None else end
+    key = items.xattr_key(ino, held.RESERVED)
+    if before and after <= size:
+        txn.delete(key)
+    elif after != before:
+        txn.put(key, held.encode_reserved(after))
+    return max(0, after - size) - max(0, before - inode.size)
+
+
+def _tiled(zeros: extents.Extent, start: int, length: int) -> Iterator[extents.Extent]:
+    """Cover a range with parts of one extent, which begin at multiples of its length."""
+    end = start + length
+    while start < end:
+        stop = min(end, (start // zeros.length + 1) * zeros.length)
+        yield zeros._replace(offset=start, length=stop - start, chunk_offset=start % zeros.length)
+        start = stop
 
 
 def _replace_pages(txn: Txn, ino: int, run: Sequence[extents.Extent]) -> bool:
@@ -305,12 +399,26 @@ def _first_extents(txn: Txn, ino: int, start: int, end: int) -> tuple[list[exten
     return (found[:-1], found[-1].offset) if len(found) > STEP else (found, end)
 
 
-def _data_beyond(txn: Txn, ino: int, start: int) -> int:
-    """Count the non-hole bytes from `start` on. Too many extents give 0, understating holes."""
-    if not start:
-        return 0
-    found = find_extents(txn, ino, start, items.MAX_OFFSET, MAX_COUNTED + 1)
-    return extents.beyond(found, start) if len(found) <= MAX_COUNTED else 0
+def _data_removed(txn: Txn, ino: int, inode: Inode, size: int, counted: DataCount | None) -> int:
+    """The non-hole bytes that a truncation removes. Raises `Uncounted`."""
+    if not holes.known(inode.flags, inode.dataver):
+        return inode.size - size
+    if not size:
+        return held.data_bytes(inode)
+    # If another client has written since, only the number of holes is off, and only by that write.
+    count = counted or count_data_page(txn, ino, DataCount(size))
+    if not count.is_complete:
+        raise Uncounted("the data of a sparse file must be counted first", errno.EAGAIN)
+    return min(count.bytes, held.data_bytes(inode))
+
+
+def count_data_page(txn: Txn, ino: int, count: DataCount) -> DataCount:
+    """Continue a count with up to `MAX_COUNTED` extents."""
+    found = find_extents(txn, ino, count.offset, items.MAX_OFFSET, MAX_COUNTED)
+    total = count.bytes + extents.beyond(found, count.offset)
+    if len(found) < MAX_COUNTED:
+        return DataCount(items.MAX_OFFSET, total, is_complete=True)
+    return DataCount(found[-1].end, total)
 
 
 def find_data(txn: Txn, ino: int, start: int) -> int:

@@ -14,6 +14,7 @@ from dfs.base.codec import Buffer
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.cache import ChunkCache
 from dfs.client.data.change_queue import ChangeQueues
+from dfs.client.data.cleaning import ChunkCleaner
 from dfs.client.data.commits import FileCommitter
 from dfs.client.data.compaction import Compactor
 from dfs.client.data.contents import FileContents
@@ -32,6 +33,7 @@ from dfs.client.data.truncation import Truncator
 from dfs.client.data.uploads import ChunkUploader
 from dfs.client.data.write_errors import WriteErrors
 from dfs.client.data.writeback import APPENDED, WriteBack
+from dfs.client.data.zeros import ZeroChunk
 from dfs.client.posix.attributes import MAX_SIZE, Attr, fs_error
 from dfs.client.posix.namespace import Namespace
 from dfs.client.session.change_recorder import ChangeRecorder
@@ -69,6 +71,9 @@ class Files:
         self.cache = ChunkCache(chunks, tasks, cache_bytes)
         self.reader = FileReader(session, self.cache)
         self._compactor = Compactor(session, chunks, self.reader, contents, table, tasks)
+        self.cleaner = ChunkCleaner(session, chunks, self.reader, table, tasks)
+        namespace.discarded = self.cleaner.note_discarded
+        self.zeros = ZeroChunk(session, chunks)
         self._spiller = InlineSpiller(session, chunks, tasks)
         self.dirty = dirty = DirtyFiles(session.cluster.clock, table, quota, recorder)
         self.errors = errors = WriteErrors(session, table, dirty, handles)
@@ -107,6 +112,7 @@ class Files:
             "uploading": len(self._uploads),
             "commits": self.commits.count,
             "compacted": self._compactor.extents_saved,
+            "cleaned": self.cleaner.bytes_copied,
             "spilled": self._spiller.bytes,
             "cache": self.cache.statistics(),
         }
@@ -252,11 +258,12 @@ class Files:
         try:
             for offset, data in writes:
                 if offset == APPENDED:
-                    await self.writeback.append(file, data)
+                    await self.writeback.append(file, data, cached=True)
                 else:
-                    await self.writeback.write(file, offset, data)
+                    await self.writeback.write(file, offset, data, cached=True)
         except FsError as e:
             self.errors.report_losses((ino,), str(e))
         finally:
+            file.overdraft = None  # The earlier process has admitted these writes.
             file.handles -= 1
             self.table.remove_if_unused(file)

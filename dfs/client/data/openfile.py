@@ -39,8 +39,8 @@ class OpenFile:
     __slots__ = (
         "append_rest", "append_start", "appender", "base_version", "buffer", "cached_extents",
         "commit_count", "dirty_since", "error", "expected_writes", "failure_known", "fate",
-        "handles", "in_doubt", "ino", "mtime", "orphan", "previous_writes", "queued", "quotas",
-        "removed_elsewhere", "replaced_path", "reserved", "reserved_from", "rewritten", "size",
+        "handles", "in_doubt", "ino", "mtime", "orphan", "overdraft", "previous_writes", "queued",
+        "quotas", "removed_elsewhere", "replaced_path", "reserved", "rewritten", "size",
         "sync_count", "truncating_to", "turn", "unnamed", "writes",
     )  # fmt: skip
 
@@ -70,7 +70,7 @@ class OpenFile:
         self.truncating_to = -1  # the size that a running truncation sets; -1: none is running
         self.reserved = 0  # bytes of quota for uncommitted growth
         self.quotas: tuple[int, ...] = ()  # the directories against whose quotas they count
-        self.reserved_from = 0  # during a truncation, the size from which `reserved` counts
+        self.overdraft: FsError | None = None  # of cached pages that were stored without room
         # Appends; see `dfs.client.data.commits`.
         self.append_start = -1  # provisional offset of the appended data; -1: there is none
         self.appender: object = None  # the `FileHandle` that appended last

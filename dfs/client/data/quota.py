@@ -1,10 +1,11 @@
 """Enforcing a volume's quota for writes that are acknowledged before they are committed.
 
-A write *reserves* the bytes by which it extends its file. A write that does not fit fails with
+A write *reserves* the bytes that its file does not hold yet. A write that does not fit fails with
 EDQUOT, and the commit of an accepted write never does. The byte limit is therefore exact for a
-single client. Several clients can together exceed it by their uncommitted data, which is at most
-`MAX_DIRTY` or one second of writes each. The inode limit is exact except for commits in flight
-and the pending operations of other lease holders.
+single client, except for the pages of mappings (`Quota.overdraft`). Several clients can together
+exceed it by their uncommitted data, which is at most `MAX_DIRTY` or one second of writes each, and
+by the holes that they fill before they see each other's sums (`UsageEstimate`). The inode limit is
+exact except for commits in flight and the pending operations of other lease holders.
 """
 
 import contextlib
@@ -18,16 +19,20 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.capacity import ClusterWatch
 from dfs.client.data.directory_limits import DirectoryLimits
 from dfs.client.data.openfile import OpenFile
+from dfs.client.data.usage_estimate import HeldTotals, UsageEstimate
+from dfs.client.data.write_growth import growth_of_buffer, growth_of_write
 from dfs.client.posix.attributes import fs_error
 from dfs.client.posix.limits import Get, VolumeLimits, limits_of
 from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import Session
 from dfs.volume import items
-from dfs.volume.items import Inode
+from dfs.volume.held import WHOLE_VOLUME
+from dfs.volume.localtxn import LocalTxn
 from dfs.volume.tree import Missing
 from dfs.volume.view import Txn
 
 SMALL = 4 << 10  # bytes of a file that need no chunkserver; see `dfs.client.data.contents`
+NO_ROOM = errno.EDQUOT, errno.ENOSPC
 SPACE_TIMEOUT = 60.0  # seconds that a write waits while the garbage collector frees space
 STATUS_TIMEOUT = 2.5  # seconds until full disks are known; they are polled every second
 
@@ -35,7 +40,17 @@ STATUS_TIMEOUT = 2.5  # seconds until full disks are known; they are polled ever
 class Quota(VolumeLimits):
     """The limits of a session's volume, with the reservations of its dirty files."""
 
-    __slots__ = ("_reserving", "_session", "_space_changed", "_watch", "directories")
+    __slots__ = (
+        "_by_bytes",
+        "_limits_known",
+        "_reserving",
+        "_session",
+        "_space_changed",
+        "_watch",
+        "directories",
+        "estimate",
+        "overdraft",
+    )
 
     def __init__(self, params: dict[str, Any], session: Session) -> None:
         super().__init__(params)
@@ -43,25 +58,85 @@ class Quota(VolumeLimits):
         self._watch: ClusterWatch | None = None
         self._space_changed = trio.Event()
         self._reserving: dict[int, OpenFile] = {}
-        self.directories = DirectoryLimits(session, self.trim_reservations)
+        self._by_bytes = False  # the volume has a byte limit
+        self._limits_known = False
+        self.overdraft = 0  # bytes of cached pages that have not fitted since the last that did
+        self.estimate = UsageEstimate(session)
+        self.directories = DirectoryLimits(session, self._trim_counted, self.estimate)
         self.by_directory = not isinstance(session, FixedSession)
         session.on_change(self._on_change)
         session.on_fenced(lambda _discard, _inos: self._on_change(()))
-        session.set_sums_reader(self.directories.read_sums)
+        session.set_sums_reader(self.estimate.read_sums)
 
     def use_cluster_watch(self, watch: ClusterWatch) -> None:
         """Let writes wait while the garbage collector frees space in a full cluster."""
         self._watch = watch
 
     def _on_change(self, keys: Sequence[bytes] | None) -> None:
+        self.estimate.note_change()
         if keys is None or items.QUOTA_KEY in keys:
             self.limited = True
+            self._limits_known = False
         if self.directories.note_change(keys):
             self.limited = self.by_directory = True
+            self._limits_known = False
+
+    def limits(self, get: Get) -> tuple[int, int]:
+        """See `VolumeLimits.limits`."""
+        self._load()
+        return super().limits(get)
+
+    def _load(self) -> None:
+        """Tell the estimate which quotas exist. Raises `Missing`."""
+        if self._limits_known or isinstance(self._session, FixedSession):
+            return
+        self.by_directory = self.by_directory and self.directories.load()
+        self._by_bytes = super().limits(self._session.view.get)[0] > 0
+        volume = [WHOLE_VOLUME] if self._by_bytes else []
+        self.estimate.watch([*volume, *self.directories.limited])
+        self._limits_known = True
 
     def _has_directory_quotas(self) -> bool:
-        self.by_directory = self.by_directory and self.directories.load()
+        self._load()
         return self.by_directory
+
+    def count(self, txn: Txn, held: int, size: int) -> None:
+        """See `VolumeLimits.count`."""
+        self._load()
+        if self._by_bytes:
+            self.estimate.count(txn, (WHOLE_VOLUME,), HeldTotals(held, 0, size))
+
+    def _taken_beyond(self, txn: Txn | None, get: Get, most: int) -> int | None:
+        """The USAGE item reveals at once that other clients have extended files, but not by what.
+
+        Growth is admitted if it fits even with all of that counted as data. Otherwise new sums
+        decide.
+        """
+        if not self._by_bytes:
+            return super()._taken_beyond(txn, get, most)
+        known = self.estimate.of(WHOLE_VOLUME, txn)
+        self.estimate.require_recent(
+            may_wait=known.held != known.size and not self.estimate.failing
+        )
+        unknown = self.usage(get)[0] - known.size
+        if known.held + max(0, unknown) + self.reserved <= most:
+            return None
+        self.estimate.require_current()
+        self._trim_counted()
+        taken = self._held(get, txn) + self.reserved
+        if taken <= most:
+            return None
+        self.estimate.note_refusal()
+        return taken
+
+    def _held(self, get: Get, txn: Txn | None = None) -> int:
+        """The best estimate of the bytes that the volume holds."""
+        if not self._by_bytes:
+            return self.usage(get)[0]
+        known = self.estimate.of(WHOLE_VOLUME, txn)
+        if self.estimate.failing or not self.estimate.knows(WHOLE_VOLUME):
+            return max(0, known.held + self.usage(get)[0] - known.size)
+        return max(0, known.held)
 
     def _quotas_above(self, txn: Txn, directory: int) -> tuple[int, ...]:
         return self.directories.quotas_above(directory, txn) if self._has_directory_quotas() else ()
@@ -97,8 +172,14 @@ class Quota(VolumeLimits):
         self, capacity: Callable[[], tuple[int, int]], directory: int = ROOT_INO
     ) -> tuple[int, int, int, int, int]:
         """Return the fields of `FsStats`. `capacity` returns the cluster's (total, free) bytes."""
-        (used, inodes), limits = await self._session.read_committed(
-            lambda txn: (self.usage(txn.get), self.limits(txn.get))
+
+        def is_limited(txn: Txn) -> bool:
+            return bool(self.limits(txn.get)[0] or self._quotas_above(txn, directory))
+
+        if await self._session.read_committed(is_limited):
+            await self.estimate.poll()
+        used, inodes, limits = await self._session.read_committed(
+            lambda txn: (self._held(txn.get), self.usage(txn.get)[1], self.limits(txn.get))
         )
         total, free = capacity()
         if limits[0]:
@@ -159,42 +240,65 @@ class Quota(VolumeLimits):
         await self._wait_for_space()
         return not (self.full or self.full_of_data)
 
-    async def reserve(self, file: OpenFile, end: int) -> None:
-        """Reserve the bytes that the file needs to grow to `end`. Raises EDQUOT or ENOSPC."""
+    async def admit_write(
+        self, file: OpenFile, start: int, end: int, *, appends: bool = False
+    ) -> int:
+        """Return the bytes that a write must `take`. Raises EDQUOT if they do not fit."""
         while True:
             try:
-                return self._reserve(file, end, self._session.view.get)
+                growth = self.growth(file, start, end, appends=appends)
+                self._admit_growth(file, growth)
             except Missing as e:
                 await self._session.fetch(e.hashes)
+            else:
+                return growth
 
-    def _reserve(self, file: OpenFile, end: int, get: Get) -> None:
-        if file.size < 0:
-            value = get(items.inode_key(file.ino))
-            file.size = 0 if value is None else Inode.decode(value).size
-        more = end - (file.size if file.truncating_to < 0 else file.reserved_from) - file.reserved
-        if more > 0:
-            if self.by_directory and self._has_directory_quotas():
-                self.directories.admit_write(file, more)
-            self.admit(get, more, 0)
-            if self.limited:
-                self._adjust(file, more)
+    def growth(self, file: OpenFile, start: int, end: int, *, appends: bool = False) -> int:
+        """Return the bytes that a write adds to the usage. Raises `Missing`."""
+        return growth_of_write(LocalTxn(self._session.view), file, start, end, appends=appends)
 
-    def committed(self, file: OpenFile, size: int) -> None:
-        """Reduce the reservation to what the file's buffer adds to the committed `size`."""
-        self._adjust(file, min(0, max(0, file.buffer.end - size) - file.reserved))
+    def _admit_growth(self, file: OpenFile, growth: int) -> None:
+        if growth and self._has_directory_quotas():
+            self.directories.admit_write(file, growth)
+        self._admit_quota(None, self._session.view.get, growth, 0, (0, 0))
+
+    def take(self, file: OpenFile, size: int) -> None:
+        """Reserve bytes for a write that is being buffered."""
+        if self.limited:
+            self._adjust(file, size)
+
+    async def reserve(self, file: OpenFile, end: int) -> None:
+        """COMPAT(0.4): reserve the bytes that a write from the end of the file to `end` needs."""
+        start = max(file.size, file.buffer.end)
+        self.take(file, await self.admit_write(file, start, max(start, end)))
+
+    def committed(self, file: OpenFile, size: int = 0) -> None:
+        """Set the reservation to what the file's buffer adds to the content in the view."""
+        if not (file.buffer and self.limited):
+            self.release(file)
+            return
+        try:
+            growth = growth_of_buffer(LocalTxn(self._session.view), file)
+        except Missing:
+            growth = min(file.reserved, file.buffer.size)
+        self._adjust(file, growth - file.reserved)
+
+    def _trim_counted(self) -> None:
+        """`trim_reservations`, if the usage has every commit that the view has.
+
+        Otherwise the reservation of a commit that has got no reply yet is all that counts it.
+        """
+        if self.estimate.failing or self.estimate.covers_view:
+            self.trim_reservations()
 
     def trim_reservations(self) -> None:
         """Release the reservations for growth that the view already contains.
 
-        The view applies a commit before the committing task resumes. In between, the new bytes
-        would count both as used and as reserved.
+        The view and the sums can get a commit before the committing task resumes. In between, the
+        new bytes would count both as used and as reserved.
         """
         for file in list(self._reserving.values()):
-            if file.truncating_to < 0:
-                value = self._session.view.get(items.inode_key(file.ino))
-                file.size = -1 if value is None else Inode.decode(value).size
-                file.cached_extents = None
-                self.committed(file, max(0, file.size))
+            self.committed(file)
 
     def release(self, file: OpenFile) -> int:
         """Release the file's reservation and return its size."""
@@ -204,7 +308,7 @@ class Quota(VolumeLimits):
 
     @contextlib.contextmanager
     def released(self, file: OpenFile) -> Iterator[None]:
-        """Suspend the reservation while an operation grows the file, which would count twice."""
+        """COMPAT(0.4): suspend the reservation during a block."""
         reserved = self.release(file)
         try:
             yield
@@ -229,7 +333,7 @@ async def read_limits(session: Session) -> tuple[int, int]:
 
 
 async def read_usage(session: Session) -> tuple[int, int]:
-    """Return the volume's usage as (bytes, inodes)."""
+    """Return (the sum of the file sizes, inodes) of the volume."""
     value = await session.read(lambda txn: txn.get(items.USAGE_KEY))
     size, inodes = items.decode_usage(value) if value is not None else (0, 0)
     return size + session.added_usage[0], inodes + session.added_usage[1]

@@ -16,8 +16,11 @@ from dfs.client.data.files import Files
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.truncation import LockCheck
 from dfs.client.posix.attributes import MAX_SIZE, fs_error, get_attr, get_inode
+from dfs.client.posix.held_bytes import reserved_end
 from dfs.client.session.session import Session
-from dfs.errors import FsError
+from dfs.errors import FsError, Outdated
+from dfs.volume import extents
+from dfs.volume.items import MAX_EXTENT
 from dfs.volume.view import Txn
 
 MAX_COPY = 1 << 30  # bytes that one call copies
@@ -33,6 +36,71 @@ class RangeOperations:
     def __init__(self, session: Session, files: Files) -> None:
         self._session = session
         self._files = files
+
+    async def allocate(
+        self, file: OpenFile, start: int, end: int, check: LockCheck, *, replace: bool = False
+    ) -> None:
+        """Make the holes in [start, end) held zeros, and with `replace` the data too.
+
+        The file grows to `end` if it is shorter. All such ranges refer to one chunk, which
+        compresses to almost nothing.
+        """
+        if start < 0 or end < start:
+            raise fs_error(errno.EINVAL, f"{start} to {end}")
+        if end > MAX_SIZE:
+            raise fs_error(errno.EFBIG)
+        allocate, reached = self._files.contents.allocate, start
+        chunk_id, oldest = b"", 0
+
+        def change(txn: Txn, now: int) -> int:
+            nonlocal reached
+            zeros = extents.in_chunk(start, MAX_EXTENT, chunk_id, 0, MAX_EXTENT)
+            size, reached = allocate(txn, file.ino, zeros, end, now, replace=replace)
+            return size
+
+        while start < end:
+            if not chunk_id:
+                chunk_id, oldest = await self._files.zeros.store()
+            try:
+                await self._files.truncator.edit(file, change, check, oldest)
+            except Outdated:  # A GC cycle may have deleted the chunk.
+                chunk_id = b""
+            else:
+                start = reached
+            await trio.lowlevel.checkpoint()
+
+    async def reserve(self, file: OpenFile, end: int, check: LockCheck) -> None:
+        """Reserve space from the end of the file up to `end`, without changing its size."""
+        reserve = self._files.contents.reserve
+        await self._files.commits.commit_inode(file.ino)
+        now = self._session.cluster.clock.time_ns()
+
+        def op(txn: Txn) -> None:
+            check()
+            reserve(txn, file.ino, end, now)
+
+        await self._files.orphans.retry_on_quota(partial(self._session.transact, op))
+
+    async def grow_into_reservation(self, ino: int, size: int, check: LockCheck | None) -> bool:
+        """Keep reserved space from becoming a hole when an open file is extended to `size`.
+
+        Returns whether the file has that size now.
+        """
+        file = self._files.table.files.get(ino)
+        if file is None or check is None or size <= 0:
+            return False
+
+        def reserved_range(txn: Txn) -> range:
+            inode = get_inode(txn, ino)
+            return range(inode.size, min(size, reserved_end(txn, ino, inode)))
+
+        if not await self._session.peek(reserved_range):
+            return False
+        await self._files.commits.commit_inode(ino)
+        reserved = await self._session.read(reserved_range)
+        if reserved:
+            await self.allocate(file, reserved.start, reserved.stop, check)
+        return bool(reserved) and reserved.stop == size
 
     async def clear(
         self, file: OpenFile, start: int, end: int, min_size: int, check: LockCheck

@@ -4,9 +4,11 @@ import errno
 from collections.abc import Callable
 from functools import partial
 
+import trio
+
 from dfs.client.data.change_queue import ChangeQueues
 from dfs.client.data.commits import FileCommitter
-from dfs.client.data.contents import FileContents
+from dfs.client.data.contents import DataCount, FileContents, Uncounted, count_data_page
 from dfs.client.data.dirty import DirtyFiles
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.openfile import OpenFile
@@ -79,7 +81,10 @@ class Truncator:
         if busy or not self._session.rights(ino).writable:
             return False
         truncate, now = self._contents.truncate, self._clock.time_ns()
-        if self._session.transact_nowait(lambda txn: truncate(txn, ino, size, now)) is None:
+        try:
+            if self._session.transact_nowait(lambda txn: truncate(txn, ino, size, now)) is None:
+                return False
+        except Uncounted:
             return False
         if file is not None:
             file.size, file.cached_extents = size, None
@@ -102,33 +107,28 @@ class Truncator:
                 raise
         caller.require_waiting()
         ino = file.ino
-        quota = self._quota
         now = self._clock.time_ns()
-        if quota.limited:
-            await self._orphans.retry_on_quota(partial(quota.reserve, file, size))
-        before = file.size if 0 <= file.size < size else size
-        file.reserved_from = before - (file.reserved - (size - before))
         file.append_start = -1
         has_cut_writes = self._dirty.cut(file, size)
 
-        def op(txn: Txn) -> None:
+        def op(counted: DataCount | None, txn: Txn) -> None:
             if check is not None:
                 check()
             if not has_cut_writes:  # Otherwise a part of the truncation has already happened.
                 caller.require_waiting()
-            with quota.released(file):
-                self._contents.truncate(txn, ino, size, now)
+            self._contents.truncate(txn, ino, size, now, counted)
 
         file.truncating_to = size
         self.sizes[ino] = size
         try:
-            await self._session.transact(op)
+            try:
+                await self._session.transact(partial(op, None))
+            except Uncounted:
+                await self._session.transact(partial(op, await self._count_data(ino, size)))
         except DfsError as e:
             if has_cut_writes:
                 self._errors.report_losses((ino,), f"a truncation cut them, and then failed: {e}")
             file.size = -1
-            if not file.buffer:
-                quota.release(file)
             raise
         else:
             self._finish(file, size, now)
@@ -136,30 +136,41 @@ class Truncator:
             file.truncating_to = -1
             file.cached_extents = None
             del self.sizes[ino]
+            self._quota.committed(file)
 
-    async def edit(self, file: OpenFile, change: Edit, check: LockCheck) -> None:
-        """Run `change` after the file's earlier writes and before those that arrive meanwhile."""
+    async def _count_data(self, ino: int, start: int) -> DataCount:
+        """Count the data from `start` on in pages, because its extents may not fit the cache."""
+        count = DataCount(start)
+        while not count.is_complete:
+            count = await self._session.read(partial(count_data_page, ino=ino, count=count))
+            await trio.lowlevel.checkpoint()
+        return count
+
+    async def edit(self, file: OpenFile, change: Edit, check: LockCheck, oldest: int = 0) -> None:
+        """Run `change` after the file's earlier writes and before those that arrive meanwhile.
+
+        `oldest` is as in `Session.transact`.
+        """
         await self._commits.commit_inode(file.ino)
-        edit = partial(self._edit_in_turn, file, change, check)
+        edit = partial(self._edit_in_turn, file, change, check, oldest)
         await self._orphans.retry_on_quota(partial(self._queues.run, file, edit))
 
     async def _edit_in_turn(
-        self, file: OpenFile, change: Edit, check: LockCheck, caller: WaitingCaller
+        self, file: OpenFile, change: Edit, check: LockCheck, oldest: int, caller: WaitingCaller
     ) -> None:
         now = self._clock.time_ns()
 
         def op(txn: Txn) -> int:
             check()
             caller.require_waiting()
-            with self._quota.released(file):
-                return change(txn, now)
+            return change(txn, now)
 
-        self._finish(file, await self._session.transact(op), now)
+        self._finish(file, await self._session.transact(op, oldest=oldest), now)
+        self._quota.committed(file)
 
     def _finish(self, file: OpenFile, size: int, now: int) -> None:
         file.size = size
         file.cached_extents = None
         file.note_own_change()
-        self._quota.committed(file, size)
         if file.buffer and not self._kernel_times:
             file.mtime = max(file.mtime, now)  # otherwise the next commit would set the time back

@@ -4,8 +4,9 @@ A complete 4 MiB window of a file is uploaded at once, in the background. The re
 the file is committed: on flush or fsync, when it is `MAX_AGE` old or has `MAX_SEGMENTS`, or when
 the client has too much uncommitted data. After a failure the data stays buffered and is retried.
 
-A write that fails is never buffered. `WriteFate` says what becomes of the buffered writes once
-`fsync` or `close` has reported that their commit failed.
+A write that fails is never buffered. Data from a page cache is never refused for lack of room,
+because its program has already been told that the write succeeded. `WriteFate` says what becomes of
+the buffered writes once `fsync` or `close` has reported that their commit failed.
 """
 
 import errno
@@ -19,7 +20,7 @@ from dfs.client.data.commits import INLINE_LEASED, FileCommitter
 from dfs.client.data.dirty import MAX_DIRTY, DirtyFiles
 from dfs.client.data.openfile import OpenFile, WriteFate
 from dfs.client.data.orphans import OrphanPurger
-from dfs.client.data.quota import Quota
+from dfs.client.data.quota import NO_ROOM, Quota
 from dfs.client.data.sync_prediction import SyncPredictor
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.data.uploads import ChunkUploader
@@ -81,7 +82,7 @@ class WriteBack:
         """
         if (gaps := self._session.view.gaps) and gaps.absent(keys := [inode_key(file.ino)]):
             await self._session.fetch(keys)  # Reintegration needs the version that is overwritten.
-        if file.error is not None and not (cached and file.error.errno == errno.EIO):
+        if file.error is not None and not (cached and file.error.errno in (errno.EIO, *NO_ROOM)):
             _raise_write_back_error(file)
         self._session.check()
         length = len(data)
@@ -97,12 +98,14 @@ class WriteBack:
         while 0 <= file.append_start < offset + length:  # appended data needs its final offset
             if not self._commits.commit_nowait(file):
                 await self._commits.commit(file)
+        growth = 0
         if self._quota.limited:
-            await self._reserve(file, offset + length)
+            admit = self._admit_cached if cached else self.admit
+            growth = await admit(file, offset, offset + length)
         check()
-        self._buffer(file, offset, data)
+        self._buffer(file, offset, data, growth)
         if cached and self._must_wait():  # A page cache would discard data that is refused.
-            await self._throttle(file)
+            await self._throttle_cached(file)
         return length
 
     async def append(
@@ -112,16 +115,17 @@ class WriteBack:
         *,
         at: int = -1,
         more: bool = False,
+        cached: bool = False,
         check: Callable[[], None] = _accept,
     ) -> int:
         """Buffer an append and return its provisional offset; see `FileSystem.append`."""
-        if file.error is not None:
+        if file.error is not None and not cached:
             _raise_write_back_error(file)
         self._session.check()
-        if self._must_wait(len(data)):
+        if not cached and self._must_wait(len(data)):
             file.end_append()
             await self._throttle(file)
-        length, reserved_to = len(data), -1
+        length, admitted_at, growth = len(data), -1, 0
         while True:  # the end of the file may move during each wait
             if (end := _known_end(file)) < 0:
                 file.size = (await self._session.read(lambda txn: get_inode(txn, file.ino))).size
@@ -131,33 +135,68 @@ class WriteBack:
                 return at
             if end + length > MAX_SIZE:
                 raise fs_error(errno.EFBIG)
-            if not length or not self._quota.limited or reserved_to >= end + length:
+            if not length or not self._quota.limited or admitted_at == end:
                 break
-            reserved_to = end + length
-            await self._reserve(file, reserved_to)
+            admitted_at = end
+            admit = self._admit_cached if cached else self.admit
+            growth = await admit(file, end, end + length, appends=True)
         if length:
             check()
             if file.append_start < 0:
                 file.append_start = end
-            self._buffer(file, end, data)
+            self._buffer(file, end, data, growth)
             file.end_append()
             if more:
                 file.append_rest = trio.Event()
         return end
 
-    async def _reserve(self, file: OpenFile, end: int) -> None:
-        """Reserve quota for a write that ends at `end`. Raises ENOSPC or EDQUOT."""
-        if self._quota.full or self._quota.full_of_data:
-            await self._quota.require_space(end)
+    async def admit(self, file: OpenFile, start: int, end: int, *, appends: bool = False) -> int:
+        """Return the bytes of quota that a write needs. Raises ENOSPC or EDQUOT."""
+        quota = self._quota
+        if quota.full or quota.full_of_data:
+            await quota.require_space(end)
+        return await self._admit_in_quota(file, start, end, appends)
+
+    async def _admit_in_quota(self, file: OpenFile, start: int, end: int, appends: bool) -> int:
+        quota = self._quota
         try:
-            await self._quota.reserve(file, end)
+            growth = await quota.admit_write(file, start, end, appends=appends)
         except FsError as e:
             if not await self._orphans.free_quota(e):
                 raise
-            await self._quota.reserve(file, end)
+            growth = await quota.admit_write(file, start, end, appends=appends)
+        if growth:
+            quota.overdraft = 0
+        return growth
 
-    def _buffer(self, file: OpenFile, offset: int, data: Buffer) -> None:
+    async def _admit_cached(
+        self, file: OpenFile, start: int, end: int, *, appends: bool = False
+    ) -> int:
+        """`admit` data that is stored in any case. What does not fit becomes an overdraft."""
+        quota = self._quota
+        try:
+            if reason := quota.full or quota.full_of_data:
+                raise fs_error(errno.ENOSPC, reason)
+            return await self._admit_in_quota(file, start, end, appends)
+        except FsError as e:
+            log.debug("cached data of inode %x is accepted without room: %s", file.ino, e)
+            if e.errno in NO_ROOM:
+                quota.overdraft += end - start
+            if e.errno == errno.EDQUOT:  # In a full cluster, the commit itself fails.
+                file.overdraft = e
+        return end - start  # at most; the next commit corrects the reservation
+
+    def report_overdraft(self, file: OpenFile) -> None:
+        """Raise EDQUOT once after cached data was stored beyond a quota, so the program stops."""
+        error = file.overdraft
+        file.overdraft = None
+        if error is not None:
+            raise error
+
+    def _buffer(self, file: OpenFile, offset: int, data: Buffer, growth: int) -> None:
         """Add a write to the file's buffer, and upload the windows that it completes."""
+        if growth:
+            self._quota.take(file, growth)
         dirty, buffer = self._dirty, file.buffer
         before = buffer.size
         if not before:
@@ -199,6 +238,15 @@ class WriteBack:
                 message = f"too much data is waiting to be committed: {failed}"
                 raise FsError(message, failed.errno) from failed
         await self._uploads.wait_below(min(MAX_DIRTY, self._dirty.allowance.limit))
+
+    async def _throttle_cached(self, file: OpenFile) -> None:
+        """`_throttle` after data was buffered. It stays there until the cluster has room."""
+        try:
+            await self._throttle(file)
+        except FsError as e:
+            if e.errno not in NO_ROOM:
+                raise
+            log.debug("cached data of inode %x waits for room: %s", file.ino, e)
 
     async def flush(self, file: OpenFile) -> None:
         """Commit the file's writes. Raises the error of this commit."""

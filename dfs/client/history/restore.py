@@ -46,6 +46,7 @@ from dfs.volume import effects as fx
 from dfs.volume import items
 from dfs.volume.coverage import ancestry
 from dfs.volume.directory_quotas import decode_quotas
+from dfs.volume.held import data_bytes
 from dfs.volume.items import DIR, LNK, REG, Inode
 from dfs.volume.view import Txn
 
@@ -349,7 +350,7 @@ class Restore:
 
         What is replaced does not count, and a restore that adds nothing works even over the quota.
         """
-        size = sum(node.inode.size for node in nodes if node.inode.kind == REG)
+        size = sum(data_bytes(node.inode) for node in nodes)
         made = self._made[0] + size, self._made[1] + len(nodes)
         quota, freed = self._fs.namespace.quota, self._replaced
         if nodes and quota.limited:
@@ -470,7 +471,7 @@ async def _freed_by(fs: FileSystem, top: Attr) -> tuple[int, int]:
             names[attr.ino] = seen = (names.get(attr.ino) or 0) + 1
             if seen != attr.nlink:
                 return
-        size += attr.size if attr.is_file else 0
+        size += attr.size - attr.holes if attr.is_file else 0
         inodes += 1
 
     add(top)

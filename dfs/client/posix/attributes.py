@@ -9,6 +9,7 @@ from dfs.client.posix import acl
 from dfs.errors import FsError
 from dfs.volume import effects as fx
 from dfs.volume import holes, items
+from dfs.volume.held import RESERVED
 from dfs.volume.items import DIR, LNK, REG, Inode
 from dfs.volume.view import Txn
 
@@ -40,11 +41,12 @@ class Attr:
     `kind` is the file type (`S_IFMT >> 12`), `mode` holds the permission bits, and `btime` is the
     creation time. `holes` is the number of bytes that are known to be holes. `dataver` counts the
     committed changes of the content; its values repeat after a rollback and in clones.
+    `has_xattrs` is false if the file has never had extended attributes or reserved space.
     """
 
     __slots__ = (
-        "atime", "btime", "ctime", "dataver", "gid", "holes", "ino", "kind", "mode", "mtime",
-        "nlink", "rdev", "size", "uid",
+        "atime", "btime", "ctime", "dataver", "gid", "has_xattrs", "holes", "ino", "kind", "mode",
+        "mtime", "nlink", "rdev", "size", "uid",
     )  # fmt: skip
 
     def __init__(self, ino: int, inode: Inode) -> None:
@@ -62,6 +64,7 @@ class Attr:
         self.btime = inode.btime
         self.dataver = inode.dataver
         self.holes = holes.known(inode.flags, inode.dataver)
+        self.has_xattrs = bool(inode.flags & FLAG_XATTRS)
 
     @classmethod
     def decode(cls, ino: int, value: Buffer) -> "Attr":
@@ -72,6 +75,7 @@ class Attr:
             attr.atime, attr.mtime, attr.ctime, attr.btime, _, flags, attr.dataver,
         ) = items.decode(value, items.INODE_FIELDS)  # fmt: skip
         attr.holes = holes.known(flags, attr.dataver) if flags else 0
+        attr.has_xattrs = bool(flags & FLAG_XATTRS)
         attr.ino = ino
         return attr
 
@@ -215,7 +219,7 @@ MAX_XATTR = items.MAX_ITEM - 1024
 def get_xattr(txn: Txn, ino: int, name: bytes) -> bytes:
     """Return an extended attribute. Raises ENODATA, or EOPNOTSUPP for an unsupported name."""
     get_inode(txn, ino)
-    value = txn.get(items.xattr_key(ino, name)) if name else None
+    value = txn.get(items.xattr_key(ino, name)) if name and name != RESERVED else None
     if value is None:
         _check_xattr_name(name)
         raise fs_error(errno.ENODATA, repr(name))
@@ -237,7 +241,8 @@ def list_xattrs(txn: Txn, ino: int) -> list[bytes]:
     """Names of the extended attributes, sorted."""
     get_inode(txn, ino)
     prefix = items.group(ino, items.XATTR)
-    return [key[items.GROUP_SIZE :] for key, _ in txn.scan(prefix)]
+    names = [key[items.GROUP_SIZE :] for key, _ in txn.scan(prefix)]
+    return [name for name in names if name != RESERVED]
 
 
 def set_xattr(
@@ -258,6 +263,8 @@ def set_xattr(
     if not 0 < len(name) <= items.MAX_NAME:
         raise fs_error(errno.ERANGE, "name of an extended attribute")
     _check_xattr_name(name)
+    if name == RESERVED:  # A program copies it only from the mount of an older release.
+        return
     if len(value) > MAX_XATTR:
         raise fs_error(errno.E2BIG, f"extended attribute of {len(value)} bytes")
     inode = get_inode(txn, ino)

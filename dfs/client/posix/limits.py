@@ -1,9 +1,9 @@
 """The quota of a volume in bytes and inodes, and the check that enforces it.
 
 The limits are in the volume's QUOTA item, or else in its genesis parameters, so every client learns
-of a change from the journal. They are compared with the USAGE item, which counts file sizes
-including holes. Each change updates that sum with one ADD, whereas allocated bytes would have to be
-read from all extents on every truncate and unlink.
+of a change from the journal. The byte limit applies to what files hold (`dfs.volume.held`). The
+USAGE item has the number of inodes and the sum of the file sizes, which stands in for those bytes
+where nothing better is known.
 
 The same check raises ENOSPC when the cluster is full (`dfs.client.capacity`).
 """
@@ -55,7 +55,7 @@ class VolumeLimits:
         return limits
 
     def usage(self, get: Get) -> tuple[int, int]:
-        """Return the usage as (bytes, inodes). `get` may raise `Missing`."""
+        """Return (the sum of the file sizes, inodes). `get` may raise `Missing`."""
         value = get(items.USAGE_KEY)
         return items.decode_usage(value) if value is not None else (0, 0)
 
@@ -69,24 +69,41 @@ class VolumeLimits:
         self.limited = True
 
     def admit(self, get: Get, size: int, inodes: int, freed: tuple[int, int] = (0, 0)) -> None:
-        """Raise EDQUOT or ENOSPC if the volume cannot grow by so many bytes and inodes.
+        """Raise EDQUOT or ENOSPC if the volume cannot hold so many more bytes and inodes.
 
         `freed` are the bytes and inodes that the caller is about to remove.
         """
-        limits = self.limits(get)
+        self.admit_within(None, get, size, inodes, freed)
+
+    def admit_within(
+        self, txn: Txn | None, get: Get, size: int, inodes: int, freed: tuple[int, int] = (0, 0)
+    ) -> None:
+        """`admit`, for a transaction that may already have counted other growth."""
         if self.full:
             raise fs_error(errno.ENOSPC, self.full)
-        if limits == NO_LIMIT:
-            return
-        used = self.usage(get)
-        used = used[0] - freed[0], used[1] - freed[1]
-        if size > 0 and 0 < limits[0] < used[0] + self.reserved + size:
-            self.trim_reservations()
-        if size > 0 and 0 < limits[0] < used[0] + self.reserved + size:
-            taken = human_size(used[0] + self.reserved)
-            raise exceeded(human_size(limits[0]), taken, "of file data", human_size(size))
-        if inodes > 0 and 0 < limits[1] < used[1] + inodes:
-            raise exceeded(str(limits[1]), str(used[1]), "files and directories", str(inodes))
+        self._admit_quota(txn, get, size, inodes, freed)
+
+    def _admit_quota(
+        self, txn: Txn | None, get: Get, size: int, inodes: int, freed: tuple[int, int]
+    ) -> None:
+        max_bytes, max_inodes = self.limits(get)
+        if inodes > 0 and max_inodes:
+            used = self.usage(get)[1] - freed[1]
+            if used + inodes > max_inodes:
+                raise exceeded(str(max_inodes), str(used), "files and directories", str(inodes))
+        if size > 0 and max_bytes:
+            taken = self._taken_beyond(txn, get, max_bytes + freed[0] - size)
+            if taken is not None:
+                in_use = human_size(taken - freed[0])
+                raise exceeded(human_size(max_bytes), in_use, "of file data", human_size(size))
+
+    def _taken_beyond(self, txn: Txn | None, get: Get, most: int) -> int | None:
+        """Return the bytes that are held or reserved, if they are more than `most`."""
+        taken = self.usage(get)[0] + self.reserved
+        return taken if taken > most else None
+
+    def count(self, txn: Txn, held: int, size: int) -> None:
+        """Hook for `Quota`: add to the volume's held bytes, and to the sizes of its files."""
 
     def admit_in(
         self, txn: Txn, directory: int, size: int, inodes: int, freed: tuple[int, int] = (0, 0)

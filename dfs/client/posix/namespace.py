@@ -31,10 +31,12 @@ from dfs.client.posix.attributes import (
     get_inode,
     patch_inode,
 )
+from dfs.client.posix.held_bytes import attributes_of, extra_of, held_by, home_of
 from dfs.client.posix.limits import VolumeLimits
 from dfs.errors import FsError
 from dfs.volume import effects as fx
 from dfs.volume import items
+from dfs.volume.held import attribute_bytes, data_bytes, extra_bytes
 from dfs.volume.items import CHR, DIR, LNK, REG, EntryRecord, Inode
 from dfs.volume.view import Txn
 
@@ -72,6 +74,8 @@ class Namespace:
         self.bits = bits
         self.quota = quota or VolumeLimits({})
         self._cookies: dict[bytes, int] = {}  # of recently used names
+        # Gets the bytes of data that an attempt of an operation overwrites or removes.
+        self.discarded: Callable[[int], None] = lambda _size: None
 
     # ------------------------------------------------------------------ lookups
 
@@ -182,6 +186,8 @@ class Namespace:
         flags = 0
         if directory.flags & FLAG_XATTRS and kind != LNK:
             mode, flags = inherit_access_list(txn, parent, ino, kind, mode, umask)
+            if flags and self.quota.limited:
+                self.charge(txn, 0, 0, held=extra_of(txn, ino, 0), directory=parent)
         elif kind != LNK:
             mode &= ~umask
         inode = Inode(
@@ -213,7 +219,8 @@ class Namespace:
         key, bucket = self._bucket(txn, parent, name)
         if _find_in_bucket(bucket, name) is not None or name in (b".", b".."):
             raise fs_error(errno.EEXIST, repr(name))
-        self.charge(txn, _bytes_of(inode), 1, admitted=admitted, directory=parent)
+        size, held = _bytes_of(inode), data_bytes(inode)
+        self.charge(txn, size, 1, held=held, admitted=admitted, directory=parent)
         inode.parent, inode.ctime = parent, now
         txn.put(items.inode_key(ino), inode.encode())
         txn.put(key, items.encode_entries((*bucket, (name, ino, inode.kind))))
@@ -246,8 +253,9 @@ class Namespace:
             if not unnamed or txn.get(items.orphan_key(ino)) is None:
                 raise fs_error(errno.ENOENT, "the file was unlinked")
             if self.quota.by_directory:  # An orphan counts in no directory.
-                self.quota.admit_in(txn, parent, inode.size, 1)
-                self.quota.count_in(txn, parent, inode.size, 1)
+                held = held_by(txn, ino, inode)
+                self.quota.admit_in(txn, parent, held, 1)
+                self.quota.count_in(txn, parent, held, 1)
             txn.delete(items.orphan_key(ino))
             inode.nlink, inode.ctime = 1, now
             changes = (items.F_NLINK, fx.SET, 1), (items.F_PARENT, fx.SET, parent)
@@ -467,21 +475,47 @@ class Namespace:
 
     # ------------------------------------------------------------------ shared steps
 
+    def change_xattr(self, txn: Txn, ino: int, name: bytes, change: Callable[[], None]) -> None:
+        """Run `change`, which sets or removes one attribute, and charge the difference."""
+        key = items.xattr_key(ino, name)
+        if not self.quota.limited or len(key) > items.MAX_KEY:
+            change()
+            return
+        before = attributes_of(txn, ino)
+        others = before - attribute_bytes(key, txn.get(key))
+        change()
+        after = others + attribute_bytes(key, txn.get(key))
+        growth = extra_bytes(0, after, 0) - extra_bytes(0, before, 0)
+        self.charge(txn, 0, 0, held=growth, directory=home_of(ino, get_inode(txn, ino)))
+
     def charge(
-        self, txn: Txn, size: int, inodes: int, *, admitted: bool = False, directory: int = 0
+        self,
+        txn: Txn,
+        size: int,
+        inodes: int,
+        *,
+        held: int | None = None,
+        admitted: bool = False,
+        directory: int = 0,
     ) -> None:
         """Add to the volume's usage; raises EDQUOT over a quota, unless it was `admitted`.
 
-        `directory` has the inode's primary name, and is 0 for an orphan.
+        `size` is the change of the file's size, and `held` that of the bytes which it holds, if
+        that differs. `directory` is as in `home_of`.
         """
-        if self.quota.by_directory and directory and (size or inodes):
+        quota = self.quota
+        held = size if held is None else held
+        if quota.by_directory and directory and (held or inodes):
             if not admitted:
-                self.quota.admit_in(txn, directory, size, inodes)
-            self.quota.count_in(txn, directory, size, inodes)
-        if self.quota.limited and not admitted and (size > 0 or inodes > 0):
-            self.quota.admit(txn.get, size, inodes)
-        if size < 0 or inodes < 0:
-            self.quota.freed()
+                quota.admit_in(txn, directory, held, inodes)
+            quota.count_in(txn, directory, held, inodes)
+        if quota.limited and not admitted and (size > 0 or held > 0 or inodes > 0):
+            quota.admit_within(txn, txn.get, held, inodes)
+        if quota.limited and (size or held):
+            quota.count(txn, held, size)
+        if held < 0 or inodes < 0:
+            quota.freed()
+            self.discarded(-min(0, held))
         changes: list[fx.Change] = []
         if size:
             changes.append((items.F_USAGE_BYTES, fx.ADD, size))
@@ -528,7 +562,7 @@ class Namespace:
                 patch_inode(txn, ino, (items.F_NLINK, fx.SET, 0), (items.F_CTIME, fx.LAST, now))
                 txn.put(items.orphan_key(ino), items.ORPHAN_VALUE)
                 if self.quota.by_directory:
-                    self.quota.count_in(txn, inode.parent, -inode.size, -1)
+                    self.quota.count_in(txn, inode.parent, -held_by(txn, ino, inode), -1)
             else:
                 self._remove_inode(txn, ino, inode)
             return inode
@@ -540,12 +574,14 @@ class Namespace:
             promoted = self._promote_backlink(txn, ino)
             changes.append((items.F_PARENT, fx.SET, promoted))
             if self.quota.by_directory:  # The link may be older than a quota between the names.
-                self.quota.count_in(txn, parent, -_bytes_of(inode), -1)
-                self.quota.count_in(txn, promoted, _bytes_of(inode), 1)
+                held = held_by(txn, ino, inode)
+                self.quota.count_in(txn, parent, -held, -1)
+                self.quota.count_in(txn, promoted, held, 1)
         patch_inode(txn, ino, *changes)
         return inode
 
     def _remove_inode(self, txn: Txn, ino: int, inode: Inode) -> None:
+        held = held_by(txn, ino, inode) if self.quota.limited else data_bytes(inode)
         txn.delete(items.inode_key(ino))
         if inode.kind == LNK:
             txn.delete(items.symlink_key(ino))
@@ -557,7 +593,8 @@ class Namespace:
         for kind in groups:
             start = items.group(ino, kind)
             txn.delete_range(start, items.group_end(start))
-        self.charge(txn, -_bytes_of(inode), -1, directory=inode.parent if inode.nlink else 0)
+        directory = inode.parent if inode.nlink else 0
+        self.charge(txn, -_bytes_of(inode), -1, held=-held, directory=directory)
 
     def _add_backlink(self, txn: Txn, ino: int, parent: int, name: bytes) -> None:
         key = items.backlink_key(ino, parent, self.cookie(name))

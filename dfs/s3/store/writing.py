@@ -75,7 +75,7 @@ class ObjectDraft:
 
         def admit(txn: Txn) -> None:
             replaced = self._tree.find(txn, self._path)
-            freed = replaced.size if replaced and replaced.nlink == 1 else 0
+            freed = replaced.size - replaced.holes if replaced and replaced.nlink == 1 else 0
             fs.quota.admit(txn.get, end - start - freed, 0)
             self._admit_in_directory(txn, end - start)
 
@@ -94,7 +94,7 @@ class ObjectDraft:
         if self._fs.quota.by_directory:
             parent = self._tree.check_writable(txn, self._path, ALWAYS)
             replaced = self._tree.find(txn, self._path)
-            freed = replaced.size if replaced and replaced.nlink == 1 else 0
+            freed = replaced.size - replaced.holes if replaced and replaced.nlink == 1 else 0
             self._fs.quota.admit_in(txn, parent, size, int(replaced is None), (freed, 0))
 
     async def _check_quota(self, admit: Callable[[Txn], None]) -> None:

@@ -1,4 +1,4 @@
-"""`dfs mount --exclusive`: the only writer of its volume, with the kernel's write-back cache."""
+"""`dfs mount --exclusive`: the only writer of its volume."""
 
 from tests.combined.actions import MOUNT_OPTIONS, Action, Pick, rule
 

@@ -83,7 +83,7 @@ def test_a_mounted_volume_is_rolled_back_only_with_force(shared_cluster, dfs, tm
     dfs("snapshot", "rollback", "w", result["before"])
     assert dfs("cat", "w:/file") == "after, and longer"
 
-    cluster.mount("w", where, "--exclusive")  # the kernel buffers writes on this mount
+    cluster.mount("w", where, "--exclusive", "--writeback-cache")
     with (where / "kept back").open("wb") as file:
         file.write(b"k" * 300_000)
         file.flush()

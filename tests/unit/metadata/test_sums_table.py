@@ -8,7 +8,7 @@ import pytest
 from dfs.base.ids import ROOT_INO
 from dfs.errors import Corrupt, StoreFailed
 from dfs.metadata.sums.table import SummedTree, SumsTable, opened_table
-from dfs.volume import items, tree
+from dfs.volume import extents, held, items, tree
 from dfs.volume.items import DIR, REG, Inode
 from dfs.volume.node import decode
 
@@ -22,9 +22,12 @@ class Trees:
 
     def change(self, inodes):
         edits = [(items.inode_key(n), inodes[n] and inodes[n].encode()) for n in sorted(inodes)]
-        self.root, new = tree.apply(self._node, self.root, edits, b"salt")
-        self.blobs |= new
+        self.edit(edits)
         self.inodes = {n: inode for n, inode in (self.inodes | inodes).items() if inode}
+
+    def edit(self, edits):
+        self.root, new = tree.apply(self._node, self.root, sorted(edits), b"salt")
+        self.blobs |= new
 
     def _node(self, name):
         return decode(self.blobs[name])
@@ -46,7 +49,7 @@ class Trees:
             for above in self.above(n) if inode.nlink else ():
                 sums[above][0] += inode.size if inode.kind == REG else 0
                 sums[above][1 if inode.kind == REG else 2] += 1
-        return {n: tuple(row) for n, row in sums.items()}
+        return {n: (*row, row[0]) for n, row in sums.items()}
 
     def check(self, table):
         expected = self.expected()
@@ -115,7 +118,7 @@ async def test_huge_files_saturate_and_a_loop_keeps_the_old_sums(table):
     trees.change(directories | {7: huge, 8: huge, 9: Inode(REG, 0, size=9, parent=5)})
     await trees.advance(table)
     before = table.read([ROOT_INO, 1 << 63])
-    assert before[1] == ((items.MAX_OFFSET, 3, 2), (0, 0, 0))
+    assert before[1] == ((items.MAX_OFFSET, 3, 2, items.MAX_OFFSET), (0, 0, 0, 0))
     trees.change({5: Inode(DIR, 0, parent=6)})
     with pytest.raises(Corrupt, match="dfs fsck"):
         await trees.advance(table)
@@ -123,6 +126,47 @@ async def test_huge_files_saturate_and_a_loop_keeps_the_old_sums(table):
     trees.change(directories | {7: None, 8: None})
     await trees.advance(table)
     trees.check(table)
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_attributes_count_with_their_inode_wherever_the_leaves_end(table, seed):
+    random, trees, attributes = Random(seed), Trees(), {}
+    trees.change({ino: Inode(DIR, 0, parent=ROOT_INO) for ino in (5, 6)})
+    for _ in range(15):
+        for ino in random.sample(range(10, 60), 12):
+            place = {"parent": random.choice([5, 6]), "nlink": int(random.random() < 0.9)}
+            trees.change({ino: Inode(REG, 0, **place)})
+            new = {
+                b"user.%d" % n: bytes(random.choice([9, 5000]))
+                for n in range(random.choice([0, 2, 90]))
+            }
+            edits = dict.fromkeys(attributes.get(ino, ())) | {
+                k: items.encode_xattr(v) for k, v in new.items()
+            }
+            trees.edit([(items.xattr_key(ino, name), value) for name, value in edits.items()])
+            attributes[ino] = new
+        await trees.advance(table)
+        expected = dict.fromkeys((5, 6, held.WHOLE_VOLUME), 0)
+        for ino, own in attributes.items():
+            size = sum(len(name) + len(value) for name, value in own.items())
+            for above in {held.WHOLE_VOLUME, trees.inodes[ino].parent * trees.inodes[ino].nlink}:
+                expected[above] += size if size > held.FREE_ATTRIBUTES else 0
+        assert [sums[3] for sums in table.read(expected)[1]] == [*expected.values()]
+
+
+async def test_the_emptiest_chunks_are_named_until_enough_dead_space_is_gone(table):
+    size, trees = items.MAX_EXTENT, Trees()
+
+    def extent(n, used):
+        return extents.in_chunk(n * size, used, bytes([n]) * 32, 0, size).put(9)[1:]
+
+    trees.edit([extent(n, size if n < 10 else 100 + n) for n in range(30)])
+    await trees.advance(table)
+    assert table.space().dead == 20 * size - sum(range(110, 130))
+    assert table.wasteful() == [bytes([n]) * 16 for n in range(10, 25)]
+    trees.edit([(extent(n, 1)[0], None) for n in range(10, 25)])
+    await trees.advance(table)
+    assert (table.space().in_chunks, table.wasteful()) == (15 * size, [])
 
 
 def test_a_damaged_file_is_removed(tmp_path):

@@ -44,6 +44,7 @@ from dfs.client.site_names import conflict_name
 from dfs.errors import FsError
 from dfs.volume import holes, items
 from dfs.volume.effects import LAST, SET
+from dfs.volume.held import data_bytes
 from dfs.volume.items import DIR, LNK, REG, Inode
 from dfs.volume.view import Txn
 
@@ -309,7 +310,8 @@ class VolumeEditor:
         if inode.kind == REG:
             if not new.orphan:
                 self._replace_extents(ino, inode, new)
-            self._namespace.charge(txn, version.size - inode.size, 0)
+            held = new.data_bytes - data_bytes(inode)
+            self._namespace.charge(txn, version.size - inode.size, 0, held=held)
             inode.size, inode.dataver = version.size, inode.dataver + 1
             inode.flags = holes.noted(inode.flags, inode.dataver, version.size - new.data_bytes)
         inode.mtime, inode.ctime = version.mtime, self._ctx.now

@@ -2,7 +2,6 @@
 
 import contextlib
 import errno
-from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +9,8 @@ import trio
 import trio.testing
 
 from dfs.client.data.quota import Quota
+from dfs.client.data.writeback import APPENDED
+from dfs.client.posix.limits import VolumeLimits
 from dfs.errors import FsError
 from dfs.volume import items
 from tests.support.plugins.pinned import violates
@@ -96,9 +97,9 @@ async def test_discarded_dirty_data_releases_its_quota():
         attr = await fs.lookup(1, b"b")
         await fs.setattr(attr.ino, size=20_000)
         assert fs.namespace.quota.reserved == 0
-        await fs.setattr(attr.ino, size=100_000)
+        await fs.allocate(fh, 100_000)
         with over_quota():
-            await fs.setattr(attr.ino, size=100_001)
+            await fs.allocate(fh, 100_001)
         await fs.release(fh)
         assert await read_file(fs, attr.ino) == b"x" * 20_000 + bytes(80_000)
 
@@ -108,24 +109,78 @@ async def test_a_truncation_of_a_dirty_file_counts_its_bytes_once():
     async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         await fs.write(fh, 0, b"x" * 60_000)
-        with over_quota():
-            await fs.setattr(attr.ino, size=100_001)
-        assert (await fs.statfs()).used == 60_000
         await fs.setattr(attr.ino, size=100_000)
+        assert (await fs.statfs()).used == 60_000
         assert fs.namespace.quota.reserved == 0
         await fs.release(fh)
         assert await read_file(fs, attr.ino) == b"x" * 60_000 + bytes(40_000)
 
 
-async def test_holes_count_by_their_size():
-    leader = new_leader(quota_bytes=100_000)
-    async with filesystem(leader) as fs:
-        _, fh = await fs.create(1, b"a", 0o644)
+async def test_holes_are_free_until_they_are_written():
+    async with filesystem(new_leader(quota_bytes=100_000)) as fs:
+        attr, fh = await fs.create(1, b"a", 0o644)
+        await fs.write(fh, 1 << 30, b"end")
+        await fs.setattr(attr.ino, size=1 << 40)
+        await fs.write(fh, 5, b"x" * 99_997)
         with over_quota():
-            await fs.write(fh, 100_000, b"end")
-        await fs.write(fh, 99_997, b"end")
+            await fs.write(fh, 4, b"xx")
+        await fs.write(fh, 5, b"over")
         await fs.release(fh)
         assert (await fs.statfs()).used == 100_000
+
+
+@pytest.mark.parametrize("keep_size", [False, True])
+async def test_allocated_space_can_be_written_in_a_full_volume(keep_size):
+    async with filesystem(new_leader(quota_bytes=100_000)) as fs:
+        attr, fh = await fs.create(1, b"a", 0o644)
+        await fs.allocate(fh, 60_000, keep_size=keep_size)
+        with over_quota():
+            await write_file(fs, 1, b"too large", b"x" * 40_001)
+        await write_file(fs, 1, b"rest", b"x" * 40_000)
+        await set_quota(fs, 1, 0)
+        for at in range(0, 60_000, 20_000):
+            await fs.write(fh, at, b"y" * 20_000)
+            await fs.fsync(fh)
+        with over_quota():
+            await fs.write(fh, 60_000, b"y")
+        await fs.release(fh)
+        assert await fs.listxattr(attr.ino) == []
+
+
+async def test_attributes_count_unless_they_are_few():
+    async with filesystem(new_leader(quota_bytes=1000)) as fs:
+        ino = (await fs.mkdir(1, b"d", 0o755)).ino
+        await fs.setxattr(ino, b"user.a", bytes(250))
+        assert (await fs.statfs()).used == 0
+        await fs.setxattr(ino, b"user.b", bytes(738))
+        with over_quota():
+            await fs.setxattr(ino, b"user.c", b"")
+        await fs.removexattr(ino, b"user.a")
+        assert (await fs.statfs()).used == 744
+        await fs.rmdir(1, b"d")
+        assert (await fs.statfs()).used == 0
+
+
+@pytest.mark.parametrize("is_cluster_full", [False, True])
+async def test_cached_pages_are_stored_without_room(is_cluster_full):
+    async with filesystem(new_leader(quota_bytes=100_000)) as fs:
+        attr, fh = await fs.create(1, b"a", 0o644)
+        fs.refuse("", "3 disks are full" * is_cluster_full)
+        for at in (0, 90_000):
+            await fs.write(fh, at, b"x" * 90_000, cached=True)
+        with contextlib.nullcontext() if is_cluster_full else over_quota():
+            await fs.fsync(fh)
+        await fs.fsync(fh)
+        await fs.release(fh)
+        assert await read_file(fs, attr.ino) == b"x" * 180_000
+
+
+async def test_the_writes_of_a_killed_mount_process_are_replayed_beyond_the_quota():
+    async with filesystem(new_leader(quota_bytes=10)) as fs:
+        ino = await write_file(fs, 1, b"a", b"")
+        await fs.files.replay_writes(ino, [(0, b"x" * 20), (APPENDED, b"y" * 20)])
+        await fs.sync()
+        assert await read_file(fs, ino) == b"x" * 20 + b"y" * 20
 
 
 async def test_inodes_are_counted_too_the_root_among_them():
@@ -196,8 +251,10 @@ async def test_several_clients_exceed_the_quota_only_by_their_buffers_and_lose_n
 
 async def test_a_volume_without_a_quota_reads_its_limits_once(monkeypatch):
     looks = []
-    limits = Quota.limits
-    monkeypatch.setattr(Quota, "limits", lambda self, get: looks.append(1) or limits(self, get))
+    limits = VolumeLimits.limits
+    monkeypatch.setattr(
+        VolumeLimits, "limits", lambda self, get: looks.append(1) or limits(self, get)
+    )
     async with filesystem(new_leader()) as fs:
         for i in range(5):
             await write_file(fs, 1, b"%d" % i, b"x" * 10 * KIB)
@@ -207,10 +264,8 @@ async def test_a_volume_without_a_quota_reads_its_limits_once(monkeypatch):
 class Forgetful(Quota):
     """A mutant that reserves no quota for accepted data."""
 
-    def _reserve(self, file, end, get):
-        held = super()._reserve(file, end, get)
-        self.release(file)
-        return held
+    def take(self, file, size):
+        pass
 
 
 async def test_a_quota_without_reservations_is_detected(monkeypatch):
@@ -239,20 +294,6 @@ async def test_bytes_count_once_while_the_view_is_ahead_of_the_committing_task(t
         fs.session.on_own_commit(ask_for_the_rest)
         await fs.fsync(fh)
         assert refused == [not trims]
-
-
-async def test_a_running_truncation_reserves_the_bytes_that_it_adds():
-    async with filesystem(new_leader(quota_bytes=100 * KIB), delegate=False) as fs:
-        grown, _ = await fs.create(1, b"grown", 0o644)
-        _, written = await fs.create(1, b"written", 0o644)
-        fs.rpc.down = {1, 2, 3}
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(partial(fs.setattr, grown.ino, size=60 * KIB))
-            await trio.testing.wait_all_tasks_blocked()
-            with over_quota():
-                await fs.write(written, 0, b"x" * 60 * KIB)
-            fs.rpc.down = set()
-        assert (await fs.getattr(grown.ino)).size == 60 * KIB
 
 
 async def test_a_full_cluster_refuses_new_writes_and_commits_accepted_ones():

@@ -34,10 +34,10 @@ async def test_holes_are_found():
         assert await fs.find_data(fh, MIB + 5) == 2 * MIB
         await fs.allocate(fh, 5 * MIB)
         assert (await fs.getattr(ino)).size == 5 * MIB
-        await fs.write(fh, 4 * MIB, b"y")  # found before it was synced
-        assert await pieces(fs, fh) == [(0, MIB), (2 * MIB, 3 * MIB), (4 * MIB, 4 * MIB + 1)]
+        await fs.write(fh, 6 * MIB, b"y")  # found before it was synced
+        assert await pieces(fs, fh) == [(0, MIB), (2 * MIB, 5 * MIB), (6 * MIB, 6 * MIB + 1)]
         with pytest.raises(FsError) as caught:
-            await fs.find_hole(fh, 5 * MIB)
+            await fs.find_hole(fh, 7 * MIB)
         assert caught.value.errno == errno.ENXIO
         before = await fs.getattr(ino)
         await fs.allocate(fh, 5 * MIB)  # nothing to do
@@ -78,6 +78,7 @@ async def test_invalid_range_operations_are_refused():
         assert await refused(fs.copy(writer, 0, writer, 500, 501)) == "EINVAL"
         assert await refused(fs.allocate(writer, 1 << 63)) == "EFBIG"
         assert await refused(fs.allocate(writer, 2 * MIB)) == "EDQUOT"
+        await write_file(fs, 1, b"rest", bytes(MIB - 1009))
         assert await refused(fs.copy(reader, 0, writer, MIB, 10)) == "EDQUOT"
         assert await read_file(fs, ino) == b"x" * 1000
         for fh in (reader, writer):

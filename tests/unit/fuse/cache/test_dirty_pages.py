@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from dfs.errors import FsError
 from dfs.fuse.binding import FUSEError
 from tests.unit.client.support import filesystem, new_leader
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
@@ -39,7 +40,7 @@ class WritebackCache(RecordingInvalidator):
 @pytest.mark.parametrize("mode", ["rw", "rwx"])
 @pytest.mark.parametrize("how", ["rename", "exchange", "link", "directory"])
 async def test_dirty_pages_are_committed_before_their_file_gets_a_new_name(how, mode):
-    async with filesystem(new_leader(), mode=mode) as fs:
+    async with filesystem(new_leader(), mode=mode, kernel_times=mode == "rwx") as fs:
         kernel = WritebackCache(fs)
         operations = kernel.operations
         top = (await fs.mkdir(1, b"top", 0o755)).ino
@@ -60,26 +61,32 @@ async def test_dirty_pages_are_committed_before_their_file_gets_a_new_name(how, 
         assert (await fs.getattr(ino)).size == 3
 
 
+def refuse_next_write(fs, ino):
+    fs.files.table.files[ino].error = FsError("a background commit has failed", errno.ESTALE)
+
+
 @pytest.mark.parametrize("earlier", [False, True])
 async def test_a_rename_fails_if_a_dirty_page_of_its_file_is_refused(earlier):
-    async with filesystem(new_leader(quota_bytes=1 << 20), mode="rwx") as fs:
+    async with filesystem(new_leader(), mode="rwx", kernel_times=True) as fs:
         kernel = WritebackCache(fs)
-        ino = await kernel.create(1, b"f", bytes(2 << 20))
+        ino = await kernel.create(1, b"f", b"page")
+        refuse_next_write(fs, ino)
         if earlier:
             await kernel.write_back(ino, 1)
         with pytest.raises(FUSEError) as caught:
             await kernel.operations.rename(1, b"f", 1, b"g", 0, CALLER)
-        assert caught.value.errno == errno.EDQUOT
+        assert caught.value.errno == errno.ESTALE
         assert await fs.find(1, b"g") is None
         await kernel.operations.rename(1, b"f", 1, b"g", 0, CALLER)
 
 
 @pytest.mark.parametrize("what", ["file", "file with a reader", "directory"])
 async def test_one_rename_fails_after_the_close_of_a_file_whose_page_was_refused(what):
-    async with filesystem(new_leader(quota_bytes=1 << 20), mode="rwx") as fs:
+    async with filesystem(new_leader(), mode="rwx", kernel_times=True) as fs:
         kernel = WritebackCache(fs)
         top = (await fs.mkdir(1, b"top", 0o755)).ino
-        ino = await kernel.create(top, b"f", bytes(2 << 20))
+        ino = await kernel.create(top, b"f", b"page")
+        refuse_next_write(fs, ino)
         handle, _ = kernel.dirty[ino]
         await kernel.write_back(ino, 1)
         await kernel.operations.release(handle)
@@ -88,5 +95,5 @@ async def test_one_rename_fails_after_the_close_of_a_file_whose_page_was_refused
         old = (1, b"top") if what == "directory" else (top, b"f")
         with pytest.raises(FUSEError) as caught:
             await kernel.operations.rename(*old, 1, b"g", 0, CALLER)
-        assert caught.value.errno == errno.EDQUOT
+        assert caught.value.errno == errno.ESTALE
         await kernel.operations.rename(*old, 1, b"g", 0, CALLER)

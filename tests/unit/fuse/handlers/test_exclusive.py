@@ -16,14 +16,16 @@ CONTEXT = SimpleNamespace(uid=0, gid=0)
 
 
 @pytest.mark.parametrize("mode", ["rw", "rwx"])
-async def test_only_an_exclusive_mount_has_the_writeback_cache(mode):
-    async with filesystem(new_leader(), mode=mode) as fs:
-        assert handlers(fs, RecordingInvalidator()).enable_writeback_cache == (mode == "rwx")
+@pytest.mark.parametrize("asked", [False, True])
+async def test_only_an_exclusive_mount_that_asks_for_it_has_the_writeback_cache(mode, asked):
+    async with filesystem(new_leader(), mode=mode, kernel_times=asked) as fs:
+        has_cache = handlers(fs, RecordingInvalidator()).enable_writeback_cache
+        assert has_cache == (asked and mode == "rwx")
 
 
 @pytest.mark.parametrize("mode", ["rw", "rwx"])
 async def test_the_kernel_may_read_through_a_handle_for_writing_if_it_keeps_pages(mode):
-    async with filesystem(new_leader(), mode=mode) as fs:
+    async with filesystem(new_leader(), mode=mode, kernel_times=mode == "rwx") as fs:
         ino = await write_file(fs, ROOT_INO, b"f", b"content")
         operations = handlers(fs, RecordingInvalidator())
         info = await operations.open(ino, os.O_WRONLY, CONTEXT)

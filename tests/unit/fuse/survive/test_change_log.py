@@ -129,8 +129,8 @@ async def test_appends_committed_during_a_replay_are_not_replayed_again(
         successor = Successor(nonces)
         async with filesystem(leader, seed=2, succession=successor, flush=False) as fs:
 
-            async def slowly(file, data, append=fs.files.writeback.append):
-                await append(file, data)
+            async def slowly(file, data, append=fs.files.writeback.append, **options):
+                await append(file, data, **options)
                 await trio.sleep(3)
                 if data == lines[pieces - 1]:
                     raise Killed

@@ -1,0 +1,40 @@
+"""The chunk of zeros to which the ranges that `fallocate` reserves refer."""
+
+from dfs.client.chunks.store import ChunkStore
+from dfs.client.session.session import Session
+from dfs.errors import DfsError, FsError
+from dfs.volume.items import MAX_EXTENT
+
+REUSE = 10 * 10**9  # ns for which a stored chunk is used without another put
+
+
+class ZeroChunk:
+    """Stores that chunk for one session, since some programs allocate before each write."""
+
+    def __init__(self, session: Session, chunks: ChunkStore) -> None:
+        self._session = session
+        self._chunks = chunks
+        self._chunk_id = b""
+        self._oldest = 0
+        self._stored_at = 0
+        self._stored_in = 0, 0  # the session's generation and lowest GC epoch
+
+    async def store(self) -> tuple[bytes, int]:
+        """Return the ID of the durable chunk, and the `oldest` for its commit. Raises `FsError`."""
+        began = self._session.cluster.clock.elapsed_ns()
+        least = self._session.min_gc_epoch
+        state = self._session.generation, least
+        if self._chunk_id and state == self._stored_in and began < self._stored_at + REUSE:
+            return self._chunk_id, self._oldest
+        try:
+            chunk = await self._chunks.prepare([bytes(MAX_EXTENT)])
+            gc_epoch = await self._chunks.put_prepared(chunk, durable=True, least=least)
+        except FsError:
+            raise
+        except DfsError as e:
+            raise FsError(f"space cannot be reserved: {e}", e.errno) from e
+        self._chunk_id = chunk.chunk_id
+        self._oldest = gc_epoch or began
+        self._stored_at = began
+        self._stored_in = state
+        return self._chunk_id, self._oldest

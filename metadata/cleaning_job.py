@@ -1,0 +1,50 @@
+"""The process that frees the dead space of a volume whose own writers have not done so."""
+
+import logging
+
+from dfs.client.connect import Cluster, ClusterRef, connect
+from dfs.client.opening import list_volumes, open_volume
+from dfs.client.registry import SEALED_KEY
+from dfs.client.session.session import open_session
+from dfs.cluster.map import METADATA, ClusterMap
+from dfs.errors import DfsError
+from dfs.metadata.leader.exclusion import YIELDING_SESSION
+from dfs.metadata.recode_job import require_yielding_sessions
+
+log = logging.getLogger(__name__)
+
+TIMEOUT = 30.0  # seconds for a request
+PROBE_TIMEOUT = 2.0  # seconds for which a session that gives way tries to open
+
+
+async def clean(map_bytes: bytes, number: int, volume: bytes) -> None:
+    """The job of the metadata node `number`."""
+    known = ClusterMap.decode(map_bytes)
+    ref = ClusterRef((known.address(METADATA, number),), known.cluster_id)
+    async with connect(ref, name=YIELDING_SESSION) as cluster:
+        await clean_volume(cluster, volume)
+
+
+async def clean_volume(cluster: Cluster, volume: bytes) -> None:
+    """Clean one volume. Raises `InUse` if it has an exclusive writer, which does that itself."""
+    for info in await list_volumes(cluster, timeout=TIMEOUT):
+        if info.volume_id != volume or SEALED_KEY in info.params:
+            continue
+        await require_yielding_sessions(cluster, volume)
+        async with open_session(cluster, volume, name=YIELDING_SESSION, deadline=PROBE_TIMEOUT):
+            log.debug("volume %s has no exclusive writer", info.name)
+        async with open_volume(
+            cluster, info.name, timeout=TIMEOUT, watch=False, session_name=YIELDING_SESSION
+        ) as opened:
+            await opened.fs.files.cleaner.clean(takes_leases=True)
+        await _request_gc(cluster)
+
+
+async def _request_gc(cluster: Cluster) -> None:
+    current = cluster.get_map()
+    for node in current.nodes:
+        if node.metadata_addr:
+            try:
+                await cluster.rpc.call(node.address(METADATA), "gc.wanted", timeout=TIMEOUT)
+            except DfsError as e:  # The next regular cycle frees the chunks.
+                log.debug("node %s did not take the request for a GC cycle: %s", node.name, e)

@@ -1,0 +1,73 @@
+"""Names the volumes that can have much dead space to the nodes that keep their sums.
+
+The collector sees only whether a chunk is in use, and not how much of it. It does know which
+volumes have changed and are large enough to matter, so that no other node has to poll them.
+"""
+
+import logging
+from collections.abc import Mapping, Sequence
+
+import trio
+
+from dfs.client.connect import Cluster
+from dfs.client.links import is_mirror
+from dfs.client.registry import CREATED, RECEIVED, SEALED_KEY, VolumeInfo
+from dfs.cluster.map import METADATA
+from dfs.env import Priority
+from dfs.errors import DfsError
+from dfs.volume.dead_space import ALLOWANCE
+
+log = logging.getLogger(__name__)
+
+REPEAT = 30  # cycles after which an unchanged volume is named again, since its node may restart
+TIMEOUT = 5.0  # seconds for a request
+PARALLEL = 16
+
+
+def candidates(
+    volumes: Sequence[VolumeInfo],
+    heads: Mapping[bytes, tuple[bytes, bytes]],
+    earlier_heads: Mapping[bytes, tuple[bytes, bytes]],
+    families: Mapping[bytes, int],
+    cycle: int,
+) -> list[bytes]:
+    """Select the volumes. `heads` and `families` are as in `RefCounts`."""
+    found = []
+    for info in volumes:
+        volume, params = info.volume_id, info.params
+        # The cluster has no keys, and the next stream must find a copy as the last one has left it.
+        is_off_limits = SEALED_KEY in params or RECEIVED in params or is_mirror(volume, params)
+        if info.state != CREATED or is_off_limits:
+            continue
+        is_due = heads.get(volume) != earlier_heads.get(volume) or cycle % REPEAT == 0
+        if is_due and families.get(params.get("salt", b""), 0) > ALLOWANCE:
+            found.append(volume)
+    return found
+
+
+async def request_cleaning(cluster: Cluster, volumes: Sequence[bytes]) -> None:
+    """Send `sums.clean` for each volume to its first replica that answers."""
+    current, limit = cluster.get_map(), trio.CapacityLimiter(PARALLEL)
+    failed: set[int] = set()
+
+    async def request(volume: bytes) -> None:
+        async with limit:
+            for node in current.volume_replicas(volume):
+                if node not in failed and await is_accepted(node, volume):
+                    return
+
+    async def is_accepted(node: int, volume: bytes) -> bool:
+        address = current.address(METADATA, node)
+        try:
+            await cluster.rpc.call(
+                address, "sums.clean", (volume,), timeout=TIMEOUT, priority=Priority.BACKGROUND
+            )
+        except DfsError as e:
+            log.info("node %s does not look for dead space: %s", current.name_of(node), e)
+            failed.add(node)
+            return False
+        return True
+
+    async with trio.open_nursery() as nursery:
+        for volume in volumes:
+            nursery.start_soon(request, volume)

@@ -1,0 +1,109 @@
+"""What one leaf of a tree adds to the sums of its volume."""
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from itertools import groupby
+from typing import NamedTuple
+
+from dfs.base.ids import ROOT_INO
+from dfs.volume import held, holes, items
+from dfs.volume.dead_space import ID_PREFIX
+from dfs.volume.node import TreeNode
+
+LARGEST = (1 << 63) - 1  # integer in SQLite; a writer can put any number into an inode
+MAX_CHUNK = 1 << 26  # bytes; the same for the length of a chunk
+NO_DIRECTORY = LARGEST  # stands for the directory of orphans
+
+Sums = tuple[int, int, int, int]  # file sizes, files, directories and held bytes below a directory
+NOTHING = 0, 0, 0, 0
+
+
+def plus(a: Sums, b: Sequence[int], sign: int = 1) -> Sums:
+    """Return the sum, or with `sign` -1 the difference."""
+    return a[0] + sign * b[0], a[1] + sign * b[1], a[2] + sign * b[2], a[3] + sign * b[3]
+
+
+class InodePart(NamedTuple):
+    """What some items say about the extra bytes of an inode. The parts of all leaves add up."""
+
+    home: int = 0  # the directory in which they count; 0 without the INODE item
+    size: int = 0
+    attributes: int = 0
+    reserved_end: int = 0
+
+    @property
+    def extra(self) -> int:
+        """See `held.extra_bytes`."""
+        return held.extra_bytes(self.size, self.attributes, self.reserved_end)
+
+
+class LeafSummary(NamedTuple):
+    """The stored form of a summary."""
+
+    contents: Sequence[Sequence[int]]  # (directory, *Sums) of what is directly in a directory
+    directories: Sequence[tuple[int, int]]  # (directory, parent)
+    borders: Sequence[Sequence[int]]  # (inode, *InodePart) if its items may be in other leaves too
+    chunks: Sequence[tuple[bytes, int, int]]  # (prefix of the ID, length, bytes that extents use)
+    inline: int  # bytes
+
+
+class _Summarizer:
+    def __init__(self) -> None:
+        self.contents: dict[int, Sums] = defaultdict(lambda: NOTHING)
+        self.directories: list[tuple[int, int]] = []
+        self.chunks: Counter[tuple[bytes, int]] = Counter()
+        self.inline = 0
+
+    def add(self, directory: int, sums: Sums) -> None:
+        self.contents[directory] = plus(self.contents[directory], sums)
+
+    def add_inode(self, ino: int, value: bytes) -> tuple[int, int]:
+        """Count an INODE item, and return the first two fields of its `InodePart`."""
+        inode = items.decode(value, items.INODE_FIELDS)
+        kind, parent = inode[items.F_KIND], inode[items.F_PARENT]
+        is_directory = kind == items.DIR
+        size = min(max(0, inode[items.F_SIZE]), LARGEST) if kind == items.REG else 0
+        data = max(0, size - holes.known(inode[items.F_FLAGS], inode[items.F_DATAVER]))
+        if inode[items.F_NLINK] <= 0 or not 0 < parent < NO_DIRECTORY:
+            parent = NO_DIRECTORY
+        if ino != ROOT_INO:
+            self.add(parent, (size, not is_directory, is_directory, data))
+            if is_directory and parent != NO_DIRECTORY:
+                self.directories.append((ino, parent))
+        return ino if is_directory else parent, size
+
+    def add_extent(self, value: bytes) -> None:
+        length, in_chunk, *place = items.decode_extent(value)
+        if in_chunk:
+            chunk_id, _, chunk_length = place
+            self.chunks[chunk_id[:ID_PREFIX], min(chunk_length, MAX_CHUNK)] += length
+        else:
+            self.inline += length
+
+
+def summarize(leaf: TreeNode) -> LeafSummary:
+    """Return the summary of a leaf. Raises `Corrupt`."""
+    found, borders = _Summarizer(), []
+    last = leaf.keys[-1][:8] if leaf.keys else b""
+    for prefix, group in groupby(zip(leaf.keys, leaf.values, strict=True), lambda i: i[0][:8]):
+        ino = int.from_bytes(prefix)
+        if not ROOT_INO <= ino < NO_DIRECTORY:
+            continue
+        home = size = attributes = reserved_end = 0
+        for key, value in group:
+            if key[8] == items.INODE:
+                home, size = found.add_inode(ino, value)
+            elif key[8] == items.EXTENT:
+                found.add_extent(value)
+            elif key[8] == items.XATTR and key[items.GROUP_SIZE :] == held.RESERVED:
+                reserved_end = held.decode_reserved(value)
+            elif key[8] == items.XATTR:
+                attributes += held.attribute_bytes(key, value)
+        if home and prefix != last:
+            if attributes or reserved_end:
+                found.add(home, (0, 0, 0, held.extra_bytes(size, attributes, reserved_end)))
+        elif home or attributes or reserved_end:
+            borders.append((ino, *InodePart(home, size, attributes, reserved_end)))
+    contents = [(ino, *(min(n, LARGEST) for n in sums)) for ino, sums in found.contents.items()]
+    chunks = [(*chunk, used) for chunk, used in found.chunks.items()]
+    return LeafSummary(contents, found.directories, borders, chunks, found.inline)
