@@ -34,10 +34,12 @@ extra=test-quick
 if [ "$tier" != default ]; then
     extra="test"
     tools+=(age chromium fio stress-ng)
-    # Docker, PostgreSQL and Prometheus are installed only where a policy keeps their packages from starting daemons.
-    [ ! -x /usr/sbin/policy-rc.d ] || tools+=(
-        dockerd:docker.io prometheus /usr/lib/postgresql/15/bin/pglogical_create_subscriber:postgresql-15-pglogical
-    )
+    # Servers are installed only where a policy keeps their packages from starting daemons.
+    if [ -x /usr/sbin/policy-rc.d ]; then
+        tools+=(dockerd:docker.io prometheus redis-server)
+        tools+=(/usr/lib/postgresql/15/bin/pglogical_create_subscriber:postgresql-15-pglogical)
+        [ "$tier" = gate ] || tools+=(mariadbd:mariadb-server etcd:etcd-server etcdctl:etcd-client)
+    fi
 fi
 [ "$tier" != slow ] || tools+=(dbench bonnie++ fs_mark:fsmark postmark qemu-system-x86_64:qemu-system-x86 mmdebstrap)
 (setup "$extra" "${tools[@]}") || exit 1
