@@ -13,12 +13,13 @@ from dfs.client.fsck import fsck
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import clone_volume, create_snapshot, list_snapshots
 from dfs.client.usage import change_limits
-from dfs.errors import InUse
+from dfs.errors import InUse, StoreFailed
 from dfs.metadata.cleaning_job import clean_volume
 from dfs.metadata.gc import dead_pages
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.metadata.sums.service import SumsService
+from dfs.metadata.sums.stores import SumsInMemory
 from dfs.monitor.poller import ClusterMonitor
 from dfs.volume import dead_space
 from dfs.volume.held import WHOLE_VOLUME
@@ -211,6 +212,21 @@ async def test_the_holes_of_another_client_neither_fill_a_volume_nor_free_room()
         await trio.sleep(3)
         with fails(errno.EDQUOT):
             await x.write_bytes("third", b"x")
+
+
+async def test_a_sparse_volume_can_be_written_while_no_node_has_its_sums(monkeypatch):
+    async def broken(*_):
+        raise StoreFailed("the disk is broken")
+
+    monkeypatch.setattr(SumsInMemory, "advance", broken)
+    async with quota_cluster() as cluster:
+        await limit(cluster, 100_000)
+        async with cluster.client() as client, client.open("sparse", "wb") as file:
+            await file.truncate(1 << 40)
+        async with cluster.client() as client:
+            await client.write_bytes("fits", bytes(100_000))
+            with fails(errno.EDQUOT):
+                await client.write_bytes("more", b"x")
 
 
 async def test_a_truncation_counts_the_data_of_a_sparse_file_with_many_extents(monkeypatch):

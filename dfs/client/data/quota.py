@@ -118,8 +118,7 @@ class Quota(VolumeLimits):
         self.estimate.require_recent(
             may_wait=known.held != known.size and not self.estimate.failing
         )
-        unknown = self.usage(get)[0] - known.size
-        if known.held + max(0, unknown) + self.reserved <= most:
+        if known.held + max(0, self._unknown_growth(get, known)) + self.reserved <= most:
             return None
         self.estimate.require_current()
         self._trim_counted()
@@ -135,8 +134,20 @@ class Quota(VolumeLimits):
             return self.usage(get)[0]
         known = self.estimate.of(WHOLE_VOLUME, txn)
         if self.estimate.failing or not self.estimate.knows(WHOLE_VOLUME):
-            return max(0, known.held + self.usage(get)[0] - known.size)
+            return max(0, known.held + self._unknown_growth(get, known))
         return max(0, known.held)
+
+    def _unknown_growth(self, get: Get, known: HeldTotals) -> int:
+        """The change of the file sizes that neither the sums nor this client have counted.
+
+        While no node has sums, that may be all of the volume. More than its whole quota must be
+        holes, which must not stop its programs.
+        """
+        growth = self.usage(get)[0] - known.size
+        has_no_sums = self.estimate.failing or not self.estimate.knows(WHOLE_VOLUME)
+        if has_no_sums and self.estimate.is_supported and growth > self.limits(get)[0]:
+            return 0
+        return growth
 
     def _quotas_above(self, txn: Txn, directory: int) -> tuple[int, ...]:
         return self.directories.quotas_above(directory, txn) if self._has_directory_quotas() else ()

@@ -22,7 +22,7 @@ import trio
 from dfs.client.directory_sums import SumsAnswer, SumsReader
 from dfs.client.session.hooks import DIRECTORY_SUMS
 from dfs.client.session.session import Session
-from dfs.errors import DfsError
+from dfs.errors import DfsError, UnknownMethod
 from dfs.volume.directory_quotas import MAX_SUMS_WAIT
 from dfs.volume.held import WHOLE_VOLUME
 from dfs.volume.node import Missing
@@ -133,6 +133,7 @@ class UsageEstimate:
         self._reading = trio.Lock()
         self._renewal: trio.Event | None = None  # set when the background task ends
         self.failing = False  # the sums are absent or outdated
+        self.is_supported = True  # COMPAT(0.4): its nodes know only the sizes of files.
         self.nursery: trio.Nursery | None = None  # set by `FileSystem.run`
 
     def watch(self, directories: Collection[int]) -> None:
@@ -265,17 +266,21 @@ class UsageEstimate:
 
     async def _ask(self, wanted: list[int], max_age: float, seen: int) -> str:
         """Take the sums of a node, and return why they are too old, or ""."""
-        # A directory has no other source, and a refusal needs the changes that the view has.
-        is_patient = any(ino != WHOLE_VOLUME and ino not in self._read_for for ino in wanted)
-        is_patient |= bool(self._sums) and not max_age and self._changed > self._own.covered
-        wait = MAX_SUMS_WAIT if is_patient and not self.failing else WAIT
-        answer = await self._reader.read(wanted, max_age=max_age, wait=wait)
+        is_first = not self._read_for.issuperset(wanted)
+        lacks_changes = not (max_age or self.failing) and self._changed > self._own.covered
+        wait = MAX_SUMS_WAIT if is_first or lacks_changes else WAIT
+        try:
+            answer = await self._reader.read(wanted, max_age=max_age, wait=wait)
+        except UnknownMethod:
+            self.is_supported = False
+            raise
+        self.is_supported = answer.sums is None or answer.held is not None
         # Entries after the checkpoint that precede the request have changed no file.
         seq = max(answer.seq, seen) if answer.is_current and not max_age else answer.seq
         if answer.sums is not None and seq >= self._own.covered:
             self._sums = _totals(answer)
             self._own.cover(seq)
-        if answer.sums is not None and answer.held is None and WHOLE_VOLUME in wanted:
+        if not self.is_supported and WHOLE_VOLUME in wanted:
             return "the metadata nodes count holes as data: upgrade them to release 0.5"
         if answer.is_current or (answer.sums is not None and answer.age < TOLERATED_AGE):
             return ""

@@ -95,13 +95,16 @@ class WriteBack:
         file.end_append()
         if not cached and self._must_wait(length):
             await self._throttle(file)
-        while 0 <= file.append_start < offset + length:  # appended data needs its final offset
-            if not self._commits.commit_nowait(file):
-                await self._commits.commit(file)
         growth = 0
-        if self._quota.limited:
-            admit = self._admit_cached if cached else self.admit
-            growth = await admit(file, offset, offset + length)
+        while True:
+            while 0 <= file.append_start < offset + length:  # appended data needs its final offset
+                if not self._commits.commit_nowait(file):
+                    await self._commits.commit(file)
+            if self._quota.limited:
+                admit = self._admit_cached if cached else self.admit
+                growth = await admit(file, offset, offset + length)
+            if not 0 <= file.append_start < offset + length:  # An append may have come in between.
+                break
         check()
         self._buffer(file, offset, data, growth)
         if cached and self._must_wait():  # A page cache would discard data that is refused.

@@ -355,7 +355,7 @@ class Restore:
         quota, freed = self._fs.namespace.quota, self._replaced
         if nodes and quota.limited:
             more = size if made[0] > freed[0] else 0, len(nodes) if made[1] > freed[1] else 0
-            quota.admit(txn.get, *more, freed)
+            quota.admit_within(txn, txn.get, *more, freed)
             quota.admit_in(txn, nodes[0].parent, *more, freed)
         return made
 

@@ -147,7 +147,7 @@ class StrictKeys:
                 raise failure  # `publish` would take the unnamed file for linked.
             if value is not None and not failure:
                 if handle is None and len(value) > freed and fs.quota.limited:
-                    fs.quota.admit(txn.get, len(value), 0)
+                    fs.quota.admit_within(txn, txn.get, len(value), 0)
                 set_xattr(txn, self._link(txn, name, ino, value, now), XATTR, record.encode(), now)
             return failure
 

@@ -52,7 +52,7 @@ class ObjectDraft:
             await self._create_file()  # its commit also brings the usage up to date
 
             def admit(txn: Txn) -> None:
-                self._fs.quota.admit(txn.get, length, 0)
+                self._fs.quota.admit_within(txn, txn.get, length, 0)
                 self._admit_in_directory(txn, length)
 
             await self._check_quota(admit)
@@ -76,7 +76,7 @@ class ObjectDraft:
         def admit(txn: Txn) -> None:
             replaced = self._tree.find(txn, self._path)
             freed = replaced.size - replaced.holes if replaced and replaced.nlink == 1 else 0
-            fs.quota.admit(txn.get, end - start - freed, 0)
+            fs.quota.admit_within(txn, txn.get, end - start - freed, 0)
             self._admit_in_directory(txn, end - start)
 
         await self._check_quota(admit)
@@ -168,7 +168,7 @@ class ObjectDraft:
             ino = self._tree.create(txn, parent, name, REG, 0o666)
             if self._inline:
                 if fs.quota.limited:
-                    fs.quota.admit(txn.get, self._size, 0)
+                    fs.quota.admit_within(txn, txn.get, self._size, 0)
                     fs.quota.admit_in(txn, parent, self._size, 0)
                 content = [extents.inline(0, self._inline)]
                 fs.files.contents.write(txn, ino, get_inode(txn, ino), content, now, scan=True)
