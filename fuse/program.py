@@ -258,7 +258,9 @@ def _has_writeback_cache(arguments: argparse.Namespace, recovery: MountRecovery 
     agreement = recovery.requests.agreement if recovery is not None else None
     if agreement is not None:
         return InitFeature.WRITEBACK_CACHE in agreement.features
-    return bool(arguments.exclusive and arguments.writeback_cache)
+    # pyfuse3 does not pass on what `OverdraftLimit` needs to stop the writers of a full volume.
+    is_possible = arguments.exclusive and (arguments.survive or arguments.transport == KERNEL)
+    return bool(is_possible and arguments.writeback_cache)
 
 
 def _publish_losses(fs: FileSystem, outcome: MountOutcome, *, has_successor: bool) -> None:

@@ -121,8 +121,8 @@ MOUNT_OPTIONS = (
     _switch("exclusive", "Make this mount the only writer of the volume. Intended for databases."),
     MountOptionSpec(
         "writeback-cache",
-        "Let the kernel collect small writes, if the mount is exclusive. A quota then does not stop"
-        " write, and only fsync and close report that it is exceeded.",
+        "Let the kernel collect small writes, if the mount is exclusive. A full volume is then"
+        " reported by fsync and close instead of write.",
     ),
     _switch(
         "durable-close",

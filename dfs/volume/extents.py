@@ -31,7 +31,7 @@ MANY = 256  # extents that are removed one by one rather than as a range
 FRAGMENTED = 16  # extents in one window that are still fine
 MAX_PATCHED = 384  # the same for a window that consists mostly of old data around overwrites
 OLD_SHARE = 2 / 3  # "mostly"; a rewrite then costs at most three bytes for each new one
-SMALL_GAP = (4 << 10) - 1  # bytes of hole that compaction fills with zeros; a page stays free
+SMALL_GAP = 4 << 10  # bytes of hole that compaction may fill with zeros
 
 
 class Extent(NamedTuple):
@@ -286,12 +286,15 @@ def plan_pack(
 
 
 def plan_compact(
-    extents: Sequence[Extent], window: int = MAX_EXTENT, limit: int = FRAGMENTED
+    extents: Sequence[Extent],
+    window: int = MAX_EXTENT,
+    limit: int = FRAGMENTED,
+    gap: int = SMALL_GAP,
 ) -> list[tuple[int, int]]:
     """Return the (offset, length) ranges to rewrite as one extent each, to defragment a file.
 
     Only aligned windows with more than `limit` extents are considered. Adjacent extents are joined
-    and gaps up to `SMALL_GAP` are filled, but larger holes remain. One rewrite is enough, unless
+    and holes up to `gap` are filled, but larger holes remain. One rewrite is enough, unless
     the holes alone exceed the limit.
     """
     runs: list[tuple[int, int]] = []
@@ -308,7 +311,7 @@ def plan_compact(
             continue
         start, end, count = pieces[0][0], pieces[0][1], 1
         for low, high in pieces[1:]:
-            if low - end > SMALL_GAP:
+            if low - end > gap:
                 if count > 1:
                     runs.append((start, end - start))
                 start, count = low, 0

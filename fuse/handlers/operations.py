@@ -24,6 +24,7 @@ from dfs.client.filesystem import Attr, Caller, FileSystem
 from dfs.client.posix.acl import ACCESS, from_mode, grants
 from dfs.client.posix.attributes import fs_error, get_attr
 from dfs.client.posix.namespace import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT
+from dfs.client.posix.privileges import CAPABILITY
 from dfs.errors import DfsError, FsError
 from dfs.fuse import binding
 from dfs.fuse.binding import EntryAttributes, FileInfo, FUSEError, StatvfsData
@@ -35,7 +36,7 @@ from dfs.fuse.forms import ReplyForms
 from dfs.fuse.handlers.blocks import extra_blocks, fetch_extra_blocks
 from dfs.fuse.handlers.file_handles import DOTS, find_by_handle
 from dfs.fuse.handlers.idle_commits import IdleCommits
-from dfs.fuse.handlers.overdraft import MAX_OVERDRAFT, OverdraftLimit
+from dfs.fuse.handlers.overdraft import OverdraftLimit
 from dfs.fuse.handlers.privileges import CAP_FSETID, PrivilegeDropper, has_capability
 from dfs.fuse.handlers.readdir import DirectoryReader
 from dfs.fuse.handlers.wrapper import fuse_handler
@@ -121,7 +122,7 @@ class Operations(binding.Operations):
         self._privileges = PrivilegeDropper(
             fs, cache.invalidator, self._capable, self._groups_of, xattrs=self.xattrs
         )
-        self._overdraft = OverdraftLimit(fs, cache.is_mappable)
+        self._overdraft = OverdraftLimit(fs, cache.invalidator, cache.is_mappable)
         self._time_ns = fs.session.cluster.clock.time_ns
 
     def after_reply(self) -> None:
@@ -171,6 +172,8 @@ class Operations(binding.Operations):
         elif attr.is_dir and self._fs.session.claims.is_shared(attr.ino):
             entry.attr_timeout = 0.0  # The lease protects its name, but not its size and times.
         elif attr.is_dir and self._races.forbids_caching(attr.ino):
+            entry.attr_timeout = 0.0
+        if self.enable_writeback_cache and attr.is_file and self._overdraft.is_reached:
             entry.attr_timeout = 0.0
         return self._fill(entry, attr)
 
@@ -479,6 +482,12 @@ class Operations(binding.Operations):
                 self._races.begin_walk(ctx.pid)
         return self._attributes(attr)
 
+    @fuse_handler
+    async def admit_attributes(self, fh: int) -> None:
+        """Precedes a GETATTR through a handle, with the writeback cache; see `OverdraftLimit`."""
+        if self._overdraft.is_reached:
+            await self._overdraft.before_attributes(fh)
+
     async def _whole_attributes(self, ino: int) -> Attr:
         """Return attributes from which `_fill` can count all blocks."""
         attr = await self.cache.replaced.attributes(ino)
@@ -573,6 +582,8 @@ class Operations(binding.Operations):
     @fuse_handler
     async def getxattr(self, ino: int, name: bytes, ctx: Any) -> bytes:
         """GETXATTR, with which an open also reads the ACLs on its path."""
+        if name == CAPABILITY:
+            self._overdraft.note_capability_check(ino)
         try:
             return await self._xattrs.show(ino, name)
         except FsError as e:
@@ -661,7 +672,7 @@ class Operations(binding.Operations):
         if self.enable_writeback_cache and mode != os.O_RDONLY:
             # The kernel may have cached `st_blocks` 0; see `_fill`.
             with suppress(FsError):  # the handle is open, even if the file is gone by now
-                if not (await self._fs.getattr(ino)).size:
+                if not (await self._fs.getattr(ino)).size or self._overdraft.is_reached:
                     self.cache.invalidator.expire_attributes(ino)
         contested = mode != os.O_WRONLY and self._appends.contested(ino)
         if contested:
@@ -744,7 +755,7 @@ class Operations(binding.Operations):
         """READ. The result is a `Buffer`, which pyfuse3's signature does not allow for."""
         if self._direct_reads.files:
             await self._direct_reads.before_read(fh)
-        if self._fs.quota.overdraft > MAX_OVERDRAFT:
+        if self._overdraft.is_reached:
             await self._overdraft.before_read(fh, offset, size)
         data = await self._fs.read(fh, offset, size)
         self._appends.pages.was_read(fh)
@@ -777,7 +788,10 @@ class Operations(binding.Operations):
                 raise
             if flags is not None or not await self._overdraft.may_be_pages(fh, offset, data, e):
                 raise
+            cached = True
             written = await write(fh, offset, data, cached=True)
+        if cached:
+            self._overdraft.after_cached_write(ino)
         if self._direct_writes.must_sync(fh, flags, written):
             await self._direct_writes.sync(fh)
         return written

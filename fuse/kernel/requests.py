@@ -214,7 +214,10 @@ class RequestDecoder:
 
     async def getattr(self, head: Head, body: memoryview) -> Buffer:
         """Return an inode's attributes."""
-        opened = bool(wire.GETATTR_IN.unpack_from(body)[0] & wire.OF_HANDLE)
+        flags, handle = wire.GETATTR_IN.unpack_from(body)
+        opened = bool(flags & wire.OF_HANDLE)  # The kernel sets it only for regular files.
+        if opened and self._operations.enable_writeback_cache:
+            await self._operations.admit_attributes(handle)
         try:
             found = await self._operations.getattr(head[3], _caller(head), opened)
         except FUSEError as e:

@@ -9,9 +9,10 @@ from collections.abc import Mapping, Sequence
 
 import trio
 
+from dfs.client.backup.following import ReceiveRecord
 from dfs.client.connect import Cluster
 from dfs.client.links import is_mirror
-from dfs.client.registry import CREATED, RECEIVED, SEALED_KEY, VolumeInfo
+from dfs.client.registry import CREATED, SEALED_KEY, VolumeInfo
 from dfs.cluster.map import METADATA
 from dfs.env import Priority
 from dfs.errors import DfsError
@@ -35,9 +36,10 @@ def candidates(
     found = []
     for info in volumes:
         volume, params = info.volume_id, info.params
-        # The cluster has no keys, and the next stream must find a copy as the last one has left it.
-        is_off_limits = SEALED_KEY in params or RECEIVED in params or is_mirror(volume, params)
-        if info.state != CREATED or is_off_limits:
+        if info.state != CREATED or SEALED_KEY in params or is_mirror(volume, params):
+            continue
+        root, _ = heads.get(volume, (b"", b""))
+        if root == ReceiveRecord.of(params).root:  # The next stream would take it for changed.
             continue
         is_due = heads.get(volume) != earlier_heads.get(volume) or cycle % REPEAT == 0
         if is_due and families.get(params.get("salt", b""), 0) > ALLOWANCE:

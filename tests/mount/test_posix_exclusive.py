@@ -73,6 +73,7 @@ def test_a_file_without_the_right_to_read_can_be_written_in_parts(mnt):
     assert content(f) == b"a" * 4500 + b"b" + b"a" * 4499
 
 
+@pytest.mark.kernel_transport("pyfuse3 has no writeback cache")
 def test_many_small_writes_cost_few_requests(mnt):
     """This is the purpose of the writeback cache. Without it, the writer would wait for each
     request.
@@ -84,9 +85,7 @@ def test_many_small_writes_cost_few_requests(mnt):
     slept = resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw - before
     os.fsync(fd)
     os.close(fd)
-    # libfuse cannot stop the kernel from asking for the file's capabilities before each write.
-    questions = 20_000 if os.environ.get("DFS_FUSE_TRANSPORT") == "pyfuse3" else 0
-    assert slept < questions + 2000
+    assert slept < 2000
     assert content(mnt / "f") == b"".join(b"%064d" % i for i in range(20_000))
 
 

@@ -156,6 +156,27 @@ def test_mapped_pages_are_kept_beyond_the_quota_until_the_writer_gets_sigbus(sid
 
 
 @pytest.mark.full
+@pytest.mark.both_transports
+@pytest.mark.parametrize(
+    "mount", [(), ("--exclusive", "--writeback-cache")], ids=["shared", "cached"]
+)
+def test_writes_into_a_sparse_file_stop_near_the_quota_and_are_kept(limited, mount):
+    m = limited(f"q-bounded-{len(mount)}", "--quota-bytes", "2MiB", mount=mount)
+    fd = os.open(m / "f", os.O_CREAT | os.O_RDWR)
+    os.ftruncate(fd, 1 << 32)
+    written = 0
+    while not (code := errno_of(os.pwrite, fd, b"x" * MIB, written)):
+        errno_of(os.fsync, fd)  # A program that ignores this error must stop too.
+        written += MIB
+        assert written < 40 * MIB
+    assert code == errno.EDQUOT
+    errno_of(os.close, fd)
+    with open(m / "f", "rb") as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        assert file.read(written) == b"x" * written
+
+
+@pytest.mark.full
 def test_files_are_counted(sides, limited):
     m = limited("q4", "--quota-files", "11")
     for i in range(5):

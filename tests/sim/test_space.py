@@ -229,6 +229,32 @@ async def test_a_sparse_volume_can_be_written_while_no_node_has_its_sums(monkeyp
                 await client.write_bytes("more", b"x")
 
 
+async def test_a_copy_counts_its_attributes_and_reserves_nothing():
+    async with quota_cluster() as cluster, cluster.client() as client:
+        await limit(cluster, 100_000)
+        await client.fs.session.refresh()
+        attr, handle = await client.fs.create(ROOT_INO, b"f", 0o644)
+        await client.fs.allocate(handle, 30_000, keep_size=True)
+        await client.fs.setxattr(attr.ino, b"user.a", bytes(30_000 - len(b"user.a")))
+        await client.fs.release(handle)
+        await client.copy("f", "second")
+        assert (await client.fs.statfs()).used == 90_000
+        with fails(errno.EDQUOT):
+            await client.copy("f", "third")
+
+
+async def test_growth_elsewhere_does_not_end_the_overdraft_of_a_directory():
+    async with quota_cluster() as cluster, cluster.client() as client:
+        _, mapped = await client.fs.create(await cluster.limit(client, "d", 10), b"f", 0o644)
+        await client.fs.write(mapped, 0, bytes(PAGE), cached=True)
+        await client.write_bytes("log", b"grows")
+        assert client.fs.quota.overdraft == PAGE
+        await cluster.limit(client, "d", LIMIT)
+        await client.fs.write(mapped, PAGE, b"fits")
+        assert client.fs.quota.overdraft == 0
+        await client.fs.release(mapped)
+
+
 async def test_a_truncation_counts_the_data_of_a_sparse_file_with_many_extents(monkeypatch):
     monkeypatch.setattr("dfs.client.data.contents.MAX_COUNTED", 4)
     async with quota_cluster() as cluster:

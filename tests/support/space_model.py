@@ -66,7 +66,7 @@ class ModelFile:
 
 
 class SpaceModel:
-    """Open files of one client. Offsets are whole pages, since compaction fills smaller gaps."""
+    """Open files of one client."""
 
     def __init__(self, fs, random, limit, pages, directory=1, files=None):
         self.fs, self.random, self.limit, self.pages = fs, random, limit, pages

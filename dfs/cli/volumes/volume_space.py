@@ -1,6 +1,6 @@
 """The space that `dfs volume info` shows."""
 
-from dfs.base.formatting import human_size
+from dfs.base.formatting import human_duration, human_size
 from dfs.cli.common.invocation import JsonObject
 from dfs.cli.files.fast_du import read_answer
 from dfs.client.connect import Cluster
@@ -11,7 +11,7 @@ from dfs.rpc.hedging import all_answers
 from dfs.volume.held import WHOLE_VOLUME
 
 TIMEOUT = 3.0  # seconds for the collector's reply
-FIELDS = "held_bytes", "live_bytes", "dead_bytes", "history_bytes"
+FIELDS = "held_bytes", "live_bytes", "dead_bytes", "history_bytes", "space_age"
 
 
 async def read_space(fs: FileSystem, name: str) -> JsonObject:
@@ -24,6 +24,7 @@ async def read_space(fs: FileSystem, name: str) -> JsonObject:
     if answer.space is None:
         return {**found, "space_error": "the metadata nodes need release 0.5 to count it"}
     found["held_bytes"] = answer.held_in(WHOLE_VOLUME)
+    found["space_age"] = 0 if answer.is_current else round(answer.age, 3)
     found["live_bytes"] = answer.space.live
     found["dead_bytes"] = answer.space.dead
     retained = await _retained(fs.session.cluster, fs.session.params["salt"])
@@ -54,7 +55,8 @@ def space_lines(found: JsonObject) -> list[str]:
         else human_size(found["history_bytes"])
     )
     live, dead = human_size(found["live_bytes"]), human_size(found["dead_bytes"])
+    age = f", as of {human_duration(found['space_age'])} ago" if found["space_age"] else ""
     return [
-        f"  held        {human_size(found['held_bytes'])}, as quotas count",
+        f"  held        {human_size(found['held_bytes'])}, as quotas count{age}",
         f"  space       {live} live, {dead} dead, {history} for history, snapshots and clones",
     ]

@@ -21,7 +21,7 @@ from dfs.client.directory_sums import SumsReader
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError, Outdated
 from dfs.volume import extents, items
-from dfs.volume.dead_space import ALLOWANCE, ID_PREFIX
+from dfs.volume.dead_space import ALLOWANCE, ID_PREFIX, DataSpace
 from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
@@ -34,7 +34,7 @@ MAX_PASSES = 8  # in one call, since writers may make dead space as fast as it i
 REST_FACTOR = 4.0  # the pause between two requests for sums, relative to their duration
 FAILURE_REST = 30.0  # seconds
 FIRST_LOOK = 60.0  # seconds after which a mount looks at what earlier writers have left
-FINISH_FROM = 1 << 20  # discarded bytes from which `finish` cleans
+RECENT = 120.0  # seconds; the age of the sums from which `finish` decides
 FINISH_TIMEOUT = 10.0  # seconds
 
 _Found = tuple[int, extents.Extent]  # with its inode
@@ -79,9 +79,18 @@ class ChunkCleaner:
 
     async def finish(self) -> None:
         """Clean for a limited time before the session ends, since only writers have the key."""
-        if self._discarded >= FINISH_FROM or self._cleaning.locked():
-            with trio.move_on_after(FINISH_TIMEOUT):
+        with trio.move_on_after(FINISH_TIMEOUT):
+            if self._cleaning.locked() or await self._may_be_due():
                 await self._try_clean()
+
+    async def _may_be_due(self) -> bool:
+        """Decide from the sums that a node already has. The request makes it keep them."""
+        try:
+            answer = await self._sums.read((), max_age=RECENT, wait=0.0)
+        except DfsError as e:
+            log.debug("the dead space of volume %s is unknown: %s", self._session.volume.hex(), e)
+            return False
+        return self._discarded > (answer.space or DataSpace()).margin
 
     async def _run(self) -> None:
         try:

@@ -137,7 +137,9 @@ class Compactor:
         await self._fetch_tree(ino, start, end)
         found = await self._session.read(partial(_small_extents, ino, start, end))
         if not extents.is_lightly_patched(found):
-            return [[overlapping(found, at, at + n)] for at, n in extents.plan_compact(found)]
+            gap = extents.SMALL_GAP if self._contents.may_fill_holes else 0
+            ranges = extents.plan_compact(found, gap=gap)
+            return [[overlapping(found, at, at + n)] for at, n in ranges]
         inline = [e for e in found if e.data is not None]
         if sum(e.length for e in inline) > MAX_INLINE:
             return [[[e] for e in inline]]

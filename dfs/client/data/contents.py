@@ -13,6 +13,7 @@ from dfs.client.posix.attributes import (
     without_privileges,
 )
 from dfs.client.posix.held_bytes import home_of, reserved_end
+from dfs.client.posix.limits import LARGE_SIZE
 from dfs.client.posix.namespace import Namespace
 from dfs.client.posix.privileges import drop_capabilities
 from dfs.errors import FsError
@@ -294,6 +295,11 @@ class FileContents:
         self._changed(txn, ino, inode, size, now, data)
         return size, length
 
+    @property
+    def may_fill_holes(self) -> bool:
+        """Whether compaction may fill small holes, which would then count towards a quota."""
+        return not self._namespace.quota.limited
+
     def mode_after(self, mode: int) -> int:
         """Return the permission bits after a write. They apply as soon as write(2) returns."""
         return without_privileges(mode) if self._clear_privileges else mode
@@ -314,6 +320,8 @@ class FileContents:
 
         `data` is the change in non-hole bytes, and `reserved` a lower `reserved_end`.
         """
+        if size > max(inode.size, LARGE_SIZE) and not admitted:
+            self._namespace.quota.admit_size(txn.get, size, size - inode.size)
         changes: list[fx.Change] = [(items.F_DATAVER, fx.ADD, 1)]
         if now:
             # The attributes or names may have changed after the data was written.

@@ -22,7 +22,7 @@ from dfs.client.data.openfile import OpenFile
 from dfs.client.data.usage_estimate import HeldTotals, UsageEstimate
 from dfs.client.data.write_growth import growth_of_buffer, growth_of_write
 from dfs.client.posix.attributes import fs_error
-from dfs.client.posix.limits import Get, VolumeLimits, limits_of
+from dfs.client.posix.limits import LARGE_SIZE, Get, VolumeLimits, limits_of
 from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import Session
 from dfs.volume import items
@@ -43,6 +43,7 @@ class Quota(VolumeLimits):
     __slots__ = (
         "_by_bytes",
         "_limits_known",
+        "_overdrafts",
         "_reserving",
         "_session",
         "_space_changed",
@@ -60,7 +61,10 @@ class Quota(VolumeLimits):
         self._reserving: dict[int, OpenFile] = {}
         self._by_bytes = False  # the volume has a byte limit
         self._limits_known = False
-        self.overdraft = 0  # bytes of cached pages that have not fitted since the last that did
+        # By the directory quotas of the files: the cached bytes that have not fitted since the last
+        # write that did.
+        self._overdrafts: dict[tuple[int, ...], int] = {}
+        self.overdraft = 0  # the sum of those
         self.estimate = UsageEstimate(session)
         self.directories = DirectoryLimits(session, self._trim_counted, self.estimate)
         self.by_directory = not isinstance(session, FixedSession)
@@ -258,6 +262,8 @@ class Quota(VolumeLimits):
         while True:
             try:
                 growth = self.growth(file, start, end, appends=appends)
+                if end > LARGE_SIZE:
+                    self.admit_size(self._session.view.get, end, end)
                 self._admit_growth(file, growth)
             except Missing as e:
                 await self._session.fetch(e.hashes)
@@ -272,6 +278,15 @@ class Quota(VolumeLimits):
         if growth and self._has_directory_quotas():
             self.directories.admit_write(file, growth)
         self._admit_quota(None, self._session.view.get, growth, 0, (0, 0))
+
+    def overdraw(self, file: OpenFile, size: int) -> None:
+        """Record that cached data is stored although it does not fit."""
+        self._overdrafts[file.quotas] = self._overdrafts.get(file.quotas, 0) + size
+        self.overdraft += size
+
+    def note_room(self, file: OpenFile) -> None:
+        """Record that growth of this file fits again."""
+        self.overdraft -= self._overdrafts.pop(file.quotas, 0)
 
     def take(self, file: OpenFile, size: int) -> None:
         """Reserve bytes for a write that is being buffered."""

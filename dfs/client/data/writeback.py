@@ -168,8 +168,8 @@ class WriteBack:
             if not await self._orphans.free_quota(e):
                 raise
             growth = await quota.admit_write(file, start, end, appends=appends)
-        if growth:
-            quota.overdraft = 0
+        if growth and quota.overdraft:
+            quota.note_room(file)
         return growth
 
     async def _admit_cached(
@@ -184,7 +184,7 @@ class WriteBack:
         except FsError as e:
             log.debug("cached data of inode %x is accepted without room: %s", file.ino, e)
             if e.errno in NO_ROOM:
-                quota.overdraft += end - start
+                quota.overdraw(file, end - start)
             if e.errno == errno.EDQUOT:  # In a full cluster, the commit itself fails.
                 file.overdraft = e
         return end - start  # at most; the next commit corrects the reservation

@@ -12,6 +12,7 @@ expires. Each chunk is therefore renewed before a commit refers to it.
 import contextlib
 import errno
 import os
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -28,6 +29,7 @@ from dfs.client.data.replication import read_copies
 from dfs.client.filesystem import FileSystem
 from dfs.client.paths import resolve_parent, split, visit_directory
 from dfs.client.posix.attributes import FLAG_XATTRS, Attr, fs_error, get_inode, patch_inode
+from dfs.client.posix.held_bytes import extra_of
 from dfs.client.posix.namespace import RENAME_EXCHANGE, RENAME_NOREPLACE
 from dfs.client.session.fixed import FixedSession
 from dfs.client.treeremoval import remove_tree
@@ -46,7 +48,7 @@ from dfs.volume import effects as fx
 from dfs.volume import items
 from dfs.volume.coverage import ancestry
 from dfs.volume.directory_quotas import decode_quotas
-from dfs.volume.held import data_bytes
+from dfs.volume.held import RESERVED, attribute_bytes, data_bytes, extra_bytes
 from dfs.volume.items import DIR, LNK, REG, Inode
 from dfs.volume.view import Txn
 
@@ -296,6 +298,8 @@ class Restore:
         while page := await self._item_page(group, after, node.inode, node.path):
             after = page[-1][0]
             for key, value in page:
+                if key[8] == items.XATTR and key[items.GROUP_SIZE :] == RESERVED:
+                    continue  # Like any copy, the file reserves no space beyond its end.
                 self._batch.items.append((_renumbered(key, node.ino), value))
                 self._batch.size += len(key) + len(value)
                 if self._batch.size >= BATCH_BYTES:
@@ -311,7 +315,9 @@ class Restore:
         now, namespace = self._clock.time_ns(), self._fs.namespace
 
         def make(txn: Txn) -> tuple[int, int]:
-            made = self._admit(txn, batch.nodes)
+            attributes = _attribute_bytes(batch.items)
+            made = self._admit(txn, batch.nodes, attributes)
+            namespace.charge(txn, 0, 0, held=attributes, admitted=True)
             for node in batch.nodes:
                 namespace.adopt(
                     txn, node.parent, node.name, node.ino, node.inode, now, admitted=True
@@ -345,18 +351,21 @@ class Restore:
                     self._count(node.inode)
                 return
 
-    def _admit(self, txn: Txn, nodes: list[_Node]) -> tuple[int, int]:
+    def _admit(self, txn: Txn, nodes: list[_Node], attributes: int = 0) -> tuple[int, int]:
         """Return the bytes and inodes with these added. Raises EDQUOT or ENOSPC if too many.
 
         What is replaced does not count, and a restore that adds nothing works even over the quota.
         """
-        size = sum(data_bytes(node.inode) for node in nodes)
+        size = attributes + sum(data_bytes(node.inode) for node in nodes)
         made = self._made[0] + size, self._made[1] + len(nodes)
         quota, freed = self._fs.namespace.quota, self._replaced
-        if nodes and quota.limited:
+        if (size or nodes) and quota.limited:
+            sizes = [node.inode.size for node in nodes if node.inode.kind == REG]
+            quota.admit_size(txn.get, max(sizes, default=0), sum(sizes))
             more = size if made[0] > freed[0] else 0, len(nodes) if made[1] > freed[1] else 0
             quota.admit_within(txn, txn.get, *more, freed)
-            quota.admit_in(txn, nodes[0].parent, *more, freed)
+            if nodes:
+                quota.admit_in(txn, nodes[0].parent, *more, freed)
         return made
 
     async def _leave_out(self, batch: _Batch, lost: dict[bytes, DfsError]) -> None:
@@ -462,6 +471,7 @@ async def _freed_by(fs: FileSystem, top: Attr) -> tuple[int, int]:
     size = inodes = 0
     names = ScratchMap[int, int](Scratch())  # seen so far, of the files that have several
     directories = ScratchList[tuple[int, int]]()  # with their sizes
+    with_extras = ScratchList[tuple[int, int]]()  # likewise
 
     def add(attr: Attr) -> None:
         nonlocal size, inodes
@@ -473,11 +483,25 @@ async def _freed_by(fs: FileSystem, top: Attr) -> tuple[int, int]:
                 return
         size += attr.size - attr.holes if attr.is_file else 0
         inodes += 1
+        if attr.has_xattrs:
+            with_extras.append((attr.ino, attr.size))
 
     add(top)
     while directories:
         await visit_directory(fs, *directories.pop(), lambda entry: add(entry[1]))
+    while with_extras:
+        ino, file_size = with_extras.pop()
+        size += await fs.session.read(partial(extra_of, ino=ino, size=file_size))
     return size, inodes
+
+
+def _attribute_bytes(found: list[tuple[bytes, bytes]]) -> int:
+    """The bytes that the XATTR items among these add to the usage."""
+    by_inode: Counter[bytes] = Counter()
+    for key, value in found:
+        if key[8] == items.XATTR:
+            by_inode[key[:8]] += attribute_bytes(key, value)
+    return sum(extra_bytes(0, size, 0) for size in by_inode.values())
 
 
 def _chunk(key: bytes, value: bytes) -> tuple[bytes, int, int] | None:

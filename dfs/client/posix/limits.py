@@ -22,6 +22,10 @@ from dfs.volume.view import Txn
 Get = Callable[[bytes], bytes | None]
 
 NO_LIMIT = (0, 0)
+# Holes are free, but the counts of bytes have limits. These apply wherever a quota does.
+MAX_SPARSE_SIZE = (1 << 48) - 1  # of a file; see `dfs.volume.holes`
+MAX_TOTAL_SIZE = 1 << 62  # of all files
+LARGE_SIZE = 1 << 32  # Smaller files cannot reach either limit.
 
 
 class VolumeLimits:
@@ -96,6 +100,17 @@ class VolumeLimits:
             if taken is not None:
                 in_use = human_size(taken - freed[0])
                 raise exceeded(human_size(max_bytes), in_use, "of file data", human_size(size))
+
+    def admit_size(self, get: Get, size: int, growth: int) -> None:
+        """Raise EFBIG or EDQUOT if quotas cannot count a file that grows by so much to `size`."""
+        max_bytes = self.limits(get)[0]
+        if not (0 < max_bytes <= MAX_SPARSE_SIZE or self.by_directory):
+            return
+        if size > MAX_SPARSE_SIZE:
+            raise fs_error(errno.EFBIG, "in a volume with quotas, a file is smaller than 256 TiB")
+        if self.usage(get)[0] + growth > MAX_TOTAL_SIZE:
+            reason = "the sizes of the files, with their holes, would exceed 4 EiB; delete some"
+            raise fs_error(errno.EDQUOT, reason)
 
     def _taken_beyond(self, txn: Txn | None, get: Get, most: int) -> int | None:
         """Return the bytes that are held or reserved, if they are more than `most`."""

@@ -129,6 +129,32 @@ async def test_holes_are_free_until_they_are_written():
         assert (await fs.statfs()).used == 100_000
 
 
+async def test_sizes_that_a_quota_cannot_count_are_refused(monkeypatch):
+    monkeypatch.setattr("dfs.client.posix.limits.MAX_TOTAL_SIZE", 1 << 48)
+    async with filesystem(new_leader(quota_bytes=100_000)) as fs:
+        attr, fh = await fs.create(1, b"a", 0o644)
+        for call in (fs.write(fh, 1 << 49, b"x"), fs.setattr(attr.ino, size=1 << 48)):
+            with pytest.raises(FsError, match="256 TiB"):
+                await call
+        await fs.setattr(attr.ino, size=(1 << 48) - 1)
+        other = await write_file(fs, 1, b"b", b"")
+        with pytest.raises(FsError, match="with their holes"):
+            await fs.setattr(other, size=1 << 40)
+        assert (await fs.statfs()).used == 0
+        await fs.release(fh)
+
+
+async def test_compaction_fills_no_holes_under_a_quota():
+    async with filesystem(new_leader(quota_bytes=100_000)) as fs:
+        _, fh = await fs.create(1, b"a", 0o644)
+        for n in range(300):
+            await fs.write(fh, n * 4096, b"x" * 64)
+            await fs.fsync(fh)
+        await trio.sleep(60)
+        assert (await fs.statfs()).used == 300 * 64
+        await fs.release(fh)
+
+
 @pytest.mark.parametrize("keep_size", [False, True])
 async def test_allocated_space_can_be_written_in_a_full_volume(keep_size):
     async with filesystem(new_leader(quota_bytes=100_000)) as fs:
