@@ -790,6 +790,8 @@ class Operations(binding.Operations):
                 raise
             cached = True
             written = await write(fh, offset, data, cached=True)
+            if self._overdraft.must_stop_writer(ino):
+                raise
         if cached:
             self._overdraft.after_cached_write(ino)
         if self._direct_writes.must_sync(fh, flags, written):

@@ -55,8 +55,12 @@ class OverdraftLimit:
             return
         file = self._fs.handles.file(handle).file
         end = min(offset + length, (await self._fs.getattr(file.ino)).size)
-        if offset < end:
+        if offset >= end:
+            return
+        if file.ino in self._dropped:  # In a full cluster, even its old pages cannot be rewritten.
             await self._fs.files.writeback.admit(file, offset, end)
+        else:
+            await self._fs.quota.admit_write(file, offset, end)
 
     async def before_attributes(self, handle: int) -> None:
         """Raise EDQUOT or ENOSPC if a write(2) may follow, and the file cannot grow."""
@@ -74,9 +78,14 @@ class OverdraftLimit:
         """Whether a WRITE of unknown origin found no room, and may have come from a mapping."""
         if error.errno not in NO_ROOM or not self._is_mappable(handle) or offset % mmap.PAGESIZE:
             return False
-        ino = self._fs.handles.file(handle).ino
+        attr = await self._fs.getattr(self._fs.handles.file(handle).ino)
+        return offset + len(data) <= attr.size
+
+    def must_stop_writer(self, ino: int) -> bool:
+        """Whether such a WRITE must fail after it was stored, because it probably is a write(2).
+
+        If it does come from a mapping, the kernel discards pages whose data the mount has.
+        """
         is_announced = ino in self._announced
         self._announced.discard(ino)
-        if is_announced and self.is_reached:
-            return False
-        return offset + len(data) <= (await self._fs.getattr(ino)).size
+        return is_announced and self.is_reached

@@ -18,6 +18,7 @@ def cached_bytes(path):
     return int(subprocess.check_output(command))
 
 
+@pytest.mark.kernel_transport("pyfuse3 has no writeback cache")
 def test_only_the_given_mount_forgets_its_pages(sides):
     files = [
         sides.mount(volume, "--exclusive", "--writeback-cache") / "f"

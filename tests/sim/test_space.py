@@ -123,6 +123,19 @@ async def test_a_writer_frees_the_dead_pages_that_it_leaves():
         assert await client.read_bytes("table") == content
 
 
+async def test_a_writer_cleans_after_a_failure_without_writing_again(monkeypatch):
+    async def broken(*_):
+        raise StoreFailed("the disk is broken")
+
+    async with quota_cluster() as cluster, cluster.client(mode="rwx") as client:
+        with monkeypatch.context() as patch:
+            patch.setattr(SumsInMemory, "advance", broken)
+            content = await leave_dead_pages(client.fs)
+            await trio.sleep(40)
+        await trio.sleep(70)
+        assert await stored(cluster) <= 2 * len(content) + ALLOWANCE
+
+
 async def test_without_cleaning_the_dead_pages_stay(monkeypatch):
     monkeypatch.setattr(cleaning, "FIRST_MARGIN", 1 << 40)
     with violates("2 * len(content) + ALLOWANCE"):

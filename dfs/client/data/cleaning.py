@@ -30,9 +30,9 @@ PAGE = 500  # items in one read
 MAX_EXTENTS = 256  # in one new chunk and its transaction
 FIRST_MARGIN = ALLOWANCE // 2  # bytes; see `DataSpace.margin`
 MIN_MARGIN = 4 << 20
-MAX_PASSES = 8  # in one call, since writers may make dead space as fast as it is freed
+MAX_PASSES = 8  # in one call
 REST_FACTOR = 4.0  # the pause between two requests for sums, relative to their duration
-FAILURE_REST = 30.0  # seconds
+FAILURE_REST, MAX_FAILURE_REST = 30.0, 3600.0  # seconds; the rest doubles with each failure
 FIRST_LOOK = 60.0  # seconds after which a mount looks at what earlier writers have left
 RECENT = 120.0  # seconds; the age of the sums from which `finish` decides
 FINISH_TIMEOUT = 10.0  # seconds
@@ -62,6 +62,7 @@ class ChunkCleaner:
         self._margin = FIRST_MARGIN
         self._is_scheduled = False
         self._cleaning = trio.Lock()
+        self._failure: DfsError | None = None  # of a file that the current pass has skipped
         self._asking_took = 0.0  # seconds
 
     def note_discarded(self, size: int) -> None:
@@ -93,10 +94,13 @@ class ChunkCleaner:
         return self._discarded > (answer.space or DataSpace()).margin
 
     async def _run(self) -> None:
+        failure_rest = FAILURE_REST
         try:
             while self._discarded > self._margin:
-                succeeded = await self._try_clean()
-                await trio.sleep(REST_FACTOR * self._asking_took if succeeded else FAILURE_REST)
+                while not await self._try_clean():
+                    await trio.sleep(failure_rest)
+                    failure_rest = min(2 * failure_rest, MAX_FAILURE_REST)
+                await trio.sleep(REST_FACTOR * self._asking_took)
         finally:
             self._is_scheduled = False
 
@@ -117,9 +121,17 @@ class ChunkCleaner:
         """
         async with self._cleaning:
             for _ in range(MAX_PASSES):
+                self._failure = None
                 wasteful = await self._ask()
-                if not wasteful or not await self._pass(wasteful, takes_leases):
-                    return
+                if wasteful and await self._pass(wasteful, takes_leases):
+                    continue
+                self._raise_failure()
+                return
+            self._margin = -1  # Writers make dead space as fast as it is freed.
+
+    def _raise_failure(self) -> None:
+        if self._failure is not None:
+            raise self._failure
 
     async def _ask(self) -> set[bytes]:
         self._discarded = 0
@@ -154,7 +166,7 @@ class ChunkCleaner:
         try:
             pieces = await self._reader.fetch(plan)
         except FsError as e:  # One lost chunk must not keep the other files from being cleaned.
-            log.info("inode %x is not cleaned now: %s", ino, e)
+            self._failure = e
             return 0
         began, least = session.cluster.clock.elapsed_ns(), session.min_gc_epoch
         chunk = await self._chunks.prepare(pieces)
@@ -167,7 +179,8 @@ class ChunkCleaner:
         try:
             op = partial(_replace, ino=ino, old=old, new=new)
             moved = await session.transact(op, oldest=gc_epoch or began)
-        except Outdated:  # A GC cycle has begun. The next pass copies these extents again.
+        except Outdated as e:  # A GC cycle has begun. The next pass copies these extents again.
+            self._failure = e
             return 0
         self.bytes_copied += size
         if (file := self._table.files.get(ino)) is not None:
