@@ -4,7 +4,8 @@
 - At `backfill`, the node refuses data that another node could store: moved partitions, hints and
   hand-offs.
 - At `full`, client writes fail with `DiskFull`. The remaining space is reserved for work that frees
-  or protects space: deletion, compaction and the journals' own entries.
+  or protects space: deletion, compaction and the journals' own entries. A client that ends with
+  accepted writes may use half of it.
 
 Each threshold is a percentage or a number of free bytes, whichever is reached first, so that a
 small disk keeps enough space. A hysteresis of one per cent prevents flapping.
@@ -140,6 +141,13 @@ class DiskWatch:
         may_skip = self._credit and self._level is DiskLevel.OK
         self._unseen = UNCHECKED_BYTES if may_skip else 0
         self._unseen_writes = UNCHECKED_WRITES if may_skip else 0
+
+    def check_last_write(self, size: int) -> None:
+        """`check_write` for data that its client would otherwise lose. It gets half the reserve."""
+        total, free = self._usage()
+        reserve = total - self.limits.room(total, total)
+        if free - size < reserve // 2:
+            self.check_write(size)
 
     def check_keys(self, size: int) -> None:
         """Raise `DiskFull` if the remaining space is kept from the key-value entries of users."""

@@ -195,7 +195,7 @@ class FileSystem:
         while True:
             try:
                 try:
-                    await self._writeback.flush_all()
+                    await self._flush_last_writes()
                 finally:
                     await self.session.commit_pending()
                 self._errors.raise_unreported()
@@ -211,6 +211,21 @@ class FileSystem:
                 await trio.sleep(SPACE_RETRY_DELAY)
             else:
                 return
+
+    async def _flush_last_writes(self) -> None:
+        """Writes that found no space wait in the buffers until now, and would then be lost."""
+        try:
+            await self._writeback.flush_all()
+        except FsError as no_space:
+            if no_space.errno != errno.ENOSPC or self.session.disk_full_reason:
+                raise
+            self._chunks.uses_reserve = True
+            try:
+                await self._writeback.flush_all()
+            except FsError as e:
+                raise no_space from e
+            finally:
+                self._chunks.uses_reserve = False
 
     async def sync(self) -> None:
         """Make all earlier changes durable, as syncfs(2) does.

@@ -145,13 +145,27 @@ def test_full_chunk_disks_refuse_writes_and_lose_nothing(small, mounted, tmp_pat
 
 
 @pytest.mark.full
+def test_umount_stores_accepted_data_in_the_reserve_of_full_disks(small, mounted):
+    name, where = mounted
+    small.fill("chunks", FLOOR + 8 * MIB)
+    data = random.Random(3).randbytes(24 * MIB)
+    assert write_synced(where / "large", data) == errno.ENOSPC
+    accepted = os.path.getsize(where / "large")
+    remount(small, name, where)
+    assert accepted > 8 * MIB
+    assert content(where / "large") == data[:accepted]
+
+
+@pytest.mark.full
 def test_umount_reports_data_that_found_no_space(small, mounted):
     name, where = mounted
     small.fill("chunks", FLOOR + 8 * MIB)
     assert write_synced(where / "kept", b"kept" * MIB) == 0
     assert write_synced(where / "large", random.Random(4).randbytes(24 * MIB)) == errno.ENOSPC
-    message = small.cluster.refused("umount", where)
-    assert "is unmounted, but its last writes did not reach the cluster: write-back" in message
+    small.fill("chunks", FLOOR // 4)
+    done = small.cluster.dfs("umount", where, check=False)
+    assert done.returncode == 1
+    assert "is unmounted, but its last writes did not reach the cluster: write-back" in done.stderr
     small.cluster.mount(name, where)
     assert content(where / "kept") == b"kept" * MIB
 

@@ -106,6 +106,7 @@ class ChunkClient:
         self._compress = compress
         self._copies = copies
         self._sealer: Sealer | None = None
+        self.uses_reserve = False
         self.threads = THREADS
         if offload is None:
             self.threads = max(THREADS, min(usable_cores() - 1, MAX_THREADS))
@@ -141,6 +142,11 @@ class ChunkClient:
         self._nursery: trio.Nursery | None = None
         self._syncing_in_background = False
         self._puts = self._put_bytes = self._syncs = self._reputs = self._fallbacks = 0
+
+    @property
+    def put_flags(self) -> tuple[bool, ...]:
+        """The arguments `copy` and `last` of `chunk.put`, if needed. Release 0.4 refuses them."""
+        return (False, True) if self.uses_reserve else ()
 
     @property
     def encrypts(self) -> bool:

@@ -31,6 +31,10 @@ class PutSender(Protocol):
 
     def quorum(self, cluster: ClusterMap, chunk_id: bytes) -> int: ...  # noqa: D102 - see the implementation
     def has_room(self, node: int) -> bool: ...  # noqa: D102 - see the implementation
+    @property
+    def put_flags(self) -> tuple[bool, ...]:
+        """The optional arguments of `chunk.put`."""
+
     def sent(self, node: int, size: int) -> None: ...  # noqa: D102 - see the implementation
     def put_ended(self, put: "ChunkPut") -> None: ...  # noqa: D102 - see the implementation
 
@@ -122,7 +126,7 @@ class ChunkPut:
             self.client.rpc.request(
                 cluster.address(CHUNK, node),
                 "chunk.put",
-                (self.chunk_id, self.durable, self.time_ns),
+                (self.chunk_id, self.durable, self.time_ns, *self.client.put_flags),
                 self.buffers,
                 timeout=TIMEOUT,
                 on_reply=partial(self.answered, node),

@@ -82,6 +82,7 @@ class ChunkStore(Protocol):
     """Stores chunks by ID. The implementation is `dfs.client.chunks.client.ChunkClient`."""
 
     threads: int  # how many chunks it can prepare at once
+    uses_reserve: bool  # puts may use the reserve of full disks, because the client is ending
 
     @property
     def encrypts(self) -> bool:

@@ -224,7 +224,7 @@ class _Attempt:
                 (_, _, cycle, *_), _ = await self._client.rpc.call(
                     self.map.address(CHUNK, node),
                     "chunk.put",
-                    (chunk_id, True, self._client.clock.time_ns()),
+                    (chunk_id, True, self._client.clock.time_ns(), *self._client.put_flags),
                     self._stripe.fragments[index],
                     timeout=TIMEOUT,
                     priority=Priority.BULK,
@@ -255,7 +255,12 @@ class _Attempt:
             client.rpc.request(
                 self.map.address(CHUNK, node),
                 "chunk.put",
-                (fragment_id(self._stripe.chunk_id, index), True, client.clock.time_ns()),
+                (
+                    fragment_id(self._stripe.chunk_id, index),
+                    True,
+                    client.clock.time_ns(),
+                    *client.put_flags,
+                ),
                 self._stripe.fragments[index],
                 timeout=TIMEOUT,
                 on_reply=partial(self._answered, index),

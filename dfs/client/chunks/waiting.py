@@ -20,6 +20,15 @@ class WaitingChunkStore:
         self._call = retrier.call
 
     @property
+    def uses_reserve(self) -> bool:
+        """See `ChunkStore`."""
+        return self.inner.uses_reserve
+
+    @uses_reserve.setter
+    def uses_reserve(self, uses: bool) -> None:
+        self.inner.uses_reserve = uses
+
+    @property
     def encrypts(self) -> bool:
         """See `ChunkStore`."""
         return self.inner.encrypts

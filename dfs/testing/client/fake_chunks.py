@@ -34,6 +34,7 @@ class FakeChunks:
         self.store = store
         self.encrypts = False
         self.threads = 1
+        self.uses_reserve = False
         self._mine: set[bytes] = set()
         self._prepared: WeakValueDictionary[bytes, PreparedChunk] = WeakValueDictionary()
 

@@ -5,6 +5,7 @@ redis-server, etcd-server and etcd-client, which `tests/run.sh --full` installs.
 """
 
 import contextlib
+import itertools
 import os
 import shutil
 import signal
@@ -26,6 +27,7 @@ MIB = 1 << 20
 QUOTA = 400 * MIB
 OUTAGE = 60  # seconds
 PATIENCE = 240  # seconds for a program to start, or to make progress
+FIRST_RECORDS = itertools.count(0, 1_000_000)  # of each run, also on a clone
 EACH = pytest.mark.parametrize("name", PROGRAMS)
 
 
@@ -38,7 +40,7 @@ class Claim:
         self.path, self.scratch = self.base / "mount", self.base / "scratch"
         self.scratch.mkdir(parents=True)
         self.port = port
-        self.process, self.runs = None, 0
+        self.process = None
         self.mount()
 
     def mount(self):
@@ -64,8 +66,7 @@ class Claim:
         return f"{self.name}: {(self.base / 'log').read_text(errors='replace')[-3000:]}"
 
     def start(self, may_crash=True):
-        self.runs += 1
-        first = str(self.runs * 1_000_000)
+        first = str(next(FIRST_RECORDS))
         self._spawn("load", first, output=self.base / "replies", may_crash=may_crash)
 
     def _replies(self, word):
