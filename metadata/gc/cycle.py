@@ -164,9 +164,9 @@ class GcCycle:
                 report.forgotten = await deleted_volumes.forget(self._cluster, registry)
         earlier_heads = self._counts.heads()
         await self._count(roots)
-        if not self._dry:
-            families = self._counts.families()
-            due = dead_pages.candidates(volumes, roots.heads, earlier_heads, families, number)
+        families = self._counts.families()
+        due = dead_pages.candidates(volumes, roots.heads, earlier_heads, families, number)
+        if due and not self._dry:
             await dead_pages.request_cleaning(self._cluster, due)
         await self._enforce_user_limits(volumes, marks, roots)
         if not self._waits:
