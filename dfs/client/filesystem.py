@@ -778,12 +778,9 @@ class FileSystem:
         file, check = self._file_to_change(handle)
         if end > attributes.MAX_SIZE:
             raise fs_error(errno.EFBIG)
-        size = (await self.getattr(file.ino)).size
-        start = min(size, end) if start is None else start
-        stop = max(start, min(size, end)) if keep_size else end
-        await self.ranges.allocate(file, start, stop, check, replace=zero)
-        if keep_size and end > size:
-            await self.ranges.reserve(file, end, check)
+        if start is None:
+            start = min((await self.getattr(file.ino)).size, end)
+        await self.ranges.allocate(file, start, end, check, replace=zero, keep_size=keep_size)
 
     async def clear(self, handle: int, start: int, end: int, *, extend: bool = False) -> None:
         """Punch the hole [start, end). With `extend`, the file grows to `end` if it is shorter."""

@@ -187,14 +187,27 @@ class FileContents:
         self._changed(txn, ino, inode, size, now, data, reserved=0 if size <= inode.size else None)
 
     def allocate(
-        self, txn: Txn, ino: int, zeros: extents.Extent, end: int, now: int, *, replace: bool
+        self,
+        txn: Txn,
+        ino: int,
+        zeros: extents.Extent,
+        end: int,
+        now: int,
+        *,
+        replace: bool,
+        keep_size: bool = False,
     ) -> tuple[int, int]:
         """Fill the holes from `zeros.offset` towards `end` with references to that chunk of zeros.
 
-        `replace` also replaces the data. The file grows if it is shorter. Returns its size and the
-        offset reached, which is before `end` if the range needs or has more than `STEP` extents.
+        `replace` also replaces the data. The file grows if it is shorter, or with `keep_size`
+        reserves the space beyond its end. Returns its size and the offset reached, which is before
+        `end` if the range needs or has more than `STEP` extents.
         """
         inode, start = _regular(txn, ino), zeros.offset
+        if keep_size and start >= inode.size:
+            self.reserve(txn, ino, end, now)
+            return inode.size, end
+        end = min(end, inode.size) if keep_size else end
         old, end = _first_extents(txn, ino, start, min(end, start + STEP * zeros.length))
         whole = extents.Extent(start, end - start, None)
         if replace:

@@ -38,12 +38,19 @@ class RangeOperations:
         self._files = files
 
     async def allocate(
-        self, file: OpenFile, start: int, end: int, check: LockCheck, *, replace: bool = False
+        self,
+        file: OpenFile,
+        start: int,
+        end: int,
+        check: LockCheck,
+        *,
+        replace: bool = False,
+        keep_size: bool = False,
     ) -> None:
         """Make the holes in [start, end) held zeros, and with `replace` the data too.
 
-        The file grows to `end` if it is shorter. All such ranges refer to one chunk, which
-        compresses to almost nothing.
+        All such ranges refer to one chunk, which compresses to almost nothing. A shorter file grows
+        to `end`, or with `keep_size` reserves the space beyond its end.
         """
         if start < 0 or end < start:
             raise fs_error(errno.EINVAL, f"{start} to {end}")
@@ -55,7 +62,9 @@ class RangeOperations:
         def change(txn: Txn, now: int) -> int:
             nonlocal reached
             zeros = extents.in_chunk(start, MAX_EXTENT, chunk_id, 0, MAX_EXTENT)
-            size, reached = allocate(txn, file.ino, zeros, end, now, replace=replace)
+            size, reached = allocate(
+                txn, file.ino, zeros, end, now, replace=replace, keep_size=keep_size
+            )
             return size
 
         while start < end:
@@ -68,18 +77,6 @@ class RangeOperations:
             else:
                 start = reached
             await trio.lowlevel.checkpoint()
-
-    async def reserve(self, file: OpenFile, end: int, check: LockCheck) -> None:
-        """Reserve space from the end of the file up to `end`, without changing its size."""
-        reserve = self._files.contents.reserve
-        await self._files.commits.commit_inode(file.ino)
-        now = self._session.cluster.clock.time_ns()
-
-        def op(txn: Txn) -> None:
-            check()
-            reserve(txn, file.ino, end, now)
-
-        await self._files.orphans.retry_on_quota(partial(self._session.transact, op))
 
     async def grow_into_reservation(self, ino: int, size: int, check: LockCheck | None) -> bool:
         """Keep reserved space from becoming a hole when an open file is extended to `size`.

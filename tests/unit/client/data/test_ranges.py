@@ -45,6 +45,22 @@ async def test_holes_are_found():
         await fs.release(fh)
 
 
+async def test_an_allocation_that_keeps_the_size_does_not_undo_a_concurrent_truncation(monkeypatch):
+    leader = new_leader()
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
+        ino = await write_file(fs, 1, b"log", b"x" * 50_000)
+        fh, store = await fs.open(ino, writable=True), fs.files.zeros.store
+
+        async def truncate_first():
+            await other.setattr(ino, size=0)
+            return await store()
+
+        monkeypatch.setattr(fs.files.zeros, "store", truncate_first)
+        await fs.allocate(fh, 50_000, start=0, keep_size=True)
+        await fs.release(fh)
+        assert await read_file(fs, ino) == b""
+
+
 async def test_a_copy_costs_no_chunks_and_outlives_its_source():
     leader = new_leader()
     async with filesystem(leader) as fs:
