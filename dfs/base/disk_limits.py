@@ -4,8 +4,8 @@
 - At `backfill`, the node refuses data that another node could store: moved partitions, hints and
   hand-offs.
 - At `full`, client writes fail with `DiskFull`. The remaining space is reserved for work that frees
-  or protects space: deletion, compaction and the journals' own entries. A client that ends with
-  accepted writes may use half of it.
+  or protects space: deletion, compaction and the journals' own entries. Clients may use half of it
+  to free dead space, and for accepted writes when they end.
 
 Each threshold is a percentage or a number of free bytes, whichever is reached first, so that a
 small disk keeps enough space. A hysteresis of one per cent prevents flapping.
@@ -143,7 +143,7 @@ class DiskWatch:
         self._unseen_writes = UNCHECKED_WRITES if may_skip else 0
 
     def check_last_write(self, size: int) -> None:
-        """`check_write` for data that its client would otherwise lose. It gets half the reserve."""
+        """`check_write` for data that frees space or would be lost. It gets half of the reserve."""
         total, free = self._usage()
         reserve = total - self.limits.room(total, total)
         if free - size < reserve // 2:

@@ -9,6 +9,7 @@ from dfs.errors import Busy, DfsError, Forbidden, NoQuorum, UnknownMethod, Volum
 from dfs.volume.dead_space import DataSpace
 from dfs.volume.directory_quotas import MAX_SUMS_WAIT
 
+PING_TIMEOUT = 1.0  # seconds
 TIMEOUT = 3.0  # seconds for a reply, beyond the node's wait
 
 
@@ -78,8 +79,12 @@ class SumsReader:
         failures: dict[str, DfsError] = {}
         replicas = current.volume_replicas(self._volume)
         for node in sorted(replicas, key=lambda n: n in self._failed and now() < self._failed[n]):
+            is_suspect = node in self._failed and now() >= self._failed[node]
             self._failed[node] = now() + 60  # also if the caller gives up first
             try:
+                if is_suspect:  # A node that still hangs must not take all of the time again.
+                    address = current.address(METADATA, node)
+                    await self._cluster.rpc.call(address, "ping", timeout=PING_TIMEOUT)
                 reply, _ = await self._cluster.rpc.call(
                     current.address(METADATA, node), method, args, timeout=wait + TIMEOUT
                 )

@@ -23,7 +23,7 @@ import trio
 from dfs.base.buffers import immutable
 from dfs.base.codec import Buffer
 from dfs.base.ids import HISTORY_INO, ROOT_INO
-from dfs.client.chunks.store import ChunkStore
+from dfs.client.chunks.store import ChunkStore, using_reserve
 from dfs.client.data.cache import BUDGET
 from dfs.client.data.contents import find_data
 from dfs.client.data.earlier_writes import EarlierWrites
@@ -219,13 +219,11 @@ class FileSystem:
         except FsError as no_space:
             if no_space.errno != errno.ENOSPC or self.session.disk_full_reason:
                 raise
-            self._chunks.uses_reserve = True
             try:
-                await self._writeback.flush_all()
+                with using_reserve(self._chunks):
+                    await self._writeback.flush_all()
             except FsError as e:
                 raise no_space from e
-            finally:
-                self._chunks.uses_reserve = False
 
     async def sync(self) -> None:
         """Make all earlier changes durable, as syncfs(2) does.

@@ -1088,7 +1088,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "`copy` marks a put from another server, which keeps its `stamp`, and which is ignored if the collector "
             "deleted the chunk at or after `stamp`. A client's put gets the server's own time instead. `round` is the "
             "GC cycle that a client's put is stamped with (`dfs/base/gc_epochs.py`), or 0 before the first cycle. With "
-            "`last`, the client is ending, and may use half of the reserve of a full disk. Errors: Corrupt, DiskFull, StaleEpoch.",
+            "`last`, the put may use half of the reserve of a full disk. Errors: Corrupt, DiskFull, StaleEpoch.",
             needed=3,
             data="the encoded chunk",
         ),

@@ -5,9 +5,11 @@ with a ballast file.
 """
 
 import errno
+import json
 import os
 import random
 import re
+import subprocess
 import time
 
 import pytest
@@ -154,6 +156,24 @@ def test_umount_stores_accepted_data_in_the_reserve_of_full_disks(small, mounted
     remount(small, name, where)
     assert accepted > 8 * MIB
     assert content(where / "large") == data[:accepted]
+
+
+@pytest.mark.full
+@pytest.mark.kernel_transport("pyfuse3 cannot punch holes")
+def test_dead_space_is_freed_in_a_full_cluster(small, mounted):
+    name, where = mounted
+    data = random.Random(2).randbytes(40 * MIB)
+    assert write_synced(where / "image", data) == 0
+    small.fill("chunks", FLOOR - 8 * MIB)
+    for start in range(4096, len(data), 4 * MIB):
+        hole = "--offset", str(start), "--length", str(4 * MIB - 4096)
+        subprocess.run(["fallocate", "--punch-hole", *hole, where / "image"], check=True)
+
+    def dead_bytes():
+        return json.loads(small.cluster.dfs("volume", "info", "--json", name).stdout)["dead_bytes"]
+
+    wait_until(lambda: dead_bytes() < 28 * MIB, 90, "the mount has copied the live pages")
+    assert content(where / "image")[4 * MIB : 4 * MIB + 4096] == data[4 * MIB : 4 * MIB + 4096]
 
 
 @pytest.mark.full

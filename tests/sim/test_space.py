@@ -242,6 +242,34 @@ async def test_a_sparse_volume_can_be_written_while_no_node_has_its_sums(monkeyp
                 await client.write_bytes("more", b"x")
 
 
+async def test_a_hung_node_delays_the_sums_only_once():
+    async with quota_cluster() as cluster:
+        for name in cluster.first_replica().names():
+            cluster.world.network.isolate(name)
+        reader = SumsReader(cluster.operator, cluster.volume)
+        await reader.read_first([WHOLE_VOLUME], wait=10)
+        await trio.sleep(70)
+        with trio.fail_after(3):
+            assert (await reader.read([WHOLE_VOLUME], max_age=0, wait=10)).is_current
+
+
+async def test_a_deletion_frees_its_room_after_a_lost_lease():
+    async with quota_cluster() as cluster:
+        await limit(cluster, 100_000)
+        async with cluster.client("holder", deadline=300) as holder:
+            for _ in range(20):
+                await holder.write_bytes("large", bytes(90_000))
+            await holder.fs.session.commit_pending()
+            cluster.world.network.isolate("holder")
+            await holder.fs.unlink(ROOT_INO, b"large")
+            async with cluster.client("other") as other:
+                await other.mkdir("d")
+            cluster.world.network.heal()
+            await trio.sleep(20)
+            assert holder.fs.session.generation == 2
+            await holder.write_bytes("new", bytes(90_000))
+
+
 async def test_a_copy_counts_its_attributes_and_reserves_nothing():
     async with quota_cluster() as cluster, cluster.client() as client:
         await limit(cluster, 100_000)

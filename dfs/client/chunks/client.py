@@ -106,7 +106,7 @@ class ChunkClient:
         self._compress = compress
         self._copies = copies
         self._sealer: Sealer | None = None
-        self.uses_reserve = False
+        self.reserve_users = 0
         self.threads = THREADS
         if offload is None:
             self.threads = max(THREADS, min(usable_cores() - 1, MAX_THREADS))
@@ -146,7 +146,7 @@ class ChunkClient:
     @property
     def put_flags(self) -> tuple[bool, ...]:
         """The arguments `copy` and `last` of `chunk.put`, if needed. Release 0.4 refuses them."""
-        return (False, True) if self.uses_reserve else ()
+        return (False, True) if self.reserve_users else ()
 
     @property
     def encrypts(self) -> bool:

@@ -1,7 +1,8 @@
 """The interface between the data path and the chunk client, which tests replace with a fake."""
 
+import contextlib
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import Protocol
 
@@ -82,7 +83,9 @@ class ChunkStore(Protocol):
     """Stores chunks by ID. The implementation is `dfs.client.chunks.client.ChunkClient`."""
 
     threads: int  # how many chunks it can prepare at once
-    uses_reserve: bool  # puts may use the reserve of full disks, because the client is ending
+    reserve_users: (
+        int  # tasks for which puts may use the reserve of full disks; see `using_reserve`
+    )
 
     @property
     def encrypts(self) -> bool:
@@ -132,3 +135,13 @@ class ChunkStore(Protocol):
 
     def statistics(self) -> dict[str, int]:
         """Return counters for metrics and tests."""
+
+
+@contextlib.contextmanager
+def using_reserve(store: ChunkStore) -> Iterator[None]:
+    """Let puts use the reserve of full disks, for data that would be lost, or that frees space."""
+    store.reserve_users += 1
+    try:
+        yield
+    finally:
+        store.reserve_users -= 1

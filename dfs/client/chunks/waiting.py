@@ -20,13 +20,13 @@ class WaitingChunkStore:
         self._call = retrier.call
 
     @property
-    def uses_reserve(self) -> bool:
+    def reserve_users(self) -> int:
         """See `ChunkStore`."""
-        return self.inner.uses_reserve
+        return self.inner.reserve_users
 
-    @uses_reserve.setter
-    def uses_reserve(self, uses: bool) -> None:
-        self.inner.uses_reserve = uses
+    @reserve_users.setter
+    def reserve_users(self, count: int) -> None:
+        self.inner.reserve_users = count
 
     @property
     def encrypts(self) -> bool:

@@ -13,13 +13,13 @@ from itertools import accumulate, groupby, islice
 
 import trio
 
-from dfs.client.chunks.store import ChunkStore
+from dfs.client.chunks.store import ChunkStore, using_reserve
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.reader import FileReader
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.directory_sums import SumsReader
 from dfs.client.session.session import Session
-from dfs.errors import DfsError, FsError, Outdated
+from dfs.errors import DfsError, DiskFull, FsError, Outdated
 from dfs.volume import extents, items
 from dfs.volume.dead_space import ALLOWANCE, ID_PREFIX, DataSpace
 from dfs.volume.view import Txn
@@ -170,7 +170,12 @@ class ChunkCleaner:
             return 0
         began, least = session.cluster.clock.elapsed_ns(), session.min_gc_epoch
         chunk = await self._chunks.prepare(pieces)
-        gc_epoch = await self._chunks.put_prepared(chunk, durable=True, least=least)
+        put = partial(self._chunks.put_prepared, chunk, durable=True, least=least)
+        try:
+            gc_epoch = await put()
+        except DiskFull:  # Otherwise a cluster that is full of dead space would stay so.
+            with using_reserve(self._chunks):
+                gc_epoch = await put()
         *places, size = accumulate((e.length for e in old), initial=0)
         new = [
             extents.in_chunk(e.offset, e.length, chunk.chunk_id, place, size)

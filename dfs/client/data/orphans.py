@@ -12,7 +12,7 @@ for abandoned orphans when a session ends, and periodically, since a killed clie
 import errno
 import logging
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from functools import partial
 from typing import NamedTuple, TypeVar
 
@@ -57,6 +57,7 @@ class OrphanPurger:
         self._new: dict[int, _Candidate] = {}  # the unlink may not be in the journal yet
         self._journaled: dict[int, _Candidate] = {}  # the unlink is in an entry up to `_seq`
         self._seq = 0
+        self._replayed: Container[int] = ()  # see `expect_own`
         self._scan_at = -math.inf
         self._scan_by = self._clock.monotonic() + MAX_SCAN_GAP
         self._scan_needed = True  # even if no other session exists
@@ -99,6 +100,11 @@ class OrphanPurger:
         if self._purge_at > now + BATCH_DELAY:
             self._purge_at = now + BATCH_DELAY
             self._rescheduled.set()
+
+    def expect_own(self, inos: Container[int]) -> None:
+        """Note the files that a reintegration deletes, which leaves them as orphans."""
+        self._replayed = inos
+        self._scan_needed = True
 
     async def run(self, after: trio.Event | None = None) -> None:
         """Wait for `after`, then scan and purge until cancelled.
@@ -143,7 +149,7 @@ class OrphanPurger:
         now = self._clock.monotonic()
         for ino in found:
             if ino not in self._journaled:
-                self._new.setdefault(ino, _Candidate(now, ours=False))
+                self._new.setdefault(ino, _Candidate(now, ours=ino in self._replayed))
         return len(found)
 
     async def purge(self, *, urgent: bool = False) -> int:

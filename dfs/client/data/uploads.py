@@ -73,7 +73,7 @@ class ChunkUploader:
                 return await self._chunks.put_prepared(prepared, durable=durable, least=least)
             except DiskFull as e:
                 # A server that is down counts as having space, so the retries need a deadline.
-                if self._clock.monotonic() > deadline or self._chunks.uses_reserve:
+                if self._clock.monotonic() > deadline or self._chunks.reserve_users:
                     raise
                 if e.details:  # the servers have space, but this user must wait so many seconds
                     await trio.sleep(e.details[0])

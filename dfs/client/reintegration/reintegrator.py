@@ -111,6 +111,7 @@ class Reintegration:
         self._copies = ConflictCopies(stranded, self._paths, namespace, chunks, files.commits)
         self._last_commit: LastCommit = ()
         self._failures = 0
+        self._deleted: set[int] = set()  # inodes, by the operations of all attempts
         self._conflict = ""  # why nothing more is applied
         self._buffers: dict[int, WriteBuffer] = {}  # which the conflict has taken from their files
         self._reported = False  # The losses are in the report, and nothing is left to do.
@@ -180,7 +181,14 @@ class Reintegration:
             target, _ = stranded.locks[0]
             why = "another client may have had one of its locks, such as that on"
             raise ReplayConflict(why, target.ino)
+        self._deleted.update(
+            int.from_bytes(key[:8])
+            for op in replay.waiting
+            for key, value in op.txn.changes.items()
+            if key[8] == items.INODE and value is None
+        )
         await replay.apply(session)
+        self._files.orphans.expect_own(self._deleted)
         log.info("the session was replaced without a loss of changes or locks")
 
     async def _retake_locks(self, session: Session) -> bool:
