@@ -57,17 +57,18 @@ def test_holes_are_made_and_found(file):
     assert pieces(file) == [(0, MIB), (2 * MIB, 4 * MIB)]
     fallocate(file, ZERO, 3 * MIB, 2 * MIB)
     assert os.fstat(file.fileno()).st_size == 5 * MIB
-    assert pieces(file) == [(0, MIB), (2 * MIB, 3 * MIB)]
+    assert pieces(file) == [(0, MIB), (2 * MIB, 5 * MIB)]  # Zeroing reserves the range.
+    assert os.pread(file.fileno(), 2 * MIB, 3 * MIB) == bytes(2 * MIB)
     fallocate(file, PUNCH | KEEP, 5, 10)  # inside a page that the kernel has
     assert os.pread(file.fileno(), 20, 0) == b"x" * 5 + bytes(10) + b"x" * 5
 
 
-def test_fallocate_extends_a_file_without_storing_data(file):
+def test_fallocate_extends_a_file_and_leaves_no_hole(file):
     fallocate(file, KEEP, 0, 8 * MIB)
     assert os.fstat(file.fileno()).st_size == 4 * MIB
     os.posix_fallocate(file.fileno(), 0, 8 * MIB)
     assert os.fstat(file.fileno()).st_size == 8 * MIB
-    assert pieces(file) == [(0, 4 * MIB)]
+    assert pieces(file) == [(0, 8 * MIB)]
     os.pwrite(file.fileno(), b"end", 8 * MIB - 3)
     assert os.pread(file.fileno(), 5, 8 * MIB - 5) == b"\0\0end"
 

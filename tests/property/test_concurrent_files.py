@@ -179,9 +179,9 @@ class Crowd:
         return sum(max(map(len, m.versions[-1])) for m in self.models if not m.gone)
 
     def check_limit(self):
-        """The data that certainly exists does not exceed the limit."""
+        """The data that certainly exists does not exceed the limit. Zeros may be holes."""
         there = [m for m in self.models if m.names or m.handles]
-        used = sum(min(map(len, m.versions[-1])) for m in there)
+        used = sum(min(len(v) - v.count(0) for v in m.versions[-1]) for m in there)
         assert not self.limited or used <= LIMIT, "more than the limit"
 
     def check_room(self, before, more):
