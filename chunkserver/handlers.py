@@ -115,17 +115,16 @@ class ChunkHandlers:
             header, pages = await self._verify(chunk_id, data)
             # A nearly full disk refuses such chunks, and the client tries the next fallback.
             moved = copy or not self.peers.is_replica(chunk_id)
-            plain, last = header.length, bool(more[1:] and more[1])
             new = await store.put(
                 chunk_id,
                 [data],
                 len(data),
-                plain,
+                header.length,
                 stamp,
                 moved=moved,
                 copy=copy,
                 pages=pages,
-                last=last,
+                reserve=more[1] if more[1:] else 0,
             )
         if ctx.grants is not None:
             self.accounts.add(ctx.grants, chunk_id, len(data), new=new)

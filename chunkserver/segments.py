@@ -191,18 +191,19 @@ class SegmentStore:
         moved: bool = False,
         copy: bool = False,
         pages: memoryview | None = None,
-        last: bool = False,
+        reserve: int = 0,
     ) -> bool:
         """Append a verified, encoded chunk. Return False if it existed and was only touched.
 
         `pages` is a buffer from `allocate_record` that holds the chunk, and replaces `buffers`.
         `moved` means that other servers could store the chunk, so a nearly full disk refuses it.
         `copy` means that it comes from another server; it is skipped if it was collected after
-        `stamp`. For `last`, see `DiskWatch.check_last_write`. Raises `DiskFull` or `StoreFailed`.
+        `stamp`. `reserve` is a share for `DiskWatch.check_write_to_reserve`. Raises `DiskFull` or
+        `StoreFailed`.
         """
         if self.index.get(chunk_id) is None:
-            if last and not moved:
-                self.disk_watch.check_last_write(size)
+            if reserve > 0 and not moved:
+                self.disk_watch.check_write_to_reserve(size, reserve)
             elif moved:
                 self.disk_watch.check_move(size)
             else:

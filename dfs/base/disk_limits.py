@@ -4,8 +4,8 @@
 - At `backfill`, the node refuses data that another node could store: moved partitions, hints and
   hand-offs.
 - At `full`, client writes fail with `DiskFull`. The remaining space is reserved for work that frees
-  or protects space: deletion, compaction and the journals' own entries. Clients may use half of it
-  to free dead space, and for accepted writes when they end.
+  or protects space: deletion, compaction and the journals' own entries. Clients may use a quarter
+  of it to free dead space, and up to half for accepted writes when they end.
 
 Each threshold is a percentage or a number of free bytes, whichever is reached first, so that a
 small disk keeps enough space. A hysteresis of one per cent prevents flapping.
@@ -23,6 +23,8 @@ from dfs.errors import ConfigError, DiskFull
 
 UNCHECKED_BYTES = 1 << 20  # bytes of client writes between two queries below `near`
 UNCHECKED_WRITES = 64
+# Per cent of the reserve. Cleaning frees nothing under a snapshot, so it must not get all of it.
+CLEANING_SHARE, LAST_WRITES_SHARE = 25, 50
 
 
 class DiskLevel(IntEnum):
@@ -142,11 +144,11 @@ class DiskWatch:
         self._unseen = UNCHECKED_BYTES if may_skip else 0
         self._unseen_writes = UNCHECKED_WRITES if may_skip else 0
 
-    def check_last_write(self, size: int) -> None:
-        """`check_write` for data that frees space or would be lost. It gets half of the reserve."""
+    def check_write_to_reserve(self, size: int, share: int) -> None:
+        """`check_write` for data that may take `share` per cent of the space kept at `full`."""
         total, free = self._usage()
         reserve = total - self.limits.room(total, total)
-        if free - size < reserve // 2:
+        if free - size < reserve - reserve * min(share, LAST_WRITES_SHARE) // 100:
             self.check_write(size)
 
     def check_keys(self, size: int) -> None:

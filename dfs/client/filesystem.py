@@ -22,6 +22,7 @@ import trio
 
 from dfs.base.buffers import immutable
 from dfs.base.codec import Buffer
+from dfs.base.disk_limits import LAST_WRITES_SHARE
 from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.chunks.store import ChunkStore, using_reserve
 from dfs.client.data.cache import BUDGET
@@ -220,7 +221,7 @@ class FileSystem:
             if no_space.errno != errno.ENOSPC or self.session.disk_full_reason:
                 raise
             try:
-                with using_reserve(self._chunks):
+                with using_reserve(self._chunks, LAST_WRITES_SHARE):
                     await self._writeback.flush_all()
             except FsError as e:
                 raise no_space from e
@@ -361,7 +362,7 @@ class FileSystem:
 
         def op(txn: Txn) -> None:
             change = partial(attributes.set_xattr, txn, ino, name, value, now, flags, groups)
-            self.namespace.change_xattr(txn, ino, name, change)
+            self.namespace.change_xattrs(txn, ino, [name], change)
 
         await self.files.orphans.retry_on_quota(partial(self.session.transact, op))
 
@@ -372,7 +373,7 @@ class FileSystem:
 
         def op(txn: Txn) -> None:
             change = partial(attributes.remove_xattr, txn, ino, name, now)
-            self.namespace.change_xattr(txn, ino, name, change)
+            self.namespace.change_xattrs(txn, ino, [name], change)
 
         await self.session.transact(op)
 

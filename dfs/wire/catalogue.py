@@ -1082,13 +1082,14 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
     "Chunks": {
         "chunk.put": RpcMethod(
             ANYBODY,
-            (_CHUNK, ("durable", FLAG), ("stamp", INT), ("copy", FLAG), ("last", FLAG)),
+            (_CHUNK, ("durable", FLAG), ("stamp", INT), ("copy", FLAG), ("reserve", INT)),
             "(stored_new, run, round)",
             "Stores a chunk after verifying all of it. With `durable`, the server calls fdatasync before it replies. "
             "`copy` marks a put from another server, which keeps its `stamp`, and which is ignored if the collector "
             "deleted the chunk at or after `stamp`. A client's put gets the server's own time instead. `round` is the "
-            "GC cycle that a client's put is stamped with (`dfs/base/gc_epochs.py`), or 0 before the first cycle. With "
-            "`last`, the put may use half of the reserve of a full disk. Errors: Corrupt, DiskFull, StaleEpoch.",
+            "GC cycle that a client's put is stamped with (`dfs/base/gc_epochs.py`), or 0 before the first cycle. The "
+            "put may use `reserve` per cent of the reserve of a full disk, and 50 at most. Errors: Corrupt, DiskFull, "
+            "StaleEpoch.",
             needed=3,
             data="the encoded chunk",
         ),

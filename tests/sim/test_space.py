@@ -12,43 +12,27 @@ from dfs.client.directory_sums import SumsReader
 from dfs.client.fsck import fsck
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import clone_volume, create_snapshot, list_snapshots
-from dfs.client.usage import change_limits
 from dfs.errors import InUse, StoreFailed
 from dfs.metadata.cleaning_job import clean_volume
-from dfs.metadata.gc import dead_pages
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.metadata.sums.service import SumsService
 from dfs.metadata.sums.stores import SumsInMemory
 from dfs.monitor.poller import ClusterMonitor
-from dfs.volume import dead_space
 from dfs.volume.held import WHOLE_VOLUME
 from tests.sim.quota_cluster import fails, quota_cluster
+from tests.sim.space_support import ALLOWANCE, leave_dead_pages, limit, shrink_allowance, sums
 from tests.support.plugins.pinned import violates
 from tests.support.plugins.tiers import tiered
 from tests.support.space_model import PAGE, SpaceModel
 
 PAGES = 64  # in which the operations on a file begin
 LIMIT = 150 * PAGE
-ALLOWANCE = 16 * PAGE
 
 
 @pytest.fixture(autouse=True)
 def small_allowance(monkeypatch):
-    for module in (dead_space, dead_pages):
-        monkeypatch.setattr(module, "ALLOWANCE", ALLOWANCE)
-    monkeypatch.setattr(cleaning, "FIRST_MARGIN", ALLOWANCE // 2)
-    monkeypatch.setattr(cleaning, "MIN_MARGIN", ALLOWANCE // 6)
-
-
-async def limit(cluster, size):
-    async with open_registry(cluster.operator) as volumes:
-        await change_limits(volumes, "v", size)
-
-
-async def sums(cluster, volume=None):
-    reader = SumsReader(cluster.operator, volume or cluster.volume)
-    return await reader.read_first([WHOLE_VOLUME], wait=10)
+    shrink_allowance(monkeypatch)
 
 
 async def stored(cluster):
@@ -60,21 +44,6 @@ async def stored(cluster):
         report = await GcCycle(cluster.operator, counts, urgent=True).run()
     counts.close()
     return report.totals["chunk_bytes"]
-
-
-async def leave_dead_pages(fs, rounds=12):
-    """Overwrite a busy region and one other page with each sync. Returns the content."""
-    random = Random(1)
-    content = bytearray(random.randbytes(40 * PAGE))
-    _, handle = await fs.create(ROOT_INO, b"table", 0o644)
-    await fs.write(handle, 0, bytes(content))
-    for n in range(rounds):
-        for at, length in ((0, 25 * PAGE), ((27 + n) * PAGE, PAGE)):
-            content[at : at + length] = data = random.randbytes(length)
-            await fs.write(handle, at, data)
-        await fs.fsync(handle)
-    await fs.release(handle)
-    return content
 
 
 @pytest.mark.parametrize("seed", tiered(range(20), 2, 4))

@@ -106,7 +106,7 @@ class ChunkClient:
         self._compress = compress
         self._copies = copies
         self._sealer: Sealer | None = None
-        self.reserve_users = 0
+        self.reserve_shares: list[int] = []
         self.threads = THREADS
         if offload is None:
             self.threads = max(THREADS, min(usable_cores() - 1, MAX_THREADS))
@@ -144,9 +144,9 @@ class ChunkClient:
         self._puts = self._put_bytes = self._syncs = self._reputs = self._fallbacks = 0
 
     @property
-    def put_flags(self) -> tuple[bool, ...]:
-        """The arguments `copy` and `last` of `chunk.put`, if needed. Release 0.4 refuses them."""
-        return (False, True) if self.reserve_users else ()
+    def put_flags(self) -> tuple[int, ...]:
+        """The arguments `copy` and `reserve` of `chunk.put`, if needed. 0.4 refuses them."""
+        return (False, max(self.reserve_shares)) if self.reserve_shares else ()
 
     @property
     def encrypts(self) -> bool:

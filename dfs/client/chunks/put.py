@@ -32,7 +32,7 @@ class PutSender(Protocol):
     def quorum(self, cluster: ClusterMap, chunk_id: bytes) -> int: ...  # noqa: D102 - see the implementation
     def has_room(self, node: int) -> bool: ...  # noqa: D102 - see the implementation
     @property
-    def put_flags(self) -> tuple[bool, ...]:
+    def put_flags(self) -> tuple[int, ...]:
         """The optional arguments of `chunk.put`."""
 
     def sent(self, node: int, size: int) -> None: ...  # noqa: D102 - see the implementation

@@ -83,9 +83,7 @@ class ChunkStore(Protocol):
     """Stores chunks by ID. The implementation is `dfs.client.chunks.client.ChunkClient`."""
 
     threads: int  # how many chunks it can prepare at once
-    reserve_users: (
-        int  # tasks for which puts may use the reserve of full disks; see `using_reserve`
-    )
+    reserve_shares: list[int]  # one for each task that is `using_reserve`
 
     @property
     def encrypts(self) -> bool:
@@ -138,10 +136,10 @@ class ChunkStore(Protocol):
 
 
 @contextlib.contextmanager
-def using_reserve(store: ChunkStore) -> Iterator[None]:
-    """Let puts use the reserve of full disks, for data that would be lost, or that frees space."""
-    store.reserve_users += 1
+def using_reserve(store: ChunkStore, share: int) -> Iterator[None]:
+    """Let puts use `share` per cent of the reserve of full disks."""
+    store.reserve_shares.append(share)
     try:
         yield
     finally:
-        store.reserve_users -= 1
+        store.reserve_shares.remove(share)

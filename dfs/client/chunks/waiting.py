@@ -17,16 +17,8 @@ class WaitingChunkStore:
     def __init__(self, inner: ChunkStore, retrier: OutageRetrier) -> None:
         self.inner = inner
         self.threads = inner.threads
+        self.reserve_shares = inner.reserve_shares
         self._call = retrier.call
-
-    @property
-    def reserve_users(self) -> int:
-        """See `ChunkStore`."""
-        return self.inner.reserve_users
-
-    @reserve_users.setter
-    def reserve_users(self, count: int) -> None:
-        self.inner.reserve_users = count
 
     @property
     def encrypts(self) -> bool:

@@ -4,6 +4,9 @@
 (`dfs.metadata.sums`), and names the chunks. A client asks it only when it has itself overwritten or
 removed enough data to make cleaning due. It then scans the volume for the extents of those chunks,
 and replaces each that is still unchanged. Contents and times never change.
+
+A client that has discarded nothing never cleans. Otherwise, a look at a received backup would
+change the volume's tree, and the next stream would find local changes.
 """
 
 import logging
@@ -13,11 +16,13 @@ from itertools import accumulate, groupby, islice
 
 import trio
 
+from dfs.base.disk_limits import CLEANING_SHARE
 from dfs.client.chunks.store import ChunkStore, using_reserve
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.reader import FileReader
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.directory_sums import SumsReader
+from dfs.client.posix.object_marks import mark_converted
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, DiskFull, FsError, Outdated
 from dfs.volume import extents, items
@@ -73,9 +78,9 @@ class ChunkCleaner:
             self._tasks.start_soon(self._run)
 
     async def look_later(self) -> None:
-        """Clean once, after the start of a mount. The cluster cannot do so for every volume."""
+        """Clean what earlier writers have left. The cluster cannot do so for every volume."""
         await trio.sleep(FIRST_LOOK)
-        self._margin = -1
+        self._margin = min(self._margin, 0)
         self.note_discarded(0)
 
     async def finish(self) -> None:
@@ -91,7 +96,7 @@ class ChunkCleaner:
         except DfsError as e:
             log.debug("the dead space of volume %s is unknown: %s", self._session.volume.hex(), e)
             return False
-        return self._discarded > (answer.space or DataSpace()).margin
+        return self._discarded > max(0, (answer.space or DataSpace()).margin)
 
     async def _run(self) -> None:
         failure_rest = FAILURE_REST
@@ -174,7 +179,7 @@ class ChunkCleaner:
         try:
             gc_epoch = await put()
         except DiskFull:  # Otherwise a cluster that is full of dead space would stay so.
-            with using_reserve(self._chunks):
+            with using_reserve(self._chunks, CLEANING_SHARE):
                 gc_epoch = await put()
         *places, size = accumulate((e.length for e in old), initial=0)
         new = [
@@ -222,10 +227,15 @@ def _batches(found: list[_Found]) -> list[list[_Found]]:
 
 
 def _replace(txn: Txn, ino: int, old: list[extents.Extent], new: list[extents.Extent]) -> int:
+    originals = {}
     moved = 0
     for before, after in zip(old, new, strict=True):
-        _, key, value = before.put(ino)
-        if txn.get(key) == value:
-            txn.extend([after.put(ino)])
+        _, key, old_value = before.put(ino)
+        _, _, new_value = after.put(ino)
+        if txn.get(key) == old_value:
+            txn.put(key, new_value)
+            originals[new_value] = old_value
             moved += 1
+    if moved:  # Copies of an S3 object keep its ETag.
+        mark_converted(txn, ino, originals)
     return moved

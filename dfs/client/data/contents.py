@@ -216,9 +216,15 @@ class FileContents:
             if gap.kind == extents.HOLE:
                 txn.extend([part.put(ino) for part in _tiled(zeros, gap.offset, gap.length)])
         size = max(inode.size, end)
-        data = whole.length - extents.shared([whole], old)
-        if data or replace:
+        existing = extents.shared([whole], old)
+        data = whole.length - existing
+        if replace or size != inode.size:
             self._changed(txn, ino, inode, size, now, data)
+        elif data:  # No byte changes, so other sites must not take this for a new version.
+            self._fill_holes(txn, ino, inode, data, admitted=False)
+            patch_inode(txn, ino, (items.F_CTIME, fx.LAST, now))
+        if replace:
+            self._namespace.discarded(existing)
         return size, end
 
     def reserve(self, txn: Txn, ino: int, end: int, now: int) -> None:
@@ -240,15 +246,19 @@ class FileContents:
         if old != list(seen):
             return False
         txn.extend(extents.plan_write(ino, old, new))
-        inode = get_inode(txn, ino)
-        if gaps := holes.known(inode.flags, inode.dataver):  # the new extents may fill holes
-            filled = min(gaps, sum([e.length for e in new]) - sum([e.length for e in old]))
-            if filled:
-                flags = holes.noted(inode.flags, inode.dataver, gaps - filled)
-                patch_inode(txn, ino, (items.F_FLAGS, fx.SET, flags))
-                home = home_of(ino, inode)
-                self._namespace.charge(txn, 0, 0, held=filled, admitted=True, directory=home)
+        filled = sum([e.length for e in new]) - sum([e.length for e in old])
+        self._fill_holes(txn, ino, get_inode(txn, ino), filled, admitted=True)
         return True
+
+    def _fill_holes(self, txn: Txn, ino: int, inode: Inode, size: int, *, admitted: bool) -> None:
+        """Count `size` bytes of holes that have become stored zeros."""
+        gaps = holes.known(inode.flags, inode.dataver)
+        if gaps and size:
+            filled = min(gaps, size)
+            flags = holes.noted(inode.flags, inode.dataver, gaps - filled)
+            patch_inode(txn, ino, (items.F_FLAGS, fx.SET, flags))
+            home = home_of(ino, inode)
+            self._namespace.charge(txn, 0, 0, held=filled, admitted=admitted, directory=home)
 
     def replace_unchanged(
         self, txn: Txn, ino: int, seen: Sequence[extents.Extent], new: Sequence[extents.Extent]
@@ -303,9 +313,10 @@ class FileContents:
         _punch(txn, ino, old, at, at + length)
         txn.extend([e._replace(offset=e.offset - start + at).put(ino) for e in parts])
         size = max(inode.size, at + length)
-        data = sum([e.length for e in parts])
-        data -= extents.shared([extents.Extent(at, length, None)], old)
-        self._changed(txn, ino, inode, size, now, data)
+        copied = sum([e.length for e in parts])
+        replaced = extents.shared([extents.Extent(at, length, None)], old)
+        self._changed(txn, ino, inode, size, now, copied - replaced)
+        self._namespace.discarded(min(copied, replaced))  # `_changed` reports a net loss.
         return size, length
 
     @property

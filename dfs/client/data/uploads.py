@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 
 import trio
 
+from dfs.base.disk_limits import LAST_WRITES_SHARE
 from dfs.client.chunks.renewal import renew_chunks
 from dfs.client.chunks.store import ChunkStore, PreparedChunk
 from dfs.client.chunks.waiting import without_waiting
@@ -72,8 +73,9 @@ class ChunkUploader:
             try:
                 return await self._chunks.put_prepared(prepared, durable=durable, least=least)
             except DiskFull as e:
+                is_ending = LAST_WRITES_SHARE in self._chunks.reserve_shares
                 # A server that is down counts as having space, so the retries need a deadline.
-                if self._clock.monotonic() > deadline or self._chunks.reserve_users:
+                if self._clock.monotonic() > deadline or is_ending:
                     raise
                 if e.details:  # the servers have space, but this user must wait so many seconds
                     await trio.sleep(e.details[0])

@@ -148,7 +148,9 @@ class StrictKeys:
             if value is not None and not failure:
                 if handle is None and len(value) > freed and fs.quota.limited:
                     fs.quota.admit_within(txn, txn.get, len(value), 0)
-                set_xattr(txn, self._link(txn, name, ino, value, now), XATTR, record.encode(), now)
+                linked = self._link(txn, name, ino, value, now)
+                write = partial(set_xattr, txn, linked, XATTR, record.encode(), now)
+                fs.namespace.change_xattrs(txn, linked, [XATTR], write)
             return failure
 
         try:

@@ -16,7 +16,7 @@ A directory's `size` is its number of entries, and its link count is 2 plus its 
 """
 
 import errno
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from dfs.base.ids import ROOT_INO
@@ -475,16 +475,18 @@ class Namespace:
 
     # ------------------------------------------------------------------ shared steps
 
-    def change_xattr(self, txn: Txn, ino: int, name: bytes, change: Callable[[], None]) -> None:
-        """Run `change`, which sets or removes one attribute, and charge the difference."""
-        key = items.xattr_key(ino, name)
-        if not self.quota.limited or len(key) > items.MAX_KEY:
+    def change_xattrs(
+        self, txn: Txn, ino: int, names: Sequence[bytes], change: Callable[[], None]
+    ) -> None:
+        """Run `change`, which sets or removes these attributes, and charge the difference."""
+        keys = [items.xattr_key(ino, name) for name in names]
+        if not self.quota.limited or max(map(len, keys)) > items.MAX_KEY:
             change()
             return
         before = attributes_of(txn, ino)
-        others = before - attribute_bytes(key, txn.get(key))
+        others = before - sum(attribute_bytes(key, txn.get(key)) for key in keys)
         change()
-        after = others + attribute_bytes(key, txn.get(key))
+        after = others + sum(attribute_bytes(key, txn.get(key)) for key in keys)
         growth = extra_bytes(0, after, 0) - extra_bytes(0, before, 0)
         self.charge(txn, 0, 0, held=growth, directory=home_of(ino, get_inode(txn, ino)))
 

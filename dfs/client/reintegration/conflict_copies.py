@@ -30,7 +30,7 @@ from dfs.client.session.session import Session
 from dfs.client.session.stranded import StrandedChanges
 from dfs.errors import DfsError, NotFound
 from dfs.volume import effects as fx
-from dfs.volume import extents, items
+from dfs.volume import extents, held, holes, items
 from dfs.volume.items import DIR, LNK, REG, Inode
 from dfs.volume.view import Txn
 
@@ -197,16 +197,25 @@ class ConflictCopies:
         inode = get_inode(txn, plan.ino)
         if inode.kind == REG and inode.size == size < end and (size or not inode.dataver):
             txn.extend([extent.put(plan.ino) for extent in new])
-            self._resize(txn, plan.ino, size, end)
+            self._grow(txn, plan.ino, end, sum(extent.length for extent in new))
 
     def _overwrite(self, ino: int, new: list[extents.Extent], txn: Txn) -> None:
         size = get_inode(txn, ino).size
-        write_extents(txn, ino, new)
-        self._resize(txn, ino, size, max(size, new[-1].end))
+        added = write_extents(txn, ino, new)
+        self._grow(txn, ino, max(size, new[-1].end), added)
 
-    def _resize(self, txn: Txn, ino: int, before: int, after: int) -> None:
-        patch_inode(txn, ino, (items.F_SIZE, fx.SET, after), (items.F_DATAVER, fx.ADD, 1))
-        self._namespace.charge(txn, after - before, 0, admitted=True)
+    def _grow(self, txn: Txn, ino: int, size: int, added: int) -> None:
+        """Update the inode and the usage after `added` bytes that were no data have become so."""
+        inode = get_inode(txn, ino)
+        gaps = size - held.data_bytes(inode) - added
+        patch_inode(
+            txn,
+            ino,
+            (items.F_SIZE, fx.SET, size),
+            (items.F_DATAVER, fx.ADD, 1),
+            (items.F_FLAGS, fx.SET, holes.noted(inode.flags, inode.dataver + 1, gaps)),
+        )
+        self._namespace.charge(txn, size - inode.size, 0, held=added, admitted=True)
 
     def _insert(self, session: Session, plan: _CopyPlan, txn: Txn) -> None:
         root = get_inode(txn, ROOT_INO)

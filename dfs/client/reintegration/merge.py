@@ -15,7 +15,7 @@ from dfs.client.posix.attributes import patch_inode
 from dfs.client.posix.namespace import Namespace
 from dfs.client.session.stranded import StrandedOperation
 from dfs.volume import effects as fx
-from dfs.volume import extents, items
+from dfs.volume import extents, held, items
 from dfs.volume.items import DIR, REG, Inode
 from dfs.volume.view import Txn
 
@@ -192,7 +192,9 @@ def _apply(
         else:
             _apply_inode(txn, change)
             count = (after is not None) - (before is not None)
-            namespace.charge(txn, _bytes(after) - _bytes(before), count, admitted=True)
+            size = _bytes(after) - _bytes(before)
+            data = _data_bytes(after) - _data_bytes(before)
+            namespace.charge(txn, size, count, held=data, admitted=True)
     for start, end in op.txn.ranges:
         ino, kind, _ = items.split_key(start)
         if ino not in orphaned:
@@ -209,15 +211,25 @@ def _apply(
             txn.extend([(fx.DELETE, key) if value is None else (fx.PUT, key, value)])
 
 
-def write_extents(txn: Txn, ino: int, new: Sequence[extents.Extent]) -> None:
-    """Write sorted extents over those of a file, and leave its inode alone."""
+def write_extents(txn: Txn, ino: int, new: Sequence[extents.Extent]) -> int:
+    """Write sorted extents over those of a file, and leave its inode alone.
+
+    Returns the number of bytes that no extent had covered.
+    """
+    added = 0
     for run in nearby_runs(new):
         old = _extents_near(txn, ino, run[0].offset, run[-1].end)
+        added += sum(extent.length for extent in run) - extents.shared(run, old)
         txn.extend(extents.plan_write(ino, old, run))
+    return added
 
 
 def _bytes(inode: Inode | None) -> int:
     return inode.size if inode is not None and inode.kind == REG else 0
+
+
+def _data_bytes(inode: Inode | None) -> int:
+    return 0 if inode is None else held.data_bytes(inode)
 
 
 def _apply_inode(txn: Txn, change: InodeChange) -> None:

@@ -113,7 +113,8 @@ class MultipartUploads:
             tree.check_writable(txn, directory, ALWAYS)
             # The owner of new files may have no access to the file that the parts will become.
             ino = tree.make_directories(txn, directory.names, 0o700, ROOT)
-            records.write_upload(txn, ino, upload)
+            write = partial(records.write_upload, txn, ino, upload)
+            tree.fs.namespace.change_xattrs(txn, ino, [records.UPLOAD_XATTR], write)
 
         await tree.change(op)
         return upload

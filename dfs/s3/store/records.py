@@ -31,6 +31,7 @@ from dfs.volume import items
 from dfs.volume.view import Txn
 
 OBJECT_MAGIC = b"S3O\x01"
+OBJECT_XATTRS = OBJECT_XATTR, CONTENT_XATTR
 UPLOAD_XATTR, UPLOAD_MAGIC = b"user.dfs.s3.upload", b"S3U\x01"
 PARENT_XATTR, PARENT_MAGIC = b"user.dfs.s3.parent", b"S3P\x01"
 MAX_HEADERS = 16 << 10  # encoded bytes

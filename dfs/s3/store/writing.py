@@ -155,7 +155,8 @@ class ObjectDraft:
                     set_permissions(txn, ino, kept, tree.now())
             attr = get_attr(txn, ino)
             etag = stored.etag or records.opaque_etag(attr)
-            records.write_object(txn, attr, stored._replace(etag=etag), tree.now())
+            write = partial(records.write_object, txn, attr, stored._replace(etag=etag), tree.now())
+            self._fs.namespace.change_xattrs(txn, ino, records.OBJECT_XATTRS, write)
             return records.describe(txn, path.key, attr)
 
         if self._condition.if_match is not None:

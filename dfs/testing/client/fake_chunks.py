@@ -34,7 +34,7 @@ class FakeChunks:
         self.store = store
         self.encrypts = False
         self.threads = 1
-        self.reserve_users = 0
+        self.reserve_shares: list[int] = []
         self._mine: set[bytes] = set()
         self._prepared: WeakValueDictionary[bytes, PreparedChunk] = WeakValueDictionary()
 

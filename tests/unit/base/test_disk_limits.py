@@ -201,3 +201,14 @@ def test_any_check_of_the_disk_ends_the_write_credit():
     assert watch.level() is DiskLevel.FULL
     with pytest.raises(DiskFull):
         watch.check_write(10)
+
+
+@pytest.mark.parametrize(("share", "last_percent"), [(25, 96), (50, 97), (100, 97)])
+def test_a_client_gets_its_share_of_the_reserve_and_at_most_half(share, last_percent):
+    disk = Disk(1000 * G)
+    watch = DiskWatch(DiskLimits(), disk.usage, "/data")
+    disk.used(last_percent)
+    watch.check_write_to_reserve(4096, share)
+    disk.used(last_percent + 1)
+    with pytest.raises(DiskFull):
+        watch.check_write_to_reserve(4096, share)
