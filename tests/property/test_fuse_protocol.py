@@ -110,7 +110,7 @@ CALLS = {
             *(None if b.x_flags & 1 else c, bool(b.x_flags & 4), b.flags),
         ),
     ),
-    "STATFS": (None, b"", lambda b, c: ("statfs", c)),
+    "STATFS": (None, b"", lambda b, c: ("statfs", c, 7)),
     "FLUSH": (struct("flush", fh=u64, _1=u64, owner=u64), b"", lambda b, c: ("flush", b.fh)),
     "RELEASE": (
         struct("release", fh=u64, flags=u32, release_flags=u32, owner=u64),

@@ -84,8 +84,8 @@ async def work(fs, random, model):
 def slow(write, random):
     """Commits are interleaved with the writes."""
 
-    async def slowly(*args):
-        await write(*args)
+    async def slowly(*args, **options):
+        await write(*args, **options)
         await trio.sleep(random.choice((0, 0.3, 1.5)))
 
     return slowly

@@ -137,6 +137,7 @@ def test_containers_get_only_the_options_meant_for_them(option, front_end):
         "source",
         "dev",
         "suid",
+        "writeback-cache",
     ):
         with pytest.raises((InvalidArgument, Refused), match="there is no option"):
             program_arguments(front_end(option))
