@@ -34,6 +34,12 @@ def usage(model, volume):
     return tree.size() + tree.orphan_bytes
 
 
+def least_held(volume):
+    """A lower bound for the bytes that count against the quota, since zeros may be holes."""
+    by_id = {file.id: file.data for file in volume.tree.files.values() if file.data}
+    return sum(len(data) - data.count(0) for data in by_id.values())
+
+
 def contents(model, volume):
     files = [*volume.tree.files.values(), *model.unnamed_files(volume)]
     return {(file.id, file.data) for file in files if file.data}
@@ -79,12 +85,12 @@ class ExceedQuota(Action):
     def perform(self, rig, model):
         mount = model.mounts[self.mount]
         rig.visibility.sync(mount.volume)
-        remaining = max(0, mount.volume.settings["quota_bytes"] - mount.volume.tree.size())
+        remaining = max(0, mount.volume.settings["quota_bytes"] - least_held(mount.volume))
         with (
             rig.opened(mount, "large", os.O_WRONLY | os.O_CREAT) as fd,
-            fails_with("a file that exceeds the quota by one byte", errno.EDQUOT),
+            fails_with("an allocation that exceeds the quota", errno.EDQUOT),
         ):
-            os.ftruncate(fd, remaining + 1)
+            os.posix_fallocate(fd, 0, remaining + 1)
         os.unlink(rig.path(mount, "large"))
         exceed_directory_quota(rig, mount)
 
