@@ -30,7 +30,7 @@ class Careless(Quota):
 
     __slots__ = ()
 
-    def admit(self, *_):
+    def _admit_quota(self, *_):
         """Admit every write."""
 
 
