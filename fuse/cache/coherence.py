@@ -27,6 +27,7 @@ from dfs.fuse.cache.grown_files import GrownFiles
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.lingering import LingeringFiles
+from dfs.fuse.cache.nested_mounts import NestedMountGuard
 from dfs.fuse.cache.outdated import OutdatedInodes
 from dfs.fuse.cache.pins import OpenRetryPins
 from dfs.fuse.cache.prefill import PagePrefill, Store
@@ -92,7 +93,12 @@ class KernelCache:
         )
         self.open_inodes = OpenInodes() if open_inodes is None else open_inodes
         self.validity = CacheValidity(
-            fs.session, invalidator.expire, can_expire, brief=brief, on_exposed=hooks.on_exposed
+            fs.session,
+            invalidator.expire,
+            can_expire,
+            may_notify=NestedMountGuard(fs, self.inodes, invalidator).may_notify,
+            brief=brief,
+            on_exposed=hooks.on_exposed,
         )
         self.walks = KernelWalks(fs.session, self.validity)
         self.outdated = OutdatedInodes(fs, self.inodes, invalidator, prober)
@@ -133,8 +139,9 @@ class KernelCache:
         """Invalidate the items that another session has changed; None stands for all items."""
         inodes, invalidator = self.inodes, self.invalidator
         if keys is None:
-            for parent, name in inodes.all_names():
-                invalidator.queue_entry(parent, name)
+            invalidator.queue_all_entries(inodes.all_names())
+            if not invalidator.can_expire():  # Otherwise the root's names expire its attributes.
+                invalidator.expire_attributes(inodes.root)
             # The table lacks the files that an earlier process of the mount has opened.
             cached = sorted({*inodes.all(), *self.open_inodes.all()} - {inodes.root})
             for ino in cached:

@@ -12,7 +12,7 @@ One FUSE_NOTIFY_INC_EPOCH for all names would be cheaper, but it detaches submou
 files appear deleted.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cached_property
 
 import trio
@@ -20,6 +20,7 @@ import trio
 MAX_REPLY_DELAY = 0.5  # seconds after which no thread can still apply an old reply
 Names = dict[tuple[int, bytes], int]  # (parent, name) or (inode, b"") -> inode, 0 if it is absent
 Expire = Callable[[Mapping[tuple[int, bytes], int]], None]  # see `Invalidator.expire`
+MayNotify = Callable[[int, bytes], Awaitable[bool]]  # see `NestedMountGuard.may_notify`
 EntryKey = Callable[[int, bytes], bytes]  # the key of the ENTRY item for a parent and a name
 
 
@@ -61,13 +62,19 @@ class NameExpiry:
             for parent, name in self._by_key.get(key, ()):
                 self._outdated.setdefault(parent, set()).add(name)
 
-    async def expire_outdated(self, directory: int) -> None:
-        """Return when the kernel has no name of this directory that is known to have changed."""
+    async def expire_outdated(self, directory: int, may_notify: MayNotify | None = None) -> None:
+        """Return when the kernel has no name of this directory that is known to have changed.
+
+        The names that `may_notify` rejects must time out.
+        """
         if names := set(self._outdated.get(directory, ())):
             with trio.move_on_at(
                 max(self.valid_until if self.pending else 0, trio.current_time() + MAX_REPLY_DELAY)
             ):
-                await self._send({(directory, name): 0 for name in names})
+                safe = [n for n in names if may_notify is None or await may_notify(directory, n)]
+                await self._send({(directory, name): 0 for name in safe})
+                if len(safe) < len(names):
+                    await trio.sleep_until(self.valid_until + MAX_REPLY_DELAY)
             self._outdated[directory] -= names
 
     @cached_property

@@ -5,6 +5,8 @@ Handlers therefore queue them. The queue coalesces by inode and name, and is bou
 drops the oldest names, which expire in the kernel within a second anyway. It only defers inodes,
 because their pages never expire.
 
+A kernel without FUSE_EXPIRE_ONLY gets no queued names; `dfs.fuse.cache.nested_mounts` says why.
+
 The same thread sends FUSE_NOTIFY_PRUNE, which evicts unused inodes as memory pressure does.
 Invalidating their names is no substitute, because open files would appear deleted. Before Linux
 6.18, nothing is therefore pruned, and `dfs.fuse.cache.eviction` limits the inodes.
@@ -14,7 +16,7 @@ import errno
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import trio
 
@@ -41,10 +43,12 @@ class Invalidator:
         *,
         invalidate_inode: Callable[..., None],
         invalidate_entry: Callable[..., None],
+        can_expire: Callable[[], bool] = lambda: True,
         limit: int = LIMIT,
         prune: Callable[[int, Sequence[int]], None] = notify_prune,
     ) -> None:
-        """Start the thread; the two invalidation functions are those of a `FuseTransport`."""
+        """Start the thread; the first three functions are those of a `FuseTransport`."""
+        self.can_expire = can_expire
         self.device = -1  # the mount's, once there is one; before that nothing is pruned
         self._notify_prune = prune
         self._prune_refused = False
@@ -94,8 +98,17 @@ class Invalidator:
         return True
 
     def queue_entry(self, parent: int, name: bytes) -> None:
-        """Queue the invalidation of a name."""
-        self._put((parent, name), None)
+        """Queue the expiry of a name, unless the kernel would detach the mounts below it."""
+        if self.can_expire():
+            self._put((parent, name), None)
+
+    def queue_all_entries(self, names: Iterable[Key]) -> None:
+        """Queue the expiry of all the kernel's names, or make `drain` wait until they time out."""
+        if self.can_expire():
+            for key in names:
+                self._put(key, None)
+        else:
+            self._expired_at = time.monotonic() + NAMES_VALID
 
     @property
     def can_prune(self) -> bool:
@@ -116,7 +129,7 @@ class Invalidator:
         """Expire names and attributes; this blocks, so call it from a thread.
 
         `names` maps (parent, name) to the inode, or to 0 for an absent name. With an empty name,
-        only the attributes expire.
+        only the attributes expire. Unless the kernel `can_expire`, the names must be wrong.
         """
         for (parent, name), ino in names.items():
             if self._stopped:

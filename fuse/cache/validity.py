@@ -22,7 +22,7 @@ from dfs.client.filesystem import Attr
 from dfs.client.session.rights import InodeRights
 from dfs.client.session.session import Session
 from dfs.client.session.write_lease import LEASE_SECONDS
-from dfs.fuse.cache.expiry import MAX_REPLY_DELAY, Expire, NameExpiry, Names
+from dfs.fuse.cache.expiry import MAX_REPLY_DELAY, Expire, MayNotify, NameExpiry, Names
 from dfs.volume import items
 
 SHORT = 1.0  # seconds
@@ -73,6 +73,7 @@ class CacheValidity:
         expire: Expire,
         can_expire: Callable[[], bool] | None = None,
         *,
+        may_notify: MayNotify | None = None,
         brief: bool = False,
         on_exposed: Callable[[], None] | None = None,
     ) -> None:
@@ -80,7 +81,9 @@ class CacheValidity:
 
         Under a lease, long validity requires `can_expire()`. `brief` limits all validity to a
         second. `on_exposed` is called when the kernel may have a name that no write lease protects.
+        `may_notify` is for `NameExpiry.expire_outdated`.
         """
+        self._may_notify = may_notify
         self._session = session
         self._expire = expire
         self._brief = brief
@@ -250,7 +253,7 @@ class CacheValidity:
     async def expire_outdated(self, directory: int) -> None:
         """See `NameExpiry.expire_outdated`."""
         for expiry in self._expiries.copy():
-            await expiry.expire_outdated(directory)
+            await expiry.expire_outdated(directory, self._may_notify)
 
     def _changed_elsewhere(self, keys: Sequence[bytes] | None) -> None:
         for expiry in self._expiries:

@@ -77,7 +77,9 @@ def rooted_invalidator(transport: FuseTransport, folder: int) -> Invalidator:
     """Return an `Invalidator` that translates the inode `folder` to the kernel's root inode."""
     if folder == ROOT_INO:
         return Invalidator(
-            invalidate_inode=transport.invalidate_inode, invalidate_entry=transport.invalidate_entry
+            invalidate_inode=transport.invalidate_inode,
+            invalidate_entry=transport.invalidate_entry,
+            can_expire=transport.can_expire,
         )
 
     def inode(ino: int, *, attr_only: bool = False) -> None:
@@ -86,4 +88,6 @@ def rooted_invalidator(transport: FuseTransport, folder: int) -> Invalidator:
     def entry(parent: int, name: bytes) -> None:
         transport.invalidate_entry(ROOT_INO if parent == folder else parent, name)
 
-    return Invalidator(invalidate_inode=inode, invalidate_entry=entry)
+    return Invalidator(
+        invalidate_inode=inode, invalidate_entry=entry, can_expire=transport.can_expire
+    )

@@ -2,12 +2,13 @@
 
 import errno
 import threading
+import time
 
 import pytest
 import trio
 import trio.lowlevel
 
-from dfs.fuse.cache.invalidator import PRUNE_AT_ONCE, PRUNE_LATER, Invalidator
+from dfs.fuse.cache.invalidator import NAMES_VALID, PRUNE_AT_ONCE, PRUNE_LATER, Invalidator
 
 
 class Kernel:
@@ -198,3 +199,23 @@ async def test_a_drain_ends_when_all_earlier_notifications_are_sent():
     await invalidator.drain(9)
     assert kernel.notified == [1, (1, b"lock"), 5]
     invalidator.stop()
+
+
+@pytest.mark.realtime
+async def test_a_kernel_that_cannot_expire_names_gets_none_and_drain_waits_for_their_timeout():
+    names = []
+    invalidator = Invalidator(
+        invalidate_inode=lambda *_: None,
+        invalidate_entry=lambda *name: names.append(name),
+        can_expire=lambda: False,
+    )
+    try:
+        invalidator.queue_entry(1, b"one")
+        assert invalidator.is_drained(1)
+        began = time.monotonic()
+        invalidator.queue_all_entries([(1, b"one"), (1, b"two")])
+        await invalidator.drain(1)
+        assert time.monotonic() - began >= NAMES_VALID
+        assert not names
+    finally:
+        invalidator.stop()

@@ -25,7 +25,7 @@ def entries(*names):
 
 
 @contextlib.asynccontextmanager
-async def delegated(expire, expires=True):
+async def delegated(expire, expires=True, may_notify=None):
     """A leased volume, its leader, and a running `CacheValidity`."""
     leader = new_leader()
     leader.delegates = True
@@ -35,7 +35,7 @@ async def delegated(expire, expires=True):
         with trio.fail_after(5):
             while not fs.session.commits_locally:
                 await fs.session.refresh()
-        known = CacheValidity(fs.session, expire, lambda: expires)
+        known = CacheValidity(fs.session, expire, lambda: expires, may_notify=may_notify)
         nursery.start_soon(known.run)
         await trio.lowlevel.checkpoint()
         yield leader, fs, known
@@ -87,6 +87,23 @@ async def test_a_changed_name_in_a_locked_directory_delays_only_the_walks_throug
         assert known.expiring
         unlocked.set()
         await known.expire_outdated(ROOT_INO)
+
+
+@pytest.mark.parametrize("is_wrong", [True, False])
+async def test_a_walk_waits_for_the_timeout_of_a_name_that_may_not_be_notified(is_wrong):
+    sent = set()
+
+    async def may_notify(_parent, _name):
+        return is_wrong
+
+    async with delegated(sent.update, expires=False, may_notify=may_notify) as (leader, fs, known):
+        valid_until = trio.current_time() + known.for_entry(ROOT_INO, b"f1", 7)
+        async with filesystem(leader, seed=1) as other:
+            await other.unlink(ROOT_INO, b"f1")
+        await fs.session.refresh()
+        await known.expire_outdated(ROOT_INO)
+        assert ((ROOT_INO, b"f1") in sent) == is_wrong
+        assert is_wrong or trio.current_time() >= valid_until
 
 
 async def test_a_lease_is_kept_until_the_names_that_were_not_remembered_time_out(monkeypatch):

@@ -19,6 +19,12 @@ class RecordingInvalidator:
     def queue_entry(self, parent, name):
         self.entries.append((parent, name))
 
+    def queue_all_entries(self, names):
+        self.entries += names
+
+    def can_expire(self):
+        return True
+
     def prune(self, inos):
         pass
 
