@@ -13,7 +13,7 @@ from dfs.base.codec import Buffer
 from dfs.errors import ConfigError
 
 MAJOR, MINOR = 7, 45  # the newest version that is known here
-OLDEST = 34  # minor version that Linux 5.15 has
+OLDEST = 34  # minor version that Linux 5.14 has
 
 PAGE = 4096
 MAX_WRITE = 1 << 20  # bytes of a WRITE, and of the answer to a READ
@@ -220,8 +220,8 @@ def negotiate(offer: Buffer, wanted: InitFeature) -> tuple[InitAgreement, bytes]
     major, minor, readahead, offered = INIT_IN.unpack_from(offer)
     if major != MAJOR or minor < OLDEST:
         raise ConfigError(
-            f"this kernel supports FUSE {major}.{minor}, but {MAJOR}.{OLDEST} (Linux 5.15) is"
-            " required: `--transport pyfuse3` works with older kernels"
+            f"this kernel supports FUSE {major}.{minor}, but {MAJOR}.{OLDEST} is required:"
+            " upgrade this machine to Linux 5.14 or later"
         )
     if offered & InitFeature.INIT_EXT:
         offered |= MORE_FEATURES.unpack_from(offer, INIT_IN.size)[0] << 32

@@ -196,7 +196,8 @@ MOUNT_OPTIONS = (
     MountOptionSpec(
         "transport",
         "FUSE implementation: the one built into dfs (kernel), or libfuse (pyfuse3), which lacks"
-        " locks across mounts and fallocate.",
+        " locks across mounts and fallocate. Mounts with --survive, which include those of Docker"
+        " and Kubernetes, always use kernel.",
         choices=("kernel", "pyfuse3"),
         default="kernel",
         in_containers=True,

@@ -19,7 +19,7 @@ from dfs.monitor.report import Severity
 from dfs.system.fuse_support import check_system
 from dfs.system.mountinfo import KIND, mounts
 
-OLDEST_KERNEL = (5, 15)
+OLDEST_KERNEL = (5, 14)  # the first with FUSE 7.34, `dfs.fuse.protocol.OLDEST`
 FEWEST_FILES = 4096  # the kernel's default hard limit
 MOUNT_TIMEOUT = 5.0  # seconds for a mount to answer
 

@@ -482,7 +482,8 @@ def test_init_negotiates_the_common_capabilities(minor, offered, wanted):
 
 @pytest.mark.parametrize("version", [(7, 33), (6, 40), (8, 0)])
 def test_an_unsupported_kernel_protocol_version_is_refused(version):
-    with pytest.raises(ConfigError, match=r"supports FUSE \d\.\d+.*--transport pyfuse3"):
+    """The advice names no transport, because `--survive` and the mount service have no choice."""
+    with pytest.raises(ConfigError, match=r"supports FUSE \d\.\d+.*to Linux 5.14 or later$"):
         wire.negotiate(bytes(InitIn(*version, 0, 0)), InitFeature(0))
 
 

@@ -95,7 +95,8 @@ def test_redaction_sees_through_json_escapes_and_shortened_logs():
 
 
 @pytest.mark.parametrize(
-    ("release", "status"), [("5.4.0-9", "WARNING"), ("5.15", "OK"), ("6.1-rc2", "OK")]
+    ("release", "status"),
+    [("5.4.0-9", "WARNING"), ("5.13.19", "WARNING"), ("5.14.0-570.el9", "OK"), ("6.1-rc2", "OK")],
 )
 def test_kernel_releases_compare_as_numbers(release, status):
     assert local_checks.check_kernel(release).status == status
