@@ -1,6 +1,7 @@
 """systemd units and shell scripts: accepted by the programs that read them."""
 
 import configparser
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -14,6 +15,29 @@ DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
 UNITS = sorted((DEPLOY / "systemd").glob("*.service"))
 HOOKS = [DEPLOY / f"systemd/dfs-{name}.service" for name in ("credential", "shutdown")]
 SCRIPTS = sorted(DEPLOY.glob("*.sh"))
+
+# The units use nothing else.  `systemd-analyze verify` of this version, which Debian 11 has, accepts
+# each of these.  Check an addition against "Added in version" in systemd's manual.
+OLDEST_SYSTEMD = 247
+OLD_SPECIFIERS = set("%int")
+OLD_DIRECTIVES = """
+    After Before CapabilityBoundingSet Conflicts DefaultDependencies Description Documentation
+    Environment EnvironmentFile ExecReload ExecStart ExecStartPre ExecStop ExecStopPost Group
+    KillMode LimitNOFILE LoadCredential LockPersonality LogsDirectory Nice NoNewPrivileges
+    NotifyAccess OOMPolicy OnCalendar PathChanged PrivateDevices PrivateTmp ProtectControlGroups
+    ProtectHome ProtectKernelModules ProtectKernelTunables ProtectSystem ReadWritePaths
+    RemainAfterExit RequiresMountsFor Restart RestartPreventExitStatus RestartSec
+    RestrictAddressFamilies RestrictNamespaces RestrictSUIDSGID RuntimeDirectory
+    RuntimeDirectoryPreserve StartLimitIntervalSec SuccessExitStatus TimeoutStartSec TimeoutStopSec
+    Type UMask User WantedBy Wants WatchdogSec
+"""
+# Later versions have added values to these directives.
+OLD_VALUES = {
+    "Type": {"notify", "oneshot"},
+    "PrivateTmp": {"yes"},
+    "ProtectControlGroups": {"yes"},
+    "RuntimeDirectoryPreserve": {"yes", "restart"},
+}
 
 
 def read(path):
@@ -43,6 +67,8 @@ def test_every_unit_with_a_copy_of_the_credential_restarts_when_it_changes():
     watched = read(DEPLOY / "systemd/dfs-credential.path")["Path"]["PathChanged"]
     for unit in copying.values():
         assert unit["Service"]["LoadCredential"].endswith(f":{watched}")
+        name = unit["Service"]["LoadCredential"].partition(":")[0]
+        assert f"DFS_CREDENTIAL=/run/credentials/%n/{name}" in unit["Service"]["Environment"]
         assert "dfs-credential.path" in unit["Unit"]["Wants"].split()
 
 
@@ -56,6 +82,34 @@ def test_daemons_find_the_directories_that_format_makes(role):
     node = unit["Service"]["ReadWritePaths"]
     assert start[start.index("--data") + 1] == f"{node}/{DIRECTORIES[role]}"
     assert unit["Unit"]["RequiresMountsFor"] == node
+
+
+def too_new(text):
+    """The lines of a unit that the oldest supported systemd is not known to understand."""
+    return [
+        line
+        for line, name, value in re.findall(r"^((\w+)=(.*))", text, re.MULTILINE)
+        if name not in OLD_DIRECTIVES.split()
+        or value not in OLD_VALUES.get(name, {value})
+        or set(re.findall("%(.)", value)) - OLD_SPECIFIERS
+        or (name == "LoadCredential" and ":/" not in value)  # A search for the file is newer.
+    ]
+
+
+@pytest.mark.parametrize("path", sorted(DEPLOY.glob("systemd/*")), ids=lambda p: p.name)
+def test_units_need_nothing_that_the_oldest_systemd_lacks(path):
+    assert not too_new(path.read_text())
+
+
+@pytest.mark.parametrize(
+    "line", ["Environment=KEY=%d/key", "Type=notify-reload", "RestartSteps=3", "LoadCredential=key"]
+)
+def test_features_of_a_newer_systemd_are_noticed(line):
+    assert too_new(f"[Service]\n{line}\n") == [line]
+
+
+def test_the_manual_names_the_oldest_systemd():
+    assert f"systemd {OLDEST_SYSTEMD} or later" in (DEPLOY.parent / "docs/install.md").read_text()
 
 
 def verify(directory, edit=lambda text: text):
