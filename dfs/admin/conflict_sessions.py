@@ -3,11 +3,16 @@
 A mount that has lost changes or locks opens a read-only session, whose name says so. That needs
 only the mount's own grant, and no new request or format. The report ends with the session, so a
 dead machine leaves nothing behind that an operator would have to clear.
+
+The mount service reports for its mounts. It also names each Kubernetes pod that has a fenced mount,
+which the failover controller then restarts.
 """
 
 from enum import Enum
 
 from dfs.client.session.naming import SessionNameParts, make_session_name, parse_session_name
+
+FENCED_POD = "fenced mount in pod "  # followed by the UID
 
 
 class ConflictReport(Enum):
@@ -29,3 +34,9 @@ def parse_conflict_report(session: SessionNameParts) -> tuple[ConflictReport, st
             where = f" on {session.host} (process {session.pid})" if session.host else ""
             return report, session.program.removeprefix(report.value) + where
     return None
+
+
+def fenced_pod(session_name: str) -> str | None:
+    """Return the UID of the pod that a session reports; None for any other session."""
+    program = parse_session_name(session_name).program
+    return program.removeprefix(FENCED_POD) if program.startswith(FENCED_POD) else None

@@ -49,6 +49,7 @@ _CHANGES: dict[str, Callable[[tuple[Any, ...]], AuditFields]] = {
     "vol.delete": _volume,
     "vol.take": _volume,
     "vol.evict": lambda args: {**_volume(args), "client": args[1].hex()},
+    "vol.fence": lambda args: {**_volume(args), "host": args[1], "lifted": bool(args[2])},
     "vol.rollback": _volume,
     "kv.put": lambda args: {"key": args[1].decode(errors="replace")},
     "kv.upgrade": _nothing,
@@ -68,7 +69,7 @@ def _opened(args: tuple[Any, ...]) -> AuditFields:
     return {**_volume(args), "mode": args[1], "name": args[3]}
 
 
-_OPENS = {"vol.open": _opened, "vol.succeed": _opened}
+_OPENS = {"vol.open": _opened, "vol.succeed": _opened, "vol.resume": _opened}
 _HOPS = {  # the position of the argument that counts how often a request was forwarded
     name: len(method.takes) - 1
     for methods in METHODS.values()

@@ -38,7 +38,7 @@ _UNRESTRICTED = frozenset(
     ]
 )
 _STORES = frozenset(("chunk.put", "chunk.touch", "chunk.sync"))
-_OPENS = frozenset(("vol.open", "vol.succeed"))
+_OPENS = frozenset(("vol.open", "vol.succeed", "vol.resume"))
 _READS = _OPENS | {
     "vol.watch",
     "vol.follow",

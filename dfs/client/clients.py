@@ -1,4 +1,4 @@
-"""Listing the clients of a volume and their locks, and evicting a client.
+"""Listing the clients of a volume and their locks, and evicting clients.
 
 These requests open no session, so they recall no lease and do not wait for a hung client.
 """
@@ -14,6 +14,7 @@ from dfs.client.session.naming import parse_session_name
 from dfs.client.session.router import VolumeRouter
 from dfs.client.session.sessionless import ask_until_answered
 from dfs.volume.evictions import client_id, client_of
+from dfs.volume.host_fences import session_host
 from dfs.volume.lock_requests import SURVEY_WAIT
 from dfs.volume.locks import END, EXCLUSIVE
 
@@ -138,6 +139,32 @@ async def evict_client(
         if not still_open:
             return
         await trio.sleep(EVICTION_POLL)
+
+
+async def fence_host(cluster: Cluster, volume: bytes, machine: str, *, timeout: float) -> bool:
+    """Evict all clients of a machine, and refuse new ones. Returns whether no session is left.
+
+    The remaining sessions end within 15 s, and the call may be repeated to learn of that. Raises
+    `NotFound`, `Forbidden`, `FsError` ENOSPC, or `FsError` EIO after `timeout` s without a quorum.
+    """
+    return not await _ask_fence(cluster, volume, machine, 0, timeout)
+
+
+async def lift_fence(
+    cluster: Cluster, volume: bytes, machine: str, seq: int, *, timeout: float
+) -> None:
+    """Admit new clients of a machine, if its fence is that of entry `seq`; see `fence_host`."""
+    await _ask_fence(cluster, volume, machine, seq, timeout)
+
+
+async def _ask_fence(
+    cluster: Cluster, volume: bytes, machine: str, lifts: int, timeout: float
+) -> int:
+    router, args = VolumeRouter(cluster, volume), (volume, session_host(machine), lifts)
+    (still_open,) = await ask_until_answered(
+        router, "vol.fence", args, deadline=timeout, waits=0.0, writes=True, added_in="0.5"
+    )
+    return int(still_open)
 
 
 async def _ask(

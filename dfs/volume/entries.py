@@ -51,6 +51,7 @@ FLUSH_BODY = ((), -1)
 SUCCEEDED = -2  # marks a succession, in the position of a MARK's GC cycle
 EVICTED = -3  # likewise marks an eviction
 SURVEY_BODY = ((), -4)
+HOST_FENCED = -5  # likewise marks that the fence of a host is set or lifted
 # Placeholders for a GC cycle in a request: the current cycle, the next cycle, and the current cycle
 # with a new entry in any case.
 SAME, NEXT, BARRIER = 0, -1, -2

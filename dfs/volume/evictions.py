@@ -1,11 +1,13 @@
-"""The clients that an operator has evicted from a volume.
+"""The clients that a volume keeps out for good.
 
 A *client* is all sessions of a volume that have one name and one owner. A name has the host, the
 process and its start time, and clients of every release repeat it when they replace a lost session.
 The leader refuses an evicted client by that name, so the client need not cooperate or even be
 reachable. A name is only a claim, but the owner is the authenticated user.
 
-The list is a parameter of the volume. Every checkpoint repeats it, even one of an older release.
+A client is evicted in three ways: by an operator, with its whole host (`host_fences`), or, if it
+was exclusive, by the next writer. Each is recorded in a parameter of the volume. Every checkpoint
+repeats the parameters, even one of an older release.
 """
 
 import re
@@ -16,8 +18,10 @@ from dfs.base.hashing import digest
 from dfs.base.ids import SessionId
 from dfs.errors import Fenced, Forbidden, causes
 from dfs.volume.entries import OWNER_SEPARATOR
+from dfs.volume.host_fences import HostFence, host_fences
 
 PARAMETER = "evicted"  # ((client, (session ID, ...)), ...), oldest first
+EXCLUSIVE_CLIENT = "exclusive_client"  # the last writer if it was exclusive, and otherwise b""
 MAX_EVICTIONS = 4096  # clients that a volume remembers; only an operator makes it forget one
 # The end of a session name that no other process uses; see `dfs.client.session.naming`.
 PROCESS_SUFFIX = re.compile(r" \(process \d+, since ([^)]*)\)$")
@@ -43,6 +47,12 @@ def is_same_client(one: bytes, other: bytes) -> bool:
     return one == other or _ANY_OWNER in (one[_NAME_SIZE:], other[_NAME_SIZE:])
 
 
+def host_of(session_name: str) -> str | None:
+    """The host in a session's name, or None if the name identifies no process."""
+    suffix = PROCESS_SUFFIX.search(session_name)
+    return None if suffix is None else session_name[: suffix.start()].rpartition(" on ")[2]
+
+
 def client_id(volume_name: str, client: bytes) -> str:
     """The text by which commands and messages name a client."""
     return f"{volume_name}/{client.hex()}"
@@ -55,7 +65,9 @@ def evicted_clients(params: Params) -> dict[bytes, tuple[SessionId, ...]]:
 
 def evicted_sessions(params: Params) -> frozenset[SessionId]:
     """The sessions of all evicted clients."""
-    return frozenset(sid for sids in evicted_clients(params).values() for sid in sids)
+    groups = [*evicted_clients(params).values()]
+    groups += [fence.sids for fence in host_fences(params).values()]
+    return frozenset(sid for sids in groups for sid in sids)
 
 
 def with_eviction(params: Params, client: bytes, sids: tuple[SessionId, ...]) -> dict[str, Any]:
@@ -64,11 +76,27 @@ def with_eviction(params: Params, client: bytes, sids: tuple[SessionId, ...]) ->
     return {**params, PARAMETER: (*others, (client, sids))[-MAX_EVICTIONS:]}
 
 
-def refusal_of_open(params: Params, label: str) -> Forbidden | None:
-    """The error for a new session with this name and owner, if its client is evicted."""
+def with_writer(params: dict[str, Any], session_name: str, *, exclusive: bool) -> dict[str, Any]:
+    """The parameters after a session was opened for writing."""
+    if not exclusive and not params.get(EXCLUSIVE_CLIENT):
+        return params
+    return {**params, EXCLUSIVE_CLIENT: client_of(session_name) if exclusive else b""}
+
+
+def refusal_of_open(params: Params, label: str, since: int = 0) -> Forbidden | None:
+    """The error for a new session with this name and owner, if its client is evicted.
+
+    `since` is the journal entry at which the client was first admitted, or 0 for a new client.
+    """
     session_name, has_owner, owner = label.partition(OWNER_SEPARATOR)
-    if PARAMETER not in params or not PROCESS_SUFFIX.search(session_name):
+    host = host_of(session_name)
+    if host is None:
         return None  # A forced eviction records a client without knowing its name.
+    fence = host_fences(params).get(host)
+    if fence is not None and 0 < since < fence.seq:
+        return Forbidden(_lost_to_fence(params, fence), *_EVICTED)
+    if fence is not None and fence.active:
+        return Forbidden(_refused_by_fence(params, fence), *_EVICTED)
     opener = client_of(session_name, owner if has_owner else None)
     for client in evicted_clients(params):
         if is_same_client(client, opener):
@@ -76,16 +104,36 @@ def refusal_of_open(params: Params, label: str) -> Forbidden | None:
     return None
 
 
+def refusal_of_displaced(params: Params, session_name: str) -> Forbidden | None:
+    """The error for an exclusive client that returns after another client has written."""
+    client = client_of(session_name)
+    if params.get(EXCLUSIVE_CLIENT, client) == client:  # COMPAT(0.4): its leaders record nothing
+        return None
+    return Forbidden(
+        f"another client has opened volume {params.get('name', '')} for writing since this"
+        " exclusive mount last had it: stop the programs that used the mount, and mount again",
+        *_EVICTED,
+    )
+
+
 def refusal_of_session(params: Params, sid: SessionId) -> Fenced | None:
     """The error for a request of this session, if its client is evicted."""
     for client, sids in evicted_clients(params).items():
         if sid in sids:
             return Fenced(_message(params, client), *_EVICTED)
+    for fence in host_fences(params).values():
+        if sid in fence.sids:
+            return Fenced(_lost_to_fence(params, fence), *_EVICTED)
     return None
 
 
+def self_eviction(why: str) -> Fenced:
+    """The error of a client that knows by itself that it must not return."""
+    return Fenced(why, *_EVICTED)
+
+
 def eviction_behind(error: BaseException) -> Fenced | Forbidden | None:
-    """The leader's refusal of an evicted client, if that is the error or one of its causes."""
+    """The refusal of an evicted client, if that is the error or one of its causes."""
     refusals = (cause for cause in causes(error) if isinstance(cause, Fenced | Forbidden))
     return next((refusal for refusal in refusals if refusal.details == _EVICTED), None)
 
@@ -95,4 +143,20 @@ def _message(params: Params, client: bytes) -> str:
         f"an operator has evicted this client ({client_id(params.get('name', ''), client)}), and"
         " changes that were not synced are lost: ask the operator, then mount or open the volume"
         " again"
+    )
+
+
+def _lost_to_fence(params: Params, fence: HostFence) -> str:
+    return (
+        f"host {fence.host} was fenced off volume {params.get('name', '')}, because it was lost or"
+        " out of service, and changes that were not synced are lost: stop the programs, and mount"
+        " or open the volume again"
+    )
+
+
+def _refused_by_fence(params: Params, fence: HostFence) -> str:
+    return (
+        f"host {fence.host} is fenced off volume {params.get('name', '')}: wait until the node has"
+        " been ready for a minute without the out-of-service taint, or run `dfs client unfence"
+        f" {fence.host}`"
     )

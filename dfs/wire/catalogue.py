@@ -493,6 +493,16 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "means that the session had already ended and the result is unknown.",
             needed=5,
         ),
+        "vol.resume": RpcMethod(
+            PROGRAM,
+            (_VOLUME, ("mode", one_of("rw", "ro", "rwx")), ("nonce", ID), ("name", text(256)), ("before", NONCES),
+             ("since", COUNT), _HOPS),
+            "as `vol.succeed`",
+            "`vol.succeed` for a client that has had a session before. `since` is the `seq` in the reply to its first "
+            'open. Errors: Forbidden with the detail "evicted" if its host was fenced after that entry, or if it is '
+            "exclusive and another client has opened the volume for writing since its last session.",
+            needed=6,
+        ),
         "vol.commit": RpcMethod(
             PROGRAM,
             (_VOLUME, _SID, ("no", number(1)), ("base", COUNT), ("have", COUNT), ("txns", many("transactions")),
@@ -787,6 +797,13 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "date. `usage` is as of `vol.usage`. Only a leader lists sessions, each as (sid, name, mode, "
             "seconds since its last request or None, holds a write lease, transactions).",
         ),
+        "vol.fences": RpcMethod(
+            OPERATOR,
+            (_VOLUMES,),
+            "(((((host, seq), ...), (name, ...), error or None), ...),)",
+            "Lists the active fences of volumes, and the names of their read-only sessions, by which fenced mounts "
+            "report. Like `vol.summaries`, it changes nothing and may be out of date.",
+        ),
         "vol.peek": RpcMethod(
             OPERATOR,
             (_VOLUME, ("have", COUNT)),
@@ -879,6 +896,14 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             '"evicted". Errors: NotFound (the client has no session, and `force` is not set), InvalidArgument (the '
             "name of the sessions identifies no process, or the list of evictions is full and `forget_oldest` is not set).",
             needed=4,
+        ),
+        "vol.fence": RpcMethod(
+            OPERATOR,
+            (_VOLUME, ("host", text(64)), ("lifts", COUNT), _HOPS),
+            "(number of the host's sessions that are still open,)",
+            "Evicts all clients of a host and refuses new ones (`dfs.volume.host_fences`), with the errors of an "
+            "eviction. If `lifts` is not 0, it instead lifts the fence that was set in this journal entry.",
+            needed=3,
         ),
         "vol.locks": RpcMethod(
             PROGRAM,

@@ -21,6 +21,7 @@ from dfs.metadata.leader.requests import (
     Configure,
     Delete,
     Evict,
+    FenceHost,
     Flush,
     GrantLease,
     GrantSubtree,
@@ -95,6 +96,11 @@ def plan(core: CoreView, request: Request) -> ControlPlan | None:
         evicted = eviction.sessions_to_record(core, request)
         body = (), entries.EVICTED, (request.client, evicted)
         return None if evicted is None else ControlPlan((), entries.CLOSE, body)
+    if isinstance(request, FenceHost):
+        fence = eviction.fence_to_record(core, request)
+        if fence is None:
+            return None
+        return ControlPlan((), entries.CLOSE, ((), entries.HOST_FENCED, tuple(fence)))
     if isinstance(request, Replay):  # `IntentGenerations` has held it back if a replay was needed
         return ControlPlan(())
     if isinstance(request, Rollback):
@@ -119,7 +125,9 @@ def plan(core: CoreView, request: Request) -> ControlPlan | None:
 def _plan_open(core: CoreView, request: Open) -> ControlPlan | None:
     if core.deletion is not None:  # a deletion is final and needs no confirmation
         return ControlPlan(deleted(core.params, core.deletion))
-    if refused := refusal_of_open(core.params, request.name):  # so is an eviction
+    if refused := refusal_of_open(core.params, request.name, request.since):  # so is an eviction
+        return ControlPlan(refused)
+    if refused := eviction.refusal_of_return(core, request):
         return ControlPlan(refused)
     sid = core.nonces.get(request.nonce)
     short = entries.knows_claims(request.nonce)  # Such a nonce has only 40 random bits.
@@ -188,6 +196,8 @@ def confirmed_answer(core: CoreView, request: Request) -> Answer:
         if eviction.sessions_to_record(core, request) is not None:
             return None
         return eviction.refusal(core, request) or ()
+    if isinstance(request, FenceHost):
+        return None if eviction.fence_to_record(core, request) else ()
     if isinstance(request, Rollback):
         if request.sid not in core.sessions:
             return session_ended(request.sid, core.params, core.deletion)

@@ -45,7 +45,7 @@ from dfs.metadata.leader.batches import (
 )
 from dfs.metadata.leader.control import confirmed_answer, plan
 from dfs.metadata.leader.deletion import client_sessions, session_ended
-from dfs.metadata.leader.exclusion import conflicting
+from dfs.metadata.leader.exclusion import YIELDING_SESSION, conflicting
 from dfs.metadata.leader.generations import IntentGenerations
 from dfs.metadata.leader.grant_paths import GrantPaths
 from dfs.metadata.leader.requests import (
@@ -59,9 +59,9 @@ from dfs.metadata.leader.requests import (
     RevokeLease,
     Succeed,
 )
-from dfs.metadata.leader.sessions import DELETED, ControlState, SessionRecord
+from dfs.metadata.leader.sessions import DELETED, EXCLUSIVE, ControlState, SessionRecord
 from dfs.metadata.leader.write_lease import lease_rejection
-from dfs.volume import entries, evictions, leases
+from dfs.volume import entries, evictions, host_fences, leases
 from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.effects import settle
 from dfs.volume.leases import LeaseTable
@@ -163,7 +163,7 @@ class LeaderCore:
         elif kind == entries.SESSION:
             self._window.opened(seq)  # as with a mark
             if self.complete:
-                self._add(SessionRecord(*body))
+                self._apply_open(SessionRecord(*body))
         elif kind not in _KINDS:
             raise Corrupt(
                 f"journal entry {seq} is of kind {kind}, which this program does not know:"
@@ -177,10 +177,19 @@ class LeaderCore:
             if self.complete:  # otherwise the next checkpoint repeats the result
                 self._apply_control(seq, kind, body)
 
+    def _apply_open(self, session: SessionRecord) -> None:
+        self._add(session)
+        if session.writes and session.name != YIELDING_SESSION:  # That one changes no content.
+            exclusive = session.mode == EXCLUSIVE
+            self.params = evictions.with_writer(self.params, session.name, exclusive=exclusive)
+
     def _apply_control(self, seq: int, kind: int, body: tuple[Any, ...]) -> None:
         self.leases.apply(seq, kind, body)
         if kind == entries.CLOSE and body[1:2] == (entries.EVICTED,):
             self.params = evictions.with_eviction(self.params, *body[2])
+            self.evicted = evictions.evicted_sessions(self.params)
+        elif kind == entries.CLOSE and body[1:2] == (entries.HOST_FENCED,):
+            self.params = host_fences.with_host_fence(self.params, host_fences.HostFence(*body[2]))
             self.evicted = evictions.evicted_sessions(self.params)
         elif kind == entries.CLOSE:
             self._close_sessions(body[0], *body[2:])

@@ -6,29 +6,67 @@
    accepted request, and after a replay of their intents. The leases have expired by then, and no
    synced write is lost. A client that learns of its eviction closes its session earlier.
 
+The fence of a host (`dfs.volume.host_fences`) takes the same two steps for all its clients.
+
 This module does no I/O and reads no clock.
 """
 
 from dfs.base.ids import SessionId
-from dfs.errors import DfsError, InvalidArgument, NotFound
+from dfs.errors import DfsError, Forbidden, InvalidArgument, NotFound
 from dfs.metadata.leader.core_view import CoreView
 from dfs.metadata.leader.deletion import client_sessions
-from dfs.metadata.leader.requests import Evict
-from dfs.metadata.leader.sessions import SessionRecord
+from dfs.metadata.leader.requests import Evict, FenceHost, Open
+from dfs.metadata.leader.sessions import EXCLUSIVE, SessionRecord
+from dfs.volume.entries import OWNER_SEPARATOR
 from dfs.volume.evictions import (
     MAX_EVICTIONS,
     PROCESS_SUFFIX,
     client_id,
     client_of,
     evicted_clients,
+    host_of,
     is_same_client,
+    refusal_of_displaced,
 )
+from dfs.volume.host_fences import HostFence, host_fences
 
 
 def sessions_of(core: CoreView, client: bytes) -> list[SessionRecord]:
     """The open sessions of a client."""
     sessions = client_sessions(core.sessions.values())
     return [s for s in sessions if is_same_client(client_of(s.name, s.owner), client)]
+
+
+def sessions_on(core: CoreView, host: str) -> list[SessionRecord]:
+    """The open sessions of a host's clients."""
+    return [s for s in client_sessions(core.sessions.values()) if host_of(s.name) == host]
+
+
+def fence_to_record(core: CoreView, request: FenceHost) -> HostFence | None:
+    """The fence for the next entry, or None if the request changes nothing."""
+    fence = host_fences(core.params).get(request.host)
+    active = fence if fence is not None and fence.active else None
+    if request.lifts:  # A delayed request must not lift a later fence.
+        if active is None or active.seq != request.lifts:
+            return None
+        return active._replace(active=False)
+    sids = tuple(session.sid for session in sessions_on(core, request.host))
+    if active is not None and set(sids) <= set(active.sids):
+        return None
+    return HostFence(request.host, core.seq + 1, True, sids)
+
+
+def refusal_of_return(core: CoreView, request: Open) -> Forbidden | None:
+    """The error for an exclusive mount that returns after its session has gone to another writer.
+
+    Its programs still have their old state, and would overwrite what that writer has synced.
+    """
+    if not request.since or request.mode != EXCLUSIVE:
+        return None
+    name = request.name.partition(OWNER_SEPARATOR)[0]
+    if any(session.mode == EXCLUSIVE for session in sessions_of(core, client_of(name))):
+        return None  # COMPAT(0.4): its leader has opened that session, and has not recorded it.
+    return refusal_of_displaced(core.params, name)
 
 
 def sessions_to_record(core: CoreView, request: Evict) -> tuple[SessionId, ...] | None:

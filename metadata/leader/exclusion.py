@@ -12,6 +12,7 @@ from collections.abc import Iterable
 
 from dfs.errors import DfsError, InUse
 from dfs.metadata.leader.sessions import EXCLUSIVE, READ_ONLY, SessionRecord
+from dfs.volume.evictions import PROCESS_SUFFIX, client_id, client_of
 from dfs.wire.geo_report import SESSION_NAME
 
 # The name of a background session that gives way to any other request, and displaces no session.
@@ -57,4 +58,7 @@ def in_use(volume: str, mode: str, rival: SessionRecord, idle: float | None) -> 
             f"volume {volume} cannot be opened exclusively, {who} has it open for writing{heard}:"
             " unmount it there first"
         )
+    if PROCESS_SUFFIX.search(rival.name):
+        client = client_id(volume, client_of(rival.name, rival.owner))
+        text += f"; if that client cannot be stopped, run `dfs client evict {client}`"
     return InUse(text, rival.sid, idle)

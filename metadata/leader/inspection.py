@@ -15,10 +15,11 @@ from dfs.errors import DfsError, NotHome, to_wire
 from dfs.metadata.leader.deletion import client_sessions
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.usage import UsageReader
+from dfs.volume.host_fences import host_fences
 
 
 class VolumeInspector:
-    """Answers `vol.peek` and `vol.summaries`."""
+    """Answers `vol.peek`, `vol.summaries` and `vol.fences`."""
 
     def __init__(
         self, find: Callable[[bytes], VolumeReplica | None], usage: UsageReader, clock: Clock
@@ -29,7 +30,11 @@ class VolumeInspector:
 
     def handlers(self) -> dict[str, Handler]:
         """The handlers by RPC name."""
-        return {"vol.peek": self._peek, "vol.summaries": self._summaries}
+        return {
+            "vol.peek": self._peek,
+            "vol.summaries": self._summaries,
+            "vol.fences": self._fences,
+        }
 
     def _replica(self, volume: bytes) -> VolumeReplica:
         replica = self._find(volume)
@@ -60,6 +65,22 @@ class VolumeInspector:
             for volume in args[0]:
                 nursery.start_soon(summarize, volume)
         return (tuple(found[volume] for volume in args[0]),), b""
+
+    async def _fences(
+        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        rows: list[tuple[Any, ...]] = []
+        for volume in args[0]:
+            try:
+                core = await self._replica(volume).local_core()
+            except DfsError as e:
+                rows.append(((), (), to_wire(e)))
+                continue
+            fences = host_fences(core.params).values()
+            active = tuple((fence.host, fence.seq) for fence in fences if fence.active)
+            readers = tuple(s.name for s in core.sessions.values() if not s.writes)
+            rows.append((active, readers, None))
+        return (tuple(rows),), b""
 
     def _sessions(self, replica: VolumeReplica) -> tuple[tuple[Any, ...], ...]:
         """The open sessions. Only the leader knows when it last heard from each."""

@@ -69,6 +69,7 @@ class Open(Request):
     nonce: bytes
     name: str
     before: tuple[bytes, ...] = ()  # nonces of the sessions that this one will `Succeed`
+    since: int = 0  # the entry at which the client was first admitted; 0 for a new client
 
 
 @dataclass(slots=True, eq=False)
@@ -182,6 +183,14 @@ class Evict(Request):
     client: bytes
     force: bool  # also if the client has no session
     forget_oldest: bool  # also if that displaces the oldest eviction
+
+
+@dataclass(slots=True, eq=False)
+class FenceHost(Request):
+    """Sets or lifts the fence of a host, but closes none of its sessions yet: `vol.fence`."""
+
+    host: str
+    lifts: int  # the entry of the fence to lift, or 0 to set one
 
 
 class Replay(Request):

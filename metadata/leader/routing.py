@@ -199,6 +199,7 @@ class VolumeDispatcher:
         handlers: dict[str, Handler] = {
             "vol.open": self._open,
             "vol.succeed": self._succeed,
+            "vol.resume": self._resume,
             "vol.commit": self._commit,
             "vol.watch": self._watch,
             "vol.follow": self._follow,
@@ -233,6 +234,7 @@ class VolumeDispatcher:
             "vol.flushed": self._flushed,
             "vol.clients": self._clients,
             "vol.evict": self._evict,
+            "vol.fence": self._fence,
             "vol.locks": self._locks,
             "vol.surveyed": self._surveyed,
             "vol.take": self._take,
@@ -289,8 +291,16 @@ class VolumeDispatcher:
     async def _succeed(
         self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Reply:
-        volume, (mode, nonce, name, before), hops = _parse(args, 4)
-        own = mode, nonce, label_for(ctx, volume, name, hops), before
+        return await self._open_successor(ctx, "vol.succeed", *_parse(args, 4))
+
+    async def _resume(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        return await self._open_successor(ctx, "vol.resume", *_parse(args, 5))
+
+    async def _open_successor(
+        self, ctx: RequestContext, method: str, volume: bytes, given: tuple[Any, ...], hops: int
+    ) -> Reply:
+        mode, nonce, name, before, *since = given
+        own = mode, nonce, label_for(ctx, volume, name, hops), before, *since
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
             request = Open(await self._free_ids.mint(service.replica), *own)
@@ -299,7 +309,7 @@ class VolumeDispatcher:
                 request.before = session_owners.own_predecessors(user, core, before)
             return await service.recover_session(request)
 
-        return await self._serve(ctx, "vol.succeed", volume, own, hops, local)
+        return await self._serve(ctx, method, volume, own, hops, local)
 
     def _commit(
         self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
@@ -611,6 +621,10 @@ class VolumeDispatcher:
             return await service.evict(client, force=force, forget_oldest=forget_oldest)
 
         return await self._serve(ctx, "vol.evict", volume, own, hops, local)
+
+    async def _fence(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 2)
+        return await self._serve(ctx, "vol.fence", volume, own, hops, lambda s: s.fence_host(*own))
 
     async def _locks(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 0)

@@ -32,6 +32,7 @@ from dfs.metadata.leader.requests import (
     Commit,
     Delete,
     Evict,
+    FenceHost,
     Flush,
     Mark,
     Open,
@@ -124,6 +125,8 @@ class VolumeService:
                 flushed = False
         await term.wait_may_answer(sid, deadline, Access.CHECKED)
         term.recall.touch(sid)
+        if sid in core.evicted:  # The reply would date the client's admission after its fence.
+            raise deletion.session_ended(sid, core.params, core.deletion)
         if sid not in core.sessions:
             raise Busy(
                 f"session {sid} was closed in favor of another session while it was opening: try"
@@ -438,6 +441,14 @@ class VolumeService:
         if not term.ended:
             await self._close_for(term, _evicted(term, self._clock.monotonic()), "an eviction")
         return (len(eviction.sessions_of(term.core, client)),)
+
+    async def fence_host(self, host: str, lifts: int) -> tuple[Any, ...]:
+        """Serve `vol.fence`, in the same steps as `evict`."""
+        term = self.replica.current_term()
+        await term.execute(FenceHost(host, lifts))
+        if not term.ended:
+            await self._close_for(term, _evicted(term, self._clock.monotonic()), "a fence")
+        return (len(eviction.sessions_on(term.core, host)),)
 
     async def withdraw(self, nonce: bytes) -> tuple[Any, ...]:
         """Serve `vol.withdraw`: close the session, if any, of an open that its client abandoned."""

@@ -17,6 +17,7 @@ CONSTANTS = {
     ("Volumes", "Snapshots of a volume"): "dfs.client.snapshots:MAX_SNAPSHOTS",
     ("Volumes", "Pins of one user in a volume"): "dfs.metadata.user_history:MAX_PINS",
     ("Volumes", "Sessions (mounts and programs) on a volume"): "dfs.metadata.leader.control:MAX_SESSIONS",
+    ("Volumes", "Fenced machines that a volume remembers"): "dfs.volume.host_fences:MAX_FENCES",
     ("Volumes", "Evicted clients that a volume remembers"): "dfs.volume.evictions:MAX_EVICTIONS",
     ("Volumes", "Replication factor of a volume"): "dfs.base.ids:MAX_COPIES",
     ("Volumes", "Data fragments of a chunk"): "dfs.base.ids:MAX_DATA",

@@ -2,6 +2,7 @@
 
 import contextlib
 from random import Random
+from unittest import mock
 
 import trio
 
@@ -16,6 +17,12 @@ from dfs.testing.simulator.seeded import run_seeded
 from tests.sim.lease_stories import mkdir
 
 FLOCK = LockClaim(1, flock=True)
+
+
+def name_on(host, what):
+    """The session name of a program on another host."""
+    with mock.patch("dfs.client.session.naming.machine_name", return_value=host):
+        return make_session_name(what, 10**18)
 
 
 class Scene:

@@ -1,4 +1,4 @@
-"""`dfs client` and `dfs locks`, which show who uses a volume, and evict a client."""
+"""`dfs client` and `dfs locks`, which show who uses a volume, and keep clients out."""
 
 import os
 import re
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dfs.base.formatting import human_duration, printable
+from dfs.base.formatting import count, human_duration, printable
 from dfs.base.ids import ROOT_INO
 from dfs.cli.common.completion import volume_names, volumes_and_locations
 from dfs.cli.common.invocation import (
@@ -184,6 +184,46 @@ async def _evict(file: Path, volume: str, evicted: bytes, force: bool, forget_ol
             force=force,
             forget_oldest=forget_oldest,
         )
+
+
+@client.command()
+@json_result
+@click.argument("host")
+@cluster_option
+def unfence(host: str, cluster_path: str | None) -> JsonObject:
+    """Let a fenced machine use volumes again.
+
+    The failover controller of Kubernetes fences a lost node, and lifts the fence when the node has
+    recovered. Use this command if the controller is gone, or if the machine has left Kubernetes.
+    Mounts and programs from before the fence stay out. It needs operator access.
+
+    \b
+    Example:
+      dfs client unfence node2
+    """
+    lifted = run_async(_unfence, cluster_file(cluster_path), host)
+    click.echo(printable(f"lifted {count(lifted, 'fence')} of {host}"))
+    return {"host": host, "lifted": lifted}
+
+
+async def _unfence(file: Path, host: str) -> int:
+    from dfs.client.clients import lift_fence
+    from dfs.client.diagnosis import reached
+    from dfs.errors import Unreachable
+    from dfs.monitor.fences import FenceTracker
+    from dfs.volume.host_fences import session_host
+
+    async with reached(file, name="dfs client unfence") as cluster:
+        survey = await FenceTracker(cluster).survey()
+        fences = survey.fences.get(session_host(host), {})
+        for volume, seq in fences.items():
+            await lift_fence(cluster, volume, host, seq, timeout=quorum_timeout())
+    if survey.unread or not survey.available:
+        raise Unreachable(
+            f"{host} may still be fenced off volumes that do not answer: see `dfs health`, and"
+            " repeat the command"
+        )
+    return len(fences)
 
 
 @click.command()

@@ -26,6 +26,7 @@ class HelperSessions(SessionRecovery):
         self.keeps_locks = bool(stranded.locks)  # so the newest session stays open for a successor
         # The lost session's last commit, if the leader still had that session and so its locks.
         self.lost_commit: LastCommit = ()
+        self.since = lost.admitted_at
         self._lost = lost
         self._stranded = stranded
         self._router = router

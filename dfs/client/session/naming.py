@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from dfs.client.locality import machine_name
 from dfs.volume.evictions import PROCESS_SUFFIX
+from dfs.volume.host_fences import session_host
 
 # Containers can agree in host name and process ID, so only the time tells their clients apart.
 _SINCE = "%Y-%m-%d %H:%M:%S.%f UTC"
@@ -30,7 +31,7 @@ class SessionNameParts(NamedTuple):
 def make_session_name(what: str, now: int, pid: int = 0) -> str:
     """Name a session after a command or mount, its host, its process and the time `now` (ns)."""
     since = datetime.fromtimestamp(now / 1e9, UTC).strftime(_SINCE)
-    where = f" on {machine_name()[:64]} (process {pid or os.getpid()}, since {since})"
+    where = f" on {session_host(machine_name())} (process {pid or os.getpid()}, since {since})"
     half = min(MAX_DESCRIPTION, MAX_NAME - len(where) - len("...")) // 2
     if len(what) > 2 * half:
         what = f"{what[:half]}...{what[-half:]}"

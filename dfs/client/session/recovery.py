@@ -20,13 +20,21 @@ class SessionRecovery:
     last_commits: Sequence[LastCommit] = ()  # of those sessions, known after the open
     redone = True  # False until the operations under inherited leases are in the journal, or lost
     recovered = True  # False until this client knows its predecessors' open files and locks
+    # A client that continues an earlier one has its name, and the journal entry at which that one
+    # was first admitted. The leader then refuses it if the earlier one is evicted or fenced.
+    client_name = ""
+    since = 0
 
     def session_name(self, what: str, now: int) -> str:
         """The name of the client's sessions; see `make_session_name`."""
-        return make_session_name(what, now)
+        return self.client_name or make_session_name(what, now)
 
     def before_open(self, nonce: bytes) -> None:
         """Called before an open request with this nonce is sent."""
+
+    def note_admitted(self, seq: int) -> None:
+        """Called with the journal's position in the reply to an open."""
+        self.since = self.since or seq
 
     def after_open(self, outcomes: Sequence[LastCommit]) -> None:
         """Called when the session is open, with the last commits of the predecessors."""

@@ -34,7 +34,8 @@ from dfs.rpc.unresponsive import unresponsive_nodes_of
 ATTEMPT_TIMEOUT = 3.0  # seconds for one replica to reply, unless it was recently slow
 # The leader answers these as soon as it can, apart from `waits`, so they show how busy it is.
 MEASURED = frozenset(("vol.commit", "vol.watch", "vol.follow", "vol.tail", "vol.look"))
-PROBED = MEASURED | {"vol.open", "vol.succeed"}  # a timeout of these is followed by a ping
+# A timeout of these is followed by a ping.
+PROBED = MEASURED | {"vol.open", "vol.succeed", "vol.resume"}
 PING_INTERVAL = 5.0  # seconds between pings to a replica whose requests time out
 BUSY = 0.75  # seconds of latency; the estimate for a hung node is still lower at the timeout
 ALIVE_MARGIN = 1.0  # seconds; see `blocker_is_alive`

@@ -200,8 +200,13 @@ class Session(OldSessionNames):
 
     @property
     def eviction(self) -> DfsError | None:
-        """The leader's refusal, if an operator has evicted this client."""
+        """The leader's refusal, if this client is evicted or its host was fenced."""
         return self._state.eviction
+
+    @property
+    def admitted_at(self) -> int:
+        """See `SessionRecovery.since`."""
+        return self._state.recovery.since
 
     @property
     def in_outage(self) -> bool:

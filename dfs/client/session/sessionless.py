@@ -21,11 +21,13 @@ async def ask_until_answered(
     deadline: float,
     waits: float,
     writes: bool = False,
+    added_in: str = "0.4",
 ) -> Any:
     """Return the reply, or raise a refusal. Raises `FsError` EIO after `deadline` seconds.
 
     `waits` is the time that a healthy node may take before another one is asked too. A request
-    that `writes` to the journal fails with `FsError` ENOSPC if the disks are full.
+    that `writes` to the journal fails with `FsError` ENOSPC if the disks are full. `added_in` is
+    the first release that has the method.
     """
     give_up, attempt, outdated = trio.current_time() + deadline, 0, 0
     while True:
@@ -36,8 +38,8 @@ async def ask_until_answered(
         except UnknownMethod as e:
             if (outdated := outdated + 1) >= len(router.replicas()):
                 raise UnknownMethod(
-                    f"a metadata node runs a release before 0.4, which lacks {method}: upgrade all"
-                    " nodes"
+                    f"a metadata node runs a release before {added_in}, which lacks {method}:"
+                    " upgrade all nodes"
                 ) from e
         except DfsError as e:
             if isinstance(e, Forbidden) and router.access_denied:

@@ -244,7 +244,7 @@ class SessionState:
         self.hooks.notify_changed(None)  # Caches above must not answer either.
 
     def end_if_evicted(self, error: DfsError) -> None:
-        """End the session for good if the error says that an operator has evicted the client."""
+        """End the session for good if the error says that the client is evicted."""
         if self.eviction is None and (refusal := eviction_behind(error)) is not None:
             log.error("%s", refusal)
             self.eviction = refusal

@@ -123,7 +123,7 @@ class Watcher:
         if isinstance(reply, DfsError):
             raise reply
         asked_at, (sid, seq, base, root, tail, leader, params, *extra) = reply
-        commits = extra[0] if extra else ()  # Only `vol.succeed` returns them.
+        commits = extra[0] if extra else ()  # `vol.open` returns none.
         last_commits = dict(zip(state.recovery.predecessors, commits, strict=False))
         if reintegrated is not None:
             if reintegrated.lock_keeper and not last_commits.get(reintegrated.lock_keeper):
@@ -133,6 +133,7 @@ class Watcher:
         state.last_commits.update(last_commits)
         state.last_commits = dict([*state.last_commits.items()][-MAX_LAST_COMMITS:])
         state.nonce, state.traced_nonce, self._nonce = self._nonce, b"", b""
+        state.recovery.note_admitted(seq)
         state.recovery.after_open(commits)
         self._subtrees.renew(asked_at)  # for those that it inherits
         self.follower.begin(sid, root, base, dict(params))
@@ -184,6 +185,8 @@ class Watcher:
         method, args = "vol.open", (state.volume, mode, nonce, self._name)
         if self._force:
             method, args = "vol.take", (state.volume, nonce, self._name)
+        elif since := state.recovery.since:
+            method, args = "vol.resume", (*args, state.recovery.predecessors, since)
         elif predecessors := state.recovery.predecessors:
             method, args = "vol.succeed", (*args, predecessors)
         attempt, began = 0, self._clock.monotonic()
@@ -195,6 +198,9 @@ class Watcher:
                 raise
             except DfsError as e:
                 state.check()
+                if isinstance(e, UnknownMethod) and method == "vol.resume":  # COMPAT(0.4)
+                    method, args = "vol.succeed", args[:-1]
+                    continue
                 if isinstance(e, UnknownMethod) and method == "vol.succeed":
                     method, args = "vol.open", args[:-1]  # It waits for the predecessors to expire.
                     continue

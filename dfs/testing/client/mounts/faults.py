@@ -165,7 +165,7 @@ class FaultEpisodes:
         await self._wait(victim, seconds)
         self._network.heal()
         if random.random() < 0.3:  # A second fault interrupts the reintegration.
-            await self._network.wait_for_request(victim.name, "vol.open", 3)
+            await self._network.wait_for_request(victim.name, "vol.resume", 3)
             await trio.sleep(random.uniform(0, 20 * self._network.delay[1]))
             faults = (self._cut_briefly, self._kill_processes, self._fail_leader)
             await random.choice(faults)(victim)

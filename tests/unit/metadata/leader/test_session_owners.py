@@ -29,6 +29,7 @@ def requests_for(sid, seq):
     return {
         "vol.open": ("ro", NONCE, ""),
         "vol.succeed": ("ro", NONCE, "", ()),
+        "vol.resume": ("ro", NONCE, "", (), 1),
         "vol.withdraw": (NONCE,),
         "vol.commit": (sid, 1, seq, seq, (txn([put(5)]),), 0),
         "vol.watch": (sid, seq, 0.0),
