@@ -56,14 +56,12 @@ class ConflictReporter:
                         await self._changed.wait()
                         nursery.cancel_scope.cancel()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._keep_session, ConflictReport.FENCED)
+            if self._note.service_file is None:  # Otherwise the service reports, and for longer.
+                nursery.start_soon(self._keep_session, ConflictReport.FENCED)
             while not self.is_replaced():  # noqa: ASYNC110 - another process replaces it
                 await trio.sleep(POLL)
             on_replaced()
-            # The service replaces a mount without an operator, for the next container. It ends this
-            # process when the old containers have stopped, and until then they need attention.
-            if self._note.service_file is None:
-                nursery.cancel_scope.cancel()
+            nursery.cancel_scope.cancel()
 
     def is_replaced(self) -> bool:
         """Whether the mount is fenced, and is no longer at its mount point."""

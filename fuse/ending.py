@@ -14,6 +14,7 @@ import trio
 from dfs.admin.local_waits import move_on_at_expiry
 from dfs.client.filesystem import FileSystem
 from dfs.client.outages import DEADLINE
+from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.survive.supervisor import is_disconnected
@@ -28,6 +29,7 @@ from dfs.system.shutdown_phase import (
     must_outlive_programs,
 )
 from dfs.system.systemd import STOPPING, notify
+from dfs.volume.evictions import self_eviction
 
 log = logging.getLogger(__name__)
 
@@ -113,6 +115,19 @@ async def _exit_for_upgrade(fs: FileSystem) -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+def eviction_of(session: Session) -> DfsError | None:
+    """Why no mount may take the place of this one under its running programs, if that is so.
+
+    An exclusive mount that has lost its session counts as evicted. Its programs have lost changes
+    without knowing it, and another machine may have written since.
+    """
+    if session.eviction is not None:
+        return session.eviction
+    if session.exclusive and session.over and not session.gave_up:
+        return self_eviction(session.fence_reason or _LOST)
+    return None
+
+
 async def until_lost(fs: FileSystem, transport: FuseTransport) -> None:
     """Stop an exclusive mount when it loses its session."""
     lost = trio.Event()
@@ -120,7 +135,7 @@ async def until_lost(fs: FileSystem, transport: FuseTransport) -> None:
     if not fs.session.over:
         await lost.wait()
     if not fs.session.gave_up:
-        log.error("unmounting: %s", fs.session.eviction or fs.session.fence_reason or _LOST)
+        log.error("unmounting: %s", eviction_of(fs.session))
     transport.stop()
 
 
@@ -171,10 +186,10 @@ async def _collect_last_pages(
 async def finish(fs: FileSystem, give_up: ProgressDeadline, daemons: Pids) -> None:
     """Make the last commit after the unmount. Raises `FsError` if the mount has lost anything."""
     session = fs.session
+    if session.exclusive and (eviction := eviction_of(session)):
+        raise FsError(str(eviction), errno.EIO) from eviction
     if session.fence_reason:  # Nothing is left to commit.
         raise FsError(session.fence_reason, errno.EIO)
-    if session.exclusive and session.over and not session.gave_up:
-        raise FsError(str(session.eviction or _LOST), errno.EIO) from session.eviction
     with _move_on_unless_starved(FLUSH_TIMEOUT, daemons) as limit:
         await commit_last_writes(fs, give_up)
     if limit.cancelled_caught:

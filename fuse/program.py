@@ -11,6 +11,7 @@ from typing import Any
 
 import trio
 
+from dfs.admin.client_note import continue_noted_client, note_client, note_conflict
 from dfs.admin.eviction_note import note_eviction
 from dfs.admin.local_waits import entered_under_load
 from dfs.admin.mount_options import MOUNT_OPTIONS, find_conflict, parse_cache_size
@@ -28,7 +29,7 @@ from dfs.client.session.session import DEADLINE
 from dfs.daemon.metrics import parse_listen
 from dfs.daemon.metrics_socket import SOCKET_VARIABLE
 from dfs.errors import ConfigError, DfsError, VolumeDeleted, leaves, to_wire
-from dfs.fuse.ending import describe_losses
+from dfs.fuse.ending import describe_losses, eviction_of
 from dfs.fuse.memory.governor import memory_governor, prepare_for_budget
 from dfs.fuse.mount import MountOptions, serve
 from dfs.fuse.mountpoint import check_mountpoint
@@ -197,6 +198,9 @@ async def mount(
             await recovery.cache_timeout.wait()
         session_file = None if recovery is None else recovery.session_file
         with session_files(sessions_dir, arguments.volume, session_file) as succession:
+            is_successor = handoff is not None and handoff.device >= 0
+            if not is_successor:  # A successor finds its client in the handoff log.
+                continue_noted_client(succession)
             opening = partial(
                 open_volume,
                 cluster,
@@ -221,10 +225,11 @@ async def mount(
             )
             # A successor's attempt consumes the state of its predecessor, so only the supervisor
             # can repeat that attempt, with a new process.
-            is_successor = handoff is not None and handoff.device >= 0
             async with opening() if is_successor else entered_under_load(file, opening) as volume:
                 session = volume.fs.session
-                session.on_fenced(lambda _discard, _inos: note_eviction(session.eviction))
+                session.on_fenced(lambda _discard, _inos: note_eviction(eviction_of(session)))
+                session.on_fenced(lambda _discard, _inos: note_conflict(session.fence_reason))
+                note_client(session.name, session.admitted_at)
                 if outcome is not None:
                     _publish_losses(volume.fs, outcome, has_successor=recovery is not None)
                 governor = memory_governor(volume, recovery)
@@ -295,7 +300,7 @@ def _detach() -> ReadyNotifier:
 def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None) -> int:
     """Exit status 0 after a clean unmount, 1 after an error, 2 for a wrong command line.
 
-    An evicted mount exits with 77.
+    A mount that is evicted, or has lost its exclusive session, exits with 77.
     A supervisor passes `handoff` to a process that it forks, and `--held` to one that it executes.
     """
     trim_environment()

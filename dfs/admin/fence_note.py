@@ -53,8 +53,7 @@ class FenceNote:
             return
         try:
             if reason:
-                self.service_file.parent.mkdir(mode=0o700, exist_ok=True)
-                replace_file(self.service_file, text, secret=True)
+                write_service_note(self.service_file.parent, self._device, reason)
             else:
                 self.service_file.unlink(missing_ok=True)
         except OSError as e:
@@ -73,6 +72,12 @@ def read_fence(pids: Iterable[int]) -> MountFence | None:
             if reason:
                 return MountFence(device, reason)
     return None
+
+
+def write_service_note(directory: Path, device: str, reason: str) -> None:
+    """Store the reason of a device's fence. Raises `OSError`."""
+    directory.mkdir(mode=0o700, exist_ok=True)
+    replace_file(directory / device, reason.encode(errors="replace"), secret=True)
 
 
 def read_service_notes(directory: Path) -> dict[str, str]:

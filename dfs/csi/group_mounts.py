@@ -36,14 +36,23 @@ def group_of(staged: MountStatus, access: VolumeAccess) -> int | None:
 
 def unused(volume: str, targets: Sequence[str]) -> list[str]:
     """Return the group mounts that no pod uses, given all the service's targets of a volume."""
+    used = _published(volume, targets)
+    return [target for target in targets if staging_of(target) and target not in used]
+
+
+def is_published(volume: str, staging: str, targets: Sequence[str]) -> bool:
+    """Whether a pod uses the mount at one of the service's `targets` of a volume."""
+    return staging in _published(volume, targets)
+
+
+def _published(volume: str, targets: Sequence[str]) -> set[str]:
     points = {str(canonical(Path(target))): target for target in targets}
     table = [mount for mount in mounts() if is_of(mount, volume)]
     sources = {mount.device: points[mount.point] for mount in table if mount.point in points}
     bound = {mount.device for mount in table if mount.point not in points}
     if not bound <= sources.keys():  # a pod has a dead mount, and may use any of the successors
-        return []
-    used = {sources[device] for device in bound}
-    return [target for target in targets if staging_of(target) and target not in used]
+        return set(targets)
+    return {sources[device] for device in bound}
 
 
 def remove_directories(staging: Path) -> None:

@@ -223,21 +223,28 @@ class NodeService:
         if group_mounts.group_of(staged, access) == access.group:
             return staging
         conflict = f"volume {name} is already used on this node with another group"
-        if "exclusive" in staged.options or access.single:
-            raise Refused(
-                "FAILED_PRECONDITION",
-                f"{conflict}, and its mount is exclusive: give the pods the same fsGroup, or use a"
-                " ReadWriteMany claim",
-            )
-        target = group_mounts.path_for(staging, access.group)
         try:
-            await self._mounts.attach_copy(staging, target, access.group, wait=MOUNT_TIMEOUT)
-        except UnknownMethod as e:  # COMPAT(0.2)
+            if "exclusive" not in staged.options and not access.single:
+                target = group_mounts.path_for(staging, access.group)
+                await self._mounts.attach_copy(staging, target, access.group, wait=MOUNT_TIMEOUT)
+                return target
+            targets = await self._targets(name)
+            if await _in_thread(
+                lambda: group_mounts.is_published(name, staging, targets), MOUNT_TIMEOUT
+            ):
+                raise Refused(
+                    "FAILED_PRECONDITION",
+                    f"{conflict}, and its mount is exclusive: stop the other pods, give the pods"
+                    " the same fsGroup, or use a ReadWriteMany claim",
+                )
+            # Kubelet does not unstage a volume that a waiting pod wants.
+            await self._mounts.regroup(staging, access.group, wait=MOUNT_TIMEOUT)
+        except UnknownMethod as e:  # COMPAT(0.2), COMPAT(0.4)
             raise Refused(
                 "FAILED_PRECONDITION",
                 f"{conflict}: upgrade the node's mount service, or give the pods the same fsGroup",
             ) from e
-        return target
+        return staging
 
     async def _wait_staged(self, name: str, path: str) -> None:
         """Wait until the staged mount responds; the mount service may be replacing a dead one."""

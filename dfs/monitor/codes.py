@@ -341,7 +341,8 @@ _TYPES = (
         " files or took one of its locks. The mount has saved its unsynced files, if it had any,"
         " in /lost+found of the volume. A forced rollback also fences mounts, which then save"
         " nothing. The check ends when the mount is replaced or unmounted."
-        " Under Docker and Kubernetes, it ends when the containers that have the mount stop.",
+        " Under Docker and Kubernetes, it also reports mounts that are evicted or have lost an"
+        " exclusive volume, and ends when the containers that have the mount stop.",
         "Stop the mount's programs, run `dfs mount` again on that machine, and start them. Or"
         " restart its containers. Then look for saved files in /lost+found.",
         "troubleshooting.md#a-fenced-mount",

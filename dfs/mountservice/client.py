@@ -39,7 +39,8 @@ class MountService:
     async def attach(self, mount: MountRequest, *, wait: float = WAIT) -> None:
         """Mount a volume, and return when the mount responds.
 
-        Repeating a request is safe, and replaces a mount that has died or is fenced.  The service
+        Repeating a request is safe, and replaces a mount that has died or is fenced.  It raises
+        `Forbidden` while containers still have a mount that is evicted.  The service
         waits for an exclusive session elsewhere to end or expire.  Raises `AlreadyExists` if the
         target has a different mount, and `DeadlineExceeded` after `wait` seconds.  A failed request
         leaves no new mount behind.
@@ -60,6 +61,13 @@ class MountService:
     async def reattach(self, target: str, *, wait: float = WAIT) -> None:
         """Repeat the `attach` of a target, with its stored secrets.  Raises `NotFound`."""
         await self._ask("POST", "/reattach", {"target": target, "wait": wait}, wait)
+
+    async def regroup(self, target: str, group: int | None, *, wait: float = WAIT) -> None:
+        """Replace a mount that no container uses by one that shows `group`.
+
+        Raises `NotFound`, and `InUse` if the mount is busy.
+        """
+        await self._ask("POST", "/regroup", {"target": target, "group": group, "wait": wait}, wait)
 
     async def detach(self, target: str, *, wait: float = 60.0) -> None:
         """Unmount a target, and return when all its writes are committed.

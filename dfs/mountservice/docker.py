@@ -1,9 +1,12 @@
 """The Docker volume plugin, which implements the VolumeDriver protocol on a `MountManager`.
 
-The engine mounts a volume once for each container, each time with a new ID. The plugin stores these
-IDs on disk, so it unmounts a volume after the last container and never earlier, even if a process
-is killed.  A killed engine forgets its IDs.  The plugin detects those when the engine restarts,
-because no container's mount namespace has their mount.
+The engine mounts a volume for each container, with an ID of that container.  `docker cp` mounts and
+unmounts it again with the same ID.  The plugin stores the ID of every call on disk, so it unmounts
+a volume after the last one and never earlier, even if a process is killed.
+
+The count can still be wrong, because an engine forgets or repeats calls when either side dies.  The
+mount namespaces of the containers then decide.  A mount that a container has is never ended, and
+the IDs of a killed engine are dropped if no container has their mount.
 
 Get, List and Path are answered from memory, without touching a mount or the cluster, because a
 starting engine blocks on them.
@@ -48,6 +51,7 @@ FORMAT = 1
 WAIT = 50.0  # seconds; the engine waits for 60
 RETRY_DELAY = 2.0  # seconds between attempts to mount while the cluster is unavailable
 ENGINE_START_DELAY = 15.0  # seconds for a starting engine to restore its containers
+RELEASE_POLL = 5.0  # seconds between the checks whether a container still has a released mount
 
 
 @dataclass(slots=True)
@@ -56,7 +60,7 @@ class DockerVolumeRecord:
 
     options: dict[str, str]
     created: str  # RFC 3339
-    ids: list[str] = field(default_factory=list)
+    ids: list[str] = field(default_factory=list)  # one for each Mount without an Unmount
 
 
 class DockerVolumeList(dict[str, DockerVolumeRecord]):
@@ -129,10 +133,14 @@ class DockerPlugin:
         self._clock = clock
         self._locks = WeakValueDictionary[str, trio.Lock]()  # only those that calls hold or await
         self._started = trio.Event()  # set when an engine activates the plugin
+        self._earlier: dict[str, set[str]] = {}  # by volume: the IDs from before that engine
+        self._released: set[str] = set()  # volumes that are mounted, but have no ID
         there = {mounted.target for mounted in manager.mounts()}
         for name, known in volumes.items():
             if self._target(name) not in there:  # the service died during a mount or unmount
                 known.ids.clear()
+            elif not known.ids:
+                self._released.add(name)
 
     def routes(self) -> Routes:
         """Return the handler of each request."""
@@ -156,21 +164,41 @@ class DockerPlugin:
 
     async def activate(self, _: Any) -> Any:
         """Called when an engine starts, or first uses the plugin."""
+        self._earlier = {name: set(known.ids) for name, known in self._volumes.items()}
         self._started.set()
         return {"Implements": ["VolumeDriver"]}
 
     async def run(self) -> None:
-        """After each start of an engine, unmount what a killed engine has left behind."""
+        """Unmount the volumes for which no engine will call, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._follow_engines)
+            while True:
+                await trio.sleep(RELEASE_POLL)
+                for name in sorted(self._released):
+                    await self._clean_up(name, set())
+
+    async def _follow_engines(self) -> None:
         while True:
             await self._started.wait()
             self._started = trio.Event()
-            before = {name: [*known.ids] for name, known in self._volumes.items() if known.ids}
             await trio.sleep(ENGINE_START_DELAY)
-            for name, ids in before.items():
-                with contextlib.suppress(DfsError):  # it was removed meanwhile
-                    if not await self._backend.seen(self._target(name)):
-                        for mount_id in ids:
-                            await self.unmount({"Name": name, "ID": mount_id})
+            for name, ids in [*self._earlier.items()]:
+                if ids and not self._started.is_set():
+                    await self._clean_up(name, ids)
+
+    async def _clean_up(self, name: str, stale: set[str]) -> None:
+        """Unless a container has the volume, drop the `stale` IDs, and unmount after the last."""
+        async with self._locked(name):
+            known = self._volumes.get(name)
+            try:
+                if known is None or await self._backend.seen(self._target(name)):
+                    return
+                known.ids = [mount_id for mount_id in known.ids if mount_id not in stale]
+                self._volumes.write()
+                if not known.ids:
+                    await self._release(name)
+            except DfsError as e:
+                log.warning("volume %s, which no container uses, is not unmounted: %s", name, e)
 
     async def capabilities(self, _: Any) -> Any:
         """Names and options are local: each machine needs its own `docker volume create`."""
@@ -203,12 +231,13 @@ class DockerPlugin:
         name = _name(value)
         async with self._locked(name):
             known = self._record(name)
-            if known.ids:
+            if known.ids or name in self._released:
                 if await self._backend.seen(self._target(name)):
                     raise InUse(f"volume {name} is in use by a container here")
                 # Containers ended while this service was down for longer than the engine waits.
                 await self._manager.detach(self._target(name), WAIT)
                 known.ids.clear()
+                self._released.discard(name)
             wanted, receipts = parse(name, known.options), self._volumes.receipts
             if name not in receipts:
                 log.info(
@@ -251,7 +280,7 @@ class DockerPlugin:
         known = self._record(name)
         wanted = parse(name, known.options)
         status: dict[str, Any] = {"volume": wanted.volume, "mode": wanted.mode}
-        status["containers"] = len(known.ids)
+        status["containers"] = len(set(known.ids))
         for mounted in self._manager.mounts() if known.ids else ():
             problems = [mounted.problem, *map(describe_fence, mounted.fences.values())]
             if mounted.target == self._target(name) and any(problems):
@@ -269,17 +298,23 @@ class DockerPlugin:
         end = trio.current_time() + WAIT  # containers that queue for the lock wait together
         async with self._locked(name):
             known = self._record(name)
-            new = mount_id not in known.ids
             target = self._target(name)
-            try:
-                if new:
-                    known.ids.append(mount_id)
-                    self._volumes.write()
+            # A repeated call for a running container must not replace a fenced mount.
+            if mount_id not in known.ids or not await self._backend.seen(target):
                 await self._attach(parse(name, known.options).mount(target), end)
+            before = known.ids
+            if mount_id in self._earlier.get(name, ()):  # A killed engine has sent no Unmount.
+                self._earlier[name].remove(mount_id)
+                known.ids = [other for other in before if other != mount_id]
+            # The ID is stored last, so that a call which the engine repeats is counted once.
+            known.ids = [*known.ids, mount_id]
+            self._released.discard(name)
+            try:
+                self._volumes.write()
             except DfsError:
-                if new:
-                    known.ids.remove(mount_id)
-                    self._volumes.write()
+                known.ids = before
+                if not before:
+                    self._released.add(name)
                 raise
             return {"Mountpoint": target}
 
@@ -308,21 +343,28 @@ class DockerPlugin:
         name, mount_id = _name(value), str(value.get("ID", ""))
         async with self._locked(name):
             known = self._record(name)
-            if mount_id not in known.ids:
-                return {}
             try:
-                if known.ids == [mount_id]:
-                    await self._manager.detach(self._target(name), WAIT)
-            except InUse as e:
-                log.warning("%s; it will be unmounted when it is no longer in use", e)
-                await self._manager.detach_when_possible(self._target(name))
-            except DfsError:
-                await self._manager.detach_when_possible(self._target(name))
-                raise
+                if mount_id in known.ids:
+                    known.ids.remove(mount_id)
+                    if not known.ids:
+                        self._released.add(name)
+                    self._volumes.write()
             finally:
-                known.ids.remove(mount_id)
-                self._volumes.write()
+                if name in self._released and not await self._backend.seen(self._target(name)):
+                    await self._release(name)
             return {}
+
+    async def _release(self, name: str) -> None:
+        """Unmount a volume, now or as soon as possible.  The caller holds its lock."""
+        self._released.discard(name)
+        try:
+            await self._manager.detach(self._target(name), WAIT)
+        except InUse as e:
+            log.warning("%s; it will be unmounted when it is no longer in use", e)
+            await self._manager.detach_when_possible(self._target(name))
+        except DfsError:
+            await self._manager.detach_when_possible(self._target(name))
+            raise
 
     # ------------------------------------------------------------------------------
 

@@ -22,19 +22,19 @@ from typing import Protocol, TypeVar
 
 import trio
 
-from dfs.admin import fence_note
-from dfs.admin.eviction_note import NOTE_VARIABLE
+from dfs.admin import client_note, fence_note
+from dfs.admin.eviction_note import NOTE_VARIABLE, read_eviction
 from dfs.admin.fstab import program_arguments
 from dfs.admin.local import ClusterDir, ManagedProcess
 from dfs.admin.local_daemons import LocalDaemons
 from dfs.admin.mount_points import release, try_to_protect
-from dfs.admin.mount_users import copies, other_namespaces
+from dfs.admin.mount_users import copies, describe_process, other_namespaces, summarize
 from dfs.admin.mounts import check_mount_point, fenced_processes, forget_dead, serving, start_mount
 from dfs.admin.sharedfile import replace_file
 from dfs.admin.unmount import is_hard, unmount
 from dfs.daemon.metrics_socket import SOCKET_VARIABLE
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, Forbidden, InUse
-from dfs.mountservice.containers import ContainerMounts
+from dfs.mountservice.containers import ContainerMounts, containers_with
 from dfs.mountservice.forking import ForkServerClient
 from dfs.mountservice.memory import budget_variables
 from dfs.mountservice.mount import MountRequest
@@ -195,16 +195,15 @@ class LocalMountBackend:
     async def start(self, target: str, mount: MountRequest, timeout: float) -> ProcessHandle:
         """Mount a volume and return when it is served.  After an error, nothing new is mounted.
 
-        The mount replaces dead mounts of the target in containers too, but no fenced one.
+        After a crash, the mount is the same client as before, which the cluster may refuse, and
+        it replaces the dead one in containers too.  After a fence, it is a new client, which only
+        containers that start later get.
         """
-        if self._secret(target, EVICTED).exists():
-            raise Forbidden(
-                f"an operator has evicted the mount of {mount.volume} on {target}: stop all"
-                " containers that use it on this machine, and then start them again"
-            )
 
         def run() -> ProcessHandle:
             where = Path(target)
+            if self.fence_reason(target):
+                self._give_up_fenced(target, mount)
             self._clear(where)  # any access to a dead mount would fail
             if not mounts_at(where):
                 where.mkdir(parents=True, exist_ok=True)
@@ -226,6 +225,7 @@ class LocalMountBackend:
             except BaseException:
                 self._clear(where)
                 raise
+            self._secret(target, EVICTED).unlink(missing_ok=True)
             self._replace_in_containers(target)
             return MountProcess(pid)
 
@@ -242,6 +242,30 @@ class LocalMountBackend:
             return await self._run(run)
         finally:
             self._encrypted_starts.release()
+
+    def _give_up_fenced(self, target: str, mount: MountRequest) -> None:
+        """Prepare for a new client in place of a fenced mount; raises `Forbidden` or `InUse`.
+
+        An evicted mount stays until its containers have stopped.  Kubelet repeats its requests for
+        as long as it knows a pod, and would otherwise take an exclusive volume back for a pod that
+        is running elsewhere by now.
+        """
+        if reason := read_eviction(self._secret(target, EVICTED)):
+            device = self._latest_device(target)
+            if holders := self._containers_with(device, target):
+                processes = summarize([f"process {describe_process(pid)}" for pid in holders])
+                raise Forbidden(
+                    f"the mount of {mount.volume} on {target} is fenced: stop all containers that"
+                    f" use it on this machine ({processes}), and then start them again; {reason}"
+                )
+            if device:  # This note outlasts the replacement, until no bind mount is left.
+                fence_note.write_service_note(
+                    self._secret(target, fence_note.SUFFIX), device, reason
+                )
+            self._end(target, lazy=False)
+        self._dead.pop(target, None)
+        self._containers.forget(target)
+        self._secret(target, client_note.SUFFIX).unlink(missing_ok=True)
 
     async def take_over(self, container: int, target: str, mount: MountRequest) -> None:
         """Move a running mount into the container with this main process, unless it is there.
@@ -304,16 +328,44 @@ class LocalMountBackend:
 
     def fences(self, target: str) -> dict[str, str]:
         """Return the reasons of a target's fenced mounts by device, including replaced mounts."""
-        return fence_note.read_service_notes(self._secret(target, fence_note.SUFFIX))
+        fences = fence_note.read_service_notes(self._secret(target, fence_note.SUFFIX))
+        reason = read_eviction(self._secret(target, EVICTED))
+        if reason and (device := self._latest_device(target)):
+            fences.setdefault(device, reason)
+        return fences
+
+    async def holders(self, target: str) -> list[int]:
+        """Return a process of each container that has a fenced mount of the target."""
+
+        def run() -> list[int]:
+            return [
+                pid for each in self.fences(target) for pid in self._containers_with(each, target)
+            ]
+
+        return await self._run(run)
+
+    def _containers_with(self, device: str, target: str) -> list[int]:
+        """The kernel gives the number of a mount that has ended everywhere to the next one."""
+        others = {*self._secrets.glob(f"*{DEVICE}")} - {self._secret(target, DEVICE)}
+        for file in others:
+            with contextlib.suppress(FileNotFoundError):  # It has just been detached.
+                if file.read_text() == device and not file.with_suffix(EVICTED).exists():
+                    return []
+        return containers_with(device, target)
 
     def fence_reason(self, target: str) -> str:
         """Return why the target's latest mount is fenced, even if it has ended since; or ""."""
         fences = self.fences(target)
-        return fences.get(self._latest_device(target), "") if fences else ""
+        reason = fences.get(self._latest_device(target)) if fences else ""
+        return reason or read_eviction(self._secret(target, EVICTED))
 
     def _fenced_devices(self) -> set[str]:
         directories = self._secrets.glob(f"*{fence_note.SUFFIX}")
-        return {device for each in directories for device in fence_note.read_service_notes(each)}
+        devices = {device for each in directories for device in fence_note.read_service_notes(each)}
+        for note in self._secrets.glob(f"*{EVICTED}"):
+            with contextlib.suppress(FileNotFoundError):  # The target has never had a mount.
+                devices.add(note.with_suffix(DEVICE).read_text())
+        return devices
 
     def _latest_device(self, target: str) -> str:
         for mount in mounts_at(target)[-1:]:
@@ -351,8 +403,12 @@ class LocalMountBackend:
         volume, _, folder = mount.volume.partition(":")
         arguments = [*program_arguments(["survive", *mount.all_options]), *self._flags]
         arguments += [f"--folder={folder}"] if folder not in ("", "/") else []
+        return self.access_file(target, mount), volume, arguments
+
+    def access_file(self, target: str, mount: MountRequest) -> Path:
+        """Return the cluster file, or the mount's own credential, with which a mount connects."""
         own = self._secret(target)
-        return own if own.exists() else self.cluster_file(mount.cluster), volume, arguments
+        return own if own.exists() else self.cluster_file(mount.cluster)
 
     def metrics_socket(self, target: str) -> Path:
         """Return the socket of a target's mount process, which is the same in every container."""
@@ -422,39 +478,38 @@ class LocalMountBackend:
 
         With `lazy`, programs that still use the mount keep it until they exit.
         """
+        await self._run(partial(self._end, target, lazy=lazy))
 
-        def run() -> None:
-            self._dead.pop(target, None)
-            self._own_supervisors.pop(target, None)
-            serves = _newest(target)
-            if any(mount.kind == KIND for mount in mounts_at(target)[-1:]):
-                dead = self._probe(target) == DEAD
-                fenced = bool(self.fence_reason(target))
-                # During an outage, the probe itself would keep a hard mount busy for ever.
-                hard = serves is not None and is_hard(serves.pid)
-                stuck = self._probes.pop(target, None) if hard and not lazy else None
-                try:  # a lazy unmount would not wait for a slow commit
-                    unmount(Path(target), lazy=dead, force=stuck is not None)
-                except InUse:
-                    if not lazy:
-                        raise
-                    unmount(Path(target), lazy=True)
-                except DfsError as e:
-                    if not fenced or mounts_at(target):
-                        raise
-                    log.warning("%s", e)  # The loss is old, and must not hold up the container.
-                finally:
-                    if stuck is not None:
-                        with contextlib.suppress(subprocess.TimeoutExpired):
-                            stuck.communicate(timeout=PROBE_TIMEOUT)
-            self._containers.forget(target)
-            if serves is not None and not lazy:
-                serves.end()
-            if fences := self.fences(target):
-                _end_fenced(target, fences)
-            forget_dead(self._runtime_dir)
-
-        await self._run(run)
+    def _end(self, target: str, *, lazy: bool) -> None:
+        self._dead.pop(target, None)
+        self._own_supervisors.pop(target, None)
+        serves = _newest(target)
+        if any(mount.kind == KIND for mount in mounts_at(target)[-1:]):
+            dead = self._probe(target) == DEAD
+            fenced = bool(self.fence_reason(target))
+            # During an outage, the probe itself would keep a hard mount busy for ever.
+            hard = serves is not None and is_hard(serves.pid)
+            stuck = self._probes.pop(target, None) if hard and not lazy else None
+            try:  # a lazy unmount would not wait for a slow commit
+                unmount(Path(target), lazy=dead, force=stuck is not None)
+            except InUse:
+                if not lazy:
+                    raise
+                unmount(Path(target), lazy=True)
+            except DfsError as e:
+                if not fenced or mounts_at(target):
+                    raise
+                log.warning("%s", e)  # The loss is old, and must not hold up the container.
+            finally:
+                if stuck is not None:
+                    with contextlib.suppress(subprocess.TimeoutExpired):
+                        stuck.communicate(timeout=PROBE_TIMEOUT)
+        self._containers.forget(target)
+        if serves is not None and not lazy:
+            serves.end()
+        if fences := self.fences(target):
+            _end_fenced(target, fences)
+        forget_dead(self._runtime_dir)
 
     async def is_in_container(self, target: str) -> bool:
         """Whether another mount namespace has the target's mount at a different path.
@@ -504,7 +559,7 @@ class LocalMountBackend:
 
     def forget_secret(self, target: str) -> None:
         """Delete the files that the service keeps for a target in the secrets directory."""
-        for kind in (CREDENTIAL, KEY, DEVICE, METRICS, EVICTED):
+        for kind in (CREDENTIAL, KEY, DEVICE, METRICS, EVICTED, client_note.SUFFIX):
             self._secret(target, kind).unlink(missing_ok=True)
         shutil.rmtree(self._secret(target, fence_note.SUFFIX), ignore_errors=True)
 

@@ -5,8 +5,8 @@ Attaching, detaching and remounting hold the target's lock, so they never overla
 it is mounted, marked before it is unmounted, and removed when nothing is left.  One task watches
 each target in the list.
 
-That task restores a mount that has died, but never one that is fenced.  Only `attach` replaces a
-fenced mount, because the request stands for a new container.
+That task restores a mount that has died, but never one that is fenced.  Only a request replaces a
+fenced mount, because it stands for a new container.
 """
 
 import logging
@@ -115,6 +115,11 @@ class MountManager:
             fences=self._backend.fences(target),
         )
 
+    def fenced(self) -> dict[str, MountRequest]:
+        """Return the requests of the targets that have a fenced mount, even a replaced one."""
+        entries = self._mount_list.entries.items()
+        return {target: entry.mount for target, entry in entries if self._backend.fences(target)}
+
     def conditions(self) -> dict[str, MountCondition]:
         """Return the condition of each mount by its resolved target."""
         return {
@@ -167,10 +172,25 @@ class MountManager:
         end = trio.current_time() + wait
         target = await self._backend.canonical(target)
         async with self._locked(target, end):
-            entry = self._mount_list.entries.get(target)
-            if entry is None or entry.leaving:
-                raise NotFound(f"the mount service has no mount at {target}: attach it first")
-            await self._ensure_mounted_with_retries(target, entry.mount, end)
+            await self._ensure_mounted_with_retries(target, self._attached(target).mount, end)
+
+    async def regroup(self, target: str, group: int | None, wait: float) -> None:
+        """Mount with another group; see `dfs.mountservice.client.MountService.regroup`."""
+        end = trio.current_time() + wait
+        target = await self._backend.canonical(target)
+        async with self._locked(target, end):
+            entry = self._attached(target)
+            mount = replace(entry.mount, group=group)
+            if mount != entry.mount:  # The target stays in the list, so a failure is retried.
+                await self._backend.end(target)
+                self._mount_list.put(target, entry._replace(mount=mount))
+            await self._ensure_mounted_with_retries(target, mount, end)
+
+    def _attached(self, target: str) -> MountListEntry:
+        entry = self._mount_list.entries.get(target)
+        if entry is None or entry.leaving:
+            raise NotFound(f"the mount service has no mount at {target}: attach it first")
+        return entry
 
     async def detach(self, target: str, wait: float) -> None:
         """Unmount a target; see `dfs.mountservice.client.MountService.detach`."""
@@ -258,9 +278,13 @@ class MountManager:
     ) -> None:
         """Mount if necessary, and wait until `end` for a response.  The caller holds the lock.
 
-        With `soft`, no client waits for the result, so a starved process may take longer to start.
+        With `soft`, no client waits for the result.  A starved process may then take longer to
+        start, and a fenced mount is left alone.
         """
         while problem := await self._probe(target):
+            if soft and problem == FENCED:
+                self._note(target, problem)
+                return
             if problem in (GONE, DEAD, FENCED) and not await self._is_starting(target, problem):
                 if target in self._watches and problem != FENCED:  # otherwise it has not died
                     self._died[target] = self._clock.time_ns() / 1e9
@@ -272,7 +296,9 @@ class MountManager:
                     self._processes[target] = await self._backend.start(target, mount, left)
                 except DfsError as e:
                     self._problems[target] = str(e)
-                    raise
+                    # The cluster may have refused the client of a dead mount, but not a new one.
+                    if problem == FENCED or not self._backend.fence_reason(target):
+                        raise
             elif trio.current_time() >= end:
                 raise DeadlineExceeded(f"{mount.volume} on {target}: {problem}")
             else:

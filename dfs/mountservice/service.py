@@ -16,6 +16,7 @@ from dfs.daemon.metrics import MetricsServer
 from dfs.errors import ConfigError, DfsError, InvalidArgument
 from dfs.mountservice.docker import DockerBackend, DockerPlugin, DockerVolumeList
 from dfs.mountservice.dockervolume import create, delete
+from dfs.mountservice.fence_reports import FenceReporter
 from dfs.mountservice.machine import LocalMountBackend
 from dfs.mountservice.manager import MountManager
 from dfs.mountservice.memory import start_budget
@@ -48,6 +49,7 @@ class MountApi:
             ("POST", "/attach"): self.attach,
             ("POST", "/attach-copy"): self.attach_copy,
             ("POST", "/reattach"): self.reattach,
+            ("POST", "/regroup"): self.regroup,
             ("POST", "/detach"): self.detach,
             ("GET", "/healthz"): self.health,
         }
@@ -80,6 +82,17 @@ class MountApi:
         wait = _wait(value, 30.0)
         await self._manager.reattach(_target(value, "attach again"), wait)
         return {}
+
+    async def regroup(self, value: Any) -> Any:
+        """Mount a target again, with another group."""
+        wait = _wait(value, 30.0)
+        match value:
+            case {"target": str(target), "group": group, **rest} if not rest and (
+                group is None or type(group) is int
+            ):
+                await self._manager.regroup(target, group, wait)
+                return {}
+        raise InvalidArgument("the request must contain `target`, and `group`: a GID or null")
 
     async def detach(self, value: Any) -> Any:
         """Unmount a target."""
@@ -198,6 +211,7 @@ async def _run(
             await nursery.start(manager.run)
             nursery.start_soon(plugin.run)
             nursery.start_soon(relay.run)
+            nursery.start_soon(FenceReporter(manager, machine).run)
             nursery.start_soon(trim_heap_periodically)
             nursery.start_soon(machine.watch_containers)
             for path in sockets:  # the files remain after shutdown, so that clients keep retrying

@@ -37,6 +37,7 @@ class RecordKind(IntEnum):
     SESSION_NONCE = 13  # a session that a process has opened, or was about to open
     OWNING_SESSION = 17  # the session whose commits the other records refer to
     SESSION_NAME = 35  # shared by all processes, so that an eviction covers them all
+    ADMITTED_AT = 36  # the journal entry at which the first process was admitted
     # recovery
     MOUNT_DEVICE = 14  # as /proc/self/mountinfo shows it
     PROCESS_COUNT = 15  # how many processes have used the log

@@ -46,6 +46,7 @@ from dfs.fuse.survive.session_log import LoggedSessions
 from dfs.fuse.survive.spares import SupervisorHandoff, exit_with_supervisor
 from dfs.fuse.survive.supervisor import END, MOUNTED, SERVING, SESSION_FILE
 from dfs.fuse.survive.takeover import cancel_recovery_timeout
+from dfs.volume.evictions import self_eviction
 
 log = logging.getLogger(__name__)
 
@@ -152,7 +153,8 @@ class MountRecovery:
         self.requests.restore(operations)
         if self.device >= 0 and fs.session.exclusive and not last_commit:
             self._socket.send(END)
-            raise FsError("the exclusive session was lost with its process: mount again")
+            lost = self_eviction("the exclusive session was lost with its process: mount again")
+            raise FsError(str(lost)) from lost
         await self.handles.reopen_history()
         self._inodes.restore(cache)
         if self._locks is not None:

@@ -30,6 +30,7 @@ class LoggedSessions(SessionRecovery):
         nonces = dict.fromkeys((*own, *other_mounts.predecessors))
         self.predecessors = tuple(nonces)[:MAX_PREDECESSORS]
         self._nonce = b""
+        self.since = int(handoff.first(RecordKind.ADMITTED_AT) or other_mounts.since)
         self.redone = self.recovered = not self._owner
         self.last_commit: LastCommit = ()  # of the session that made the changes in the log
 
@@ -37,7 +38,7 @@ class LoggedSessions(SessionRecovery):
         """The name that the first process chose. It has the supervisor's process ID."""
         if recorded := self._handoff.first(RecordKind.SESSION_NAME):
             return recorded.decode()
-        name = make_session_name(what, now, self._supervisor)
+        name = self._other_mounts.client_name or make_session_name(what, now, self._supervisor)
         self._handoff.put(RecordKind.SESSION_NAME, 0, name.encode())
         return name
 
@@ -48,6 +49,11 @@ class LoggedSessions(SessionRecovery):
         self._handoff.put(RecordKind.SESSION_NONCE, self._opened, nonce)
         self._handoff.drop(RecordKind.SESSION_NONCE, self._opened - KEPT_NONCES)
         self._other_mounts.before_open(nonce)
+
+    def note_admitted(self, seq: int) -> None:
+        """Record the first admission, so that a fence of the host covers the next process too."""
+        super().note_admitted(seq)
+        self._handoff.put(RecordKind.ADMITTED_AT, 0, b"%d" % self.since)
 
     def after_open(self, outcomes: Sequence[LastCommit]) -> None:
         """Set `last_commit`, and take the log over unless it must be recovered first."""

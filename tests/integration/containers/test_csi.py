@@ -361,6 +361,30 @@ def test_pods_with_different_groups_share_a_claim(driver):
     assert os.listdir(first.staging.parent) == ["globalmount"]
 
 
+@pytest.mark.full
+def test_the_only_pod_of_an_exclusive_volume_may_have_another_group(driver):
+    """Kubelet keeps the volume staged, and only the stage call has its key."""
+    secrets = {"key": "a long passphrase for the group"}
+    volume = driver.create("regroup", parameters={"encrypt": "true"}, secrets=secrets).volume_id
+    old, new, plain = (
+        Pod(
+            driver,
+            volume,
+            f"regroup{group}",
+            mode("SINGLE_NODE_MULTI_WRITER", volume_mount_group=group),
+            secrets=secrets,
+        )
+        for group in ("1000", "2000", "")
+    )
+    (old.stage().publish() / "file").write_text("data")
+    for before, after, group in ((old, new, 2000), (new, plain, 1000)):
+        driver.refused("FAILED_PRECONDITION", "NodePublishVolume", **after.published())
+        before.unpublish()
+        file = after.publish() / "file"
+        assert (file.read_text(), file.stat().st_gid) == ("data", group)
+    plain.stage().end()
+
+
 def test_a_read_only_mount_option_and_group_zero(driver):
     capability = mode("SINGLE_NODE_MULTI_WRITER", mount_flags=["ro"], volume_mount_group="0")
     pod = Pod(driver, driver.create("viewed").volume_id, "viewed", capability)

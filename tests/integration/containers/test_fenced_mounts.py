@@ -1,10 +1,12 @@
-"""New containers get a fresh mount after a conflict, and old ones never do."""
+"""New containers get a fresh mount after a fence, and old ones never do."""
 
 import contextlib
+import json
 import os
 import signal
 import subprocess
 
+import grpc
 import pytest
 
 from dfs.admin.mounts import fenced_processes, serving
@@ -114,7 +116,8 @@ def test_only_new_containers_get_a_mount_after_a_fence(driver, start, tmp_path):
     wait_until(lambda: service.log().count("the mount is fenced") >= 2, what=service.log)
     assert serving(target) == []
 
-    assert start(docker("Mount", ID="new")["Mountpoint"]).write() == ""
+    in_new_docker = start(docker("Mount", ID="new")["Mountpoint"])
+    assert in_new_docker.write() == ""
     assert in_docker.write() == "Transport endpoint is not connected"
     in_new_pod = start(new_pod.publish())
     assert in_new_pod.write() == problem(new_pod) == ""
@@ -126,7 +129,7 @@ def test_only_new_containers_get_a_mount_after_a_fence(driver, start, tmp_path):
     assert len(mounts_at(old_pod.where)) == 1
     assert in_old_pod.write() == "Input/output error"
     assert "one of its locks" in problem(old_pod)
-    assert f"mount {staging} on" in cluster.dfs("health", check=False).stdout
+    wait_until(lambda: "MOUNT_FENCED" in cluster.dfs("health", check=False).stdout, interval=1)
 
     kill_mount(target)  # The restore after a crash must pass the old container by.
     wait_until(lambda: "now has the new mount" in service.log(), what=service.log)
@@ -135,7 +138,7 @@ def test_only_new_containers_get_a_mount_after_a_fence(driver, start, tmp_path):
     in_old_pod.stop()
     wait_until(lambda: not problem(old_pod) and not fenced_processes(staging), what=service.log)
     assert in_new_pod.write() == ""
-    for each in (in_new_pod, restarted):
+    for each in (in_new_pod, restarted, in_new_docker):
         each.stop()
     old_pod.unpublish()
     new_pod.end()
@@ -143,3 +146,46 @@ def test_only_new_containers_get_a_mount_after_a_fence(driver, start, tmp_path):
         docker("Unmount", ID=mount_id)
     assert service.ask("mounts") == []
     assert list(service.secrets.glob("*.fenced")) == []
+
+
+def write_elsewhere(cluster, tmp_path, volume):
+    (tmp_path / "newer").write_text("newer")
+    cluster.dfs("put", "-f", tmp_path / "newer", f"{volume}:/file")
+
+
+@pytest.mark.parametrize("loss", ["evicted", "stopped"])
+def test_a_container_never_gets_back_a_volume_that_another_writer_has_had(
+    driver, start, tmp_path, loss
+):
+    """A mount that is stopped with its service cannot learn of the loss, but its successor must."""
+    cluster, service = driver.cluster, driver.mounts
+    capability = mode("SINGLE_NODE_MULTI_WRITER")
+    pod = Pod(driver, driver.create(loss, capability=capability).volume_id, "db", capability)
+    old = start(pod.stage().publish())
+    kill_mount(pod.staging)  # A crash alone is no fence.
+    wait_until(lambda: old.write() == "", what=service.log)
+    pod.publish()
+
+    if loss == "evicted":
+        (client,) = json.loads(cluster.dfs("client", "list", loss, "--json").stdout)
+        cluster.dfs("client", "evict", client["id"])
+        write_elsewhere(cluster, tmp_path, loss)
+    else:
+        service.end()
+        cluster.dfs("umount", "--force", pod.staging)
+        write_elsewhere(cluster, tmp_path, loss)
+        service.start()
+    wait_until(lambda: "fenced" in problem(pod), what=service.log)
+    with pytest.raises(grpc.RpcError, match="stop all containers"):
+        pod.publish()  # Kubelet repeats the call for as long as it knows the pod.
+    assert old.write()
+    wait_until(lambda: "MOUNT_FENCED" in cluster.dfs("health", check=False).stdout, interval=1)
+    write_elsewhere(cluster, tmp_path, loss)  # The volume is still free.
+
+    old.stop()
+    restarted = start(pod.publish())
+    assert (pod.where / "file").read_text() == "newer"
+    assert restarted.write() == ""
+    wait_until(lambda: not problem(pod), what=service.log)
+    restarted.stop()
+    pod.end()

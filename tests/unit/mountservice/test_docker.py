@@ -92,13 +92,13 @@ async def test_a_volume_is_mounted_for_the_first_container_and_unmounted_after_t
         where = (await engine.call("Mount", Name="photos", ID="a"))["Mountpoint"]
         assert machine.there == {where: ""}
     async with serving() as engine:
-        for _ in range(2):  # the engine asks again when a service went away
-            assert (await engine.call("Mount", Name="photos", ID="b"))["Mountpoint"] == where
+        assert (await engine.call("Mount", Name="photos", ID="b"))["Mountpoint"] == where
         assert (await engine.call("Path", Name="photos"))["Mountpoint"] == where
         machine.containers = {where}
         assert "in use by a container" in await engine.refused("Remove", Name="photos")
         for _ in range(2):
             await engine.call("Unmount", Name="photos", ID="a")
+        machine.containers = set()
         assert machine.there
         await engine.call("Unmount", Name="photos", ID="b")
         assert (machine.there, machine.started) == ({}, [where])
@@ -143,13 +143,77 @@ async def test_mounts_that_the_engine_forgot_are_unmounted_when_it_starts(servin
         assert (await engine.routes["POST", "/Plugin.Activate"]({}))["Implements"] == [
             "VolumeDriver"
         ]
-        await trio.sleep(0.1)  # The plugin notes the IDs of the earlier engine in another task.
         await engine.call("Mount", Name="new", ID="after")
         await trio.sleep(20)
         assert set(machine.there) == {where["alive"], where["new"]}
+        machine.containers = set()
         await engine.call("Unmount", Name="new", ID="after")
         await engine.call("Unmount", Name="alive", ID="before")
         assert machine.there == {}
+
+
+async def test_calls_with_one_id_are_counted_as_in_docker_cp(serving, machine):
+    async with serving() as engine:
+        await engine.call("Create", Name="v")
+        for _ in range(3):
+            await engine.call("Mount", Name="v", ID="a")
+        await engine.call("Unmount", Name="v", ID="a")
+    async with serving() as engine:
+        await engine.call("Unmount", Name="v", ID="a")
+        await trio.sleep(600)
+        assert (await engine.call("Get", Name="v"))["Volume"]["Status"]["containers"] == 1
+        assert machine.there
+        await engine.call("Unmount", Name="v", ID="a")
+        assert machine.there == {}
+
+
+async def test_a_call_that_the_engine_repeats_after_a_crash_is_counted_once(serving, machine):
+    async with serving() as engine:
+        await engine.call("Create", Name="v")
+        await engine.call("Mount", Name="v", ID="a")
+        with trio.move_on_after(0.005):  # The service dies while it probes the mount.
+            await engine.call("Mount", Name="v", ID="b")
+    async with serving() as engine:
+        await engine.call("Mount", Name="v", ID="b")
+        for mount_id in "ab":
+            await engine.call("Unmount", Name="v", ID=mount_id)
+        assert machine.there == {}
+
+
+async def test_a_new_engine_that_reuses_an_id_needs_one_unmount(serving, machine):
+    async with serving() as engine:
+        await engine.call("Create", Name="v")
+        await engine.call("Mount", Name="v", ID="a")
+        await engine.routes["POST", "/Plugin.Activate"]({})
+        await engine.call("Mount", Name="v", ID="a")
+        await trio.sleep(20)
+        assert machine.there
+        await engine.call("Unmount", Name="v", ID="a")
+        assert machine.there == {}
+
+
+async def test_a_mount_that_a_container_has_outlasts_its_last_unmount(serving, machine):
+    async with serving() as engine:
+        await engine.call("Create", Name="v")
+        machine.containers = {(await engine.call("Mount", Name="v", ID="a"))["Mountpoint"]}
+        await engine.call("Unmount", Name="v", ID="a")
+    async with serving() as engine:
+        await trio.sleep(60)
+        assert "in use by a container" in await engine.refused("Remove", Name="v")
+        assert machine.there
+        machine.containers = set()
+        await trio.sleep(10)
+        assert machine.there == {}
+
+
+async def test_docker_cp_does_not_replace_a_fenced_mount(serving, machine):
+    async with serving() as engine:
+        await engine.call("Create", Name="v")
+        where = (await engine.call("Mount", Name="v", ID="a"))["Mountpoint"]
+        machine.containers = {where}
+        machine.fence(where, "another machine has written")
+        await engine.call("Mount", Name="v", ID="a")
+        assert machine.started == [where]
 
 
 async def test_a_busy_volume_is_unmounted_later(serving, machine):
