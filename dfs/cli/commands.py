@@ -115,6 +115,10 @@ SECTIONS = {
         ),
         "csi": ("servers.csi_cmd", "Run the CSI driver for Kubernetes."),
         "kubernetes-setup": ("servers.kubernetes_setup_cmd", "Set a cluster up inside Kubernetes."),
+        "kubernetes-failover": (
+            "servers.kubernetes_failover_cmd",
+            "Move pods off lost Kubernetes nodes.",
+        ),
     },
     "Other commands": {
         "sim": ("monitoring.sim_cmd", "Run the deterministic simulator of the protocols."),

@@ -1,5 +1,6 @@
-"""The four requests that the setup controller sends to the Kubernetes API server."""
+"""The five requests that the controllers send to the Kubernetes API server."""
 
+import contextlib
 import json
 import os
 import ssl
@@ -29,14 +30,17 @@ class KubernetesApi(Protocol):
     def get(self, path: str) -> Resource | None:
         """Return an object, or None if it does not exist."""
 
-    def items(self, path: str, selector: str = "") -> Iterator[Resource]:
-        """Yield the objects of a collection that have the label `KEY=VALUE`, or all of them."""
+    def items(self, path: str, selector: str = "", *, field: str = "") -> Iterator[Resource]:
+        """Yield the objects of a collection. Each filter is `KEY=VALUE`, for a label or a field."""
 
     def create(self, path: str, resource: Resource) -> None:
         """Add an object to a collection. Raises `WriteConflict` if its name is taken."""
 
     def patch(self, path: str, seen: Resource, changes: Resource) -> None:
         """Apply a merge patch. Raises `WriteConflict` if the object is no longer as `seen`."""
+
+    def delete(self, path: str, uid: str, *, force: bool) -> None:
+        """Delete an object, unless it is gone or replaced. `force` omits its grace period."""
 
 
 def collection(namespace: str, kind: str) -> str:
@@ -67,9 +71,9 @@ class ApiServerClient:
         """See `KubernetesApi`."""
         return self._request("GET", path, optional=True) or None
 
-    def items(self, path: str, selector: str = "") -> Iterator[Resource]:
+    def items(self, path: str, selector: str = "", *, field: str = "") -> Iterator[Resource]:
         """See `KubernetesApi`."""
-        query = {"labelSelector": selector, "limit": PAGE}
+        query = {"labelSelector": selector, "fieldSelector": field, "limit": PAGE}
         while True:
             page = self._request("GET", f"{path}?{urlencode(query)}")
             yield from page["items"]
@@ -85,6 +89,14 @@ class ApiServerClient:
         """See `KubernetesApi`."""
         version = {"resourceVersion": seen["metadata"]["resourceVersion"]}
         self._request("PATCH", path, changes | {"metadata": version})
+
+    def delete(self, path: str, uid: str, *, force: bool) -> None:
+        """See `KubernetesApi`."""
+        options: Resource = {"preconditions": {"uid": uid}}
+        if force:
+            options["gracePeriodSeconds"] = 0
+        with contextlib.suppress(WriteConflict):  # The name belongs to a successor.
+            self._request("DELETE", path, options, optional=True)
 
     def _request(
         self, method: str, path: str, body: Resource | None = None, *, optional: bool = False
@@ -112,7 +124,7 @@ class ApiServerClient:
         headers = {
             "Authorization": f"Bearer {(self._account / 'token').read_text().strip()}",
             "Content-Type": f"application/{'merge-patch+' if method == 'PATCH' else ''}json",
-            "User-Agent": "dfs-setup",
+            "User-Agent": "dfs",
         }
         connection = HTTPSConnection(self._host, self._port, timeout=TIMEOUT, context=tls)
         try:

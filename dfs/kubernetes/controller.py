@@ -22,12 +22,14 @@ from dfs.kubernetes.daemons import COPIES, DaemonGroup
 from dfs.kubernetes.exposure import read_exposure
 from dfs.kubernetes.identity import MAP, RESTORE, Files, IdentityStore, cluster_file_of
 from dfs.kubernetes.nodes import KubernetesNode
+from dfs.kubernetes.workloads import claim_volumes
 
 log = logging.getLogger(__name__)
 
 PORTS = {"metadata": 7401, "chunkserver": 7402}  # by the name of the StatefulSet
-STATE = "dfs-setup"  # a ConfigMap with the zone of each node, and IN_USE
+STATE = "dfs-setup"  # a ConfigMap with the zone of each node, IN_USE and FAILOVER
 IN_USE = "_cluster"  # the cluster's ID, once it may hold data; no node can have this name
+FAILOVER = "_failover"  # "true" in a new installation: the default for automatic failover
 BOOTSTRAP_TIMEOUT = 5.0  # seconds
 BUSY_PAUSE, IDLE_PAUSE = 2.0, 15.0  # seconds between passes
 
@@ -164,7 +166,11 @@ class SetupController:
         """Record the zones for pods that join later. Return the previous state."""
         state = self._read_state()
         data: dict[str, str] = state.get("data", {}) if state else {}
-        zones = dict.fromkeys(data.keys() - {IN_USE}) | {node.name: node.zone for node in nodes}
+        zones = dict.fromkeys(data.keys() - {IN_USE, FAILOVER})
+        zones |= {node.name: node.zone for node in nodes}
+        # Only this pass can tell an installation from an upgrade, since Argo CD renders both alike.
+        if state is None and not claim_volumes(self._api):  # COMPAT(0.2): it had no such state
+            zones[FAILOVER] = "true"
         if changes := {name: zone for name, zone in zones.items() if data.get(name) != zone}:
             self._update_state(state, changes)
         return data

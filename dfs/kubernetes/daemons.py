@@ -123,7 +123,10 @@ class DaemonGroup:
 
     def orphaned_volumes(self) -> list[str]:
         """Return the names of the host volumes that have outlived their claims."""
-        return [v["metadata"]["name"] for c, v in self._volumes.items() if not self._reserved(c)]
+        # Another controller may have served a claim that is newer than the first list.
+        claims = self._by_name("persistentvolumeclaims")
+        volumes = self._volumes.items()
+        return [v["metadata"]["name"] for c, v in volumes if not self._reserved(c, claims)]
 
     def provide_volumes(self, directory: str) -> list[str]:
         """Give each claim without a storage class a host directory. Return warnings.
@@ -138,7 +141,7 @@ class DaemonGroup:
                 continue
             owner = {"namespace": self._namespace, "name": name, "uid": claim["metadata"]["uid"]}
             if volume := self._volumes.get(name):
-                if not self._reserved(name):
+                if not self._reserved(name, self._claims):
                     path = f"{VOLUMES}/{volume['metadata']['name']}"
                     self._api.patch(path, volume, {"spec": {"claimRef": owner}})
                     log.info(f"{name} uses its earlier directory on {_hostname(volume)}")
@@ -168,10 +171,10 @@ class DaemonGroup:
     def _claim_name(self, ordinal: int) -> str:
         return f"data-{self.name}-{ordinal}"
 
-    def _reserved(self, claim: str) -> bool:
+    def _reserved(self, claim: str, claims: dict[str, Resource]) -> bool:
         """Whether the claim's volume refers to this claim, not to an earlier one of its name."""
         uid = self._volumes[claim]["spec"].get("claimRef", {}).get("uid")
-        return claim in self._claims and uid == self._claims[claim]["metadata"]["uid"]
+        return claim in claims and uid == claims[claim]["metadata"]["uid"]
 
     def _taken(self) -> set[str]:
         """Return the host names of the nodes that have a pod or a volume of this role."""

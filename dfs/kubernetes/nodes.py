@@ -95,7 +95,7 @@ class KubernetesNode:
         return (
             self.schedulable
             and pod.get("nodeSelector", {}).items() <= self.labels.items()
-            and all(any(_tolerates(t, taint) for t in tolerations) for taint in binding)
+            and all(any(tolerates(t, taint) for t in tolerations) for taint in binding)
             and not any(map(self.has_taint, _UNFIT_TAINTS))
         )
 
@@ -126,7 +126,8 @@ def _quantity(text: str) -> float:
     return float(number) * _UNITS[text.removeprefix(number)]
 
 
-def _tolerates(toleration: Resource, taint: Resource) -> bool:
+def tolerates(toleration: Resource, taint: Resource) -> bool:
+    """Whether a toleration matches a taint."""
     if any(toleration.get(part, "") not in ("", taint[part]) for part in ("key", "effect")):
         return False
     any_value = toleration.get("operator") == "Exists"

@@ -12,6 +12,9 @@ DEFAULT_MOUNTS = "/var/lib/dfs/mnt"  # where `mount-default` mounts the volume `
 APP = "app.kubernetes.io/name"
 _CORDON = "node.kubernetes.io/unschedulable"
 
+ClaimName = tuple[str, str]  # its namespace and name
+ClaimVolumes = dict[ClaimName, str]
+
 
 @dataclass(frozen=True, slots=True)
 class WorkloadPod:
@@ -28,11 +31,7 @@ def workload_pods(
     api: KubernetesApi, namespace: str, ignored: Collection[str] = ()
 ) -> Iterator[WorkloadPod]:
     """Yield the pods of all namespaces, except the `ignored` components in dfs's `namespace`."""
-    claims = {
-        (claim["namespace"], claim["name"]): spec["csi"]["volumeHandle"].partition("@")[0]
-        for spec in (volume["spec"] for volume in api.items(VOLUMES))
-        if spec.get("csi", {}).get("driver") == DRIVER and (claim := spec.get("claimRef"))
-    }
+    claims = claim_volumes(api)
     for pod in api.items("/api/v1/pods"):
         metadata, node = pod["metadata"], pod["spec"].get("nodeName")
         component = metadata["namespace"] == namespace and metadata.get("labels", {}).get(APP)
@@ -50,13 +49,32 @@ def pod_names(pods: Collection[WorkloadPod]) -> str:
     return ", ".join(names[:5]) + (f" and {len(names[5:])} more" if names[5:] else "")
 
 
-def _volumes(pod: Resource, claims: dict[tuple[str, str], str]) -> Iterator[str]:
+def claim_volumes(api: KubernetesApi) -> ClaimVolumes:
+    """Return the name of the dfs volume of each claim that has one."""
+    found: ClaimVolumes = {}
+    for volume in api.items(VOLUMES):
+        source, claim = volume["spec"].get("csi", {}), volume["spec"].get("claimRef")
+        # A retained volume still names its deleted claim, whose name may be in use again.
+        is_stale = volume.get("status", {}).get("phase", "Bound") != "Bound"
+        if source.get("driver") == DRIVER and claim and not is_stale:
+            found[claim["namespace"], claim["name"]] = source["volumeHandle"].partition("@")[0]
+    return found
+
+
+def claim_of(pod: Resource, volume: Resource) -> ClaimName | None:
+    """Return the claim behind a volume in a pod's spec, if it has one."""
+    metadata = pod["metadata"]
+    if "ephemeral" in volume:
+        return metadata["namespace"], f"{metadata['name']}-{volume['name']}"
+    if "persistentVolumeClaim" in volume:
+        return metadata["namespace"], volume["persistentVolumeClaim"]["claimName"]
+    return None
+
+
+def _volumes(pod: Resource, claims: ClaimVolumes) -> Iterator[str]:
     for volume in pod["spec"].get("volumes", ()):
-        claim = volume.get("persistentVolumeClaim", {}).get("claimName")
-        if "ephemeral" in volume:
-            claim = f"{pod['metadata']['name']}-{volume['name']}"
-        if name := claims.get((pod["metadata"]["namespace"], claim)):
-            yield name
+        if (claim := claim_of(pod, volume)) in claims:
+            yield claims[claim]
         if PurePosixPath(volume.get("hostPath", {}).get("path", "")).is_relative_to(DEFAULT_MOUNTS):
             yield "default"
 

@@ -6,16 +6,19 @@ cluster, and those that change it for good come last.
 
 import contextlib
 import functools
+import json
 import os
 import re
 import shutil
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
 
 import pytest
-from kubernetes import daemons, images, monitoring, nodes, services
+from kubernetes import daemons, faults, images, monitoring, nodes, services
 from kubernetes.cluster import Kubernetes, require
+from kubernetes.ledger import Ledger, now
 from kubernetes.session import Session
 from kubernetes.watch import PodWatch
 from kubernetes.workloads import Claim, Database
@@ -27,6 +30,7 @@ INSTALL = f"helm install dfs deploy/k8s/chart --wait --set image=dfs:one,{servic
 UPGRADE = "helm upgrade dfs deploy/k8s/chart --reset-then-reuse-values"
 DAEMONS = ("sts/metadata", "sts/chunkserver")
 SERVERS = (*DAEMONS, "deploy/csi-controller", "ds/csi-node")
+OUT_OF_SERVICE = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute"
 
 
 @contextlib.contextmanager
@@ -134,9 +138,7 @@ class TestOneNode:
         claim.write(2, "after-loss")
         claim.verify(3)
         session.run("kubectl wait --for=condition=Ready=Unknown --timeout=5m node/node1")
-        session.run(
-            "kubectl taint node node1 node.kubernetes.io/out-of-service=nodeshutdown:NoExecute"
-        )
+        session.run(f"kubectl taint node node1 {OUT_OF_SERVICE}")
         session.run("helm test dfs")
 
         session.run("kubectl delete node node1")
@@ -315,6 +317,143 @@ class TestExistingSecret:
         session.wait("the space of three copies", lambda: stored() <= full - 3 * 60)
 
 
+@pytest.fixture(scope="class")
+def database(session):
+    made = Database(session)
+    session.run(f"{made.EXEC} psql -c checkpoint")  # A failover should not replay the initial load.
+    return made
+
+
+@pytest.fixture(scope="class")
+def ledger(session, database):
+    return Ledger(session, database)
+
+
+class TestFailover:
+    NODES = 3
+
+    @staticmethod
+    def install(session, directory):
+        session.run("helm install dfs deploy/k8s/chart --wait --set image=dfs:one")
+
+    @pytest.mark.parametrize("fault", ["powered_off", "cut_off", "without_kubelet"])
+    def test_postgresql_leaves_a_lost_node(self, session, database, ledger, fault):
+        """After a failover, the new pod stops, so that nothing but the fence keeps the old one out."""
+        node = database.node
+        gather_controllers(session, node, 1)
+        database.start_pgbench()
+        with ledger.writing():
+            with getattr(faults, fault)(session, int(node[4:])):
+                wait_for_failover(session, ledger, node)
+                session.run("kubectl scale statefulset postgres --replicas=0")
+                session.run("kubectl wait --for=delete --timeout=3m pod/postgres-0")
+                before = files_of(session, database.volume)
+            wait_for_recovery(session, node)
+            assert files_of(session, database.volume) == before
+        session.run("kubectl scale statefulset postgres --replicas=1")
+        database.wait()
+        ledger.verify()
+
+    def test_it_works_when_the_lost_node_ran_all_controllers(self, session, database, ledger):
+        node = database.node
+        gather_controllers(session, node, 2)
+        with ledger.writing():
+            with faults.powered_off(session, int(node[4:])):
+                wait_for_failover(session, ledger, node)
+            wait_for_recovery(session, node)
+        ledger.verify()
+
+    def test_a_pause_of_the_api_server_or_of_dfs_deletes_no_pod(self, session, ledger):
+        def pods():
+            return {pod["metadata"]["uid"] for pod in session.cluster.get("pods", "-A")}
+
+        before, containers = pods(), session.containers("postgres-0")
+        with ledger.writing():
+            with faults.paused(session, "the API server", "^kube-apiserver "):
+                time.sleep(70)
+            time.sleep(50)
+            with faults.paused(session, "all daemons of dfs", "^python -m (metadata|chunkserver) "):
+                time.sleep(45)
+            time.sleep(45)
+            assert now() - ledger.acknowledged[-1].at < 10
+        assert (pods(), session.containers("postgres-0")) == (before, containers)
+        ledger.verify()
+
+    def test_a_pod_with_a_fenced_mount_is_restarted(self, session, database, ledger):
+        (client,) = session.report(f"client list {database.volume}")
+        idle = Claim(session, accessModes=["ReadWriteOnce"]).deploy(1)
+        for each in (client, *session.report(f"client list {idle.volume}")):
+            session.dfs(f"client evict {each['id']}")
+        session.wait("the restart", lambda: events(session, "FencedPodDeleted", idle.name))
+        session.wait("a new pod", idle.has_working_pod)
+        database.wait()
+        ledger.verify()
+        idle.undeploy()
+
+    def test_the_taint_fences_a_node_that_reaches_dfs(self, session, database, ledger):
+        session.run(f"{UPGRADE} --set failover.enabled=false --wait")
+        node = database.node
+        with ledger.writing():
+            with faults.without_kubelet(session, int(node[4:])):
+                session.wait("the reason", lambda: events(session, "FailoverWithheld", "postgres"))
+                time.sleep(20)
+                assert now() - ledger.acknowledged[-1].at < 10
+                session.run(f"kubectl taint node {node} {OUT_OF_SERVICE}")
+                tainted = now()
+                session.wait("a write elsewhere", lambda: ledger.first_elsewhere(node, tainted))
+            session.run(f"kubectl taint node {node} {OUT_OF_SERVICE}-")
+            wait_for_recovery(session, node)
+        ledger.verify()
+
+
+def test_the_driver_alone_has_encrypted_claims_and_attribute_classes(tmp_path):
+    with open_session(1, tmp_path) as session:
+        control, dfs = session.cluster.control, f"{sys.executable} -m dfs.cli.main"
+        outside, address = tmp_path / "outside", f"tcp://{daemons.CONTROL}"
+        member = {"name": "outside", "zone": "a", "host": "outside"}
+        member |= {"metadata_addr": f"{address}:7401", "chunk_addr": f"{address}:7402"}
+        spec = control.write("outside.json", {"nodes": [member]})
+        session.run(f"{dfs} cluster init --secure --spec {spec} --dir {outside}")
+        dfs += f" --cluster {outside}/cluster.json"
+        for role in ("metadata", "chunkserver"):
+            data, first_map = f"--data={outside}/{role}", f"{outside}/map"
+            session.run(
+                f"{dfs} node format {data} --role={role} --name=outside --cluster-map={first_map}"
+                f" --authority={outside}/authority.pem"
+            )
+            control.start(sys.executable, "-m", role, data, f"--map={first_map}")
+        session.run(f"{dfs} cluster bootstrap")
+        session.run(f"{dfs} user add kubernetes --admin --output {tmp_path}/kubernetes.dfs")
+        session.run("kubectl create namespace dfs")
+        create = "kubectl -n dfs create secret generic"
+        session.run(f"{create} dfs-external --from-file=cluster.json={tmp_path}/kubernetes.dfs")
+        session.run(f"{create} dfs-key --from-literal=key=a-dummy-key-of-the-lab")
+        encrypted = {"name": "dfs", "parameters": {"encrypt": True}, "secret": {"name": "dfs-key"}}
+        few = {"name": "few-files", "parameters": {"files": 1000}}
+        values = {
+            "image": "dfs:one",
+            "externalCluster": "dfs-external",
+            "storageClasses": [encrypted],
+            "volumeAttributesClasses": {"enabled": True, "classes": [few]},
+        }
+        file = control.write("values.json", values)
+        session.run(f"helm install dfs deploy/k8s/chart --wait --values {file}")
+        session.run("helm test dfs")
+        assert not nodes.daemons_on(session, "node1")
+
+        claim = Claim(session)
+        claim.write(1, "file")
+        assert "key" in session.run(f"{dfs} cat {claim.volume}:/file", status=1)
+        change = json.dumps({"spec": {"volumeAttributesClassName": "few-files"}})
+        session.run(f"kubectl patch pvc {claim.name} -p '{change}'")
+        applied = "jsonpath={.status.currentVolumeAttributesClassName}=few-files"
+        session.run(f"kubectl wait --for={applied} --timeout=2m pvc/{claim.name}")
+        info = json.loads(session.run(f"{dfs} volume info {claim.volume} --json"))
+        assert info["quota_inodes"] == 1000
+        claim.delete()
+        session.run("helm uninstall dfs")
+
+
 @pytest.mark.parametrize(
     ("commit", "image"),
     [(RELEASE_0_3, "dfs:0.3"), (RELEASE_0_4, "dfs:0.4")],
@@ -332,6 +471,7 @@ def test_a_release_is_upgraded_under_load(empty, tmp_path, commit, image):
     with nodes.fully_requested(session, database.node), database.under_load():
         session.run(f"{UPGRADE} --set image=dfs:one,{services.VALUES} --wait")
         wait_for_image(session, "dfs:one")
+    assert "_failover" not in session.cluster.get("-n", "dfs", "configmap/dfs-setup")[0]["data"]
     claim.write(1, "after")
     claim.verify(2)
     database.move()
@@ -395,6 +535,57 @@ def drained_under_writers(session, number):
         session.cluster.add_nodes(number)
         session.run(f"kubectl uncordon node{number}")
         session.rollout(*SERVERS)
+
+
+def gather_controllers(session, node, wanted):
+    """Restart the failover controllers, so that this many of the two run on the node."""
+    selection = ("-n", "dfs", "-l", "app.kubernetes.io/name=failover")
+    others = " ".join(each.name for each in session.cluster.nodes if each.name != node)
+    for replicas, cordoned in ((0, others), (wanted, others), (2, node)):
+        session.run(f"kubectl cordon {cordoned}")
+        session.run(f"kubectl -n dfs scale deploy/failover --replicas={replicas}")
+        session.wait(
+            f"{replicas} controllers", lambda n=replicas: len(session.containers(*selection)) == n
+        )
+        session.run(f"kubectl uncordon {cordoned}")
+
+
+def wait_for_failover(session, ledger, node):
+    began = now()
+    session.wait("a write on another node", lambda: ledger.first_elsewhere(node, began))
+    conditions = session.cluster.get(f"node/{node}")[0]["status"]["conditions"]
+    (ready,) = (condition for condition in conditions if condition["type"] == "Ready")
+    not_ready = datetime.fromisoformat(ready["lastTransitionTime"]).timestamp()
+    delay = ledger.first_elsewhere(node, began).at - not_ready
+    session.say(f"FAILOVER: NotReady after {not_ready - began:.0f} s, a write {delay:.0f} s later")
+    assert events(session, "NodeFenced", node, after=began)
+    assert events(session, "FailoverDeleted", "postgres-0", after=began)
+
+
+def wait_for_recovery(session, node):
+    began = now()
+    session.wait("the end of the fence", lambda: events(session, "NodeUnfenced", node, after=began))
+    session.rollout(*SERVERS, "ds/mounts", "deploy/failover")
+
+
+def events(session, reason, prefix, after=0.0):
+    found = session.cluster.get("events", "-A", f"--field-selector=reason={reason}")
+    return [
+        event["message"]
+        for event in found
+        if event["involvedObject"]["name"].startswith(prefix)
+        and datetime.fromisoformat(event["lastTimestamp"]).timestamp() >= after - 1
+    ]
+
+
+def files_of(session, volume):
+    """A digest of all names and contents, read on a node that is ready."""
+    daemons = session.cluster.get("pods", "-n", "dfs", "-l", "app.kubernetes.io/name=metadata")
+    ready = {"type": "Ready", "status": "True"}.items()
+    pod = next(p for p in daemons if any(ready <= c.items() for c in p["status"]["conditions"]))
+    script = f"cd $(mktemp -d); dfs get -r {volume}:/ copy >&2; find copy -type f | sort"
+    script += " | xargs sha256sum | sha256sum; rm -r $PWD"
+    return session.run(f"kubectl -n dfs exec {pod['metadata']['name']} -- sh -ec '{script}'")
 
 
 def install_0_2(session, tree, tool):

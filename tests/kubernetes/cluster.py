@@ -132,7 +132,7 @@ class Kubernetes:
         wait_until(
             lambda: self.succeeds(*node.enter(), "ctr", "version"), 300, "containerd", interval=1
         )
-        daemons.start_kubelet(node, number, self.control)
+        daemons.start_node(node, number, self.control)
 
     def load(self, *loaded):
         """Push images to the registry.  As in any cluster, a node keeps a tag that it has pulled."""

@@ -121,7 +121,7 @@ endpoint = ["http://{CONTROL}:{registry.PORT}"]
     node.start("containerd", "--config", node.write("containerd.toml", config))
 
 
-def start_kubelet(node, number, control):
+def start_node(node, number, control):
     """Start kubelet and kube-proxy.  The node is in a zone of its own."""
     subject = f"/O=system:nodes/CN=system:node:{node.name}"
     certificate, key = _identify(node, control, subject, f"IP:{node_address(number)}")
@@ -139,19 +139,25 @@ def start_kubelet(node, number, control):
         "oomScoreAdj": 0,
         "volumePluginDir": "/var/lib/kubelet/volume-plugins",
     }
-    node.start(
-        "kubelet",
-        f"--config={node.write('kubelet.json', config)}",
-        f"--kubeconfig={node.directory}/kubeconfig",
-        f"--node-ip={node_address(number)}",
-        f"--node-labels=topology.kubernetes.io/zone=zone{number}",
-    )
+    node.write("kubelet.json", config)
+    start_kubelet(node)
     node.start(
         "kube-proxy",
         f"--kubeconfig={control.directory}/kubeconfig",
         f"--cluster-cidr={PODS}",
         "--conntrack-max-per-core=0",  # the limit belongs to the whole machine
         "--oom-score-adj=0",
+    )
+
+
+def start_kubelet(node):
+    number = int(node.name.removeprefix("node"))
+    node.start(
+        "kubelet",
+        f"--config={node.directory}/kubelet.json",
+        f"--kubeconfig={node.directory}/kubeconfig",
+        f"--node-ip={node_address(number)}",
+        f"--node-labels=topology.kubernetes.io/zone=zone{number}",
     )
 
 

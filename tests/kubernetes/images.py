@@ -140,8 +140,11 @@ def busybox(name, *command):
 
 
 _POSTGRES_ENTRYPOINT = """
-[ -e "$PGDATA/PG_VERSION" ] || initdb --data-checksums --auth=trust
-exec postgres -c jit=off "$@"
+if [ ! -e "$PGDATA/PG_VERSION" ]; then
+    initdb --data-checksums --auth=trust
+    echo "host all all all trust" >>"$PGDATA/pg_hba.conf"
+fi
+exec postgres -c jit=off -c listen_addresses='*' "$@"
 """
 
 

@@ -82,8 +82,25 @@ class Claim:
         self._session.rollout(f"deploy/{self.name}", namespace="default")
         yield
         assert not self._session.containers("-l", f"app={self.name}"), "the program still runs"
-        self._session.run(f"kubectl delete deploy/{self.name} --cascade=foreground")
+        self.undeploy()
         self.digests["late"] = hashlib.sha256(text.encode()).hexdigest()
+
+    def deploy(self, node):
+        """Run a Deployment whose program would never notice that its mount is fenced."""
+        self._deployment["spec"]["replicas"] = 1
+        self._deployment["spec"]["template"]["spec"] = self._on(node, until_stopped())
+        self._session.cluster.apply(self._deployment)
+        self._session.rollout(f"deploy/{self.name}", namespace="default")
+        return self
+
+    def has_working_pod(self):
+        write = ("dd", "if=/etc/hostname", "of=/data/file", "conv=fsync")
+        return self._session.cluster.succeeds(
+            "kubectl", "exec", f"deploy/{self.name}", "--", *write
+        )
+
+    def undeploy(self):
+        self._session.run(f"kubectl delete deploy/{self.name} --cascade=foreground")
 
     def stop_pods(self):
         self._session.run(f"kubectl delete pod -l app={self.name}")
@@ -121,6 +138,15 @@ class Database:
     @property
     def node(self):
         return self._session.cluster.get("pod/postgres-0")[0]["spec"]["nodeName"]
+
+    @property
+    def volume(self):
+        return self._session.cluster.get("pvc/data-postgres-0")[0]["spec"]["volumeName"]
+
+    def start_pgbench(self):
+        """Run pgbench inside the pod, until the pod ends."""
+        script = "pgbench --no-vacuum --client=2 --rate=20 --time=86400 >/dev/null 2>&1 &"
+        self._session.run(f"{self.EXEC} sh -c '{script}'")
 
     def wait(self):
         ready = f"{self.EXEC} pg_isready".split()

@@ -4,6 +4,7 @@ import contextlib
 import copy
 import itertools
 import json
+import re
 import ssl
 import subprocess
 import threading
@@ -13,6 +14,7 @@ from urllib.parse import parse_qsl
 from dfs.kubernetes.api import WriteConflict
 
 TOKEN = "dummy-token"
+POD = re.compile(r"/api/v1/namespaces/[^/]+/pods/[^/]+")
 
 
 def merge(target, changes):
@@ -35,9 +37,14 @@ class MemoryApi:
     def get(self, path):
         return copy.deepcopy(self.objects.get(path))
 
-    def items(self, path, selector=""):
+    def items(self, path, selector="", *, field=""):
         key, _, value = selector.partition("=")
         found = [self.get(name) for name in self.objects if name.rpartition("/")[0] == path]
+        if path == "/api/v1/pods":
+            found += [self.get(name) for name in self.objects if POD.fullmatch(name)]
+        if field:
+            part, name, wanted = re.split("[.=]", field, maxsplit=2)
+            found = [x for x in found if x[part].get(name) == wanted]
         return [x for x in found if not key or x["metadata"].get("labels", {}).get(key) == value]
 
     def create(self, path, resource):
@@ -54,6 +61,15 @@ class MemoryApi:
         merge(stored, changes)
         stored["metadata"]["resourceVersion"] = next(self._versions)
 
+    def delete(self, path, uid, *, force):
+        stored = self.objects.get(path)
+        if stored is None or stored["metadata"]["uid"] != uid:
+            return
+        if force:
+            del self.objects[path]
+        else:
+            stored["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
+
 
 class ApiHandler(BaseHTTPRequestHandler):
     def answer(self):
@@ -67,8 +83,14 @@ class ApiHandler(BaseHTTPRequestHandler):
         elif self.command == "PATCH":
             assert self.headers["Content-Type"] == "application/merge-patch+json"
             api.patch(path, body, body)
+        elif self.command == "DELETE":
+            uid, stored = body["preconditions"]["uid"], api.get(path)
+            if stored is None or stored["metadata"]["uid"] != uid:
+                return 409 if stored else 404, {}
+            api.delete(path, uid, force=body.get("gracePeriodSeconds") == 0)
         elif "limit" in query:
-            items = api.items(path, query.get("labelSelector", ""))
+            selector, field = query.get("labelSelector", ""), query.get("fieldSelector", "")
+            items = api.items(path, selector, field=field)
             start = int(query.get("continue", 0))
             end = start + int(query["limit"])
             more = {"continue": str(end)} if end < len(items) else {}
@@ -89,7 +111,7 @@ class ApiHandler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(content)
 
-    do_GET = do_POST = do_PATCH = respond  # noqa: N815 - the names that the base class calls
+    do_GET = do_POST = do_PATCH = do_DELETE = respond  # noqa: N815 - the names that the base class calls
 
 
 @contextlib.contextmanager

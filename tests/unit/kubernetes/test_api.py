@@ -25,6 +25,22 @@ def test_writes_are_conditional_and_lists_are_complete(tmp_path):
         assert client.get("/things/new")["value"] == 1
 
 
+def test_a_deletion_spares_the_successor_of_a_pod(tmp_path):
+    api, pods = MemoryApi(), "/api/v1/namespaces/shop/pods"
+    for name in "ab":
+        api.create(pods, {"metadata": {"name": name}, "spec": {"nodeName": f"node-{name}"}})
+    with serving(api, tmp_path) as port:
+        client = ApiServerClient("127.0.0.1", port, tmp_path)
+        (found,) = client.items("/api/v1/pods", field="spec.nodeName=node-a")
+        client.delete(f"{pods}/a", "its predecessor", force=True)
+        assert client.get(f"{pods}/a") == found
+        client.delete(f"{pods}/a", found["metadata"]["uid"], force=False)
+        assert "deletionTimestamp" in client.get(f"{pods}/a")["metadata"]
+        for _ in range(2):
+            client.delete(f"{pods}/a", found["metadata"]["uid"], force=True)
+        assert client.get(f"{pods}/a") is None
+
+
 def test_a_failure_is_not_mistaken_for_a_missing_object(tmp_path):
     (other := tmp_path / "other").mkdir()
     with serving(MemoryApi(), tmp_path) as port, serving(MemoryApi(), other):

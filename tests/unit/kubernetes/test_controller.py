@@ -14,11 +14,12 @@ from dfs.csi.identity import NAME
 from dfs.errors import ConfigError, Unreachable
 from dfs.kubernetes.api import WriteConflict, collection
 from dfs.kubernetes.classes import CLASSES, DEFAULT
-from dfs.kubernetes.controller import PORTS, SetupController, SetupOptions
+from dfs.kubernetes.controller import FAILOVER, PORTS, STATE, SetupController, SetupOptions
 from dfs.kubernetes.daemons import GROW_AFTER, VOLUMES, WANTED
 from dfs.kubernetes.identity import IdentityStore
 from dfs.kubernetes.nodes import HOSTNAME, KubernetesNode
 from tests.support.services.kubernetes_api import MemoryApi, merge
+from tests.support.services.kubernetes_objects import persistent_volume
 
 SETS, CLAIMS, PODS, SECRETS, CONFIGMAPS = (
     collection("dfs", kind)
@@ -114,6 +115,21 @@ def test_three_zones_are_used_and_a_further_pass_writes_nothing():
     before = copy.deepcopy(model.objects)
     model.settle()
     assert (model.objects, len(model.bootstrapped)) == (before, 1)
+
+
+@pytest.mark.parametrize("before", ["nothing", "0.4", "0.2"])
+def test_failover_is_on_only_in_a_new_installation(before):
+    model = KubernetesModel(a="x")
+    if before == "0.4":
+        model.create(CONFIGMAPS, {"metadata": {"name": STATE}, "data": {"a": "x"}})
+    elif before == "0.2":
+        model.create(VOLUMES, persistent_volume("v", "data"))
+    model.settle()
+    model.add_nodes(b="y")
+    model.create(VOLUMES, persistent_volume("later", "later"))
+    model.settle()
+    state = model.get(f"{CONFIGMAPS}/{STATE}")["data"]
+    assert state.get(FAILOVER) == ("true" if before == "nothing" else None)
 
 
 def test_with_a_storage_class_the_scheduler_chooses_the_nodes():

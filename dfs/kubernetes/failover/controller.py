@@ -1,0 +1,359 @@
+"""The failover controller; README.md has its rules and their reasons.
+
+Three tasks run side by side, so that a slow action cannot look like an outage: one lists the nodes,
+one surveys the fences in dfs, and one acts on what they have seen.
+"""
+
+import logging
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from typing import TypeVar
+
+import trio
+
+from dfs.base.clock import Clock
+from dfs.base.formatting import count
+from dfs.client.clients import fence_host, lift_fence, list_clients
+from dfs.client.connect import Cluster
+from dfs.client.opening import list_volumes
+from dfs.client.registry import CREATED, VolumeInfo
+from dfs.errors import DfsError, NotFound
+from dfs.kubernetes.failover.node_watch import NodeHealth, NodeWatch
+from dfs.kubernetes.failover.pods import FailoverPod, sharing_obstacles
+from dfs.kubernetes.failover.requests import FailoverRequests
+from dfs.monitor.fences import FenceSurvey, FenceTracker
+from dfs.monitor.volumes import SESSION_TIMEOUT
+from dfs.volume.host_fences import session_host
+
+log = logging.getLogger(__name__)
+
+K = TypeVar("K")
+V = TypeVar("V")
+R = TypeVar("R")
+NODE_PAUSE = 2.0  # seconds between the lists of nodes
+NODE_COST = 0.01  # further seconds for each node, which limits the load on the API server
+MAX_DELAY = 8.0  # seconds for which a list may be late before that counts as an outage
+SURVEY_PAUSE = 10.0  # seconds
+ACTION_PAUSE = 1.0  # seconds
+IDLE_PAUSE = 30.0  # seconds until a node is examined again if none of its pods is about to move
+RECONNECT_AFTER = 60.0  # seconds of an unavailable cluster; the credential may have been rotated
+TIMEOUT = 5.0  # seconds for a volume without a quorum
+PARALLEL = 32  # requests to dfs
+
+
+@dataclass(frozen=True, slots=True)
+class FailoverOptions:
+    """The options of `dfs kubernetes-failover`."""
+
+    automatic: Callable[[], bool]  # the default for pods without the annotation
+    claims_only: bool = False  # Other machines use the cluster too, and may have the same names.
+
+
+class FailoverController:
+    """Keeps no state that matters, so any number of controllers may run at once."""
+
+    def __init__(self, requests: FailoverRequests, options: FailoverOptions, clock: Clock) -> None:
+        self._requests = requests
+        self._options = options
+        self._clock = clock
+        self._watch = NodeWatch()
+        self._survey: FenceSurvey | None = None
+        self._next_look: dict[str, float] = {}  # by node
+        self._explained: dict[str, set[str]] = {}  # by node: what was recorded in this failure
+        self._fenced_after: dict[str, FenceSurvey] = {}  # by node that is out of service
+        self._problems: dict[str, str] = {}  # by activity, to log each problem once
+
+    async def run(self, connect: Callable[[], AbstractAsyncContextManager[Cluster]]) -> None:
+        """Run until cancelled."""
+
+        async def serve() -> None:
+            async with connect() as cluster, trio.open_nursery() as nursery:
+                nursery.start_soon(self._keep_acting, cluster)
+                await self._keep_surveying(cluster)
+                nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_listing)
+            while True:
+                await self._attempt("connect to dfs", serve)
+                self._survey = None
+                self._watch.note_outage(self._clock.monotonic())
+                await trio.sleep(NODE_PAUSE)
+
+    async def _attempt(self, activity: str, step: Callable[[], Awaitable[None]]) -> bool:
+        """Run a step that will be repeated, and return whether it has succeeded."""
+        try:
+            await step()
+        except DfsError as e:
+            if self._problems.get(activity) != str(e):
+                log.warning("cannot %s: %s", activity, e)
+            self._problems[activity] = str(e)
+            return False
+        self._problems.pop(activity, None)
+        return True
+
+    # ------------------------------------------------------------------------------ observing
+
+    @property
+    def _node_pause(self) -> float:
+        return NODE_PAUSE + NODE_COST * len(self._watch.nodes)
+
+    def _is_late(self) -> bool:
+        """Whether the list of nodes is too old to act on."""
+        age = self._clock.monotonic() - self._watch.listed_at
+        return age > 2 * self._node_pause + MAX_DELAY
+
+    async def _keep_listing(self) -> None:
+        while True:
+            await self._attempt("list the nodes", self._list_nodes)
+            await trio.sleep(self._node_pause)
+
+    async def _list_nodes(self) -> None:
+        asked_at = self._clock.monotonic()
+        nodes = await self._requests.nodes()
+        if self._watch.nodes and self._is_late():
+            self._watch.note_outage(self._clock.monotonic())
+        self._watch.observe(nodes, asked_at, self._clock.monotonic())
+
+    async def _keep_surveying(self, cluster: Cluster) -> None:
+        """Return when the cluster has been unavailable for a while."""
+        tracker = FenceTracker(cluster)
+        available_at = self._clock.monotonic()
+
+        async def survey() -> None:
+            self._survey = await tracker.survey()
+
+        while self._clock.monotonic() - available_at < RECONNECT_AFTER:
+            if not await self._attempt("read the fences", survey):
+                self._survey = None
+            if self._survey is not None and self._survey.available:
+                available_at = self._clock.monotonic()
+            else:
+                self._watch.note_outage(self._clock.monotonic())
+            await trio.sleep(SURVEY_PAUSE)
+
+    # ------------------------------------------------------------------------------ acting
+
+    async def _keep_acting(self, cluster: Cluster) -> None:
+        while True:
+            await trio.sleep(ACTION_PAUSE)
+            if self._is_late():
+                continue
+            nodes = self._watch.nodes
+            failed = {name for name, node in nodes.items() if node.failed}
+            self._explained = {name: self._explained.get(name, set()) for name in failed}
+            self._next_look = {name: at for name, at in self._next_look.items() if name in failed}
+            self._fenced_after = {n: s for n, s in self._fenced_after.items() if s is self._survey}
+            async with trio.open_nursery() as nursery:
+                for node in filter(self._needs_attention, nodes.values()):
+                    step = partial(self._handle, cluster, node)
+                    nursery.start_soon(self._attempt, f"handle node {node.name}", step)
+
+    def _needs_attention(self, node: NodeHealth) -> bool:
+        if not node.ready or node.out_of_service:
+            return True
+        survey, host = self._survey, session_host(node.name)
+        return survey is not None and (host in survey.fences or host in survey.fenced_pods)
+
+    async def _handle(self, cluster: Cluster, node: NodeHealth) -> None:
+        survey = self._survey
+        if node.failed:
+            await self._examine(cluster, node)
+        elif survey is None:
+            return
+        elif node.out_of_service:
+            await self._fence_everywhere(cluster, node, survey)
+        else:
+            await self._lift_fences(cluster, node, survey)
+            await self._restart_fenced_pods(node, survey)
+
+    async def _examine(self, cluster: Cluster, node: NodeHealth) -> None:
+        """Move the pods of a node that is NotReady, if it is lost."""
+        if self._clock.monotonic() < self._next_look.get(node.name, -inf):
+            return
+        pods = await self._requests.pods_on(node)
+        automatic = self._options.automatic()
+        obstacles = {pod: pod.move_obstacle(node, automatic=automatic) for pod in pods}
+        for pod in filter(obstacles.get, pods):
+            await self._explain(node, pod, obstacles[pod])
+        moving = [pod for pod in pods if not obstacles[pod]]
+        if moving and (obstacle := self._node_obstacle(node)):
+            await self._explain(node, node, obstacle)
+            self._next_look[node.name] = self._clock.monotonic() + SURVEY_PAUSE
+        elif moving:
+            await self._move(cluster, node, moving, [pod for pod in pods if obstacles[pod]])
+        else:
+            self._next_look[node.name] = self._clock.monotonic() + IDLE_PAUSE
+
+    def _node_obstacle(self, node: NodeHealth) -> str:
+        if node.exempt:
+            return "its annotation turns failover off"
+        if self._watch.fails_with_many(node):
+            return "more than a third of the nodes have failed at once"
+        if self._survey is None or not self._survey.available:
+            return "dfs has no quorum"
+        return ""
+
+    async def _explain(self, node: NodeHealth, about: NodeHealth | FailoverPod, why: str) -> None:
+        who = f"pod {about}" if isinstance(about, FailoverPod) else "the pods"
+        message = f"dfs does not move {who} off node {node.name}, because {why}"
+        explained = self._explained.setdefault(node.name, set())
+        if message not in explained:
+            explained.add(message)
+            await self._requests.record(about, "FailoverWithheld", message)
+
+    async def _move(
+        self,
+        cluster: Cluster,
+        node: NodeHealth,
+        moving: list[FailoverPod],
+        staying: list[FailoverPod],
+    ) -> None:
+        volumes = await _find_volumes(cluster, _volumes_of(moving))
+        clients = await _ask_each(volumes, partial(list_clients, cluster, timeout=TIMEOUT))
+        obstacles = {
+            pod: f"its volume {min(missing)} does not answer"
+            for pod in moving
+            if (missing := pod.volumes - clients.keys())
+        }
+        host = session_host(node.name)
+        idle = [
+            each.last_contact for found in clients.values() for each in found if each.host == host
+        ]
+        # None means that the leader has not heard from the session since its election.
+        silent = bool(idle) and all(ago is None or ago > SESSION_TIMEOUT for ago in idle)
+        # The requests may have taken long, so the decision uses the newest list of nodes.
+        latest = self._watch.nodes.get(node.name)
+        if latest is None or self._is_late():
+            return
+        if not self._watch.is_lost(latest, self._clock.monotonic(), silent=silent):
+            pause = NODE_PAUSE if latest.condition == "Unknown" else SURVEY_PAUSE
+            self._next_look[node.name] = self._clock.monotonic() + pause / 2
+            return
+        if idle and not silent:
+            obstacles = {**sharing_obstacles(moving, [*staying, *obstacles]), **obstacles}
+        for pod, obstacle in obstacles.items():
+            await self._explain(node, pod, obstacle)
+        if moving := [pod for pod in moving if pod not in obstacles]:
+            await self._fence_and_delete(cluster, node, moving, volumes)
+        else:
+            self._next_look[node.name] = self._clock.monotonic() + SURVEY_PAUSE
+
+    async def _fence_and_delete(
+        self,
+        cluster: Cluster,
+        node: NodeHealth,
+        pods: list[FailoverPod],
+        volumes: dict[str, VolumeInfo],
+    ) -> None:
+        """Delete each pod once the node has no session left on the pod's volumes.
+
+        A later pass deletes the others. If the node returns first, they are restarted as pods with
+        a fenced mount.
+        """
+        ids = {name: volumes[name].volume_id for name in _volumes_of(pods)}
+        ended = await _ask_each(
+            ids, partial(fence_host, cluster, machine=node.name, timeout=TIMEOUT)
+        )
+        explained = self._explained.setdefault(node.name, set())
+        if new := sorted(ended.keys() - explained):
+            explained.update(new)
+            message = f"dfs has fenced the lost node {node.name} off {count(len(new), 'volume')}"
+            await self._requests.record(node, "NodeFenced", message)
+        for pod in pods:
+            if all(map(ended.get, pod.volumes)):
+                message = f"dfs deletes pod {pod}, because its node {node.name} is lost and fenced"
+                await self._requests.record(pod, "FailoverDeleted", message)
+                await self._attempt(
+                    f"delete {pod}", partial(self._requests.delete, pod, force=True)
+                )
+
+    async def _in_scope(self, cluster: Cluster, ids: Collection[bytes]) -> dict[bytes, bytes]:
+        """Select the volumes on which this controller sets and lifts fences."""
+        if ids and self._options.claims_only:
+            claimed = await _find_volumes(cluster, await self._requests.claimed_volumes())
+            ids = {info.volume_id for info in claimed.values()}.intersection(ids)
+        return {volume: volume for volume in sorted(ids)}
+
+    async def _fence_everywhere(
+        self, cluster: Cluster, node: NodeHealth, survey: FenceSurvey
+    ) -> None:
+        if self._fenced_after.get(node.name) is survey:  # It does not show the new fences yet.
+            return
+        self._fenced_after[node.name] = survey
+        open_to_it = survey.volumes - survey.fences.get(session_host(node.name), {}).keys()
+        fenced = await _ask_each(
+            await self._in_scope(cluster, open_to_it),
+            partial(fence_host, cluster, machine=node.name, timeout=TIMEOUT),
+        )
+        if fenced:
+            where = count(len(fenced), "volume")
+            message = f"dfs has fenced node {node.name} off {where}, because it is out of service"
+            await self._requests.record(node, "NodeFenced", message)
+
+    async def _lift_fences(self, cluster: Cluster, node: NodeHealth, survey: FenceSurvey) -> None:
+        """Lift the fences of a node that was seen to be working after they were set.
+
+        With an older list of nodes, this controller could undo what another one has just done.
+        """
+        host = session_host(node.name)
+        latest = self._watch.nodes.get(node.name)
+        if latest is None or self._watch.listed_at < survey.ended_at:
+            return
+        if not self._watch.has_recovered(latest):
+            return
+        fences = survey.fences.pop(host, {})
+
+        async def lift(volume: bytes) -> None:
+            await lift_fence(cluster, volume, node.name, fences[volume], timeout=TIMEOUT)
+
+        if lifted := await _ask_each(await self._in_scope(cluster, fences), lift):
+            message = (
+                f"node {node.name} has recovered, and may use {count(len(lifted), 'volume')} again"
+            )
+            await self._requests.record(node, "NodeUnfenced", message)
+
+    async def _restart_fenced_pods(self, node: NodeHealth, survey: FenceSurvey) -> None:
+        reported = survey.fenced_pods.pop(session_host(node.name), ())
+        if not reported or node.exempt:
+            return
+        automatic = self._options.automatic()
+        for pod in await self._requests.pods_on(node):
+            if pod.uid not in reported or pod.terminating:
+                continue
+            if not pod.restart_obstacle(automatic=automatic):
+                message = f"dfs restarts pod {pod}, because one of its mounts is fenced"
+                await self._requests.record(pod, "FencedPodDeleted", message)
+                await self._requests.delete(pod, force=False)
+
+
+def _volumes_of(pods: Iterable[FailoverPod]) -> set[str]:
+    return {volume for pod in pods for volume in pod.volumes}
+
+
+async def _find_volumes(cluster: Cluster, names: Collection[str]) -> dict[str, VolumeInfo]:
+    listed = await list_volumes(cluster, timeout=TIMEOUT)
+    return {info.name: info for info in listed if info.name in names and info.state == CREATED}
+
+
+async def _ask_each(volumes: dict[K, V], ask: Callable[[V], Awaitable[R]]) -> dict[K, R]:
+    """Return the answers of those volumes that give one.  The next pass asks the others again."""
+    answers: dict[K, R] = {}
+    limit = trio.Semaphore(PARALLEL)
+
+    async def ask_one(key: K) -> None:
+        try:
+            async with limit:
+                answers[key] = await ask(volumes[key])
+        except NotFound as e:
+            log.debug("a volume was deleted: %s", e)
+        except DfsError as e:
+            log.warning("a volume does not answer: %s", e)
+
+    async with trio.open_nursery() as nursery:
+        for key in sorted(volumes, key=repr):
+            nursery.start_soon(ask_one, key)
+    return answers

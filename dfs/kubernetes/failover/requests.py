@@ -1,0 +1,99 @@
+"""The failover controller's requests to Kubernetes."""
+
+import logging
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+from typing import Any, TypeVar, cast
+
+import trio
+
+from dfs.base.clock import Clock
+from dfs.base.hashing import digest
+from dfs.errors import DfsError
+from dfs.kubernetes.api import KubernetesApi, Resource, WriteConflict, collection
+from dfs.kubernetes.failover.node_watch import NodeHealth
+from dfs.kubernetes.failover.pods import FailoverPod
+from dfs.kubernetes.workloads import claim_volumes
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+Offload = Callable[[Callable[[], Any]], Awaitable[Any]]  # runs a function that blocks
+COMPONENT = "csi.dfs/failover"
+NODES = "/api/v1/nodes"
+
+
+async def in_thread(function: Callable[[], T]) -> T:
+    """The `Offload` outside simulations."""
+    return await trio.to_thread.run_sync(function, abandon_on_cancel=True)
+
+
+class FailoverRequests:
+    """Every method but `record` can raise `DfsError`."""
+
+    def __init__(self, api: KubernetesApi, clock: Clock, offload: Offload = in_thread) -> None:
+        self._api = api
+        self._clock = clock
+        self._offload = offload
+
+    async def _call(self, function: Callable[[], T]) -> T:
+        return cast("T", await self._offload(function))
+
+    async def nodes(self) -> list[NodeHealth]:
+        """List all nodes."""
+        return await self._call(lambda: [*map(NodeHealth.parse, self._api.items(NODES))])
+
+    async def claimed_volumes(self) -> set[str]:
+        """Return the names of the dfs volumes that are bound to claims."""
+        return set((await self._call(lambda: claim_volumes(self._api))).values())
+
+    async def pods_on(self, node: NodeHealth) -> list[FailoverPod]:
+        """List the pods of a node that have dfs claims and have not ended."""
+
+        def read() -> list[FailoverPod]:
+            found = [*self._api.items("/api/v1/pods", field=f"spec.nodeName={node.name}")]
+            claims = claim_volumes(self._api) if found else {}
+            pods = (FailoverPod.parse(pod, claims) for pod in found)
+            return [pod for pod in pods if pod.volumes and not pod.gone]
+
+        return await self._call(read)
+
+    async def delete(self, pod: FailoverPod, *, force: bool) -> None:
+        """Delete this pod, and no successor of its name.  `force` does not wait for kubelet."""
+        path = f"{collection(pod.namespace, 'pods')}/{pod.name}"
+        await self._call(lambda: self._api.delete(path, pod.uid, force=force))
+
+    async def record(self, about: NodeHealth | FailoverPod, reason: str, message: str) -> None:
+        """Log a message, and leave it as an event.  A failure must not hold up a failover."""
+        log.warning("%s", message)
+        event = self._event(about, reason, message)
+        path = collection(event["metadata"]["namespace"], "events")
+        try:
+            await self._call(lambda: self._api.create(path, event))
+        except WriteConflict:
+            log.debug("another controller has recorded the event")
+        except DfsError as e:
+            log.warning("the event %s is not recorded: %s", reason, e)
+
+    def _event(self, about: NodeHealth | FailoverPod, reason: str, message: str) -> Resource:
+        subject = {"apiVersion": "v1", "kind": "Node", "name": about.name, "uid": about.uid}
+        if isinstance(about, FailoverPod):
+            subject |= {"kind": "Pod", "namespace": about.namespace}
+        now = datetime.fromtimestamp(self._clock.time_ns() // 10**9, UTC)
+        stamp = now.strftime("%Y-%m-%dT%H:%M:%SZ")
+        # Controllers that do the same in the same minute choose the same name.
+        key = digest(f"{about.uid} {message} {now:%F %R}".encode())
+        return {
+            "metadata": {
+                "name": f"dfs-failover.{key[:12].hex()}",
+                "namespace": subject.get("namespace", "default"),
+            },
+            "involvedObject": subject,
+            "type": "Warning",
+            "reason": reason,
+            "message": message,
+            "source": {"component": COMPONENT},
+            "firstTimestamp": stamp,
+            "lastTimestamp": stamp,
+            "count": 1,
+        }
