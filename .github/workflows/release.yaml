@@ -1,4 +1,4 @@
-# Builds the files of a release and attaches them to the workflow run. It pushes nothing to a registry.
+# Builds the files of a release, attaches them to the workflow run, and publishes the image and the chart.
 name: Release
 
 on:
@@ -52,12 +52,56 @@ jobs:
           helm lint deploy/k8s/chart
           helm package deploy/k8s/chart --destination dist
 
+      - uses: actions/upload-artifact@v5
+        with:
+          name: part-files
+          path: dist
+          if-no-files-found: error
+
+  image:
+    needs: build
+    strategy:
+      matrix:
+        include:
+          - {arch: amd64, runner: ubuntu-24.04}
+          - {arch: arm64, runner: ubuntu-24.04-arm}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 30
+    env:
+      ARCH: ${{ matrix.arch }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+
       - name: Build the image
         # The manifests and the chart name the image without the patch number.
         run: |
-          docker build -f deploy/docker/Dockerfile -t "dfs:$VERSION" -t "dfs:${VERSION%.*}" .
-          docker run --rm "dfs:$VERSION" dfs --version | grep -xF "dfs $VERSION (commit ${GITHUB_SHA:0:12})"
-          docker save "dfs:$VERSION" "dfs:${VERSION%.*}" | gzip > "dist/dfs-$VERSION-image-amd64.tar.gz"
+          version=${GITHUB_REF_NAME#v}
+          docker build --platform "linux/$ARCH" -f deploy/docker/Dockerfile -t "dfs:$version" -t "dfs:${version%.*}" .
+          docker run --rm "dfs:$version" dfs --version | grep -xF "dfs $version (commit ${GITHUB_SHA:0:12})"
+          mkdir dist
+          docker save "dfs:$version" "dfs:${version%.*}" | gzip > "dist/dfs-$version-image-$ARCH.tar.gz"
+
+      - uses: actions/upload-artifact@v5
+        with:
+          name: part-${{ matrix.arch }}
+          path: dist
+          if-no-files-found: error
+
+  publish:
+    needs: image
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    permissions:
+      packages: write
+    steps:
+      - uses: azure/setup-helm@v4
+      - uses: actions/download-artifact@v6
+        with:
+          pattern: part-*
+          path: dist
+          merge-multiple: true
 
       - name: Write the checksums
         run: cd dist && sha256sum dfs-* > SHA256SUMS
@@ -67,3 +111,31 @@ jobs:
           name: dfs-${{ github.ref_name }}
           path: dist
           if-no-files-found: error
+
+      - name: Log in to the registry
+        env:
+          TOKEN: ${{ github.token }}
+        run: |
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+
+      - name: Publish the image
+        run: |
+          version=${GITHUB_REF_NAME#v}
+          image=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}/dfs
+          for arch in amd64 arm64; do
+            docker load --input "dist/dfs-$version-image-$arch.tar.gz"
+            docker tag "dfs:$version" "$image:$version-$arch"
+            docker push "$image:$version-$arch"
+          done
+          docker buildx imagetools create -t "$image:$version" -t "$image:${version%.*}" "$image:$version-"{amd64,arm64}
+
+      - name: Publish the chart
+        # This copy of the chart names the published image.
+        run: |
+          version=${GITHUB_REF_NAME#v}
+          registry=ghcr.io/${GITHUB_REPOSITORY_OWNER,,}
+          tar -xzf "dist/dfs-$version.tgz"
+          sed -i "s|^image: .*|image: $registry/dfs:$version|" dfs/values.yaml dfs/defaults.yaml
+          helm package dfs
+          helm push "dfs-$version.tgz" "oci://$registry/charts"

@@ -17,6 +17,7 @@ spec:
           restartPolicy: Never
           automountServiceAccountToken: false
           enableServiceLinks: false
+          nodeSelector: {kubernetes.io/os: linux}
           securityContext:
             runAsNonRoot: true
             runAsUser: 7400

@@ -11,6 +11,7 @@ spec:
       restartPolicy: OnFailure
       automountServiceAccountToken: false
       enableServiceLinks: false
+      nodeSelector: {kubernetes.io/os: linux}
       securityContext:
         runAsNonRoot: true
         runAsUser: 7400

@@ -65,6 +65,7 @@ spec:
       serviceAccountName: csi-controller
       automountServiceAccountToken: false  # the driver needs no token; the sidecars mount one below
       enableServiceLinks: false
+      nodeSelector: {kubernetes.io/os: linux}
       priorityClassName: system-cluster-critical  # kubelet never evicts such a pod
       tolerations:
         - {key: node.kubernetes.io/disk-pressure, operator: Exists}

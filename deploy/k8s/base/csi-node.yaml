@@ -19,6 +19,7 @@ spec:
       priorityClassName: system-node-critical
       automountServiceAccountToken: false
       enableServiceLinks: false
+      nodeSelector: {kubernetes.io/os: linux}
       tolerations:
         - {operator: Exists}
       containers:
@@ -74,6 +75,7 @@ spec:
       priorityClassName: system-node-critical
       automountServiceAccountToken: false
       enableServiceLinks: false
+      nodeSelector: {kubernetes.io/os: linux}
       tolerations:
         - {operator: Exists}
       containers:

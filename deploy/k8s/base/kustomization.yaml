@@ -14,6 +14,7 @@ resources:
   - csi.yaml
   - csi-controller.yaml
   - csi-node.yaml
+  - failover.yaml
   - mount-metrics.yaml
   - backup.yaml
 configMapGenerator:

@@ -59,6 +59,7 @@ spec:
       terminationGracePeriodSeconds: 40
       automountServiceAccountToken: false
       enableServiceLinks: false
+      nodeSelector: {kubernetes.io/os: linux}
       priorityClassName: system-node-critical  # kubelet never evicts such a pod
       tolerations:
         - {key: node.kubernetes.io/disk-pressure, operator: Exists}

@@ -20,6 +20,7 @@ spec:
       priorityClassName: system-node-critical
       automountServiceAccountToken: false
       enableServiceLinks: false
+      nodeSelector: {kubernetes.io/os: linux}
       tolerations:
         - {operator: Exists}
       containers:
@@ -42,6 +43,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - {name: DFS_OWN_CGROUP, value: "1"}  # an OOM kill must not end the whole container
             - {name: DFS_MEMORY_LEDGER, value: /dev/shm/dfs.memory}  # fit the caches to the limit and the node
+            - {name: DFS_CLIENT_NOTE, value: /dev/shm/dfs.client}  # a restarted container escapes no fence
           ports:
             - {name: mount-metrics, containerPort: 9100}
           securityContext: {privileged: true, runAsUser: 0}

@@ -17,12 +17,14 @@ sidecars:
 namespace: dfs
 clusterDomain: ''
 existingSecret: ''
+externalCluster: ''
 kubeletDir: /var/lib/kubelet
 zoneLabel: topology.kubernetes.io/zone
 hostPath: /var/lib/dfs
 growWithNodes: true
 growAfterMinutes: 30
 seLinuxOptions: {}
+openshift: null
 metadata:
   replicas: 3
   storageClass: null
@@ -53,6 +55,25 @@ setup:
       memory: '0'
     limits:
       memory: 256Mi
+failover:
+  enabled: null
+  replicas: 2
+  priorityClassName: system-cluster-critical
+  tolerations:
+  - key: node.kubernetes.io/unreachable
+    operator: Exists
+    effect: NoExecute
+    tolerationSeconds: 15
+  - key: node.kubernetes.io/not-ready
+    operator: Exists
+    effect: NoExecute
+    tolerationSeconds: 15
+  resources:
+    requests:
+      cpu: '0'
+      memory: '0'
+    limits:
+      memory: 512Mi
 csiController:
   replicas: 2
   priorityClassName: system-cluster-critical
@@ -161,6 +182,11 @@ storageClasses:
   mountOptions:
   - hard
 snapshots: false
+volumeAttributesClasses:
+  enabled: false
+  classes: []
+  provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.1.0
+  resizer: registry.k8s.io/sig-storage/csi-resizer:v2.0.0
 monitoringNamespace: monitoring
 serviceMonitor:
   enabled: false
@@ -168,4 +194,4 @@ serviceMonitor:
 prometheusRule:
   enabled: false
   labels: {}
-hasDefaults: 2
+hasDefaults: 3

@@ -17,6 +17,8 @@ clusterDomain: ""  # follows `.svc`; only links between clusters need it
 
 # A Secret with the keys map, cluster.json, credential.pem and authority.pem. Without one, dfs creates its identity.
 existingSecret: ""
+# A Secret whose key cluster.json is an operator's file of a dfs cluster elsewhere. The chart then runs no daemons.
+externalCluster: ""
 kubeletDir: /var/lib/kubelet
 zoneLabel: topology.kubernetes.io/zone  # a node without this label is a zone of its own
 # Daemons without a storage class keep their data in HOSTPATH/NAMESPACE/ROLE. Empty if you provide the volumes.
@@ -25,10 +27,11 @@ hostPath: /var/lib/dfs
 growWithNodes: true
 growAfterMinutes: 30  # a running cluster grows from one copy to three only onto nodes of this age
 seLinuxOptions: {}  # for the pods that use host directories; nodes that enforce SELinux need {type: spc_t}
+openshift: null  # grant OpenShift's security constraints, and default to spc_t. null: if the cluster has them.
 
-# Every component from here to `kv` also takes nodeSelector, tolerations, priorityClassName, podAnnotations
-# and env. Kubelet never evicts a pod of a system-* priority class; "" sets no class. Such a pod preempts others
-# to get its requests, so only the pods that an upgrade replaces in place request more than 0.
+# Every component from here to `kv` runs on Linux nodes, and also takes nodeSelector, tolerations, priorityClassName,
+# podAnnotations and env. Kubelet never evicts a pod of a system-* priority class; "" sets no class. Such a pod preempts
+# others to get its requests, so only the pods that an upgrade replaces in place request more than 0.
 metadata:
   replicas: 3  # before you lower it, read "Scaling" in docs/kubernetes.md
   # null: the default class, or a host directory if there is none. "": always a host directory.
@@ -45,6 +48,16 @@ chunkserver:
 setup:
   priorityClassName: system-cluster-critical
   resources: {requests: {cpu: "0", memory: "0"}, limits: {memory: 256Mi}}
+# Fences lost nodes, and deletes their pods; see "Node failures" in docs/kubernetes.md.
+failover:
+  # Whether pods without the annotation csi.dfs/failover are deleted. null: only if 0.5 or later made the installation.
+  enabled: null
+  replicas: 2  # with 0, nothing reads the annotation or the out-of-service taint, and dfs may delete no pod
+  priorityClassName: system-cluster-critical
+  tolerations:  # if all these pods are on a lost node, Kubernetes soon starts others
+    - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 15}
+    - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 15}
+  resources: {requests: {cpu: "0", memory: "0"}, limits: {memory: 512Mi}}
 csiController:
   replicas: 2
   priorityClassName: system-cluster-critical
@@ -105,13 +118,19 @@ kv:  # the key-value gateway; see docs/kv-http.md. Its values mean the same as t
   extraArgs: []  # further flags of `dfs kv serve`
   resources: {requests: {cpu: "0", memory: "0"}, limits: {memory: 2Gi}}
 
-# Each class also takes `parameters` and `mountOptions`; see docs/kubernetes-volumes.md. `default: true` needs
+# Each class also takes `parameters`, `mountOptions` and `secret`; see docs/kubernetes-volumes.md. `default: true` needs
 # metadata and chunkserver to be installed with a storageClass that is not null. An erasure-coded class is
 # {name: dfs-archive, reclaimPolicy: Retain, parameters: {erasure: "4+2"}}; see docs/erasure-coding.md.
 storageClasses:
   - {name: dfs, reclaimPolicy: Delete}
   - {name: dfs-db, reclaimPolicy: Retain, mountOptions: [hard]}
 snapshots: false  # needs the CRDs and the controller of external-snapshotter
+volumeAttributesClasses:  # change the parameters `files` and `history` of existing claims
+  enabled: false
+  classes: []  # such as [{name: no-history, parameters: {history: none}}]
+  # From Kubernetes 1.34 on, these take the place of the two sidecars, which know only the beta API.
+  provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.1.0
+  resizer: registry.k8s.io/sig-storage/csi-resizer:v2.0.0
 
 monitoringNamespace: monitoring  # the network policies admit scrapes from here
 # These need the Prometheus Operator. The alerts for health checks also need the dashboard.
@@ -122,4 +141,5 @@ prometheusRule:
   enabled: false
   labels: {}
 
-hasDefaults: 2  # Do not set this. With `--reuse-values`, it is missing for the defaults of 0.2, and true for those of 0.3.
+# Do not set this. With `--reuse-values`, it is missing for the defaults of 0.2, true for 0.3, and 2 for 0.4.
+hasDefaults: 3

@@ -13,10 +13,11 @@ import yaml
 
 from dfs.cli.keys import serve_cmd
 from dfs.cli.servers import s3_cmd
+from dfs.cli.servers.kubernetes_failover_cmd import kubernetes_failover
 from dfs.cli.servers.kubernetes_setup_cmd import kubernetes_setup
 from dfs.daemon.datadir import MARKER
 from dfs.kubernetes.budgets import SERVICES
-from dfs.kubernetes.controller import IN_USE, PORTS, SetupOptions
+from dfs.kubernetes.controller import FAILOVER, IN_USE, PORTS, SetupOptions
 from dfs.kubernetes.daemons import GROW_AFTER, WANTED
 from tests.support.services.kubernetes_api import TOKEN, MemoryApi, serving
 
@@ -24,9 +25,11 @@ K8S = Path(__file__).resolve().parents[3] / "deploy/k8s"
 CHART = K8S / "chart"
 OPTIONAL = ("backup", "dashboard", "s3", "kv", "mountDefault", "serviceMonitor", "prometheusRule")
 EVERYTHING = {name: {"enabled": True} for name in OPTIONAL} | {"snapshots": True}
+LINUX = {"kubernetes.io/os": "linux"}
 COMPONENTS = (
     *PORTS,
     "setup",
+    "failover",
     "csiController",
     "csiNode",
     "mounts",
@@ -36,6 +39,7 @@ COMPONENTS = (
     "s3",
     "kv",
 )
+FEW_FILES = {"name": "few", "parameters": {"files": 10**6}}
 KINDS = {
     "v1": "Namespace Node ConfigMap Secret Service ServiceAccount ResourceQuota Pod",
     "apps/v1": "StatefulSet DaemonSet Deployment",
@@ -140,7 +144,7 @@ def test_the_objects_fit_the_kubernetes_schemas(version):
 
 def test_the_chart_runs_the_same_containers_as_the_manifests():
     chart = render(EVERYTHING)
-    files = (*PORTS, "csi-node", "csi-controller", "mount", "backup")
+    files = (*PORTS, "csi-node", "csi-controller", "mount", "backup", "failover")
     base = by_name("\n---\n".join((K8S / f"base/{name}.yaml").read_text() for name in files))
     for name, pod in pods(base).items():
         assert chart[name]["spec"].get("updateStrategy") == base[name]["spec"].get("updateStrategy")
@@ -173,7 +177,8 @@ def test_the_values_reach_every_pod():
     assert {d["metadata"].get("namespace") for d in objects.values()} == {None, "123"}
     assert len(pods(objects)) == len(COMPONENTS)
     for pod in pods(objects).values():
-        assert pod == pod | placement | {"imagePullSecrets": [{"name": "f"}]}
+        added = {"nodeSelector": {"a": "1"} | LINUX, "imagePullSecrets": [{"name": "f"}]}
+        assert pod == pod | placement | added
         assert not pod["containers"][0]["resources"].get("limits")
         assert settings["env"][0] in pod["containers"][0]["env"]
         for container in pod["containers"] + pod.get("initContainers", []):
@@ -198,7 +203,7 @@ def test_null_removes_a_default_and_the_driver_follows_the_mounts():
         t["key"].endswith("-pressure") for t in pods(objects)["DaemonSet/mounts"]["tolerations"]
     )
     assert {"name": "N", "value": "5"} in pods(objects)["DaemonSet/mounts"]["containers"][0]["env"]
-    assert pods(objects)["DaemonSet/csi-node"]["nodeSelector"] == {"a": "b"}
+    assert pods(objects)["DaemonSet/csi-node"]["nodeSelector"] == {"a": "b"} | LINUX
 
 
 @pytest.mark.parametrize("tls", ["", "certificate"])
@@ -257,6 +262,9 @@ def test_storage_classes_need_no_root_and_no_right_to_create_volumes():
         ({"backup": {"interval": "5m"}}, "interval"),
         ({"growAfterMinutes": -1}, "growAfterMinutes"),
         ({"seLinuxOptions": {"typ": "spc_t"}}, "typ"),
+        ({"externalCluster": "a", "existingSecret": "b"}, "only one of them"),
+        ({"externalCluster": "a", "dashboard": {"enabled": True}}, "dashboard"),
+        ({"volumeAttributesClasses": {"classes": [FEW_FILES]}}, "enabled=true"),
         ({"hostPath": "relative"}, "hostPath"),
         ({"dashboard": {"url": "http://dfs.example"}}, "url"),
         ({"kv": {"keySecret": "vault"}}, "keySecret"),
@@ -451,3 +459,139 @@ def test_a_daemon_refuses_to_format_a_dfs_volume(tmp_path):
     command = ["sh", "-e", CHART / "format.sh"]
     done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
     assert (done.returncode, "is on a dfs volume" in done.stderr) == (1, True)
+
+
+def all_pods(objects):
+    return pods(objects) | {name: d["spec"] for name, d in objects.items() if d["kind"] == "Pod"}
+
+
+def test_all_pods_select_linux_nodes():
+    assert all(pod["nodeSelector"] == LINUX for pod in all_pods(render(EVERYTHING)).values())
+
+
+def failover_options(objects):
+    arguments = pods(objects)["Deployment/failover"]["containers"][0]["args"][3:]
+    options = kubernetes_failover.make_context("failover", arguments).params
+    return {name: value for name, value in options.items() if value}
+
+
+@pytest.mark.parametrize(
+    ("values", "options"),
+    [
+        ({}, {"automatic_if": Path("/etc/dfs-setup", FAILOVER)}),
+        ({"failover": {"enabled": True}}, {"automatic": True}),
+        ({"failover": {"enabled": False}}, {}),
+        ({"externalCluster": "a"}, {"automatic": True, "claims_only": True}),
+    ],
+    ids=str,
+)
+def test_the_values_of_failover_become_its_options(values, options):
+    assert failover_options(render(values)) == options
+
+
+def test_only_the_failover_controller_may_delete_pods():
+    def allowed(objects):
+        rules = ((name, rule) for name, found in objects.items() for rule in found.get("rules", ()))
+        return [n for n, rule in rules if "pods" in rule["resources"] and "delete" in rule["verbs"]]
+
+    assert allowed(render(EVERYTHING)) == ["ClusterRole/dfs-failover"]
+    assert allowed(render({"failover": {"replicas": 0}})) == []
+
+
+@pytest.mark.full
+@pytest.mark.old_release
+def test_failover_keeps_its_defaults_when_it_is_turned_on_with_the_values_of_0_4(tmp_path):
+    chart, values = shutil.copytree(CHART, tmp_path / "new"), {"failover": {"enabled": True}}
+    shutil.copy(released_chart("289427f", tmp_path) / "values.yaml", chart)
+    name = "Deployment/failover"
+    ours = render(values | {"image": "dfs:0.4"})
+    assert render(values, chart=chart)[name] == ours[name]
+
+
+def test_the_driver_alone_needs_nothing_that_setup_would_make():
+    objects = render({"externalCluster": "outside", "s3": {"enabled": True}})
+    names = {name.partition("/")[2] for name in pods(objects)}
+    assert names == {"csi-controller", "csi-node", "mounts", "failover", "s3"}
+    for pod in pods(objects).values():
+        (cluster,) = (volume for volume in pod["volumes"] if volume["name"] == "cluster")
+        assert cluster["secret"]["secretName"] == "outside"
+    budgets = [d["spec"] for d in objects.values() if d["kind"] == "PodDisruptionBudget"]
+    assert [budget["maxUnavailable"] for budget in budgets] == [1, 1]
+
+
+@pytest.mark.full
+def test_an_installation_cannot_drop_its_daemons_for_an_external_cluster(tmp_path):
+    with pytest.raises(ValueError, match="hold the data"):
+        render_over(render(), tmp_path, {"externalCluster": "outside"})
+
+
+@pytest.mark.parametrize(
+    ("secret", "kind", "namespace", "names"),
+    [
+        ({"name": "key"}, "Role", "dfs", ["key"]),
+        ({"name": "key", "namespace": "${pvc.namespace}"}, "ClusterRole", None, ["key"]),
+        ({"name": "${pvc.name}", "namespace": "keys"}, "Role", "keys", None),
+    ],
+    ids=str,
+)
+def test_the_provisioner_may_read_only_the_secret_of_a_class(secret, kind, namespace, names):
+    vault = {"name": "vault", "parameters": {"encrypt": True}, "secret": secret}
+    objects = render({"storageClasses": [vault]})
+    expected = {"encrypt": "true"}
+    for step in ("provisioner", "node-stage"):
+        for field, value in ({"namespace": "dfs"} | secret).items():
+            expected[f"csi.storage.k8s.io/{step}-secret-{field}"] = value
+    assert objects["StorageClass/vault"]["parameters"] == expected
+    role, binding = (objects[f"{kind}{end}/dfs-secret-of-vault"] for end in ("", "Binding"))
+    assert (role["metadata"].get("namespace"), role["rules"][0].get("resourceNames")) == (
+        namespace,
+        names,
+    )
+    assert (
+        binding["subjects"][0]["name"]
+        == pods(objects)["Deployment/csi-controller"]["serviceAccountName"]
+    )
+    for found in (role, binding):
+        kubernetes_validate.validate(found, "1.33", strict=True)
+
+
+@pytest.mark.parametrize(
+    ("version", "api", "tags"),
+    [("1.33.4", "v1beta1", ["v5", "v1"]), ("1.34.1-eks-1", "v1", ["v6", "v2"])],
+)
+def test_attribute_classes_get_sidecars_that_know_their_api(version, api, tags):
+    values = {"volumeAttributesClasses": {"enabled": True, "classes": [FEW_FILES]}}
+    objects = render(values, f"--kube-version={version}")
+    found = objects["VolumeAttributesClass/few"]
+    assert (found["apiVersion"], found["parameters"]) == (
+        f"storage.k8s.io/{api}",
+        {"files": "1000000"},
+    )
+    sidecars = pods(objects)["Deployment/csi-controller"]["containers"][1:3]
+    assert [each["image"].rpartition(":")[2][:2] for each in sidecars] == tags
+    assert all("--feature-gates=VolumeAttributesClass=true" in each["args"] for each in sidecars)
+    assert "volumeattributesclasses" in json.dumps(objects["ClusterRole/dfs-csi-controller"])
+
+
+def test_on_openshift_each_pod_may_use_the_weakest_constraint_that_admits_it():
+    assert "openshift" not in json.dumps(render(EVERYTHING))
+    objects = render(EVERYTHING, "--api-versions=security.openshift.io/v1")
+    constraints = {
+        subject["name"]: objects[f"Role/{found['roleRef']['name']}"]["rules"][0]["resourceNames"]
+        for name, found in objects.items()
+        if name.startswith("RoleBinding/scc-")
+        for subject in found["subjects"]
+    }
+    own = objects["SecurityContextConstraints/dfs-daemon"]
+    for name, pod in all_pods(objects).items():
+        account = pod.get("serviceAccountName", "default")
+        assert account == "default" or f"ServiceAccount/{account}" in objects
+        contexts = [c["securityContext"] for c in pod["containers"] + pod.get("initContainers", [])]
+        if any(context.get("privileged") for context in contexts):
+            assert constraints[account] == ["privileged"], name
+        elif added := [cap for each in contexts for cap in each["capabilities"].get("add", ())]:
+            assert (constraints[account], own["allowedCapabilities"]) == (["dfs-daemon"], added)
+            assert {kind for v in pod["volumes"] for kind in v} <= {"name", *own["volumes"]}
+            assert pod["securityContext"]["seLinuxOptions"] == {"type": "spc_t"}
+        else:
+            assert constraints[account] == ["nonroot-v2"], name

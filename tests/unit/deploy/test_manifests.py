@@ -103,6 +103,8 @@ def pod_specs():
 )
 def test_pods_have_no_more_rights_than_they_need(name, spec):
     assert spec["automountServiceAccountToken"] is False
+    if any(c["image"].startswith("dfs:") for c in spec["containers"]):
+        assert spec["nodeSelector"] == {"kubernetes.io/os": "linux"}
     for c in [*spec.get("initContainers", []), *spec["containers"]]:
         if c["image"].startswith("dfs:"):
             assert "command" not in c  # it would replace the image's entry point, tini

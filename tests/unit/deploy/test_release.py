@@ -1,8 +1,10 @@
 """The release workflow builds only from a tag that names the version."""
 
 import os
+import re
 import shutil
 import subprocess
+import tarfile
 from pathlib import Path
 
 import pytest
@@ -46,6 +48,34 @@ def test_a_chart_of_another_version_is_refused(tmp_path):
     done = run_first_script(tmp_path, "v99.0.0", tmp_path / "env")
     assert done.returncode == 1
     assert "Chart.yaml" in done.stdout
+
+
+def test_the_published_chart_names_the_image_of_both_architectures(tmp_path):
+    """Runs the job's scripts with programs that only record their arguments."""
+    jobs = yaml.safe_load(WORKFLOW.read_text())["jobs"]
+    (tmp_path / "dist").mkdir()
+    with tarfile.open(tmp_path / f"dist/dfs-{VERSION}.tgz", "w:gz") as archive:
+        archive.add(ROOT / "deploy/k8s/chart", "dfs")
+    scripts = [step["run"] for step in jobs["publish"]["steps"] if "run" in step]
+    fakes = 'docker() { echo docker "$@"; }; helm() { echo helm "$@"; }'
+    variables = {"GITHUB_REF_NAME": f"v{VERSION}", "GITHUB_REPOSITORY_OWNER": "Owner"}
+    calls = "".join(
+        subprocess.check_output(
+            ["bash", "-eo", "pipefail", "-c", f"{fakes}\n{script}"],
+            cwd=tmp_path,
+            env={"PATH": "/usr/bin:/bin", **variables},
+            text=True,
+        )
+        for script in scripts
+    )
+    image = f"ghcr.io/owner/dfs:{VERSION}"
+    built = [each["arch"] for each in jobs["image"]["strategy"]["matrix"]["include"]]
+    assert built == ["amd64", "arm64"]
+    assert all(f"docker push {image}-{arch}\n" in calls for arch in built)
+    assert re.search(f"imagetools create -t {image} .* {image}-amd64 {image}-arm64\n", calls)
+    for name in ("values.yaml", "defaults.yaml"):
+        assert yaml.safe_load((tmp_path / "dfs" / name).read_text())["image"] == image
+    assert calls.endswith(f"helm push dfs-{VERSION}.tgz oci://ghcr.io/owner/charts\n")
 
 
 @pytest.mark.skipif(not shutil.which("actionlint"), reason="actionlint is not installed")

@@ -38,6 +38,22 @@ optional keys are restored only for the values of release 0.2.
 {{- range .Values.storageClasses -}}
   {{- if and (eq (toString .name) "dfs-db") (not (hasKey . "mountOptions")) }}{{ $_ := set . "mountOptions" (list "hard") }}{{ end -}}
 {{- end -}}
+{{- /* COMPAT(0.4): its defaults lack `failover`, so setting one of its values must not drop the others. */ -}}
+{{- if ne (toString .Values.hasDefaults) "3" -}}
+  {{- range $field, $value := $defaults.failover -}}
+    {{- if not (hasKey $.Values.failover $field) }}{{ $_ := set $.Values.failover $field $value }}{{ end -}}
+  {{- end -}}
+{{- end -}}
+{{- if kindIs "invalid" .Values.openshift -}}
+  {{- $_ := .Capabilities.APIVersions.Has "security.openshift.io/v1" | set .Values "openshift" -}}
+{{- end -}}
+{{- if and .Values.openshift (not .Values.seLinuxOptions) }}{{ $_ := dict "type" "spc_t" | set .Values "seLinuxOptions" }}{{ end -}}
+{{- if and .Values.externalCluster .Values.existingSecret -}}
+  {{- fail "existingSecret is for the daemons of this chart, and externalCluster runs none: set only one of them" -}}
+{{- end -}}
+{{- if and .Values.externalCluster .Values.dashboard.enabled -}}
+  {{- fail "with externalCluster, run the dashboard beside that cluster: set dashboard.enabled=false" -}}
+{{- end -}}
 {{- $selector := merge dict (.Values.mounts.nodeSelector | default dict) (.Values.csiNode.nodeSelector | default dict) -}}
 {{- range list .Values.mounts .Values.csiNode }}{{ $_ := set . "nodeSelector" $selector }}{{ end -}}
 {{- $_ := set .Values "namespace" (.Values.namespace | default .Release.Namespace) -}}
@@ -75,6 +91,7 @@ enableServiceLinks: false
 imagePullSecrets: {{ toJson . }}
 {{- end }}
 {{- $fields := pick (last .) "nodeSelector" "tolerations" "priorityClassName" }}
+{{- $_ := merge (dict "kubernetes.io/os" "linux") ($fields.nodeSelector | default dict) | set $fields "nodeSelector" }}
 {{- /* Kubelet admits a critical pod under pressure, but the scheduler still needs tolerations. */}}
 {{- if and (hasPrefix "system-" (toString $fields.priorityClassName)) (not (has (dict "operator" "Exists") $fields.tolerations)) }}
   {{- range list "disk" "memory" "pid" }}
@@ -113,7 +130,12 @@ env:
 {{/* The common fields of a CSI sidecar; `securityContext` comes last. Takes (list $ KEY). */}}
 {{- define "dfs.sidecar" -}}
 {{- $sidecars := (first .).Values.sidecars -}}
-{{ include "dfs.image" (list (first .) (get $sidecars (last .))) }}
+{{- $image := get $sidecars (last .) -}}
+{{- $attributes := (first .).Values.volumeAttributesClasses -}}
+{{- if and $attributes.enabled (include "dfs.hasStableAttributes" (first .)) -}}
+  {{- $image = get $attributes (last .) | default $image -}}
+{{- end -}}
+{{ include "dfs.image" (list (first .) $image) }}
 resources: {{ toJson $sidecars.resources }}
 {{ include "dfs.lockedContainer" . }}
 {{- end -}}
@@ -137,6 +159,9 @@ securityContext:
 {{/* The volume for /etc/dfs. The credential is beside cluster.json, where commands and mounts look for it. */}}
 {{- define "dfs.clusterVolume" -}}
 - name: cluster
+  {{- with .Values.externalCluster }}
+  secret: {secretName: {{ quote . }}, defaultMode: 0400}
+  {{- else }}
   projected:
     sources:
       {{- if .Values.existingSecret }}
@@ -149,6 +174,36 @@ securityContext:
       - secret:
           name: {{ .Values.existingSecret | default "dfs-credential" | quote }}
           items: [{key: credential.pem, path: credential.pem, mode: 0400}]
+  {{- end }}
+{{- end -}}
+
+{{/* The account of a pod that calls no API, but needs a security constraint of OpenShift. Takes (list $ NAME). */}}
+{{- define "dfs.constrainedAccount" -}}
+{{- if (first .).Values.openshift }}
+serviceAccountName: {{ last . }}
+{{- end }}
+{{- end -}}
+
+{{/* The spec of the disruption budget of a Deployment. Takes (list $ NAME). */}}
+{{- define "dfs.budget" -}}
+{{- if (first .).Values.externalCluster -}}
+maxUnavailable: 1
+{{ end -}}
+selector:
+  matchLabels: {app.kubernetes.io/name: {{ last . }}}
+{{- end -}}
+
+{{/* The parameters of a class, whose values Kubernetes wants as strings. */}}
+{{- define "dfs.parameters" -}}
+parameters:
+  {{- range $key, $value := . }}
+  {{ quote $key }}: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
+  {{- end }}
+{{- end -}}
+
+{{/* Not empty if the cluster has the stable API of VolumeAttributesClass. */}}
+{{- define "dfs.hasStableAttributes" -}}
+{{- if semverCompare ">=1.34.0-0" .Capabilities.KubeVersion.Version }}true{{ end -}}
 {{- end -}}
 
 {{/* The service account's token. Only the containers that call the API server mount it. */}}
@@ -161,7 +216,7 @@ securityContext:
       - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
 {{- end -}}
 
-{{/* A service account, bound to the Role NAME and the ClusterRole dfs-NAME. Takes (list $ NAME). */}}
+{{/* A service account, bound to the ClusterRole dfs-NAME. Takes (list $ NAME). */}}
 {{- define "dfs.serviceAccount" -}}
 {{- $subject := dict "kind" "ServiceAccount" "name" (last .) "namespace" (first .).Values.namespace -}}
 apiVersion: v1
@@ -170,18 +225,21 @@ metadata: {{- include "dfs.metadata" . | nindent 2 }}
 automountServiceAccountToken: false
 ---
 apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata: {{- include "dfs.metadata" . | nindent 2 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ last . }}}
-subjects: [{{ toJson $subject }}]
----
-apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: dfs-{{ last . }}
   labels: {app.kubernetes.io/part-of: dfs}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: dfs-{{ last . }}}
 subjects: [{{ toJson $subject }}]
+{{- end -}}
+
+{{/* Binds the service account NAME to the Role NAME. Takes (list $ NAME). */}}
+{{- define "dfs.roleBinding" -}}
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{- include "dfs.metadata" . | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ last . }}}
+subjects: [{{ dict "kind" "ServiceAccount" "name" (last .) "namespace" (first .).Values.namespace | toJson }}]
 {{- end -}}
 
 {{/* Not empty if this release owns an object that `lookup` returned. Takes (list $ OBJECT). */}}

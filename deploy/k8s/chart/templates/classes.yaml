@@ -27,12 +27,29 @@ volumeBindingMode: Immediate
 {{- with .mountOptions }}
 mountOptions: {{ toJson . }}
 {{- end }}
-{{- with .parameters }}
-parameters:
-  {{- range $key, $value := . }}
-  {{ quote $key }}: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
+{{- $parameters := deepCopy (.parameters | default dict) }}
+{{- with $secret := .secret }}
+  {{- range list "provisioner" "node-stage" }}
+    {{- $_ := set $parameters (printf "csi.storage.k8s.io/%s-secret-name" .) $secret.name }}
+    {{- $_ := $secret.namespace | default $.Values.namespace | set $parameters (printf "csi.storage.k8s.io/%s-secret-namespace" .) }}
   {{- end }}
 {{- end }}
+{{- with $parameters }}
+{{ include "dfs.parameters" . }}
+{{- end }}
+{{- end }}
+{{- range .Values.volumeAttributesClasses.classes }}
+{{- if not $.Values.volumeAttributesClasses.enabled }}
+  {{- fail (printf "no sidecar would apply the VolumeAttributesClass %s: set volumeAttributesClasses.enabled=true" .name) }}
+{{- end }}
+---
+apiVersion: storage.k8s.io/{{ if include "dfs.hasStableAttributes" $ }}v1{{ else }}v1beta1{{ end }}
+kind: VolumeAttributesClass
+metadata:
+  name: {{ .name | quote }}
+  labels: {app.kubernetes.io/part-of: dfs}
+driverName: csi.dfs
+{{ include "dfs.parameters" .parameters }}
 {{- end }}
 {{- if .Values.snapshots }}
 ---

@@ -14,12 +14,19 @@ rules:
   - {apiGroups: [""], resources: [events], verbs: [list, watch, create, update, patch]}
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
   - {apiGroups: [storage.k8s.io], resources: [storageclasses, csinodes], verbs: [get, list, watch]}
+  {{- $gates := "" }}
+  {{- if .Values.volumeAttributesClasses.enabled }}
+  {{- $gates = ", --feature-gates=VolumeAttributesClass=true" }}
+  - {apiGroups: [storage.k8s.io], resources: [volumeattributesclasses], verbs: [get, list, watch]}
+  {{- end }}
   {{- if .Values.snapshots }}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get, list, watch, update]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses], verbs: [get, list, watch]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list, watch, update, patch]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents/status], verbs: [update, patch]}
   {{- end }}
+---
+{{ include "dfs.roleBinding" (list . "csi-controller") }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -31,8 +38,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {{- include "dfs.metadata" (list . "csi-controller") | nindent 2 }}
 spec:  # the setup pod sets maxUnavailable while evictions are safe
-  selector:
-    matchLabels: {app.kubernetes.io/name: csi-controller}
+  {{- include "dfs.budget" (list . "csi-controller") | nindent 2 }}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -70,13 +76,13 @@ spec:
             failureThreshold: 5
         - name: provisioner
           {{- include "dfs.sidecar" (list . "provisioner") | nindent 10 }}
-          args: [--csi-address=/csi/csi.sock, --leader-election, --extra-create-metadata, --timeout=60s]
+          args: [--csi-address=/csi/csi.sock, --leader-election, --extra-create-metadata, --timeout=60s{{ $gates }}]
           volumeMounts: &sidecar
             - {name: socket, mountPath: /csi}
             - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
         - name: resizer
           {{- include "dfs.sidecar" (list . "resizer") | nindent 10 }}
-          args: [--csi-address=/csi/csi.sock, --leader-election, --timeout=60s, --handle-volume-inuse-error=false]
+          args: [--csi-address=/csi/csi.sock, --leader-election, --timeout=60s, --handle-volume-inuse-error=false{{ $gates }}]
           volumeMounts: *sidecar
         - name: probe
           {{- include "dfs.sidecar" (list . "livenessProbe") | nindent 10 }}

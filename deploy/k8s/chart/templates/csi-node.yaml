@@ -6,6 +6,7 @@ kind: DaemonSet
 metadata: {{- include "dfs.metadata" (list . "csi-node") | nindent 2 }}
 spec:
   {{- include "dfs.pods" (list . "csi-node" .Values.csiNode) | nindent 2 }}
+      {{- include "dfs.constrainedAccount" (list . "node") | indent 6 }}
       {{- with .Values.seLinuxOptions }}
       securityContext: {seLinuxOptions: {{ toJson . }}}  # the sidecars connect to the socket of a privileged container
       {{- end }}

@@ -1,5 +1,12 @@
 {{- include "dfs.defaults" . -}}
-{{- range $role, $port := dict "metadata" 7401 "chunkserver" 7402 }}
+{{- $roles := dict "metadata" 7401 "chunkserver" 7402 }}
+{{- if .Values.externalCluster }}
+  {{- if lookup "apps/v1" "StatefulSet" .Values.namespace "metadata" }}
+    {{- fail "externalCluster would stop the daemons of this installation, which hold the data of its claims: uninstall it first" }}
+  {{- end }}
+  {{- $roles = dict }}
+{{- end }}
+{{- range $role, $port := $roles }}
 {{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "9100" "kubectl.kubernetes.io/default-container" $role }}
 {{- $values := deepCopy (get $.Values $role) }}
 {{- $_ := merge ($values.podAnnotations | default dict) $scrape | set $values "podAnnotations" }}
@@ -76,6 +83,7 @@ spec:
   podManagementPolicy: Parallel
   minReadySeconds: 10  # a rolling update leaves each pod time to catch up before the next one stops
   {{- include "dfs.pods" (list $ $role $values) | nindent 2 }}
+      {{- include "dfs.constrainedAccount" (list $ "daemon") | indent 6 }}
       terminationGracePeriodSeconds: 40
       {{- include "dfs.unprivilegedPod" $ | nindent 6 }}
         fsGroupChangePolicy: OnRootMismatch

@@ -37,8 +37,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {{- include "dfs.metadata" (list $ $name) | nindent 2 }}
 spec:  # the setup pod sets maxUnavailable while evictions are safe
-  selector:
-    matchLabels: {app.kubernetes.io/name: {{ $name }}}
+  {{- include "dfs.budget" (list $ $name) | nindent 2 }}
 ---
 apiVersion: apps/v1
 kind: Deployment

@@ -12,12 +12,14 @@ metadata: {{- include "dfs.metadata" (list . "mount-default") | nindent 2 }}
 spec:
   updateStrategy: {type: OnDelete}  # a restart interrupts open files: let the operator choose when
   {{- include "dfs.pods" (list . "mount-default" .Values.mountDefault) | nindent 2 }}
+      {{- include "dfs.constrainedAccount" (list . "node") | indent 6 }}
       terminationGracePeriodSeconds: 140  # dirty data gets up to two minutes to reach the cluster
       containers:
         - name: mount
           {{- include "dfs.container" (list . .Values.mountDefault) | nindent 10 }}
             - {name: DFS_OWN_CGROUP, value: "1"}  # an OOM kill must not end the whole container
             - {name: DFS_MEMORY_LEDGER, value: /dev/shm/dfs.memory}  # fit the caches to the limit and the node
+            - {name: DFS_CLIENT_NOTE, value: /dev/shm/dfs.client}  # a restarted container escapes no fence
           # With --survive, pods keep their open files when the mount process is killed. If the whole container is
           # killed, it leaves a dead mount. Init containers do not run again on a
           # restart, so this script clears it. It also keeps pods from writing to the unmounted directory.

@@ -9,6 +9,7 @@ spec:
     type: RollingUpdate
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   {{- include "dfs.pods" (list . "mounts" .Values.mounts) | nindent 2 }}
+      {{- include "dfs.constrainedAccount" (list . "node") | indent 6 }}
       hostPID: true  # needed for takeovers, and to replace a dead mount inside the containers that use it
       terminationGracePeriodSeconds: 200  # a minute for another pod to take the mounts, and two for dirty data
       containers:

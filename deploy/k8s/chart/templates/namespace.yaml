@@ -10,5 +10,8 @@ metadata:
   labels:
     app.kubernetes.io/part-of: dfs
     pod-security.kubernetes.io/enforce: privileged  # for the mounts
+    {{- if .Values.openshift }}
+    security.openshift.io/scc.podSecurityLabelSync: "false"
+    {{- end }}
   {{- include "dfs.keep" . | nindent 2 }}
 {{- end }}

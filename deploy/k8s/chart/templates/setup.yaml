@@ -8,12 +8,17 @@ metadata:
   name: dfs-setup
   labels: {app.kubernetes.io/part-of: dfs}
 rules:
+{{- if .Values.externalCluster }}
+  - {apiGroups: [""], resources: [persistentvolumes, pods], verbs: [list]}  # for uninstall.yaml
+{{- else }}
   - {apiGroups: [""], resources: [nodes, persistentvolumes, pods], verbs: [list]}
   - {apiGroups: [storage.k8s.io], resources: [storageclasses], verbs: [list]}
   {{- $hostDirectories := and .Values.hostPath (not (and .Values.metadata.storageClass .Values.chunkserver.storageClass)) }}
   {{- if $hostDirectories }}
   - {apiGroups: [""], resources: [persistentvolumes], verbs: [create, patch]}
   {{- end }}
+---
+{{ include "dfs.roleBinding" (list . "setup") }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -79,3 +84,4 @@ spec:
         - name: dfs-scratch
           emptyDir: {}
         {{- include "dfs.tokenVolume" . | nindent 8 }}
+{{- end }}
