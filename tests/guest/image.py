@@ -20,6 +20,8 @@ SERVER = [
 ]
 USER = "carol"
 NEW_CHECKOUT = "/usr/src/dfs"  # the work tree, on a machine that has an earlier release
+TEST_CHECKOUT = "/opt/dfs"
+TEST_PACKAGES = ["pytest", "hypothesis", "pyfuse3"]
 
 # With PAMName, scripts run in a login session, which a shutdown treats like that of an operator.
 AGENT_UNIT = """\
@@ -67,6 +69,20 @@ def build_workstation(directory):
         _chroot(root, f"runuser --login {USER} -c '{install} && {precompile}'")
 
 
+def build_test_machine(directory):
+    """A machine with the work tree in TEST_CHECKOUT, and a `.venv` there that runs `tests/mount`."""
+    with _root(directory) as root:
+        shutil.copytree(_test_wheels(), root / "wheels", dirs_exist_ok=True)
+        _check_out(Path(f"{root}{TEST_CHECKOUT}"))
+        _chroot(
+            root,
+            f"cd {TEST_CHECKOUT}; python3 -m venv .venv\n"
+            f".venv/bin/pip install -q -c requirements.lock -e '.[s3,dashboard]' {' '.join(TEST_PACKAGES)}\n"
+            ".venv/bin/python -m compileall -q dfs/*/ dfs/*.py tests/support\n"
+            ".venv/bin/pytest -qq --collect-only tests/mount >/dev/null",  # compiles the tests
+        )
+
+
 @contextlib.contextmanager
 def _root(directory):
     """Yield a Debian tree, and then turn it into a kernel, a root disk and three empty disks."""
@@ -102,6 +118,13 @@ def _wheels():
     command = ["python", "-m", "pip", "download", "-q", "-c", lock.name, *wanted]
     command += ["--python-version=3.11", "--only-binary=:all:", "--dest"]
     return _cached("wheels", command, lock.read_text())
+
+
+def _test_wheels():
+    """pyfuse3 is compiled here, so this machine needs the guest's version of Python and libfuse."""
+    lock = ROOT / "requirements.lock"
+    command = ["python", "-m", "pip", "wheel", "-q", "-c", lock.name, *TEST_PACKAGES, "--wheel-dir"]
+    return _cached("test-wheels", command, lock.read_text())
 
 
 def _cached(name, command, inputs):

@@ -14,6 +14,8 @@ from tests.support.clusters.localcluster import free_ports
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("is about our own transport")]
+KERNEL = tuple(map(int, os.uname().release.split(".")[:2]))
+LONG_VALIDITY = pytest.mark.skipif(KERNEL < (6, 2), reason="names are valid for only a second")
 REQUEST = re.compile(r'^dfs_fuse_requests_total\{kind="(\w+)"\} (\S+)', re.MULTILINE)
 
 
@@ -62,6 +64,7 @@ def look(path):
 
 
 @pytest.mark.full
+@LONG_VALIDITY
 def test_a_sole_mount_caches_lookups_until_another_mount_makes_a_change(sides):
     """Nothing that the kernel relies on outlasts the first change by another mount."""
     port = free_ports(1)
@@ -114,6 +117,7 @@ def test_a_sole_mount_caches_lookups_until_another_mount_makes_a_change(sides):
 
 
 @pytest.mark.full
+@LONG_VALIDITY
 def test_a_new_writer_beside_an_idle_reader_keeps_its_cached_names_when_it_renames(sides):
     port = free_ports(1)
     first = sides.mount("renamed")
