@@ -5,13 +5,14 @@ from pathlib import Path
 import click
 
 from dfs.cli.common.invocation import JsonObject, json_result
+from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.common.suggestions import directories
 
 # Not click.Path, whose stat call would hang on an unresponsive mount.
 _DIRECTORY = click.argument("directory", type=Path, shell_complete=directories)
 
 
-@click.group("mount-point")
+@click.group("mount-point", cls=CommandGroup)
 def mount_point() -> None:
     """Keep programs from writing to an unmounted mount point."""
 

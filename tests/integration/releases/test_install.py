@@ -1,8 +1,8 @@
 """The main job runs from a wheel that `python -m build` makes, on every supported kind of Python.
 
 The quick test imitates a portable build of Python.  `--slow` installs the wheel for real: on this
-Python with the newest and with the lowest dependencies, and on the newest Python of conda-forge,
-which needs `micromamba`.
+Python with the newest dependencies, and on the newest Python of conda-forge, which needs
+`micromamba`.  The full tier installs it with the lowest declared version of every dependency.
 """
 
 import os
@@ -23,6 +23,36 @@ from tests.support.clusters.localcluster import LocalCluster
 
 ROOT = Path(__file__).resolve().parents[3]
 PACKAGES = ("dfs", "metadata", "chunkserver", "fuse")
+DEVELOPMENT_EXTRAS = ("test-quick", "test", "bench")
+# Tests for the libraries that `main_job` does not use, or hardly.
+USERS_OF_LIBRARIES = (
+    # awscrt and h11
+    "unit/s3/auth/test_body.py",
+    "integration/access/test_s3_gateway.py::test_multipart_with_a_checksum_of_the_whole_object",
+    # click and rich
+    "unit/cli/test_completion.py",
+    "unit/cli/test_grammar.py",
+    "unit/cli/test_progress_line.py",
+    # cryptography, obstore and pyrage
+    "integration/geo/test_scheduled_backups.py::test_an_encrypted_volume_goes_through_s3_to_another_cluster",
+    "integration/geo/test_scheduled_backups.py::test_the_bucket_store_and_its_errors",
+    "unit/admin/backups/test_runner.py::test_encryption_hides_names_and_detects_changed_parts",
+    # fsspec
+    "integration/access/test_fsspec.py::test_files_behave_like_local_ones",
+    "integration/access/test_fsspec.py::test_ranges_appends_keys_and_pickling_work",
+    "integration/access/test_fsspec.py::test_moves_and_removals_lose_nothing_else",
+    "integration/access/test_fsspec.py::test_a_transaction_publishes_or_discards",
+    # grpcio and protobuf
+    "integration/containers/test_csi.py::test_volumes_are_created_changed_and_deleted",
+    "integration/containers/test_csi.py::test_snapshots_and_clones_contain_the_earlier_writes",
+    # hypercorn, jinja2, starlette and prometheus-client
+    "integration/access/test_dashboard.py::test_files_are_listed_and_downloaded_as_attachments",
+    "integration/access/test_dashboard.py::test_prometheus_reads_metrics_with_the_token",
+    # pathspec
+    "unit/client/transfer/test_sync.py::test_patterns",
+    # pyeclib
+    "unit/chunks/test_fragments.py",
+)
 # Names that Debian's Python has and conda-forge's has not, apart from exotic socket families.
 MISSING = (
     r"os\.(pidfd_open|P_PIDFD|memfd_create|MFD_\w+|RWF_\w+|copy_file_range)"
@@ -166,14 +196,39 @@ def test_the_wheel_runs_without_those_names(wheel, tmp_path):
 
 
 def lowest_versions():
+    """The lower bounds of the dependencies and of all extras for users, as exact requirements."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    wanted = project["dependencies"] + project["optional-dependencies"]["csi"]
+    wanted = list(project["dependencies"])
+    for extra, requirements in project["optional-dependencies"].items():
+        if extra not in DEVELOPMENT_EXTRAS:
+            wanted += requirements
+    assert all(">=" in requirement for requirement in wanted)
     return [requirement.replace(">=", "==") for requirement in wanted]
+
+
+@pytest.mark.full
+@pytest.mark.full_only
+@pytest.mark.mount
+def test_the_lowest_declared_versions_work(wheel, tmp_path):
+    """The main job runs from the wheel.  The checkout's own tests then use each library."""
+    python = tmp_path / "python/bin/python"
+    run(sys.executable, "-m", "venv", tmp_path / "python")
+    tools = ["pytest", "hypothesis", "boto3", "httpx"]
+    run(python, "-m", "pip", "install", wheel, *lowest_versions(), *tools)
+    main_job(InstalledCluster(tmp_path, [python.with_name("dfs")], nodes=1))
+
+    env = os.environ | {"PYTHONPATH": str(ROOT), "PATH": f"{python.parent}:{os.environ['PATH']}"}
+    # Old libraries may use what their own newer dependencies have deprecated.
+    options = ["-q", "--tb=short", "-W", "ignore::DeprecationWarning", "-p", "no:cacheprovider"]
+    pytest_command = [python, "-m", "pytest", *options, f"--basetemp={tmp_path}/t"]
+    run(*pytest_command, *(f"tests/{name}" for name in USERS_OF_LIBRARIES), cwd=ROOT, env=env)
+    on_pyfuse3 = env | {"DFS_FUSE_TRANSPORT": "pyfuse3"}
+    run(*pytest_command, "--quick", "tests/mount/test_posix_io.py", cwd=ROOT, env=on_pyfuse3)
 
 
 @pytest.mark.slow
 @pytest.mark.mount
-@pytest.mark.parametrize("kind", ["newest dependencies", "lowest dependencies", "conda-forge"])
+@pytest.mark.parametrize("kind", ["newest dependencies", "conda-forge"])
 def test_the_installed_wheel_runs(wheel, tmp_path, kind):
     prefix = tmp_path / "python"
     if kind != "conda-forge":
@@ -183,8 +238,7 @@ def test_the_installed_wheel_runs(wheel, tmp_path, kind):
     else:
         pytest.skip("micromamba is not installed")
     python = prefix / "bin/python"
-    pins = lowest_versions() if kind == "lowest dependencies" else []
-    run(python, "-m", "pip", "install", f"{wheel}[csi]", *pins)
+    run(python, "-m", "pip", "install", f"{wheel}[csi]")
     run(python, "-P", "-c", "import dfs.blocking, dfs.csi.driver, dfs.mountservice.service")
     main_job(InstalledCluster(tmp_path, [prefix / "bin/dfs"], nodes=3))
 

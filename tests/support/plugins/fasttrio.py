@@ -8,6 +8,7 @@ parts of the trio version in `requirements.lock`, so `dfs sim` runs without them
 from math import inf
 
 import trio
+from trio._core._instrumentation import Instruments
 from trio._core._run import GLOBAL_RUN_CONTEXT
 from trio.lowlevel import Abort, wait_task_rescheduled
 from trio.testing import MockClock
@@ -84,5 +85,7 @@ async def sleep(seconds):
 
 def install(patch):
     """Switch the shortcuts on until `patch`, a `pytest.MonkeyPatch`, is undone."""
+    if issubclass(Instruments, dict):  # The test of the lowest versions has such an older trio.
+        return
     patch.setattr(MockClock, "start_clock", start_clock)
     patch.setattr(trio, "sleep", sleep)
