@@ -52,6 +52,9 @@ class Site:
 
     def __exit__(self, *_):
         subprocess.run(["umount", "--recursive", "--lazy", self.where], check=False)
+        # A mount namespace that another program has created meanwhile keeps a copy of the mount.
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(self.pid, signal.SIGTERM)
         wait_gone(self.pid)
 
     def nest(self):
