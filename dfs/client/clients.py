@@ -147,24 +147,42 @@ async def fence_host(cluster: Cluster, volume: bytes, machine: str, *, timeout: 
     The remaining sessions end within 15 s, and the call may be repeated to learn of that. Raises
     `NotFound`, `Forbidden`, `FsError` ENOSPC, or `FsError` EIO after `timeout` s without a quorum.
     """
-    return not await _ask_fence(cluster, volume, machine, 0, timeout)
+    return not await _ask_about_host(cluster, "vol.fence", volume, machine, 0, timeout=timeout)
 
 
 async def lift_fence(
     cluster: Cluster, volume: bytes, machine: str, seq: int, *, timeout: float
 ) -> None:
     """Admit new clients of a machine, if its fence is that of entry `seq`; see `fence_host`."""
-    await _ask_fence(cluster, volume, machine, seq, timeout)
+    await _ask_about_host(cluster, "vol.fence", volume, machine, seq, timeout=timeout)
 
 
-async def _ask_fence(
-    cluster: Cluster, volume: bytes, machine: str, lifts: int, timeout: float
-) -> int:
-    router, args = VolumeRouter(cluster, volume), (volume, session_host(machine), lifts)
-    (still_open,) = await ask_until_answered(
-        router, "vol.fence", args, deadline=timeout, waits=0.0, writes=True, added_in="0.5"
+async def host_silence(
+    cluster: Cluster, volume: bytes, machine: str, *, timeout: float
+) -> float | None:
+    """The seconds for which a machine's sessions have sent nothing to a working leader.
+
+    Returns None if the machine has no session. Raises as `fence_host` does.
+    """
+    silence: float | None = await _ask_about_host(
+        cluster, "vol.silence", volume, machine, timeout=timeout
     )
-    return int(still_open)
+    return silence
+
+
+async def _ask_about_host(
+    cluster: Cluster, method: str, volume: bytes, machine: str, *args: Any, timeout: float
+) -> Any:
+    (answer,) = await ask_until_answered(
+        VolumeRouter(cluster, volume),
+        method,
+        (volume, session_host(machine), *args),
+        deadline=timeout,
+        waits=0.0,
+        writes=method == "vol.fence",
+        added_in="0.5",
+    )
+    return answer
 
 
 async def _ask(

@@ -905,6 +905,14 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "eviction. If `lifts` is not 0, it instead lifts the fence that was set in this journal entry.",
             needed=3,
         ),
+        "vol.silence": RpcMethod(
+            OPERATOR,
+            (_VOLUME, ("host", text(64)), _HOPS),
+            "(seconds or None,)",
+            "Says for how long all sessions of a host have been silent, or None if it has none. The time does not "
+            "include a failover, or an outage of the leader. A majority confirms the reply.",
+            needed=2,
+        ),
         "vol.locks": RpcMethod(
             PROGRAM,
             (_VOLUME, _HOPS),

@@ -12,6 +12,7 @@ import trio
 from dfs.base.clock import Clock
 from dfs.base.ids import SessionId
 from dfs.metadata.leader.deletion import client_sessions
+from dfs.metadata.leader.eviction import sessions_on
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.requests import Survey
 from dfs.metadata.leader.sessions import SessionRecord
@@ -50,6 +51,14 @@ class ClientService:
             for session in client_sessions(core.sessions.values())
         )
         return (rows,)
+
+    async def silence(self, host: str) -> tuple[Any, ...]:
+        """Serve `vol.silence`."""
+        term = self._replica.current_term()
+        await term.confirm_leadership()
+        timers, now = term.recall.timers, self._clock.monotonic()
+        idle = (timers.idle_time(session.sid, now) for session in sessions_on(term.core, host))
+        return (min(idle, default=None),)
 
     async def survey(self) -> tuple[Any, ...]:
         """Serve `vol.locks`: ask all sessions for their locks, and wait briefly for the answers."""

@@ -235,6 +235,7 @@ class VolumeDispatcher:
             "vol.clients": self._clients,
             "vol.evict": self._evict,
             "vol.fence": self._fence,
+            "vol.silence": self._host_silence,
             "vol.locks": self._locks,
             "vol.surveyed": self._surveyed,
             "vol.take": self._take,
@@ -625,6 +626,14 @@ class VolumeDispatcher:
     async def _fence(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 2)
         return await self._serve(ctx, "vol.fence", volume, own, hops, lambda s: s.fence_host(*own))
+
+    async def _host_silence(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        volume, own, hops = _parse(args, 1)
+        return await self._serve(
+            ctx, "vol.silence", volume, own, hops, lambda s: s.clients.silence(*own)
+        )
 
     async def _locks(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 0)

@@ -14,28 +14,41 @@ class PodWatch:
 
     def __init__(self, cluster):
         self._cluster = cluster
+        self._kubectl = None
+        self._starting = threading.Lock()
         self.faults = []
         self.logs = cluster.directory / "pods"
 
     @contextlib.contextmanager
     def running(self):
         self.logs.mkdir(exist_ok=True)
+        stop = threading.Event()
+        follower = threading.Thread(target=self._keep_following, args=[stop])
+        follower.start()
+        try:
+            yield self
+        finally:
+            with self._starting:
+                stop.set()
+                if self._kubectl:
+                    self._kubectl.kill()
+            follower.join()
+
+    def _keep_following(self, stop):
+        """A pause of the API server ends a watch.  The next one begins with all pods."""
         url = "/api/v1/pods?watch=true&resourceVersion=0&timeoutSeconds=86400"
         command = self._cluster.command("kubectl", "get", "--raw", url)
-        with subprocess.Popen(command, stdout=subprocess.PIPE) as kubectl:
-            follower = threading.Thread(target=self._follow, args=[kubectl.stdout])
-            follower.start()
-            try:
-                yield self
-            finally:
-                kubectl.kill()
-                follower.join()
-
-    def _follow(self, lines):
         try:
-            for line in lines:
-                if line.endswith(b"\n"):
-                    self._inspect(json.loads(line)["object"])
+            while True:
+                with self._starting:
+                    if stop.is_set():
+                        return
+                    self._kubectl = subprocess.Popen(command, stdout=subprocess.PIPE)
+                with self._kubectl as kubectl:
+                    for line in kubectl.stdout:
+                        if line.endswith(b"\n"):
+                            self._inspect(json.loads(line)["object"])
+                stop.wait(2)
         finally:
             self.faults.append("the watch of the pods has ended")
 

@@ -16,7 +16,7 @@ from dfs.errors import DfsError, FsError, Unreachable
 from dfs.kubernetes.api import collection
 from dfs.kubernetes.daemons import VOLUMES
 from dfs.kubernetes.failover import controller
-from dfs.kubernetes.failover.node_watch import OUT_OF_SERVICE, RECOVERY, NodeWatch
+from dfs.kubernetes.failover.node_watch import OUT_OF_SERVICE, RECOVERY, SETTLE, NodeWatch
 from dfs.kubernetes.failover.requests import NODES, FailoverRequests
 from tests.sim.client_scene import name_on, play
 from tests.sim.test_eviction import restart_all_nodes
@@ -103,6 +103,7 @@ def stage(story, seed=1, mode="rwx", **options):
         for _ in range(2):
             model.start_controller(**options)
             await trio.sleep(model.random.uniform(2, 8))
+        await trio.sleep(SETTLE)
         await story(model, scene)
 
     play(run, seed)
@@ -195,6 +196,16 @@ async def restart_kubelet(model, scene):
     model.set_node("a")
 
 
+async def change_the_leader(model, scene):
+    """A new leader has not heard from the mount yet, which is not silence."""
+    model.set_node("a", "False")
+    for _ in range(5):
+        (leader := scene.leader()).crash()
+        await trio.sleep(10)
+        await leader.start()
+        await trio.sleep(model.random.uniform(30, 40))
+
+
 async def share_with_a_bare_pod(model, scene):
     model.create(PODS, pod("bare", owner=""))
     model.set_node("a", "Unknown")
@@ -213,7 +224,14 @@ def require_no_action(fault):
 
 @pytest.mark.parametrize(
     "fault",
-    [pause_the_api_server, stop_dfs, lose_many_nodes, restart_kubelet, share_with_a_bare_pod],
+    [
+        pause_the_api_server,
+        stop_dfs,
+        lose_many_nodes,
+        restart_kubelet,
+        change_the_leader,
+        share_with_a_bare_pod,
+    ],
 )
 def test_a_working_pod_is_neither_fenced_nor_deleted(fault):
     require_no_action(fault)
@@ -227,6 +245,18 @@ def test_the_mutant_without_a_rule_is_found(rule, fault):
     broken = mock.patch.object(NodeWatch, rule, return_value=False)
     with broken, pytest.raises(AssertionError, match="a pod was deleted"):
         require_no_action(fault)
+
+
+def test_a_pod_moves_although_another_client_has_ended_its_session():
+    async def story(model, scene):
+        scene.world.network.isolate("a")
+        await trio.sleep(20)
+        await scene.mount("rival", mode="rw")
+        model.set_node("a", "False")
+        await trio.sleep(30)
+        assert [*model.deleted] == ["db"]
+
+    stage(story)
 
 
 @pytest.mark.parametrize("claims_only", [False, True])

@@ -16,12 +16,12 @@ import trio
 
 from dfs.base.clock import Clock
 from dfs.base.formatting import count
-from dfs.client.clients import fence_host, lift_fence, list_clients
+from dfs.client.clients import fence_host, host_silence, lift_fence
 from dfs.client.connect import Cluster
 from dfs.client.opening import list_volumes
-from dfs.client.registry import CREATED, VolumeInfo
+from dfs.client.registry import CREATED
 from dfs.errors import DfsError, NotFound
-from dfs.kubernetes.failover.node_watch import NodeHealth, NodeWatch
+from dfs.kubernetes.failover.node_watch import MountActivity, NodeHealth, NodeWatch
 from dfs.kubernetes.failover.pods import FailoverPod, sharing_obstacles
 from dfs.kubernetes.failover.requests import FailoverRequests
 from dfs.monitor.fences import FenceSurvey, FenceTracker
@@ -174,6 +174,8 @@ class FailoverController:
         """Move the pods of a node that is NotReady, if it is lost."""
         if self._clock.monotonic() < self._next_look.get(node.name, -inf):
             return
+        if self._survey is None and self._watch.is_settled(self._clock.monotonic()):
+            return  # The first survey has neither ended nor failed.
         pods = await self._requests.pods_on(node)
         automatic = self._options.automatic()
         obstacles = {pod: pod.move_obstacle(node, automatic=automatic) for pod in pods}
@@ -213,27 +215,23 @@ class FailoverController:
         staying: list[FailoverPod],
     ) -> None:
         volumes = await _find_volumes(cluster, _volumes_of(moving))
-        clients = await _ask_each(volumes, partial(list_clients, cluster, timeout=TIMEOUT))
+        ask = partial(host_silence, cluster, machine=node.name, timeout=TIMEOUT)
+        silences = await _ask_each(volumes, ask)
         obstacles = {
             pod: f"its volume {min(missing)} does not answer"
             for pod in moving
-            if (missing := pod.volumes - clients.keys())
+            if (missing := pod.volumes - silences.keys())
         }
-        host = session_host(node.name)
-        idle = [
-            each.last_contact for found in clients.values() for each in found if each.host == host
-        ]
-        # None means that the leader has not heard from the session since its election.
-        silent = bool(idle) and all(ago is None or ago > SESSION_TIMEOUT for ago in idle)
+        mounts = _activity(silences.values())
         # The requests may have taken long, so the decision uses the newest list of nodes.
         latest = self._watch.nodes.get(node.name)
         if latest is None or self._is_late():
             return
-        if not self._watch.is_lost(latest, self._clock.monotonic(), silent=silent):
+        if not self._watch.is_lost(latest, self._clock.monotonic(), mounts):
             pause = NODE_PAUSE if latest.condition == "Unknown" else SURVEY_PAUSE
             self._next_look[node.name] = self._clock.monotonic() + pause / 2
             return
-        if idle and not silent:
+        if mounts is MountActivity.WORKING:
             obstacles = {**sharing_obstacles(moving, [*staying, *obstacles]), **obstacles}
         for pod, obstacle in obstacles.items():
             await self._explain(node, pod, obstacle)
@@ -247,14 +245,14 @@ class FailoverController:
         cluster: Cluster,
         node: NodeHealth,
         pods: list[FailoverPod],
-        volumes: dict[str, VolumeInfo],
+        volumes: dict[str, bytes],
     ) -> None:
         """Delete each pod once the node has no session left on the pod's volumes.
 
         A later pass deletes the others. If the node returns first, they are restarted as pods with
         a fenced mount.
         """
-        ids = {name: volumes[name].volume_id for name in _volumes_of(pods)}
+        ids = {name: volumes[name] for name in _volumes_of(pods)}
         ended = await _ask_each(
             ids, partial(fence_host, cluster, machine=node.name, timeout=TIMEOUT)
         )
@@ -275,7 +273,7 @@ class FailoverController:
         """Select the volumes on which this controller sets and lifts fences."""
         if ids and self._options.claims_only:
             claimed = await _find_volumes(cluster, await self._requests.claimed_volumes())
-            ids = {info.volume_id for info in claimed.values()}.intersection(ids)
+            ids = set(claimed.values()).intersection(ids)
         return {volume: volume for volume in sorted(ids)}
 
     async def _fence_everywhere(
@@ -330,13 +328,23 @@ class FailoverController:
                 await self._requests.delete(pod, force=False)
 
 
+def _activity(silences: Iterable[float | None]) -> MountActivity:
+    shortest = min((seconds for seconds in silences if seconds is not None), default=None)
+    if shortest is None:
+        return MountActivity.ABSENT
+    return MountActivity.SILENT if shortest > SESSION_TIMEOUT else MountActivity.WORKING
+
+
 def _volumes_of(pods: Iterable[FailoverPod]) -> set[str]:
     return {volume for pod in pods for volume in pod.volumes}
 
 
-async def _find_volumes(cluster: Cluster, names: Collection[str]) -> dict[str, VolumeInfo]:
+async def _find_volumes(cluster: Cluster, names: Collection[str]) -> dict[str, bytes]:
+    """Return the IDs by name."""
     listed = await list_volumes(cluster, timeout=TIMEOUT)
-    return {info.name: info for info in listed if info.name in names and info.state == CREATED}
+    return {
+        info.name: info.volume_id for info in listed if info.name in names and info.state == CREATED
+    }
 
 
 async def _ask_each(volumes: dict[K, V], ask: Callable[[V], Awaitable[R]]) -> dict[K, R]:

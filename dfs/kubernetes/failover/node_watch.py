@@ -6,6 +6,7 @@ All durations are on the controller's monotonic clock.  This module does no I/O.
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
+from enum import Enum, auto
 from math import inf
 
 from dfs.kubernetes.api import Resource
@@ -16,6 +17,14 @@ GRACE = 15.0  # seconds of NotReady before a node is fenced although its mounts 
 SETTLE = 30.0  # seconds without a failover after an outage, in which kubelets and mounts reconnect
 RECOVERY = 60.0  # seconds of Ready in which kubelet learns that its pods were deleted
 AT_ONCE = 600.0  # seconds between two failures that count as simultaneous
+
+
+class MountActivity(Enum):
+    """What the leaders of its pods' volumes know about a node."""
+
+    WORKING = auto()  # It has sent a request lately, or no leader can tell yet.
+    SILENT = auto()  # All its sessions have timed out.
+    ABSENT = auto()  # It has no session: none was opened yet, or other clients have ended them.
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,10 +78,13 @@ class NodeWatch:
         self.listed_at = -inf  # when the request for `nodes` was sent
         self._seen_since: dict[str, float] = {}
         self._settled_at = -inf
+        self._first_settled_at = -inf
 
     def observe(self, nodes: Iterable[NodeHealth], asked_at: float, now: float) -> None:
         """Record a complete list of nodes."""
         before, self.nodes = self.nodes, {node.name: node for node in nodes}
+        if self.listed_at == -inf:  # An outage may have ended just before this controller began.
+            self._first_settled_at = now + SETTLE
         self.listed_at = asked_at
         self._seen_since = {
             name: self._seen_since[name] if _is_unchanged(before.get(name), node) else now
@@ -100,15 +112,16 @@ class NodeWatch:
         together = sum(abs(other.changed - node.changed) <= AT_ONCE for other in others)
         return together > 1 and 3 * together > len(self.nodes)
 
-    def is_lost(self, node: NodeHealth, now: float, *, silent: bool) -> bool:
-        """Whether the pods of a node should move.  `silent` says that its mounts have gone silent.
-
-        A kubelet that reports a problem can still stop its pods, so Kubernetes is left to do that.
-        """
+    def is_lost(self, node: NodeHealth, now: float, mounts: MountActivity) -> bool:
+        """Whether the pods of a node should move."""
         if not node.failed or node.exempt or not self.is_settled(now) or self.fails_with_many(node):
             return False
-        since = max(self._seen_since[node.name], self._settled_at)
-        return silent or (node.condition == "Unknown" and now - since >= GRACE)
+        if mounts is MountActivity.SILENT:
+            return True
+        if mounts is MountActivity.WORKING and node.condition == "False":
+            return False  # A kubelet that reports a problem can still stop its pods in order.
+        since = max(self._seen_since[node.name], self._settled_at, self._first_settled_at)
+        return now - since >= GRACE
 
     def has_recovered(self, node: NodeHealth) -> bool:
         """Whether the node may have clients again.

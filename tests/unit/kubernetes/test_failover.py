@@ -9,6 +9,7 @@ from dfs.kubernetes.failover.node_watch import (
     OUT_OF_SERVICE,
     RECOVERY,
     SETTLE,
+    MountActivity,
     NodeHealth,
     NodeWatch,
 )
@@ -18,8 +19,15 @@ from dfs.mountservice.fence_reports import pod_of
 from tests.support.services.kubernetes_api import MemoryApi
 from tests.support.services.kubernetes_objects import node, persistent_volume, pod, stamp
 
+WORKING, SILENT, ABSENT = MountActivity
 CLAIMS = {("shop", name): f"volume-{name}" for name in ("data", "more", "db-scratch")}
 LOST = NodeHealth.parse(node("a", "Unknown"))
+
+
+def running_watch():
+    watch = NodeWatch()
+    watch.observe([], -SETTLE, -SETTLE)
+    return watch
 
 
 def observe(watch, now, *nodes, total=3):
@@ -30,39 +38,49 @@ def observe(watch, now, *nodes, total=3):
 
 
 @pytest.mark.parametrize(
-    ("condition", "silent", "after"),
+    ("condition", "mounts", "after"),
     [
-        ("Unknown", True, 0),
-        ("False", True, 0),
-        ("Unknown", False, GRACE),
-        ("False", False, None),
-        ("True", True, None),
+        ("Unknown", SILENT, 0),
+        ("False", SILENT, 0),
+        ("Unknown", WORKING, GRACE),
+        ("Unknown", ABSENT, GRACE),
+        ("False", ABSENT, GRACE),
+        ("False", WORKING, None),
+        ("True", SILENT, None),
     ],
 )
-def test_when_a_node_is_lost(condition, silent, after):
-    watch = NodeWatch()
+def test_when_a_node_is_lost(condition, mounts, after):
+    watch = running_watch()
     lost = (
         now
         for now in range(600)
-        if watch.is_lost(observe(watch, now, node("a", condition)), now, silent=silent)
+        if watch.is_lost(observe(watch, now, node("a", condition)), now, mounts=mounts)
     )
     assert next(lost, None) == after
 
 
-def test_a_node_that_was_ready_between_two_lists_gets_a_new_grace_period():
-    watch = NodeWatch()
-    observe(watch, 0, node("a", "Unknown"))
-    again = observe(watch, GRACE, node("a", "Unknown", since=1010))
-    assert not watch.is_lost(again, GRACE, silent=False)
-
-
-@pytest.mark.parametrize(("silent", "after"), [(True, SETTLE), (False, SETTLE + GRACE)])
-def test_no_node_is_lost_soon_after_an_outage(silent, after):
+def test_a_new_controller_assumes_an_outage_unless_the_mounts_are_silent():
     watch = NodeWatch()
     failed = observe(watch, 0, node("a", "Unknown"))
+    assert watch.is_lost(failed, 0, SILENT)
+    assert not watch.is_lost(failed, SETTLE + GRACE - 1, WORKING)
+    assert watch.is_lost(failed, SETTLE + GRACE, WORKING)
+
+
+def test_a_node_that_was_ready_between_two_lists_gets_a_new_grace_period():
+    watch = running_watch()
+    observe(watch, 0, node("a", "Unknown"))
+    again = observe(watch, GRACE, node("a", "Unknown", since=1010))
+    assert not watch.is_lost(again, GRACE, mounts=WORKING)
+
+
+@pytest.mark.parametrize(("mounts", "after"), [(SILENT, SETTLE), (WORKING, SETTLE + GRACE)])
+def test_no_node_is_lost_soon_after_an_outage(mounts, after):
+    watch = running_watch()
+    failed = observe(watch, 0, node("a", "Unknown"))
     watch.note_outage(100)
-    assert not watch.is_lost(failed, 100 + after - 1, silent=silent)
-    assert watch.is_lost(failed, 100 + after, silent=silent)
+    assert not watch.is_lost(failed, 100 + after - 1, mounts=mounts)
+    assert watch.is_lost(failed, 100 + after, mounts=mounts)
 
 
 @pytest.mark.parametrize(
@@ -70,33 +88,33 @@ def test_no_node_is_lost_soon_after_an_outage(silent, after):
     [(1, 2, True), (2, 2, False), (2, 5, False), (2, 6, True), (33, 99, True), (34, 99, False)],
 )
 def test_no_node_is_lost_if_many_fail_at_once(failed, total, acts):
-    watch = NodeWatch()
+    watch = running_watch()
     first = observe(watch, 0, *(node(str(n), "Unknown") for n in range(failed)), total=total)
-    assert watch.is_lost(first, 10**6, silent=True) == acts
+    assert watch.is_lost(first, 10**6, mounts=SILENT) == acts
 
 
 @pytest.mark.parametrize("other", [{"since": 999 - AT_ONCE}, {"taints": [OUT_OF_SERVICE]}])
 def test_a_node_that_failed_long_ago_or_is_out_of_service_blocks_no_failover(other):
-    watch = NodeWatch()
+    watch = running_watch()
     failed = observe(watch, 0, node("a", "Unknown"), node("b", "Unknown", **other))
-    assert watch.is_lost(failed, 0, silent=True)
+    assert watch.is_lost(failed, 0, mounts=SILENT)
 
 
 def test_the_last_node_to_recover_from_a_common_failure_gets_its_grace_period():
-    watch = NodeWatch()
+    watch = running_watch()
     for now in (0, 100):
         observe(watch, now, node("a", "Unknown"), node("b", "Unknown"))
-    assert not watch.is_lost(observe(watch, 102, node("a", "Unknown")), 102, silent=False)
+    assert not watch.is_lost(observe(watch, 102, node("a", "Unknown")), 102, mounts=WORKING)
 
 
 def test_an_annotation_exempts_a_node():
-    watch = NodeWatch()
+    watch = running_watch()
     exempt = observe(watch, 0, node("a", "Unknown", annotations={"csi.dfs/failover": "false"}))
-    assert not watch.is_lost(exempt, 100, silent=True)
+    assert not watch.is_lost(exempt, 100, mounts=SILENT)
 
 
 def test_a_node_has_recovered_after_a_minute_of_ready_and_without_the_taint():
-    watch = NodeWatch()
+    watch = running_watch()
     assert not watch.has_recovered(observe(watch, 0, node("a")))
     assert not watch.has_recovered(observe(watch, RECOVERY, node("a", taints=[OUT_OF_SERVICE])))
     assert watch.has_recovered(observe(watch, RECOVERY + 1, node("a")))
