@@ -5,7 +5,6 @@ volumes of one container may be replaced at the same time, and one may be nested
 """
 
 import logging
-import re
 import subprocess
 import sys
 import threading
@@ -17,13 +16,12 @@ from dfs.admin.mounts import serving
 from dfs.admin.sharedfile import replace_file
 from dfs.errors import ConfigError
 from dfs.mountservice import nesting
-from dfs.system.mountinfo import KIND, MountEntry, mounts, mounts_at
+from dfs.system.mountinfo import MountEntry, mounts, mounts_at
 from dfs.system.progress import ProgressDeadline, SoftTimeout, communicate, with_descendants
 
 log = logging.getLogger(__name__)
 
 REPLACE_TIMEOUT = SoftTimeout(30.0)  # seconds for replacing the mounts of one namespace
-_KUBELET_BIND = re.compile(r"/pods/[^/]+/(volumes|volume-subpaths)/")
 
 
 class ContainerMounts:
@@ -110,22 +108,6 @@ class ContainerMounts:
         else:
             log.info("%s now has the new mount", copy)
         return not problem
-
-
-def containers_with(device: str, target: str) -> list[int]:
-    """Return a process of each container that has a target's mount, which may be dead or replaced.
-
-    A copy of the machine's own mount table does not count.  Monitoring agents have one, for
-    example, and may keep it after the machine has unmounted.
-    """
-    own = [mount for mount in mounts() if mount.device == device]
-    machine_points = (target, *(mount.point for mount in own))
-
-    def is_volume(mount: MountEntry) -> bool:
-        is_copy = mount.point.endswith(machine_points) or _KUBELET_BIND.search(mount.point)
-        return mount.kind == KIND and mount.device == device and not is_copy
-
-    return [pid for _, pid, table in other_namespaces() if any(map(is_volume, table))]
 
 
 def _alive(copy: MountEntry) -> bool:

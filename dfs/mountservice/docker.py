@@ -4,9 +4,10 @@ The engine mounts a volume for each container, with an ID of that container.  `d
 unmounts it again with the same ID.  The plugin stores the ID of every call on disk, so it unmounts
 a volume after the last one and never earlier, even if a process is killed.
 
-The count can still be wrong, because an engine forgets or repeats calls when either side dies.  The
-mount namespaces of the containers then decide.  A mount that a container has is never ended, and
-the IDs of a killed engine are dropped if no container has their mount.
+The count can still be wrong, because an engine also unmounts after a failed call, and forgets or
+repeats calls when either side dies.  The mount namespaces of the containers then decide.  A mount
+that a container has is never ended, and the IDs of a killed engine are dropped if no container has
+their mount.
 
 Get, List and Path are answered from memory, without touching a mount or the cluster, because a
 starting engine blocks on them.
@@ -231,7 +232,7 @@ class DockerPlugin:
         name = _name(value)
         async with self._locked(name):
             known = self._record(name)
-            if known.ids or name in self._released:
+            if self._is_mounted(name):
                 if await self._backend.seen(self._target(name)):
                     raise InUse(f"volume {name} is in use by a container here")
                 # Containers ended while this service was down for longer than the engine waits.
@@ -281,7 +282,7 @@ class DockerPlugin:
         wanted = parse(name, known.options)
         status: dict[str, Any] = {"volume": wanted.volume, "mode": wanted.mode}
         status["containers"] = len(set(known.ids))
-        for mounted in self._manager.mounts() if known.ids else ():
+        for mounted in self._manager.mounts() if self._is_mounted(name) else ():
             problems = [mounted.problem, *map(describe_fence, mounted.fences.values())]
             if mounted.target == self._target(name) and any(problems):
                 status["problem"] = next(filter(None, problems))
@@ -299,9 +300,7 @@ class DockerPlugin:
         async with self._locked(name):
             known = self._record(name)
             target = self._target(name)
-            # A repeated call for a running container must not replace a fenced mount.
-            if mount_id not in known.ids or not await self._backend.seen(target):
-                await self._attach(parse(name, known.options).mount(target), end)
+            await self._attach(parse(name, known.options).mount(target), end)
             before = known.ids
             if mount_id in self._earlier.get(name, ()):  # A killed engine has sent no Unmount.
                 self._earlier[name].remove(mount_id)
@@ -372,7 +371,10 @@ class DockerPlugin:
         return str(self._root / name)
 
     def _mountpoint(self, name: str) -> str:
-        return self._target(name) if self._record(name).ids else ""
+        return self._target(name) if self._is_mounted(name) else ""
+
+    def _is_mounted(self, name: str) -> bool:
+        return bool(self._record(name).ids) or name in self._released
 
     def _record(self, name: str) -> DockerVolumeRecord:
         known = self._volumes.get(name)

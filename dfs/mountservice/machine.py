@@ -28,14 +28,15 @@ from dfs.admin.fstab import program_arguments
 from dfs.admin.local import ClusterDir, ManagedProcess
 from dfs.admin.local_daemons import LocalDaemons
 from dfs.admin.mount_points import release, try_to_protect
-from dfs.admin.mount_users import copies, describe_process, other_namespaces, summarize
+from dfs.admin.mount_users import describe_process, other_namespaces, summarize
 from dfs.admin.mounts import check_mount_point, fenced_processes, forget_dead, serving, start_mount
 from dfs.admin.sharedfile import replace_file
 from dfs.admin.unmount import is_hard, unmount
 from dfs.daemon.metrics_socket import SOCKET_VARIABLE
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, Forbidden, InUse
-from dfs.mountservice.containers import ContainerMounts, containers_with
+from dfs.mountservice.containers import ContainerMounts
 from dfs.mountservice.forking import ForkServerClient
+from dfs.mountservice.holders import containers_with
 from dfs.mountservice.memory import budget_variables
 from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.mount_logs import describe_log
@@ -512,18 +513,10 @@ class LocalMountBackend:
         forget_dead(self._runtime_dir)
 
     async def is_in_container(self, target: str) -> bool:
-        """Whether another mount namespace has the target's mount at a different path.
-
-        A namespace that has it at the same path is an unused copy, as made by systemd or
-        unshare(1).
-        """
-
-        def run() -> bool:
-            mounted = [mount for mount in mounts_at(target)[-1:] if mount.kind == KIND]
-            found = [copy for mount in mounted for copy in copies(mount) if copy.pid is not None]
-            return any(not copy.path.endswith(target) for copy in found)
-
-        return await self._run(run)
+        """Whether a container has the target's latest mount, even if that mount is dead."""
+        return bool(
+            await self._run(lambda: self._containers_with(self._latest_device(target), target))
+        )
 
     def keep_secret(self, target: str, mount: MountRequest) -> None:
         """Store a mount's own credential and key for this start and for later restarts."""

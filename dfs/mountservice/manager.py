@@ -184,7 +184,9 @@ class MountManager:
             if mount != entry.mount:  # The target stays in the list, so a failure is retried.
                 await self._backend.end(target)
                 self._mount_list.put(target, entry._replace(mount=mount))
+            died = self._died.get(target, 0)
             await self._ensure_mounted_with_retries(target, mount, end)
+            self._died[target] = died  # The metrics must not show this as a crash.
 
     def _attached(self, target: str) -> MountListEntry:
         entry = self._mount_list.entries.get(target)

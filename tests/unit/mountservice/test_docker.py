@@ -206,16 +206,6 @@ async def test_a_mount_that_a_container_has_outlasts_its_last_unmount(serving, m
         assert machine.there == {}
 
 
-async def test_docker_cp_does_not_replace_a_fenced_mount(serving, machine):
-    async with serving() as engine:
-        await engine.call("Create", Name="v")
-        where = (await engine.call("Mount", Name="v", ID="a"))["Mountpoint"]
-        machine.containers = {where}
-        machine.fence(where, "another machine has written")
-        await engine.call("Mount", Name="v", ID="a")
-        assert machine.started == [where]
-
-
 async def test_a_busy_volume_is_unmounted_later(serving, machine):
     async with serving() as engine:
         await engine.call("Create", Name="photos")

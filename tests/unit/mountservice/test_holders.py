@@ -1,0 +1,42 @@
+"""Which mount namespaces have a mount as a volume."""
+
+import pytest
+
+from dfs.mountservice.holders import has_volume
+from dfs.system.mountinfo import KIND, MountEntry
+
+TARGET = "/var/lib/kubelet/plugins/csi/globalmount"
+BIND = "1f/volumes/kubernetes.io~csi/pv/mount"
+
+
+def disk(point, root="/"):
+    return MountEntry("8:2", point, "ext4", "/dev/sda2", root=root)
+
+
+def dfs(point, device="0:50"):
+    return MountEntry(device, point, KIND, "dfs:v")
+
+
+ROOT = MountEntry("8:1", "/", "ext4", "/dev/sda1")
+IMAGE = MountEntry("0:70", "/", "overlay", "overlay")
+MACHINE = [ROOT, disk("/var/lib")]
+MOUNTS = [dfs(TARGET), dfs(f"/var/lib/kubelet/pods/{BIND}")]
+TABLES = {
+    "a container": ([IMAGE, dfs("/data")], True),
+    "a volume in a host directory": ([IMAGE, disk("/app", "/app"), dfs("/app/data")], True),
+    "a copy that also has a volume": ([*MACHINE, *MOUNTS, dfs("/mnt/data")], True),
+    "another volume": ([IMAGE, dfs("/data", "0:51")], False),
+    "a copy of the table": ([*MACHINE, *MOUNTS], False),
+    "an agent with /var/lib": (
+        [IMAGE, disk("/b"), dfs("/b/kubelet/plugins/csi/globalmount")],
+        False,
+    ),
+    "an agent with the pods": ([IMAGE, disk("/p", "/kubelet/pods"), dfs(f"/p/{BIND}")], False),
+}
+
+
+@pytest.mark.parametrize("machine", [MACHINE + MOUNTS, MACHINE], ids=["mounted", "unmounted"])
+@pytest.mark.parametrize("name", TABLES)
+def test_only_a_mount_on_a_directory_of_the_container_is_a_volume(name, machine):
+    table, expected = TABLES[name]
+    assert has_volume("0:50", TARGET, machine, table) == expected
