@@ -1,5 +1,6 @@
 """The life of one server.  The tests share it, and each fixture sets its part up once."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -43,6 +44,42 @@ backups = part(Server.schedule_backups)
 def test_the_installation_gives_a_cluster_and_a_mount(guest, server):
     assert f"version {VERSION}" in guest.run("dfs cluster status")
     server.check_units()
+
+
+def test_systemd_restarts_a_crashed_mount_but_no_fenced_one(guest, server):
+    unit = "dfs-mount@db"
+
+    def client():
+        return json.loads(guest.run("dfs client list db --json"))[0]["id"]
+
+    def wait_for(setting):
+        guest.run(f"until systemctl show {unit} | grep -qx {setting}; do sleep 0.2; done")
+
+    def crash():
+        guest.run(f"kill -KILL $(systemctl show --value --property MainPID {unit})")
+
+    guest.run("dfs volume create db; echo DFS_MOUNT_OPTIONS=--exclusive >/etc/dfs/mount-db.env")
+    guest.run(f"systemctl start {unit}")
+    first = client()
+    crash()
+    wait_for("NRestarts=1")
+    wait_for("ActiveState=active")
+    assert client() == first
+
+    guest.run(f"systemctl restart {unit}")
+    assert client() != first
+
+    # The mount is dead while another client writes, so only its successor can learn of that.
+    program = guest.run("command -v dfs").strip()
+    write = f"{program} --cluster /etc/dfs/cluster.json put -f /etc/passwd db:/newer"
+    extras = f"/run/systemd/system/{unit}.service.d"
+    guest.run(f"mkdir {extras}; printf '[Service]\\nExecStopPost={write}\\n' >{extras}/write.conf")
+    guest.run("systemctl daemon-reload")
+    crash()
+    wait_for("ActiveState=failed")
+    wait_for("ExecMainStatus=77")
+    guest.run(f"rm -r {extras}; systemctl daemon-reload")
+    guest.run(f"systemctl start {unit}; test -e /mnt/dfs/db/newer; systemctl stop {unit}")
 
 
 @pytest.mark.usefixtures("disk")

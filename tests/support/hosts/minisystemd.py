@@ -1,13 +1,14 @@
 #!/opt/dfs/.venv/bin/python
 """`systemctl` of the machines in `machines.py`: starts and stops the units of dfs.
 
-It supports `%i`, users, environment files, splitting of variables, and sd_notify(3): `start` of a
+It supports `%i`, `%t`, users, environment files, splitting of variables, and sd_notify(3): `start` of a
 unit with `Type=notify` returns once the program says READY, and fails if it ends before.
 `poweroff` stops all units, in an order that `Before=` and `After=` allow.
 """
 
 import os
 import pwd
+import shutil
 import signal
 import socket
 import subprocess
@@ -21,7 +22,7 @@ UNITS, STATE = Path("/etc/systemd/system"), Path("/run/test")
 def read(name):
     """The settings of a unit for its instance. The values of a repeated key are joined."""
     kind, _, instance = name.removesuffix(".service").partition("@")
-    text = (UNITS / f"{kind}@.service").read_text().replace("%i", instance)
+    text = (UNITS / f"{kind}@.service").read_text().replace("%i", instance).replace("%t", "/run")
     for drop_in in sorted(UNITS.glob(f"{kind}@{instance}.service.d/*.conf")):
         text += drop_in.read_text()
     service = {}
@@ -73,6 +74,10 @@ def start(name):
         where = Path("/var/log", logs)
         where.mkdir(exist_ok=True)
         os.chown(where, who.pw_uid, who.pw_gid)
+    if runtime := service.get("RuntimeDirectory"):  # No unit is restarted after a crash here.
+        shutil.rmtree(Path("/run", runtime), ignore_errors=True)
+        Path("/run", runtime).mkdir()
+        os.chown(Path("/run", runtime), who.pw_uid, who.pw_gid)
     notifies = service.get("Type", "simple") == "notify"
     if notifies:
         env["NOTIFY_SOCKET"] = str(address)
