@@ -23,6 +23,7 @@ from dfs.fuse.cache.appends import AppendTracker
 from dfs.fuse.cache.direct_reads import DirectReads
 from dfs.fuse.cache.direct_writes import DirectWrites
 from dfs.fuse.cache.dirty_pages import DirtyPages
+from dfs.fuse.cache.failed_lookups import FailedLookups
 from dfs.fuse.cache.grown_files import GrownFiles
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.cache.invalidator import Invalidator
@@ -101,6 +102,7 @@ class KernelCache:
             on_exposed=hooks.on_exposed,
         )
         self.walks = KernelWalks(fs.session, self.validity)
+        self.failed_lookups = FailedLookups(fs, self.inodes, self._is_cached)
         self.outdated = OutdatedInodes(fs, self.inodes, invalidator, prober)
         self.removed = RemovedInodes(hooks.on_removed)
         self.replaced = ReplacedDirectories(fs, self.inodes, self.removed)

@@ -29,6 +29,7 @@ from dfs.errors import DfsError, FsError
 from dfs.fuse import binding
 from dfs.fuse.binding import EntryAttributes, FileInfo, FUSEError, StatvfsData
 from dfs.fuse.cache.coherence import KernelCache
+from dfs.fuse.cache.failed_lookups import LOOKUP_FAILURES
 from dfs.fuse.cache.inodes import Name
 from dfs.fuse.cache.validity import SHORT, ListingCache
 from dfs.fuse.callers import Requester, groups_of
@@ -116,6 +117,7 @@ class Operations(binding.Operations):
         self._sizes = cache.sizes
         self._appends = cache.appends
         self._races = cache.rename_races
+        self._failed_lookups = cache.failed_lookups
         self._direct_reads = cache.direct_reads
         self._direct_writes = cache.direct_writes
         self._directories = DirectoryReader(fs, cache, forms, self._blank(), self._fill, atimes)
@@ -221,6 +223,15 @@ class Operations(binding.Operations):
         entry.entry_timeout = 0.0
         return entry
 
+    def _failed_entry(
+        self, parent: int, name: bytes, ctx: Any, error: BaseException
+    ) -> EntryAttributes:
+        """Return the reply to a failed LOOKUP, or raise; see `dfs.fuse.cache.failed_lookups`."""
+        attr = self._failed_lookups.defer(ctx.pid if ctx else 0, parent, name, error)
+        entry = self._uncached_entry(parent, name, attr)
+        entry.attr_timeout = 0.0
+        return entry
+
     def _absent(self, parent: int, name: bytes) -> EntryAttributes:
         """Return the reply for a name that does not exist, which is inode 0."""
         entry = EntryAttributes()
@@ -261,9 +272,10 @@ class Operations(binding.Operations):
                 with self.cache.walks.through(parent):
                     attr = await self._inside(find(parent, name), parent)
                 may_race = attr is None or attr.ino != settled
-        except FsError as e:
-            self._note_estale(e, ctx)
-            raise
+        except LOOKUP_FAILURES as e:
+            if isinstance(e, FsError):
+                self._note_estale(e, ctx)
+            return self._failed_entry(parent, name, ctx, e)
         if attr is None:
             if self._sizes:
                 self._sizes.looked_up(ctx.pid, 0)
@@ -460,6 +472,8 @@ class Operations(binding.Operations):
         pyfuse3 does not say that, and passes None.
         """
         reader = None if opened is False or ctx is None else ctx.pid
+        if self._failed_lookups.deferred and ctx and not opened:
+            self._failed_lookups.raise_deferred(ctx.pid, ino)
         try:
             if ino in self._direct_reads.files:
                 await self.cache.refresh_direct(ino, reader)
@@ -502,8 +516,10 @@ class Operations(binding.Operations):
         return self._fill(entry, await self._fs.session.peek(lambda txn: get_attr(txn, ino)))
 
     @fuse_handler
-    async def statx(self, ino: int, _ctx: Any) -> tuple[Any, int]:
+    async def statx(self, ino: int, ctx: Any) -> tuple[Any, int]:
         """STATX: the attributes and the birth time."""
+        if self._failed_lookups.deferred and ctx:
+            self._failed_lookups.raise_deferred(ctx.pid, ino)
         if ino in self._direct_reads.files:
             await self.cache.refresh_direct(ino)
         await self.cache.walks.before_attributes(ino)

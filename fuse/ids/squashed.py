@@ -18,6 +18,7 @@ from dfs.client.posix.attributes import S_ISGID, fs_error
 from dfs.client.posix.namespace import RENAME_EXCHANGE
 from dfs.errors import FsError
 from dfs.fuse.binding import EntryAttributes, FileInfo
+from dfs.fuse.cache.failed_lookups import LOOKUP_FAILURES, errno_of
 from dfs.fuse.callers import Requester
 from dfs.fuse.handlers.file_handles import DOTS
 from dfs.fuse.handlers.operations import KEEP_SET_GID
@@ -114,10 +115,15 @@ class SquashedOperations(MappedOperations):
             return await super().lookup(parent, name, ctx)
         try:
             await self._check(parent, X)
-        except FsError:
+        except LOOKUP_FAILURES as error:
+            if errno_of(error) not in (errno.EACCES, errno.ENOENT, errno.ESTALE):
+                return self._failed_entry(parent, name, ctx, error)
             if is_visitor(ctx.pid):  # the mount's own `StatProber`
                 return await super().lookup(parent, name, ctx)
-            attr = await self._fs.find(parent, name)
+            try:
+                attr = await self._fs.find(parent, name)
+            except LOOKUP_FAILURES as e:  # A revoked grant also causes EACCES.
+                return self._failed_entry(parent, name, ctx, e)
             if attr is None or not ctx.pid or self.cache.inodes.name_of(attr.ino) != (parent, name):
                 raise
             entry = await super().lookup(parent, name, ctx)

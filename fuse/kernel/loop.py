@@ -444,9 +444,9 @@ class RequestLoop:
             finally:
                 del self._cancel_scopes[unique]
 
-    def reply_early(self, unique: int) -> None:
-        """Send EINTR for a request whose handler still runs. The kernel ignores its later reply."""
-        self._write((wire.OUT.pack(wire.OUT.size, -errno.EINTR, unique),))
+    def reply_early(self, unique: int, error: int) -> None:
+        """Fail a request whose handler still runs. The kernel ignores its later reply."""
+        self._write((wire.OUT.pack(wire.OUT.size, -error, unique),))
 
     def _reply(self, unique: int, reply: Buffer) -> None:
         size = len(reply)

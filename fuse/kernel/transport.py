@@ -1,5 +1,6 @@
 """The transport that implements the kernel's FUSE protocol without libfuse."""
 
+import errno
 import os
 from collections.abc import Collection
 from functools import partial
@@ -66,9 +67,11 @@ class KernelTransport(FuseTransport):
         if pages or opcode in (Opcode.RELEASE, Opcode.RELEASEDIR):  # They belong to no caller.
             return await handler(head, body)
         times = opcode == Opcode.SETATTR and wire.SETATTR_IN.unpack_from(body)[0] == _CACHED_TIMES
+        # The killed caller never sees it. After EINTR, older kernels would detach nested mounts.
+        error = errno.ENOMEM if opcode == Opcode.LOOKUP else errno.EINTR
         request = WatchedRequest(
             head[6],
-            partial(self._loop.reply_early, head[2]),
+            partial(self._loop.reply_early, head[2], error),
             must_finish=times or opcode == Opcode.FLUSH,
             writes_times=times,
         )

@@ -14,7 +14,7 @@ from enum import Enum, auto
 from dfs.base.codec import Buffer
 from dfs.client.posix.namespace import RENAME_EXCHANGE, RENAME_WHITEOUT
 from dfs.fuse import protocol as wire
-from dfs.fuse.binding import FUSEError
+from dfs.fuse.binding import EntryAttributes, FUSEError
 from dfs.fuse.callers import Requester
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.kernel import replies
@@ -76,7 +76,7 @@ async def replay_request(
     try:
         if ino and opcode in REMOVES:
             name = bytes(body[REMOVES[Opcode(opcode)] :]).split(b"\0")[0]
-            if (await operations.lookup(head[3], name, _caller(head))).st_ino != ino:
+            if (await _look_up(operations, head, head[3], name)).st_ino != ino:
                 return b""
         return await handler(head, body)
     except FUSEError as e:
@@ -95,7 +95,7 @@ async def replay_request(
         if opcode in (Opcode.RENAME, Opcode.RENAME2) and e.errno in _GONE:
             layout = wire.RENAME_IN if opcode == Opcode.RENAME else wire.RENAME2_IN
             name = bytes(body[layout.size :]).split(b"\0")[1]
-            if (await operations.lookup(layout.unpack_from(body)[0], name, _caller(head))).st_ino:
+            if (await _look_up(operations, head, layout.unpack_from(body)[0], name)).st_ino:
                 return b""
         raise
 
@@ -113,6 +113,14 @@ def _failure(head: Head, reason: str) -> FUSEError:
 
 def _caller(head: Head) -> Requester:
     return Requester(head[4], head[5], head[6], 0)
+
+
+async def _look_up(operations: Operations, head: Head, parent: int, name: bytes) -> EntryAttributes:
+    """Look up a name, and raise the error that a LOOKUP of the kernel would defer."""
+    caller = _caller(head)
+    found = await operations.lookup(parent, name, caller)
+    operations.cache.failed_lookups.raise_deferred(caller.pid, found.st_ino)
+    return found
 
 
 async def _answer_written(operations: Operations, body: memoryview) -> Buffer:
@@ -152,8 +160,8 @@ async def _answer_if_created(
 ) -> Buffer | None:
     """The answer to a creation if the name refers to the `wanted` inode, otherwise None."""
     opcode = head[1]
-    name, caller = bytes(body[_CREATES[Opcode(opcode)] :]).split(b"\0")[0], _caller(head)
-    found = await operations.lookup(head[3], name, caller)
+    name = bytes(body[_CREATES[Opcode(opcode)] :]).split(b"\0")[0]
+    found = await _look_up(operations, head, head[3], name)
     if found.st_ino != wanted:
         return None
     if opcode != Opcode.CREATE:

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.slow
 # What depends most on the kernel: notifications, cached pages and sizes, locks and file handles.
 KERNEL_DEPENDENT = [
     "tests/mount/test_nested_mounts.py",
+    "tests/mount/test_failed_lookups.py",
     "tests/mount/test_kernel_caches.py",
     "tests/mount/test_lock_barrier.py",
     "tests/mount/test_sizes.py",

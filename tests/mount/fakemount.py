@@ -9,6 +9,8 @@ counted. `quota` sets a quota of 1 MiB. `user=UID` mounts as that user. `holder=
 process as the supervisor. `unwanted` requests a stop after mounting and before serving.
 With `stalled`, writes outlast the wait for idleness, and with `hurried` also the whole unmount.
 With `held`, the commit of a stopping mount waits for the command `resume`.
+With `hard`, the mount waits out an outage. With `faulty`, the command `at NAME COMMAND` delays
+another command until a LOOKUP of that name arrives.
 
 `no-xattrs`, `acls`, `no-acls`, `relatime`, `uids=FROM:TO`, `gids=FROM:TO`, `group=GID`, `squash` and
 `folder=PATH` set mount options. The folder is created.
@@ -19,6 +21,7 @@ request and before it reads it. `kill PID umount` also unmounts at that moment.
 
 import errno
 import logging
+import math
 import os
 import select
 import signal
@@ -41,6 +44,7 @@ from dfs.fuse import ending, mount, writeback
 from dfs.fuse.cache import coherence, eviction, invalidator
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.handlers import listing, operations
+from dfs.fuse.ids.squashed import SquashedOperations
 from dfs.fuse.kernel.loop import RequestLoop
 from dfs.fuse.kernel.transport import KernelTransport
 from dfs.fuse.mount import MountOptions, serve
@@ -52,6 +56,7 @@ FEW = 48 << 10  # bytes
 tables = []
 lookups = [0]
 victims = []  # `kill` commands that wait for the next request
+faults = {}  # name -> the command that waits for its LOOKUP
 
 
 def few(prune, **more):
@@ -68,6 +73,26 @@ def counting(lookup):
         return await lookup(self, *args)
 
     return counted
+
+
+def faulty(lookup):
+    """LOOKUP, after the command that waits for it.
+
+    Linux 6.1 drops a name after nearly every error, but a recent kernel may do so only after a few,
+    such as ENOTCONN. That error therefore stands for the others.
+    """
+
+    async def disturbed(self, parent, name, ctx):
+        if fault := faults.pop(name, None):
+            await fault()
+        try:
+            return await lookup(self, parent, name, ctx)
+        except pyfuse3.FUSEError as e:
+            if fault and e.errno != errno.ENOMEM:
+                raise pyfuse3.FUSEError(errno.ENOTCONN) from None
+            raise
+
+    return disturbed
 
 
 def stalled(write):
@@ -142,9 +167,9 @@ def mount_and_end(mount):
     return begin
 
 
-async def client(leader, nursery, seed, **options):
+async def client(leader, nursery, seed, deadline=3.0, **options):
     cluster = leader.client(seed=seed, name=f"client{seed}")
-    session = Session(cluster, VOLUME, name=f"c{seed}", deadline=3.0)
+    session = Session(cluster, VOLUME, name=f"c{seed}", deadline=deadline)
     await nursery.start(session.run)
     nursery.start_soon(session.keep_warm)
     await session.transact(lambda txn: make_root(txn, 1))
@@ -205,6 +230,16 @@ async def obey(line, leader, mounted, other):
         leader.chunks.broken = False
     elif command == "split":
         mounted.rpc.down = {1, 2, 3}
+    elif command == "expire":  # a partition that outlasts the view
+        mounted.rpc.down = {1, 2, 3}
+        mounted.session._state.freshness.invalidate()
+    elif command == "deny":  # as after a revoked grant, until `join`
+        mounted.rpc.down = {1, 2, 3}
+        mounted.session._state.freshness.deny("the grant was revoked")
+    elif command == "at":
+        faults[names[0]] = partial(obey, " ".join(args[1:]), leader, mounted, other)
+    elif command == "armed":
+        return str(len(faults))
     elif command == "join":
         mounted.rpc.down = set()
     elif command == "fence":
@@ -258,6 +293,9 @@ async def main(mountpoint, *flags):
     if "stalled" in flags:
         writeback.IDLE_TIMEOUT = ending.HAND_OVER = 0.1
         FileSystem.write = stalled(FileSystem.write)
+    if "faulty" in flags:
+        for kind in (operations.Operations, SquashedOperations):
+            kind.lookup = faulty(kind.lookup)
     if "held" in flags:
         FileSystem.shut_down = held(FileSystem.shut_down)
     if "hurried" in flags:
@@ -271,7 +309,8 @@ async def main(mountpoint, *flags):
     killing(mountpoint)
     leader.create(VOLUME, params)
     async with trio.open_nursery() as nursery:
-        mounted = await client(leader, nursery, 0, clear_privileges=False)
+        deadline = math.inf if "hard" in flags else 3.0
+        mounted = await client(leader, nursery, 0, deadline, clear_privileges=False)
         other = await client(leader, nursery, 1)
         nursery.start_soon(commands, leader, mounted, other)
         wanted = dict.fromkeys({"acls", "relatime"}.intersection(flags), True)

@@ -24,7 +24,10 @@ class Names:
 
     def __init__(self, **names):
         self.names = names
-        self.cache = SimpleNamespace(sizes=self)
+        self.cache = SimpleNamespace(sizes=self, failed_lookups=self)
+
+    def raise_deferred(self, _thread, _ino):
+        pass
 
     async def lookup(self, parent, name, _who):
         assert parent == PARENT
