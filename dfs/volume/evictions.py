@@ -76,10 +76,8 @@ def with_eviction(params: Params, client: bytes, sids: tuple[SessionId, ...]) ->
     return {**params, PARAMETER: (*others, (client, sids))[-MAX_EVICTIONS:]}
 
 
-def with_writer(params: dict[str, Any], session_name: str, *, exclusive: bool) -> dict[str, Any]:
+def with_writer(params: Params, session_name: str, *, exclusive: bool) -> dict[str, Any]:
     """The parameters after a session was opened for writing."""
-    if not exclusive and not params.get(EXCLUSIVE_CLIENT):
-        return params
     return {**params, EXCLUSIVE_CLIENT: client_of(session_name) if exclusive else b""}
 
 

@@ -41,6 +41,7 @@ from dfs.metadata.gc.history import (
 from dfs.metadata.gc.quotas import QuotaEnforcer, writable
 from dfs.metadata.gc.refcounts import AT_REPLICAS, Garbage, RefCounts
 from dfs.metadata.gc.report import GcReport
+from dfs.metadata.leader.exclusion import COLLECTOR_SESSION
 from dfs.volume.entries import BARRIER, NEXT
 from dfs.volume.retention import least_useful, policy_of, surplus
 
@@ -141,7 +142,7 @@ class GcCycle:
             )
         ready = await self._announce(number)
         async with open_session(
-            self._cluster, SYSTEM_VOLUME, name="the collector", deadline=ANNOUNCE_TIMEOUT
+            self._cluster, SYSTEM_VOLUME, name=COLLECTOR_SESSION, deadline=ANNOUNCE_TIMEOUT
         ) as session:
             registry = Registry(self._cluster, session)
             volumes = await registry.list()

@@ -13,6 +13,7 @@ from dfs.client.data.quota import Quota
 from dfs.client.posix.namespace import Namespace
 from dfs.client.registry import VolumeInfo
 from dfs.client.session.session import Session, open_session
+from dfs.metadata.leader.exclusion import COLLECTOR_SESSION
 from dfs.volume import items, tree
 from dfs.volume.node import Missing
 from dfs.volume.nodecache import NodeCache
@@ -39,7 +40,7 @@ async def purge(cluster: Cluster, info: VolumeInfo, inos: list[int]) -> int:
     """Remove those of the orphans that no session has open, and return their number."""
     purged = 0
     async with open_session(
-        cluster, info.volume_id, name="the collector", deadline=TIMEOUT
+        cluster, info.volume_id, name=COLLECTOR_SESSION, deadline=TIMEOUT
     ) as session:
         namespace = Namespace(session.params["salt"], quota=Quota(session.params, session))
         free = await _free(session, inos)

@@ -23,6 +23,7 @@ from dfs.errors import DfsError
 from dfs.metadata.gc.budget import PhaseBudget, unlimited
 from dfs.metadata.gc.refcounts import OVER, RELEASE, RefCounts
 from dfs.metadata.gc.sizes import Size, measure
+from dfs.metadata.leader.exclusion import COLLECTOR_SESSION
 from dfs.volume import items, tree
 from dfs.volume.effects import ADD, INT_MIN
 from dfs.volume.node import Missing
@@ -187,7 +188,7 @@ class QuotaEnforcer:
             txn.patch(items.USAGE_KEY, changes)
 
         async with open_session(
-            self._cluster, info.volume_id, name="the collector", deadline=TIMEOUT
+            self._cluster, info.volume_id, name=COLLECTOR_SESSION, deadline=TIMEOUT
         ) as session:
             if changes:
                 await session.transact(add)

@@ -45,7 +45,7 @@ from dfs.metadata.leader.batches import (
 )
 from dfs.metadata.leader.control import confirmed_answer, plan
 from dfs.metadata.leader.deletion import client_sessions, session_ended
-from dfs.metadata.leader.exclusion import YIELDING_SESSION, conflicting
+from dfs.metadata.leader.exclusion import HOUSEKEEPING_SESSIONS, conflicting
 from dfs.metadata.leader.generations import IntentGenerations
 from dfs.metadata.leader.grant_paths import GrantPaths
 from dfs.metadata.leader.requests import (
@@ -179,7 +179,7 @@ class LeaderCore:
 
     def _apply_open(self, session: SessionRecord) -> None:
         self._add(session)
-        if session.writes and session.name != YIELDING_SESSION:  # That one changes no content.
+        if session.writes and session.name not in HOUSEKEEPING_SESSIONS:
             exclusive = session.mode == EXCLUSIVE
             self.params = evictions.with_writer(self.params, session.name, exclusive=exclusive)
 

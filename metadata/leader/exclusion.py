@@ -17,6 +17,9 @@ from dfs.wire.geo_report import SESSION_NAME
 
 # The name of a background session that gives way to any other request, and displaces no session.
 YIELDING_SESSION = "erasure conversion"
+COLLECTOR_SESSION = "the collector"
+# These workers open a volume for writing, but change nothing that a program could read by name.
+HOUSEKEEPING_SESSIONS = frozenset((YIELDING_SESSION, COLLECTOR_SESSION))
 
 
 class Excluded(DfsError):

@@ -4,7 +4,6 @@ import contextlib
 import errno
 import itertools
 from functools import partial
-from math import inf
 from random import Random
 from unittest import mock
 
@@ -14,7 +13,6 @@ import trio
 from dfs.auth.grants import Grants
 from dfs.base.ids import ROOT_INO
 from dfs.client.clients import evict_client, list_clients
-from dfs.client.reintegration.crash import AfterConflict
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.session import open_session
 from dfs.client.session.state import SessionState
@@ -24,15 +22,20 @@ from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
 from dfs.s3.errors import S3Error
 from dfs.s3.volumes import GatewayVolumes
 from dfs.volume.evictions import client_of, eviction_behind, refusal_of_open, with_eviction
-from tests.sim.claim_stories import share
-from tests.sim.client_scene import FLOCK, lease_whole_volume, locked_file, play, simulated
+from tests.sim.client_scene import FLOCK, play, simulated
+from tests.sim.eviction_stories import (
+    FAULTS,
+    HOLDS,
+    inject,
+    restart_all_nodes,
+    start_holder,
+    write_until_refused,
+)
 from tests.sim.lease_stories import (
-    lease,
     lingering,
     mark,
     mkdir,
     require_consistent,
-    sync_through_witnesses,
 )
 from tests.sim.surviving_mounts import surviving
 from tests.support.plugins.pinned import expect_violation
@@ -40,62 +43,9 @@ from tests.unit.client.support import read_file
 
 pytestmark = pytest.mark.full
 
-HOLDS = ("volume", "subtree", "claims", "exclusive")
-FAULTS = ("none", "partition", "failover", "restart")
-
 
 async def evict(scene, fs):
     await evict_client(scene.operator, scene.info, client_of(fs.session.name), timeout=60)
-
-
-async def restart_all_nodes(world):
-    for machine in world.machines:
-        machine.crash()
-    await trio.sleep(1)
-    for machine in world.machines:
-        await machine.start()
-
-
-async def start_holder(scene, holds, *, hard):
-    """Mount the future victim, which holds a lease on a directory and a lock on a file in it."""
-    options = {"deadline": inf} if hard else {}
-    options["after_conflict"] = AfterConflict.REOPEN  # Only the eviction may keep it out.
-    victim = await scene.mount("victim", mode="rwx" if holds == "exclusive" else "rw", **options)
-    directory = await mkdir(victim, b"work")
-    if holds in ("subtree", "claims"):
-        peer = await scene.mount("peer")
-        await trio.sleep(2)
-        await (lease if holds == "subtree" else share)(victim, directory)
-        if holds == "claims":
-            await share(peer, directory)
-    else:
-        await lease_whole_volume(victim)
-    locked, _ = await locked_file(victim, b"locked", directory)
-    await sync_through_witnesses(victim, directory)
-    assert victim.session.sid in victim.session._state.leases.writers
-    return victim, directory, locked
-
-
-async def write_until_refused(fs, directory, synced):
-    with contextlib.suppress(FsError):
-        for n in itertools.count():
-            name = b"file%d" % n
-            _, handle = await fs.create(directory, name, 0o644)
-            await fs.write(handle, 0, name)
-            await fs.fsync(handle)
-            synced.append(name)
-            await fs.release(handle)
-            await trio.sleep(0.1)
-
-
-async def inject(scene, fault, random):
-    await trio.sleep(random.choice((0, 0.01, 0.1, 3)) * random.random())
-    if fault == "restart":
-        await restart_all_nodes(scene.world)
-    elif fault == "failover":
-        (leader := scene.leader()).crash()
-        await trio.sleep(5)
-        await leader.start()
 
 
 async def evict_a_writer(scene, holds, fault, seed, *, hard=False, cut_off=False):

@@ -19,8 +19,11 @@ from dfs.kubernetes.failover import controller
 from dfs.kubernetes.failover.node_watch import OUT_OF_SERVICE, RECOVERY, SETTLE, NodeWatch
 from dfs.kubernetes.failover.requests import NODES, FailoverRequests
 from tests.sim.client_scene import name_on, play
-from tests.sim.test_eviction import restart_all_nodes
-from tests.sim.test_host_fences import active_fences, refusal
+from tests.sim.eviction_stories import (
+    active_fences,
+    refusal,
+    restart_all_nodes,
+)
 from tests.support.plugins.pinned import expect_violation
 from tests.support.services.kubernetes_api import MemoryApi
 from tests.support.services.kubernetes_objects import node, persistent_volume, pod

@@ -13,22 +13,23 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.clients import fence_host, lift_fence
 from dfs.client.session.naming import make_session_name, parse_session_name
 from dfs.client.session.recovery import SessionRecovery
-from dfs.client.session.session import Session, open_session
+from dfs.client.session.session import open_session
 from dfs.errors import FsError, InUse, leaves
-from dfs.monitor.fences import FenceTracker
 from dfs.volume.evictions import eviction_behind, host_of
 from dfs.volume.host_fences import session_host
 from tests.sim.client_scene import name_on, play, simulated
-from tests.sim.lease_stories import lingering, mark, mkdir, require_consistent
-from tests.sim.surviving_mounts import surviving
-from tests.sim.test_eviction import (
+from tests.sim.eviction_stories import (
     FAULTS,
     HOLDS,
+    active_fences,
     inject,
+    refusal,
     restart_all_nodes,
     start_holder,
     write_until_refused,
 )
+from tests.sim.lease_stories import lingering, mark, mkdir, require_consistent
+from tests.sim.surviving_mounts import surviving
 from tests.support.plugins.pinned import expect_violation
 from tests.unit.client.support import read_file
 
@@ -40,31 +41,9 @@ async def fence(scene, host):
         await trio.sleep(1)
 
 
-async def active_fences(scene):
-    survey = await FenceTracker(scene.operator).survey()
-    return {host: fences[scene.info.volume_id] for host, fences in survey.fences.items()}
-
-
 async def lift(scene, host):
     seq = (await active_fences(scene))[host]
     await lift_fence(scene.operator, scene.info.volume_id, host, seq, timeout=60)
-
-
-async def refusal(scene, name, mode="rw", since=0):
-    """Open and close a session. Returns the message of an eviction, or ""."""
-    recovery = SessionRecovery()
-    recovery.since = since
-    cluster, volume = scene.world.connect("opener"), scene.info.volume_id
-    session = Session(cluster, volume, mode=mode, name=name, succession=recovery)
-    message = ""
-    try:
-        async with trio.open_nursery() as nursery:
-            await nursery.start(session.run)
-            await session.close()
-            nursery.cancel_scope.cancel()
-    except* FsError as group:
-        message = str(eviction_behind(next(leaves(group))))
-    return message
 
 
 def fence_a_writer(holds, fault, seed):
@@ -191,9 +170,17 @@ def test_an_exclusive_mount_does_not_return_after_another_writer(host, mode):
     )
 
 
-@pytest.mark.parametrize(("mode", "name"), [("ro", "a reader"), ("rwx", "erasure conversion")])
+@pytest.mark.parametrize(
+    ("mode", "name"), [("ro", "a reader"), ("rwx", "erasure conversion"), ("rw", "the collector")]
+)
 def test_an_exclusive_mount_returns_after_clients_that_change_no_content(mode, name):
     assert displace(mode, name) == ""
+
+
+@simulated
+async def test_a_writer_displaces_an_exclusive_mount_that_an_older_leader_has_admitted(scene):
+    assert await refusal(scene, name_on("new", "rival")) == ""
+    assert "another client" in await refusal(scene, name_on("old", "mount"), "rwx", since=1)
 
 
 @simulated

@@ -265,6 +265,7 @@ def test_storage_classes_need_no_root_and_no_right_to_create_volumes():
         ({"externalCluster": "a", "existingSecret": "b"}, "only one of them"),
         ({"externalCluster": "a", "dashboard": {"enabled": True}}, "dashboard"),
         ({"volumeAttributesClasses": {"classes": [FEW_FILES]}}, "enabled=true"),
+        ({"storageClasses": [{"name": "a", "secret": {"name": "${pvc.name}"}}]}, "unrelated"),
         ({"hostPath": "relative"}, "hostPath"),
         ({"dashboard": {"url": "http://dfs.example"}}, "url"),
         ({"kv": {"keySecret": "vault"}}, "keySecret"),
