@@ -11,7 +11,7 @@ from typing import Any
 
 import trio
 
-from dfs.admin.client_note import continue_noted_client, note_client, note_conflict
+from dfs.admin.client_note import continue_noted_client, keep_client_note
 from dfs.admin.eviction_note import note_eviction
 from dfs.admin.local_waits import entered_under_load
 from dfs.admin.mount_options import MOUNT_OPTIONS, find_conflict, parse_cache_size
@@ -228,8 +228,7 @@ async def mount(
             async with opening() if is_successor else entered_under_load(file, opening) as volume:
                 session = volume.fs.session
                 session.on_fenced(lambda _discard, _inos: note_eviction(eviction_of(session)))
-                session.on_fenced(lambda _discard, _inos: note_conflict(session.fence_reason))
-                note_client(session.name, session.admitted_at)
+                keep_client_note(session)
                 if outcome is not None:
                     _publish_losses(volume.fs, outcome, has_successor=recovery is not None)
                 governor = memory_governor(volume, recovery)
@@ -338,11 +337,12 @@ def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None
         if not all(isinstance(cause, DfsError) for cause in causes):
             log.exception("mount failed")
         message = "; ".join(str(cause) or type(cause).__name__ for cause in causes)
+        refusal = next(filter(None, map(eviction_behind, causes)), None)
+        note_eviction(refusal)  # After the report, the caller may kill this process.
         ready.report(f"error {to_wire(causes[0])[0]}: {message}")
         sys.stderr.write(f"error: {message}\n")
         outcome.set(message)
-        if refusal := next(filter(None, map(eviction_behind, causes)), None):
-            note_eviction(refusal)
+        if refusal:
             return EVICTED
         is_successor = handoff is not None and handoff.device >= 0
         unavailable = all(isinstance(cause, OUTAGE_ERRORS) for cause in causes)

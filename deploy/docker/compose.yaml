@@ -132,6 +132,9 @@ services:
       - |
         while umount -l /dfs/fs 2>/dev/null; do :; done
         dfs mount-point protect /dfs/fs
+        # A restarted container remains the same client, so that it cannot escape a fence.
+        export DFS_CLIENT_NOTE=/run/dfs/$$HOSTNAME-$$(cat /proc/sys/kernel/random/boot_id).client
+        find /run/dfs -name '*.client' ! -path $$DFS_CLIENT_NOTE -delete
         exec dfs mount --foreground --survive --hard default /dfs/fs
 
   # Serves S3 at http://127.0.0.1:9000 of the host. It has no TLS, so do not publish the port on another address.

@@ -14,7 +14,7 @@ subtree leases that commit may be local, so the request task first waits for the
 import errno
 import logging
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -114,6 +114,7 @@ class LockClient:
         self._send_wakeup = trio.lowlevel.ParkingLot()
         self._poll_wakeup = trio.lowlevel.ParkingLot()
         self._poll = trio.CancelScope()
+        self._on_holding: Callable[[bool], None] = lambda _holding: None
         state.hooks.holds_locks = lambda: self.any_held
         state.hooks.strand_locks = self._strand
         state.hooks.opened.append(self._on_opened)
@@ -130,6 +131,7 @@ class LockClient:
         if what != TEST and (lock.kind == SHARED or target.flock):  # It may replace a stronger one.
             self._note_release(target, lock)
         if what != TEST and self.answers_locally(target.ino) and self._local.take(target, lock):
+            self._note_grant(target)
             return DONE  # fast path
         pending = self._start(what, target, lock)
         try:
@@ -137,16 +139,30 @@ class LockClient:
         except trio.Cancelled:
             self._withdraw(pending)
             raise
+        if what != TEST and pending.outcome == DONE:
+            self._note_grant(target)
         return pending.outcome
+
+    def watch_holding(self, callback: Callable[[bool], None]) -> None:
+        """Pass True before a program learns that it has a lock, and False after the last unlock."""
+        self._on_holding = callback
+        if self.any_held:
+            callback(True)
+
+    def _note_grant(self, target: LockTarget) -> None:
+        if not target.ino & APPEND_LOCK_BIT:  # No program knows of that lock.
+            self._on_holding(True)
 
     def unlock(self, target: LockTarget, lock: RangeLock) -> None:
         """Unlock a range; the leader is notified in the background."""
         self._note_release(target, lock)
         if self.answers_locally(target.ino):
             self._local.free(target, lock)
-            return
-        self._local.table.drop(target, lock)  # A report that is sent first must not include it.
-        self._start(FREE, target, lock)
+        else:
+            self._local.table.drop(target, lock)  # A report that is sent first must not include it.
+            self._start(FREE, target, lock)
+        if not self.any_held:
+            self._on_holding(False)
 
     def _note_release(self, target: LockTarget, lock: RangeLock) -> None:
         if self._state.lease.volatile:
@@ -193,6 +209,7 @@ class LockClient:
         """Take over the locks of the predecessor session."""
         for target, lock in held:
             self._local.table.put(target, lock)
+            self._note_grant(target)
         if self._mode is not LockMode.LOCAL:
             self._report = LockReport.DUE if held else LockReport.STALE
 

@@ -1,6 +1,7 @@
 """New containers get a fresh mount after a fence, and old ones never do."""
 
 import contextlib
+import fcntl
 import json
 import os
 import signal
@@ -188,4 +189,32 @@ def test_a_container_never_gets_back_a_volume_that_another_writer_has_had(
     assert restarted.write() == ""
     wait_until(lambda: not problem(pod), what=service.log)
     restarted.stop()
+    pod.end()
+
+
+@pytest.mark.parametrize("end", ["killed", "terminated"])
+def test_a_shared_mount_is_not_restored_under_the_holder_of_a_lock(driver, start, end):
+    pod = Pod(driver, driver.create(end, capability=SHARED).volume_id, "db", SHARED)
+    container = start(pod.stage().publish())
+    with (pod.where / "lock").open("w") as released:
+        fcntl.flock(released, fcntl.LOCK_EX)
+        fcntl.flock(released, fcntl.LOCK_UN)
+    kill_mount(pod.staging)
+    wait_until(lambda: container.write() == "", what=driver.mounts.log)
+
+    pod.publish()
+    held = os.open(pod.where / "lock", os.O_RDWR)
+    try:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        if end == "killed":
+            kill_mount(pod.staging)
+        else:
+            for pid in set(serving(pod.staging)):
+                os.kill(pid, signal.SIGTERM)
+        wait_until(lambda: "fenced" in problem(pod), what=driver.mounts.log)
+        assert container.write()
+    finally:
+        with contextlib.suppress(OSError):  # The mount is dead.
+            os.close(held)
+    container.stop()
     pod.end()

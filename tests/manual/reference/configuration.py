@@ -90,7 +90,7 @@ VARIABLES = """
 | `DFS_TIMEOUT` | `20` | Seconds that a command waits for a quorum. Same as `--timeout`. |
 | `DFS_LOG` | no log; `info` for `dfs csi` | Log level of a command: `debug`, `info`, `warning` or `error`. |
 | `DFS_MAX_VOLUMES` | what fits into memory | The [volumes per node](../mount-memory.md#volumes-per-node) that `dfs csi` reports. Same as `--max-volumes`. |
-| `DFS_CLIENT_NOTE` | none | Set by the unit `dfs-mount@`, so that a mount that is restarted after a crash cannot escape a [fence](../clients.md#fences). |
+| `DFS_CLIENT_NOTE` | none | Set by the unit `dfs-mount@` and the Compose service `mount`, so that a mount that is restarted after a crash cannot escape a [fence](../clients.md#fences). |
 | `DFS_EVICTION_NOTE` | none | Set by the mount service, so that it does not restore an [evicted](../clients.md#evicting-a-client) or fenced mount. |
 | `DFS_METRICS_SOCKET` | none | Set by the mount service, so that it can collect the [metrics of its mounts](../prometheus.md#mounts-of-containers). |
 | `DFS_MEMORY_LEDGER` | none | Set by the mount service and the `mount-default` pod, so that their mounts keep to a [memory budget](../mount-memory.md). |
