@@ -12,6 +12,7 @@ from dfs.admin.status import ask_daemons
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.connect import Cluster
 from dfs.client.usage import BATCH
+from dfs.cluster.map import CHUNK
 from dfs.errors import DfsError, from_wire
 from dfs.monitor.observation import ClusterObservation
 from dfs.monitor.replicas import TIMEOUT, ReplicaPosition, best_replicas
@@ -19,18 +20,23 @@ from dfs.volume.evictions import host_of
 
 log = logging.getLogger(__name__)
 
+_RELEASES_WITHOUT_FENCES = {"0.1", "0.2", "0.3", "0.4"}  # COMPAT(0.4)
+
 
 @dataclass(slots=True)
 class FenceSurvey:
     """The fences of all volumes.  Hosts are named as in sessions (`session_host`)."""
 
-    available: bool  # the cluster has its quorums
+    available: bool  # every volume works
+    has_quorum: bool  # the cluster works, apart from single volumes
+    all_enforce: bool  # no metadata node that answers is too old to know fences
     ended_at: float  # on the monotonic clock
     volumes: frozenset[bytes]  # all but the system volume
     unread: frozenset[bytes]  # those of them whose fences may be missing below
     # By host and volume: the journal entry of each active fence.
     fences: dict[str, dict[bytes, int]] = field(default_factory=dict)
-    fenced_pods: dict[str, set[str]] = field(default_factory=dict)  # UIDs by host
+    # By host and pod UID: the volumes on which a fenced mount is reported.
+    fenced_pods: dict[str, dict[str, set[bytes]]] = field(default_factory=dict)
 
 
 class _VolumeFences(NamedTuple):
@@ -62,8 +68,14 @@ class FenceTracker:
         async with trio.open_nursery() as nursery:
             for address, volumes in changed.items():
                 nursery.start_soon(self._read, address, volumes, replicas)
+        stores_chunks = not seen.status["partitions_without_quorum"][CHUNK]
+        releases = {
+            node["roles"].get("metadata", {}).get("release") for node in seen.status["nodes"]
+        }
         survey = FenceSurvey(
             available=seen.status["available"],
+            has_quorum=seen.status["registry_available"] and stores_chunks,
+            all_enforce=_RELEASES_WITHOUT_FENCES.isdisjoint(releases),
             ended_at=self._cluster.clock.monotonic(),
             volumes=frozenset(replicas),
             unread=frozenset(replicas.keys() - self._known.keys()),
@@ -73,7 +85,8 @@ class FenceTracker:
                 survey.fences.setdefault(host, {})[volume] = seq
             for name in known.readers:
                 if pod := fenced_pod(name):
-                    survey.fenced_pods.setdefault(host_of(name) or "", set()).add(pod)
+                    pods = survey.fenced_pods.setdefault(host_of(name) or "", {})
+                    pods.setdefault(pod, set()).add(volume)
         return survey
 
     async def _read(

@@ -18,7 +18,7 @@ from dfs.base.hashing import digest
 from dfs.base.ids import SessionId
 from dfs.errors import Fenced, Forbidden, causes
 from dfs.volume.entries import OWNER_SEPARATOR
-from dfs.volume.host_fences import HostFence, host_fences
+from dfs.volume.host_fences import HostFence, fence_covers, host_fences
 
 PARAMETER = "evicted"  # ((client, (session ID, ...)), ...), oldest first
 EXCLUSIVE_CLIENT = "exclusive_client"  # the last writer if it was exclusive, and otherwise b""
@@ -90,11 +90,13 @@ def refusal_of_open(params: Params, label: str, since: int = 0) -> Forbidden | N
     host = host_of(session_name)
     if host is None:
         return None  # A forced eviction records a client without knowing its name.
-    fence = host_fences(params).get(host)
-    if fence is not None and 0 < since < fence.seq:
-        return Forbidden(_lost_to_fence(params, fence), *_EVICTED)
-    if fence is not None and fence.active:
-        return Forbidden(_refused_by_fence(params, fence), *_EVICTED)
+    for fence in host_fences(params).values():
+        if not fence_covers(fence.host, host):
+            continue
+        if 0 < since < fence.seq:
+            return Forbidden(_lost_to_fence(params, fence), *_EVICTED)
+        if fence.active:
+            return Forbidden(_refused_by_fence(params, fence), *_EVICTED)
     opener = client_of(session_name, owner if has_owner else None)
     for client in evicted_clients(params):
         if is_same_client(client, opener):

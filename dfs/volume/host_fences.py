@@ -16,7 +16,7 @@ from dfs.base.ids import SessionId
 
 PARAMETER = "fenced_hosts"  # (HostFence, ...), oldest first
 MAX_FENCES = 1024  # hosts that a volume remembers; a further one replaces the oldest
-MAX_HOST = 64  # characters of a host in a session name
+MAX_HOST = 64  # characters of a machine's name in a session name
 
 
 class HostFence(NamedTuple):
@@ -32,8 +32,12 @@ def session_host(machine: str) -> str:
     """The name of a machine in session names. Long names that begin alike stay distinct."""
     if len(machine) <= MAX_HOST:
         return machine
-    mark = f"~{digest(machine.encode(errors='replace'))[:4].hex()}"
-    return machine[: MAX_HOST - len(mark)] + mark
+    return f"{machine[:MAX_HOST]}~{digest(machine.encode(errors='replace'))[:4].hex()}"
+
+
+def fence_covers(fenced_host: str, host: str | None) -> bool:
+    """Whether the fence of a host applies to the host that a session's name has."""
+    return host in (fenced_host, fenced_host[:MAX_HOST])  # COMPAT(0.4): it cuts a long name off
 
 
 def host_fences(params: Mapping[str, Any]) -> dict[str, HostFence]:

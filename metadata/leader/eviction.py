@@ -28,7 +28,7 @@ from dfs.volume.evictions import (
     is_same_client,
     refusal_of_displaced,
 )
-from dfs.volume.host_fences import HostFence, host_fences
+from dfs.volume.host_fences import HostFence, fence_covers, host_fences
 
 
 def sessions_of(core: CoreView, client: bytes) -> list[SessionRecord]:
@@ -39,7 +39,8 @@ def sessions_of(core: CoreView, client: bytes) -> list[SessionRecord]:
 
 def sessions_on(core: CoreView, host: str) -> list[SessionRecord]:
     """The open sessions of a host's clients."""
-    return [s for s in client_sessions(core.sessions.values()) if host_of(s.name) == host]
+    sessions = client_sessions(core.sessions.values())
+    return [session for session in sessions if fence_covers(host, host_of(session.name))]
 
 
 def fence_to_record(core: CoreView, request: FenceHost) -> HostFence | None:

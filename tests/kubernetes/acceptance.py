@@ -448,7 +448,10 @@ def test_the_driver_alone_has_encrypted_claims_and_attribute_classes(tmp_path):
         session.run(f"kubectl patch pvc {claim.name} -p '{change}'")
         applied = "jsonpath={.status.currentVolumeAttributesClassName}=few-files"
         session.run(f"kubectl wait --for={applied} --timeout=2m pvc/{claim.name}")
-        info = json.loads(session.run(f"{dfs} volume info {claim.volume} --json"))
+        (tmp_path / "key").write_text("a-dummy-key-of-the-lab")
+        (tmp_path / "key").chmod(0o600)
+        with_key = f"env DFS_KEY_FILE={tmp_path}/key {dfs}"
+        info = json.loads(session.run(f"{with_key} volume info {claim.volume} --json"))
         assert info["quota_inodes"] == 1000
         claim.delete()
         session.run("helm uninstall dfs")

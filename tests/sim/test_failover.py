@@ -191,6 +191,41 @@ async def lose_many_nodes(model, scene):
         await trio.sleep(60)
 
 
+async def recover_last_of_many(model, scene):
+    """The mount is shared, so it outlives the silence."""
+    scene.world.network.isolate("a")
+    for name in "ab":
+        model.set_node(name, "Unknown")
+    await trio.sleep(60)
+    model.set_node("b")
+    await trio.sleep(20)
+    scene.world.network.heal()
+    model.set_node("a")
+
+
+async def lose_the_only_node(model, scene):
+    for name in "bcde":
+        del model.objects[f"{NODES}/{name}"]
+    model.set_node("a", "Unknown")
+
+
+async def report_on_another_volume(model, scene):
+    await scene.world.create_volume("public")
+    report = name_on("a", FENCED_POD + model.get(f"{PODS}/db")["metadata"]["uid"])
+    async with scene.world.filesystem(
+        scene.world.connect("reader"), "public", name=report, mode="ro"
+    ):
+        await trio.sleep(30)
+
+
+async def keep_an_old_metadata_node(model, scene):
+    with mock.patch("dfs.admin.status._release", return_value="0.4"):
+        await trio.sleep(15)
+        model.set_node("a", "Unknown")
+        await trio.sleep(60)
+        model.set_node("a")
+
+
 async def restart_kubelet(model, scene):
     model.set_node("a", "False")
     await trio.sleep(60)
@@ -222,7 +257,7 @@ def require_no_action(fault):
         assert model.program_runs()
         assert model.events() <= {"FailoverWithheld"}
 
-    stage(story)
+    stage(story, mode="rw" if fault is recover_last_of_many else "rwx")
 
 
 @pytest.mark.parametrize(
@@ -231,6 +266,10 @@ def require_no_action(fault):
         pause_the_api_server,
         stop_dfs,
         lose_many_nodes,
+        recover_last_of_many,
+        lose_the_only_node,
+        report_on_another_volume,
+        keep_an_old_metadata_node,
         restart_kubelet,
         change_the_leader,
         share_with_a_bare_pod,

@@ -16,7 +16,7 @@ from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import open_session
 from dfs.errors import FsError, InUse, leaves
 from dfs.volume.evictions import eviction_behind, host_of
-from dfs.volume.host_fences import session_host
+from dfs.volume.host_fences import fence_covers, session_host
 from tests.sim.client_scene import name_on, play, simulated
 from tests.sim.eviction_stories import (
     FAULTS,
@@ -199,3 +199,9 @@ def test_long_host_names_stay_distinct():
         with mock.patch("dfs.client.session.naming.machine_name", return_value=machine):
             name = make_session_name("mount /" + "p" * 200, 10**18)
         assert host_of(name) == parse_session_name(name).host == session_host(machine)
+
+
+def test_a_fence_covers_the_shortened_name_of_release_0_4():
+    machine = "n" * 64 + "a"
+    assert fence_covers(session_host(machine), machine[:64])
+    assert not fence_covers(session_host(machine), session_host("n" * 64 + "b"))

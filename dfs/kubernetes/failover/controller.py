@@ -129,7 +129,7 @@ class FailoverController:
         while self._clock.monotonic() - available_at < RECONNECT_AFTER:
             if not await self._attempt("read the fences", survey):
                 self._survey = None
-            if self._survey is not None and self._survey.available:
+            if self._survey is not None and self._survey.has_quorum:
                 available_at = self._clock.monotonic()
             else:
                 self._watch.note_outage(self._clock.monotonic())
@@ -168,7 +168,7 @@ class FailoverController:
             await self._fence_everywhere(cluster, node, survey)
         else:
             await self._lift_fences(cluster, node, survey)
-            await self._restart_fenced_pods(node, survey)
+            await self._restart_fenced_pods(cluster, node, survey)
 
     async def _examine(self, cluster: Cluster, node: NodeHealth) -> None:
         """Move the pods of a node that is NotReady, if it is lost."""
@@ -195,8 +195,12 @@ class FailoverController:
             return "its annotation turns failover off"
         if self._watch.fails_with_many(node):
             return "more than a third of the nodes have failed at once"
-        if self._survey is None or not self._survey.available:
+        if not self._watch.has_ready_node:
+            return "no node is ready"
+        if self._survey is None or not self._survey.has_quorum:
             return "dfs has no quorum"
+        if not self._survey.all_enforce:
+            return "a metadata node runs a release before 0.5, and would ignore the fence"
         return ""
 
     async def _explain(self, node: NodeHealth, about: NodeHealth | FailoverPod, why: str) -> None:
@@ -314,13 +318,19 @@ class FailoverController:
             )
             await self._requests.record(node, "NodeUnfenced", message)
 
-    async def _restart_fenced_pods(self, node: NodeHealth, survey: FenceSurvey) -> None:
-        reported = survey.fenced_pods.pop(session_host(node.name), ())
+    async def _restart_fenced_pods(
+        self, cluster: Cluster, node: NodeHealth, survey: FenceSurvey
+    ) -> None:
+        reported = survey.fenced_pods.pop(session_host(node.name), {})
         if not reported or node.exempt:
             return
         automatic = self._options.automatic()
-        for pod in await self._requests.pods_on(node):
-            if pod.uid not in reported or pod.terminating:
+        pods = await self._requests.pods_on(node)
+        pods = [pod for pod in pods if pod.uid in reported and not pod.terminating]
+        volumes = await _find_volumes(cluster, _volumes_of(pods))
+        for pod in pods:
+            # Whoever can read a volume can leave a report there.
+            if reported[pod.uid].isdisjoint(map(volumes.get, pod.volumes)):
                 continue
             if not pod.restart_obstacle(automatic=automatic):
                 message = f"dfs restarts pod {pod}, because one of its mounts is fenced"

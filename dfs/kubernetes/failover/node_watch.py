@@ -77,6 +77,7 @@ class NodeWatch:
         self.nodes: dict[str, NodeHealth] = {}
         self.listed_at = -inf  # when the request for `nodes` was sent
         self._seen_since: dict[str, float] = {}
+        self._excused_until: dict[str, float] = {}  # the nodes of a mass failure
         self._settled_at = -inf
         self._first_settled_at = -inf
 
@@ -90,10 +91,14 @@ class NodeWatch:
             name: self._seen_since[name] if _is_unchanged(before.get(name), node) else now
             for name, node in self.nodes.items()
         }
-        for node in self.nodes.values():
-            # The last node to recover from a common cause must not count as lost for all that time.
-            if node.failed and self.fails_with_many(node):
-                self._seen_since[node.name] = now
+        # The last node to recover from a common cause must not count as lost for all that time.
+        failed = [node for node in self.nodes.values() if node.failed]
+        self._excused_until = {
+            node.name: now + SETTLE
+            if self.fails_with_many(node)
+            else self._excused_until.get(node.name, -inf)
+            for node in failed
+        }
 
     def note_outage(self, now: float) -> None:
         """Record that the API server, dfs or this controller was not working until now."""
@@ -112,9 +117,16 @@ class NodeWatch:
         together = sum(abs(other.changed - node.changed) <= AT_ONCE for other in others)
         return together > 1 and 3 * together > len(self.nodes)
 
+    @property
+    def has_ready_node(self) -> bool:
+        """Whether a deleted pod could start anywhere."""
+        return any(node.ready for node in self.nodes.values())
+
     def is_lost(self, node: NodeHealth, now: float, mounts: MountActivity) -> bool:
         """Whether the pods of a node should move."""
-        if not node.failed or node.exempt or not self.is_settled(now) or self.fails_with_many(node):
+        if not node.failed or node.exempt or not self.has_ready_node or not self.is_settled(now):
+            return False
+        if self.fails_with_many(node) or now < self._excused_until[node.name]:
             return False
         if mounts is MountActivity.SILENT:
             return True
