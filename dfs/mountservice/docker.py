@@ -67,14 +67,16 @@ class DockerVolumeRecord:
 class DockerVolumeList(dict[str, DockerVolumeRecord]):
     """Docker's volumes by name, stored in a file.
 
-    `receipts` has the names that own their volume in the cluster (see `dockervolume.create`).  The
-    file stores receipts apart from the volumes, because 0.2 refuses unknown fields in a volume.
+    `receipts` has the names that own their volume in the cluster (see `dockervolume.create`).
+    `earlier` has each volume's IDs from before the engine's start, for which no Unmount may come.
+    The file stores both apart from the volumes, because 0.2 refuses unknown fields in a volume.
     """
 
     def __init__(self, path: Path, boot: str | None = None) -> None:
         """Read the file, and drop the mount IDs of an earlier boot.  Raises `ConfigError`."""
         super().__init__()
         self.receipts: dict[str, str] = {}
+        self.earlier: dict[str, set[str]] = {}
         self._path = path
         self._boot = BOOT_ID.read_text().strip() if boot is None else boot
         try:
@@ -85,6 +87,7 @@ class DockerVolumeList(dict[str, DockerVolumeRecord]):
                     {name: DockerVolumeRecord(**known) for name, known in value["volumes"].items()}
                 )
                 self.receipts.update(value.get("receipts", {}))
+                self.earlier = {name: set(ids) for name, ids in value.get("earlier", {}).items()}
         except FileNotFoundError:
             return
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as e:
@@ -103,6 +106,8 @@ class DockerVolumeList(dict[str, DockerVolumeRecord]):
         volumes = {name: asdict(known) for name, known in self.items()}
         value = {"format": FORMAT, "boot": self._boot, "volumes": volumes}
         value["receipts"] = self.receipts
+        if earlier := {name: sorted(ids) for name, ids in self.earlier.items() if ids}:
+            value["earlier"] = earlier
         write_json(self._path, value, "the list of Docker's volumes")
 
 
@@ -134,8 +139,7 @@ class DockerPlugin:
         self._clock = clock
         self._locks = WeakValueDictionary[str, trio.Lock]()  # only those that calls hold or await
         self._started = trio.Event()  # set when an engine activates the plugin
-        self._earlier: dict[str, set[str]] = {}  # by volume: the IDs from before that engine
-        self._released: set[str] = set()  # volumes that are mounted, but have no ID
+        self._released: set[str] = set()  # volumes that are mounted, but have no certain ID
         there = {mounted.target for mounted in manager.mounts()}
         for name, known in volumes.items():
             if self._target(name) not in there:  # the service died during a mount or unmount
@@ -165,8 +169,12 @@ class DockerPlugin:
 
     async def activate(self, _: Any) -> Any:
         """Called when an engine starts, or first uses the plugin."""
-        self._earlier = {name: set(known.ids) for name, known in self._volumes.items()}
+        self._volumes.earlier = {name: set(known.ids) for name, known in self._volumes.items()}
         self._started.set()
+        try:
+            self._volumes.write()
+        except DfsError as e:
+            log.warning("after a restart of the plugin, unused volumes may stay mounted: %s", e)
         return {"Implements": ["VolumeDriver"]}
 
     async def run(self) -> None:
@@ -176,24 +184,25 @@ class DockerPlugin:
             while True:
                 await trio.sleep(RELEASE_POLL)
                 for name in sorted(self._released):
-                    await self._clean_up(name, set())
+                    await self._clean_up(name)
 
     async def _follow_engines(self) -> None:
         while True:
             await self._started.wait()
             self._started = trio.Event()
             await trio.sleep(ENGINE_START_DELAY)
-            for name, ids in [*self._earlier.items()]:
+            for name, ids in [*self._volumes.earlier.items()]:
                 if ids and not self._started.is_set():
-                    await self._clean_up(name, ids)
+                    await self._clean_up(name)
 
-    async def _clean_up(self, name: str, stale: set[str]) -> None:
-        """Unless a container has the volume, drop the `stale` IDs, and unmount after the last."""
+    async def _clean_up(self, name: str) -> None:
+        """Unless a container has the volume, drop the earlier IDs, and unmount after the last."""
         async with self._locked(name):
             known = self._volumes.get(name)
             try:
                 if known is None or await self._backend.seen(self._target(name)):
                     return
+                stale = self._volumes.earlier.pop(name, ())
                 known.ids = [mount_id for mount_id in known.ids if mount_id not in stale]
                 self._volumes.write()
                 if not known.ids:
@@ -302,8 +311,10 @@ class DockerPlugin:
             target = self._target(name)
             await self._attach(parse(name, known.options).mount(target), end)
             before = known.ids
-            if mount_id in self._earlier.get(name, ()):  # A killed engine has sent no Unmount.
-                self._earlier[name].remove(mount_id)
+            if mount_id in self._volumes.earlier.get(
+                name, ()
+            ):  # A killed engine has sent no Unmount.
+                self._volumes.earlier[name].remove(mount_id)
                 known.ids = [other for other in before if other != mount_id]
             # The ID is stored last, so that a call which the engine repeats is counted once.
             known.ids = [*known.ids, mount_id]
@@ -345,11 +356,12 @@ class DockerPlugin:
             try:
                 if mount_id in known.ids:
                     known.ids.remove(mount_id)
-                    if not known.ids:
+                    if self._volumes.earlier.get(name, set()).issuperset(known.ids):
                         self._released.add(name)
                     self._volumes.write()
             finally:
                 if name in self._released and not await self._backend.seen(self._target(name)):
+                    known.ids.clear()
                     await self._release(name)
             return {}
 

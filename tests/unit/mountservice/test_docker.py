@@ -314,3 +314,29 @@ def test_an_unreadable_list_of_volumes_is_not_overwritten(tmp_path):
     (tmp_path / "docker.json").write_text("{")
     with pytest.raises(ConfigError, match="create them again"):
         DockerVolumeList(tmp_path / "docker.json")
+
+
+async def test_a_container_that_died_with_the_engine_does_not_outlast_a_restarted_one(
+    serving, machine
+):
+    async with serving() as engine:
+        await engine.call("Create", Name="v")
+        for mount_id in ("dead", "restarted"):
+            await engine.call("Mount", Name="v", ID=mount_id)
+        await engine.routes["POST", "/Plugin.Activate"]({})
+        machine.containers = {(await engine.call("Mount", Name="v", ID="restarted"))["Mountpoint"]}
+        await trio.sleep(20)
+        machine.containers = set()
+        await engine.call("Unmount", Name="v", ID="restarted")
+        assert machine.there == {}
+
+
+async def test_a_restarted_plugin_knows_the_ids_from_before_the_engine(serving, machine):
+    async with serving() as engine:
+        await engine.call("Create", Name="v")
+        await engine.call("Mount", Name="v", ID="a")
+        await engine.routes["POST", "/Plugin.Activate"]({})
+    async with serving() as engine:
+        await engine.call("Mount", Name="v", ID="a")
+        await engine.call("Unmount", Name="v", ID="a")
+        assert machine.there == {}
