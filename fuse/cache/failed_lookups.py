@@ -6,8 +6,8 @@ has covered. Only ENOMEM keeps the name on every kernel, but programs expect EIO
 
 The mount therefore confirms the name from the session's last view, without any validity, and
 defers the error. The kernel must send GETATTR before it shows the inode's attributes, opens it,
-passes through it or removes its name, and that request gets the error at once. If a mount covers
-the name, the call continues in that mount instead.
+passes through it or removes its name, and that request gets the error at once, as does SETATTR. If
+a mount covers the name, the call continues in that mount instead.
 
 A deferred error only spares the caller a second wait. Without one, a request reads the volume like
 any other, and fails by itself while the fault lasts.
@@ -15,6 +15,7 @@ any other, and fails by itself while the fault lasts.
 
 import errno
 import logging
+import stat
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -78,6 +79,8 @@ class FailedLookups:
             log.warning("lookup gets ENOMEM, so that the kernel keeps the name: %s", error)
             raise FUSEError(errno.ENOMEM) from None
         if attr is None or not self._is_cached(attr.ino):
+            raise error
+        if stat.S_ISLNK(attr.mode):  # The kernel would follow it without a GETATTR.
             raise error
         if number == errno.EIO:
             log.warning("lookup: %s", error)

@@ -533,6 +533,8 @@ class Operations(binding.Operations):
         self, ino: int, attr: EntryAttributes, fields: Any, fh: Any, ctx: Any
     ) -> EntryAttributes:
         """SETATTR: chmod, chown, truncate, utimens."""
+        if self._failed_lookups.deferred and ctx and fh is None:
+            self._failed_lookups.raise_deferred(ctx.pid, ino)
         if self._atimes is not None and fields.update_atime:
             self._atimes.discard(ino)
         if fields.update_mtime and not fields.update_size:

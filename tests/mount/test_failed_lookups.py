@@ -31,6 +31,7 @@ def site(mount, tmp_path):
         started.append(outer := mount("faulty", *flags))
         assert outer.other("chmod", "/", "777") == "ok"
         (outer.path / "page").write_text("page")
+        (outer.path / "link").symlink_to(tmp_path)
         for point in POINTS:
             source, target = tmp_path / os.path.basename(point), outer.path / point
             for path in (source, target):
@@ -91,8 +92,14 @@ def test_a_denied_lookup_keeps_nested_mounts_and_shows_no_dfs_file(site, flags):
 
 @pytest.mark.parametrize(
     ("call", "path", "flags"),
-    [(open, "page", ()), (os.unlink, "page", ()), (os.listdir, "deep", ("squash",))],
-    ids=["open", "unlink", "squash"],
+    [
+        (open, "page", ()),
+        (os.unlink, "page", ()),
+        (os.utime, "page", ()),
+        (os.readlink, "link", ()),
+        (os.listdir, "deep", ("squash",)),
+    ],
+    ids=["open", "unlink", "utime", "readlink", "squash"],
 )
 def test_a_call_on_a_dfs_file_fails_with_eio_after_one_deadline(site, call, path, flags):
     outer = site(*flags)
