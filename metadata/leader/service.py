@@ -56,6 +56,8 @@ log = logging.getLogger(__name__)
 
 MAX_BACKLOG = 64 << 20  # bytes of effects that wait
 SESSION_TTL = 24 * 3600.0  # seconds without a request after which a session is closed
+# Seconds of silence after which a flush no longer waits for a session. Its leases have long ended.
+FLUSH_SILENCE = 3 * SESSION_TIMEOUT
 CLOSED_NONCES = 256  # nonces of closed sessions that are kept; resent opens come within seconds
 EXPIRY_LOOK = 10.0  # seconds between checks for expired sessions
 
@@ -404,10 +406,12 @@ class VolumeService:
         call = call or await term.execute(Flush())
         while True:
             self._flushed = {s: at for s, at in self._flushed.items() if s in term.core.sessions}
+            idle_time, now = term.recall.timers.idle_time, self._clock.monotonic()
             left = tuple(
                 (s.sid, s.name)
                 for s in deletion.client_sessions(term.core.sessions.values())
                 if s.writes and self._flushed.get(s.sid, 0) < call
+                if idle_time(s.sid, now) <= FLUSH_SILENCE
             )
             if not left or self._clock.monotonic() >= until:
                 await term.confirm_leadership()

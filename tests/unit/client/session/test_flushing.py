@@ -83,6 +83,8 @@ async def test_an_unresponsive_client_is_named_after_ten_seconds():
             assert (
                 flushing.FLUSH_TIMEOUT <= trio.current_time() - began < flushing.FLUSH_TIMEOUT + 1
             )
+            await trio.sleep(45)
+            assert await flush_volume(volumes, "v") == ()
 
 
 async def test_an_error_is_left_for_the_program_that_wrote(monkeypatch):
