@@ -7,6 +7,7 @@ from pathlib import Path
 
 import trio
 
+from dfs.admin.disk_sizes import running_sizes
 from dfs.admin.invitations import accept, invite
 from dfs.admin.local import ClusterDir, format_node
 from dfs.admin.members import change_blockers, describe_transition, membership
@@ -14,13 +15,14 @@ from dfs.admin.move_room import lack_of_room
 from dfs.admin.node_credentials import read, store
 from dfs.admin.nodes import statuses, wait_for_ping
 from dfs.admin.processes import LOCK_TIMEOUT, start
-from dfs.base.formatting import count
+from dfs.base.formatting import count, human_size
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reason
 from dfs.client.membership import Membership
 from dfs.cluster.address import is_local, is_nowhere
 from dfs.cluster.edits import Add, Edit, Replace, SetWeight
-from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
+from dfs.cluster.map import CHUNK, ROLES, ClusterMap, ClusterNode
+from dfs.cluster.sizing import differs, weight_by_size
 from dfs.daemon.datadir import MARKER
 from dfs.errors import ConfigError, DfsError
 
@@ -71,6 +73,8 @@ async def apply(
             edits = (await members.staged()).edits
             if _only_advanced(newest, later := await members.newest()):
                 epoch = later.epoch + 1
+        if weights := await _weights_by_size(cluster, edits):
+            edits = (await members.settle_weights(weights)).edits
         before = cluster.get_map()
         checked = before.epoch + 1 == epoch and not force
         if checked and (problem := await lack_of_room(cluster.rpc, before, edits)):
@@ -85,6 +89,9 @@ async def apply(
         known = {node.number for node in before.nodes}
         if late := [node for node in new.nodes if node.number not in known]:
             await _start_and_wait(directory, cluster, late, start_timeout, _BEGUN)
+            if weights := await _weights_by_size(cluster, edits):
+                amendment = [SetWeight(name, CHUNK, weight) for name, weight in weights.items()]
+                await members.change(await members.newest(), amendment)
         await _wait_for_moved(cluster, before, new, start_timeout or START_TIMEOUT)
         if new.transition is None:
             return new
@@ -92,6 +99,27 @@ async def apply(
             return await _wait(cluster, members, wait, progress)
         log.info("the change continues in the background; `dfs cluster status` shows its progress")
         return new
+
+
+async def _weights_by_size(cluster: Cluster, edits: Sequence[Edit]) -> dict[str, float]:
+    """The weights of the running new chunkservers whose provisional weights are wrong."""
+    provisional = {e.name: e.weight for e in edits if isinstance(e, SetWeight) and e.by_size}
+    new_nodes = [edit.node for edit in edits if isinstance(edit, Add | Replace)]
+    newest, found = cluster.get_map(), {}
+    joined = {node.node_id for node in newest.nodes}
+    provisional |= {x.name: x.chunk_weight for x in new_nodes if x.by_size and x.node_id in joined}
+    if not provisional:
+        return {}
+    sizes = await running_sizes(cluster.rpc, newest)
+    established = [node for node in newest.nodes if node.name not in provisional]
+    for node in (node for node in newest.nodes if node.name in provisional):
+        weight = weight_by_size(established, sizes, sizes.get(node.number, 0))
+        if weight and differs(weight, provisional[node.name]):
+            log.info(
+                f"{node.name} gets the weight {weight:g} for its {human_size(sizes[node.number])}"
+            )
+            found[node.name] = weight
+    return found
 
 
 def _only_advanced(before: ClusterMap, after: ClusterMap) -> bool:

@@ -10,7 +10,6 @@ import errno
 import itertools
 import logging
 import secrets
-import shutil
 import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
@@ -22,6 +21,7 @@ from dfs.admin import node_credentials
 from dfs.admin.changes import report_lost_chunks
 from dfs.admin.disk_hosts import DirectoryHost, DiskHost, SystemdHost, host_of
 from dfs.admin.disk_paths import CHUNKS, check_contents, member_at
+from dfs.admin.disk_sizes import running_sizes, size_of, weight_for
 from dfs.admin.invitations import accept, invite
 from dfs.admin.local import ClusterDir, check_name, locked
 from dfs.admin.members import change_blockers, describe_transition, membership
@@ -41,12 +41,14 @@ from dfs.cluster.edits import (
     Edit,
     NewNode,
     Remove,
+    SetWeight,
     Undrain,
     apply_edits,
     declare_lost,
     replacement_weights,
 )
 from dfs.cluster.map import CHUNK, ROLES, ClusterMap, ClusterNode
+from dfs.cluster.sizing import differs, weight_by_size
 from dfs.errors import ConfigError, StaleEpoch
 from dfs.system.mountinfo import canonical
 
@@ -158,10 +160,13 @@ class LocalDisks:
             log.warning(warning)
         return added
 
-    async def replace(self, name: str, path: Path | None, *, allow_directory: bool) -> AttachedDisk:
+    async def replace(
+        self, name: str, path: Path | None, *, allow_directory: bool, weight: float | None = None
+    ) -> AttachedDisk:
         """Restart a chunkserver on a new disk, by default at the old path.
 
-        It stays the same member with the same partitions, so no other data moves.
+        It stays the same member. Its weight follows from its size, unless `weight` is given. With
+        the same weight it has the same partitions, so no other data moves.
         """
         with self._locked():
             newest = await self._members.newest()
@@ -184,6 +189,8 @@ class LocalDisks:
                 )
             disk = await self._serve(member, path)
         await self._mark_in([name])
+        if weight or not has_data:
+            disk = disk._replace(weight=await self._reweigh(member, weight))
         if has_data:
             log.info(f"{path} already belongs to {name}, so its data was kept")
         else:
@@ -269,14 +276,22 @@ class LocalDisks:
         return {n: x for (n, role), x in answers.items() if role == CHUNK and isinstance(x, dict)}
 
     async def _weight_for(self, path: Path) -> float:
-        """Give a disk the same weight per byte as the running chunkservers have together."""
-        answers, newest = await self._statuses(), self._cluster.get_map()
-        others = [x for x in newest.nodes if x.weight(CHUNK) and x.number in answers]
-        total: int = sum(answers[x.number]["disk_total"] for x in others)
-        if not total:
-            return replacement_weights(newest, "")[1]
-        size = shutil.disk_usage(next(filter(Path.exists, (path, *path.parents)))).total
-        return float(f"{sum(x.chunk_weight for x in others) * size / total:.3g}")
+        newest = self._cluster.get_map()
+        weight = await weight_for(self._cluster.rpc, newest, size_of(path))
+        return weight or replacement_weights(newest, "")[1]
+
+    async def _reweigh(self, member: ClusterNode, weight: float | None) -> float:
+        """Give a running disk this weight, or that of its size, and return its weight."""
+        if weight is None:
+            newest = self._cluster.get_map()
+            sizes = await running_sizes(self._cluster.rpc, newest)
+            weight = weight_by_size(newest.nodes, sizes, sizes.pop(member.number, 0))
+            if not (weight and member.chunk_weight and differs(weight, member.chunk_weight)):
+                return member.chunk_weight
+        while (newest := await self._members.newest()).node(member.number).chunk_weight != weight:
+            async with self._attempt():
+                await self._members.change(newest, [SetWeight(member.name, CHUNK, weight)])
+        return weight
 
     async def _admit(self, sibling: ClusterNode, weight: float) -> ClusterNode:
         """Add a member that is out, so that it receives no data before it runs."""

@@ -48,6 +48,7 @@ def new_node(
     host: str | None,
     weights: tuple[float, float],
     like: ClusterNode | None = None,
+    by_size: bool = False,
 ) -> NewNode:
     """Fill in what was not given: on a local cluster, the next free loopback ports and a zone.
 
@@ -83,6 +84,7 @@ def new_node(
         chunk_addr=chunk or "",
         metadata_weight=weights[0],
         chunk_weight=weights[1],
+        by_size=by_size,
     )
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import trio
 
+from dfs.admin.disk_sizes import size_of, weight_for
 from dfs.admin.local import ClusterDir, check_name
 from dfs.admin.members import membership
 from dfs.admin.nodes import statuses
@@ -74,7 +75,7 @@ async def find_map(given: Path, data: Path, who: JoiningNode) -> ClusterMap:
         check_not_removed(newest, bytes.fromhex(read_marker(data, who.role).node_id))
         return newest
     try:
-        return await _take_in(ClusterDir.of_file(given).file, who)
+        return await _take_in(ClusterDir.of_file(given).file, who, size_of(data))
     except DfsError as e:
         if who.relocate or not _has(first, who.name):
             raise
@@ -84,7 +85,7 @@ async def find_map(given: Path, data: Path, who: JoiningNode) -> ClusterMap:
         return first
 
 
-async def _take_in(file: Path, who: JoiningNode) -> ClusterMap:
+async def _take_in(file: Path, who: JoiningNode, size: int) -> ClusterMap:
     async with membership(file, TIMEOUT) as (cluster, members):
         waits = False
         while True:
@@ -94,6 +95,8 @@ async def _take_in(file: Path, who: JoiningNode) -> ClusterMap:
                 return newest
             try:
                 if old is None:
+                    if new.chunk_addr and (weight := await weight_for(cluster.rpc, newest, size)):
+                        new = replace(new, chunk_weight=weight)
                     await members.admit(newest, new, f"{who.name} joined")
                 elif edit := await _relocation(cluster.rpc, newest, old, new):
                     await members.change(newest, [edit])

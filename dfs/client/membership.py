@@ -6,7 +6,7 @@ names the epoch that it creates, and does nothing if the map has changed meanwhi
 completes the change by itself. Edits that are applied meanwhile amend it.
 """
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -137,6 +137,17 @@ class Membership:
             await self._store(staged.edits, changed.context)
             raise
         return tuple(edit.node.name for edit in joining)
+
+    async def settle_weights(self, weights: Mapping[str, float]) -> Staged:
+        """Replace the provisional weights of these running nodes in the staged edits."""
+        staged = await self.staged()
+        edits = [
+            SetWeight(edit.name, edit.role, weights[edit.name])
+            if isinstance(edit, SetWeight) and edit.by_size and edit.name in weights
+            else edit
+            for edit in staged.edits
+        ]
+        return await self._store(edits, staged.context)
 
     async def begin(self, epoch: int) -> ClusterMap:
         """Propose the map with this epoch, which starts the staged edits.
@@ -393,5 +404,5 @@ def _split(present: ClusterMap, edits: Sequence[Edit]) -> tuple[tuple[Add, ...],
             (CHUNK, new.chunk_addr, new.chunk_weight),
         ):
             if address and weight:
-                rest.append(SetWeight(new.name, role, weight))
+                rest.append(SetWeight(new.name, role, weight, new.by_size and role == CHUNK))
     return tuple(joining), tuple(rest)

@@ -27,6 +27,7 @@ class NewNode:
     chunk_addr: str
     metadata_weight: float = 1.0
     chunk_weight: float = 1.0
+    by_size: bool = False  # The chunk weight is provisional until the size of the disk is known.
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +89,7 @@ class SetWeight:
     name: str
     role: str
     weight: float
+    by_size: bool = False  # as in `NewNode`
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +131,13 @@ _NAMES = {verb: name for name, verb in _VERBS.items()}
 
 def edit_fields(edit: Edit) -> tuple[Any, ...]:
     """The edit as a `dfs.base.codec` value."""
-    return (_NAMES[type(edit)], *astuple(edit))
+    verb, fields = _NAMES[type(edit)], astuple(edit)
+    # COMPAT(0.4): that release reads only edits without `by_size`.
+    if isinstance(edit, SetWeight) and not edit.by_size:
+        return verb, *fields[:-1]
+    if isinstance(edit, Add | Replace) and not edit.node.by_size:
+        return verb, *fields[:-1], fields[-1][:-1]
+    return verb, *fields
 
 
 def edit_from_fields(value: Any) -> Edit:
@@ -149,6 +157,8 @@ def edit_from_fields(value: Any) -> Edit:
                 return SetAddress(target, metadata, chunk)
             case ("weight", [str(target), str(role), float(weight)]):
                 return SetWeight(target, role, weight)
+            case ("weight", [str(target), str(role), float(weight), True]):
+                return SetWeight(target, role, weight, by_size=True)
             case ("copies", [int(copies)]):
                 return SetCopies(copies)
             case ("place", [str(target), *labels]):
@@ -169,6 +179,8 @@ def describe(edit: Edit) -> str:
         case SetAddress(name, metadata, chunk):
             addresses = " and ".join(filter(None, (metadata, chunk)))
             return f"declare {name} lost" if is_nowhere(chunk) else f"move {name} to {addresses}"
+        case SetWeight(name, role, by_size=True):
+            return f"set the {role} weight of {name} by the size of its disk"
         case SetWeight(name, role, weight):
             return f"set the {role} weight of {name} to {weight:g}"
         case SetDomains(name):
@@ -287,7 +299,7 @@ class _Draft:
                 f"node {new.name} has the id of a removed node, which is permanently banned: empty"
                 " its data directories so that it gets a new id"
             )
-        self.nodes.append(ClusterNode(self._number, *astuple(new)))
+        self.nodes.append(ClusterNode(self._number, *astuple(new)[:-1]))
         self._number += 1
         return self._number - 1
 

@@ -70,8 +70,7 @@ def add(
     Example:
       dfs node disk add node1 /srv/disk1 /srv/disk2
     """
-    if weight is not None and not 0 < weight < math.inf:
-        raise click.BadParameter("must be a positive number", param_hint="--weight")
+    _check_weight(weight)
     added = _run(
         cluster_path,
         f"adding disks to {node}",
@@ -84,24 +83,35 @@ def add(
 @cluster_option
 @json_result
 @allow_directory_option
+@click.option(
+    "--weight",
+    type=float,
+    help="Capacity of the new disk, relative to the weights of the other chunkservers. "
+    "[default: proportional to its size]",
+)
 @click.argument("name", metavar="DISK", shell_complete=node_names)
 @click.argument("path", required=False, type=DISK_PATH)
 def replace(
-    cluster_path: str | None, allow_directory: bool, name: str, path: Path | None
+    cluster_path: str | None,
+    allow_directory: bool,
+    name: str,
+    path: Path | None,
+    weight: float | None = None,
 ) -> JsonObject:
     """Replace the failed DISK by the empty disk at PATH.
 
-    PATH defaults to the mount point of the old disk. The new disk keeps the name, port and
-    weight, and fetches its data from the other disks in the background.
+    PATH defaults to the mount point of the old disk. The new disk keeps the name and
+    port, and fetches its data from the other disks in the background.
 
     \b
     Example:
       dfs node disk replace node1-disk2
     """
+    _check_weight(weight)
     attached = _run(
         cluster_path,
         f"replacing {name}",
-        lambda disks: disks.replace(name, path, allow_directory=allow_directory),
+        lambda disks: disks.replace(name, path, allow_directory=allow_directory, weight=weight),
     )
     return _report(attached)
 
@@ -149,3 +159,8 @@ def _report(attached: "AttachedDisk") -> JsonObject:
     name, path, address, weight = attached
     click.echo(printable(f"{name}: {path}, weight {weight:g}, at {address}"))
     return attached._asdict()
+
+
+def _check_weight(weight: float | None) -> None:
+    if weight is not None and not 0 < weight < math.inf:
+        raise click.BadParameter("must be a positive number", param_hint="--weight")

@@ -112,7 +112,7 @@ def _description(*, zone: str, rack: str, weight: str) -> Callable[[F], F]:
         "dfs chooses the ports; otherwise a new zone called NAME"
     ),
     rack="that of the other nodes on its host",
-    weight="1",
+    weight="for chunks, proportional to the size of its disk; for metadata, the mean",
 )
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 def add(
@@ -129,15 +129,16 @@ def add(
       dfs cluster node add node4 --metadata tcp://10.0.0.4:7401 --chunk tcp://10.0.0.4:7402
     """
     from dfs.admin.members import new_node
-    from dfs.cluster.edits import Add
+    from dfs.cluster.edits import Add, replacement_weights
 
     file = cluster_file(cluster_path)
     if len(names) > 1 and (given["metadata"] or given["chunk"]):
         raise ConfigError("add one node at a time when you give addresses")
-    weights = (1.0, 1.0) if weight is None else (weight, weight)
+    given["by_size"] = weight is None
 
     def make(cluster: "ClusterMap", staged: "Sequence[Edit]") -> "list[Edit]":
         edits: list[Edit] = []
+        weights = replacement_weights(cluster, "") if weight is None else (weight, weight)
         for name in names:
             new = new_node(file, cluster, [*staged, *edits], name, weights=weights, **given)
             edits.append(Add(new))
@@ -211,7 +212,7 @@ def remove(cluster_path: str | None, machine: bool, lost: bool, name: str) -> Js
 @_description(
     zone="that of the other nodes on its host, otherwise that of OLD",
     rack="chosen like the zone, unless --zone names a different zone",
-    weight="that of OLD; if OLD is drained, the mean weight of the other nodes",
+    weight="for chunks, proportional to the size of its disk; for metadata, that of OLD",
 )
 @click.option(
     "--same-name",
@@ -251,7 +252,9 @@ def replace(
     def make(cluster: "ClusterMap", staged: "Sequence[Edit]") -> "list[Edit]":
         like = next((n for n in cluster.nodes if n.name == old), None)
         weights = replacement_weights(cluster, old) if weight is None else (weight, weight)
-        made = new_node(file, cluster, staged, new, weights=weights, like=like, **given)
+        made = new_node(
+            file, cluster, staged, new, weights=weights, like=like, by_size=weight is None, **given
+        )
         return [Replace(old, made)]
 
     return _stage(file, make)

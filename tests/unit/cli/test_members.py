@@ -367,6 +367,26 @@ def test_apply_is_refused_for_another_epoch_and_without_edits(cluster):
     assert CliRunner().invoke(cli, ["cluster", "apply"]).exit_code == 2
 
 
+@pytest.mark.parametrize(
+    ("edit", "weights"),
+    [
+        (("add", "far"), (1, 4)),
+        (("replace", "node1", "far"), (1, 4)),
+        (("add", "far", "--weight", 2), (2, 2)),
+    ],
+)
+def test_a_new_node_is_weighed_by_its_disk_unless_a_weight_is_given(cluster, edit, weights):
+    def status(address, _args):
+        size = (400 if address in FAR else 100) << 30
+        return ({"used": 0, "disk_total": size, "disk_free": size},)
+
+    cluster.answers["node.status"] = status
+    node(*edit, *FAR)
+    run("cluster", "apply", "--epoch", 2)
+    (far,) = (each for each in cluster.map.nodes if each.name == "far")
+    assert (far.metadata_weight, far.chunk_weight) == weights
+
+
 def test_a_new_node_elsewhere_joins_and_takes_its_share_once_it_answers(cluster):
     node("add", "far", *FAR)
     text = run("cluster", "apply", "--epoch", 2)

@@ -1,0 +1,52 @@
+"""Chunk weights that follow the sizes of the disks, so that all disks fill at the same rate."""
+
+from collections.abc import Mapping, Sequence
+from statistics import median_low
+
+from dfs.cluster.map import CHUNK, ClusterMap, ClusterNode
+from dfs.cluster.placement import achievable
+from dfs.cluster.tables import candidates
+
+DIFFERENT = 1.1  # the ratio from which two sizes or weights count as different
+WORTH_MOVING = 1.15  # how much more a cluster must hold with other weights to count as uneven
+
+DiskSizes = Mapping[int, int]  # bytes, by the number of the chunkserver
+
+
+def differs(one: float, other: float) -> bool:
+    """Whether two sizes or weights differ by more than those of similar disks."""
+    return max(one, other) > DIFFERENT * min(one, other)
+
+
+def weight_by_size(nodes: Sequence[ClusterNode], sizes: DiskSizes, size: int) -> float | None:
+    """The weight of a disk of `size` bytes beside the disks in `sizes`; None if there is none."""
+    per_byte = [x.chunk_weight / sizes[x.number] for x in nodes if _is_weighed(x, sizes)]
+    return float(f"{median_low(per_byte) * size:.3g}") if per_byte and size else None
+
+
+def even_weights(m: ClusterMap, sizes: DiskSizes) -> dict[int, float]:
+    """The weights to change, by number, if the fullest disk limits the cluster needlessly.
+
+    Unequal weights of equal disks are the operator's choice, and are left alone.
+    """
+    servers = [node for node in m.nodes if node.weight(CHUNK)]
+    if not servers or not all(_is_weighed(node, sizes) for node in servers):
+        return {}
+    own = [sizes[node.number] for node in servers]
+    unit = median_low(node.chunk_weight / sizes[node.number] for node in servers)
+    ideal = {node.number: float(f"{unit * sizes[node.number]:.3g}") for node in servers}
+    changed = {
+        x.number: ideal[x.number] for x in servers if differs(ideal[x.number], x.chunk_weight)
+    }
+    if not changed or not differs(min(own), max(own)):
+        return {}
+
+    def fastest_filling(weights: Mapping[int, float]) -> float:
+        shares = achievable(candidates(servers, CHUNK, tuple(weights.items())), m.copies(CHUNK))
+        return max(share / size for share, size in zip(shares, own, strict=True))
+
+    return changed if fastest_filling({}) > WORTH_MOVING * fastest_filling(changed) else {}
+
+
+def _is_weighed(node: ClusterNode, sizes: DiskSizes) -> bool:
+    return bool(node.weight(CHUNK) and sizes.get(node.number))
