@@ -40,6 +40,8 @@ from dfs.rpc.mapkeeper import MapKeeper, stale_epoch_error
 INLINE = 72 << 10  # bytes (a block and its header) that are verified without a thread
 LIST_LIMIT = 10_000
 LOCATE_LIMIT = 1000
+REUSE_LIMIT = 16
+CHECKS = 3  # of one copy before a write gives up
 MAX_CLOCK_SKEW = 3600 * 10**9  # ns; a stamp further in the future comes from a broken clock
 
 
@@ -82,6 +84,7 @@ class ChunkHandlers:
         return {
             "chunk.put": self.keeper.guard(self._put, one, role=CHUNK),
             "chunk.touch": self.keeper.guard(self._touch, many, role=CHUNK),
+            "chunk.reuse": self.keeper.guard(self._reuse, many, role=CHUNK),
             "chunk.delete": self.keeper.guard(self._delete, many, role=CHUNK),
             "chunk.sync": self._sync,
             "chunk.get": self._get,
@@ -97,7 +100,7 @@ class ChunkHandlers:
         }
 
     async def _put(self, ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
-        """Store a chunk, or renew its stamp if it exists. Sync it if the caller asks for that."""
+        """Store a chunk, or renew an intact copy. Sync it if the caller asks for that."""
         chunk_id, durable, stamp, *more = args
         self._check_disk()
         self._check_write(ctx, chunk_id)
@@ -111,6 +114,8 @@ class ChunkHandlers:
         if ctx.grants is not None:
             self.accounts.check(ctx.grants, chunk_id, len(data))
         new = False
+        if store.has(chunk_id):
+            await self._drop_if_corrupt(chunk_id)
         if not await store.renew(chunk_id, stamp):
             header, pages = await self._verify(chunk_id, data)
             # A nearly full disk refuses such chunks, and the client tries the next fallback.
@@ -142,6 +147,28 @@ class ChunkHandlers:
         if len(data) <= INLINE:
             return chunks.verify(data, chunk_id), None
         return await self.env.disk.run(_verify, chunk_id, data)
+
+    async def _drop_if_corrupt(self, chunk_id: bytes) -> None:
+        """Verify a copy on which a writer is about to rely instead of its own bytes."""
+        for _ in range(CHECKS):  # A copy that changes meanwhile is verified again.
+            try:
+                await self.store.check(chunk_id)
+            except NotFound:
+                return
+            except Corrupt as e:
+                await self.repair.handle_corrupt(chunk_id, f"found by a write: {e}")
+            else:
+                return
+        raise StoreFailed(f"the corrupt chunk {chunk_id.hex()[:16]} cannot be replaced")
+
+    async def _reuse(self, ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
+        if len(ids := args[0]) > REUSE_LIMIT:
+            raise InvalidArgument(f"{len(ids)} chunks exceed the limit of {REUSE_LIMIT}")
+        self._check_disk()
+        for chunk_id in filter(self.store.has, ids):
+            self._check_write(ctx, chunk_id)
+            await self._drop_if_corrupt(chunk_id)
+        return await self._touch(ctx, args, data)
 
     async def _touch(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         ids, _, *more = args

@@ -12,7 +12,7 @@ hour.
 
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from dfs.base.backoff import backoff
 from dfs.base.ids import index_of, scheme_of
@@ -46,13 +46,18 @@ class Repair(TransferWorker):
         rebuilder: FragmentRebuilder,
         rate: RepairRate,
         on_foreign: Callable[[], None] = lambda: None,
+        on_corrupt: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """`on_foreign` is called after the repair of a chunk that belongs elsewhere."""
+        """`on_foreign` is called after the repair of a chunk that belongs elsewhere.
+
+        `on_corrupt` is awaited once for each corrupt copy.
+        """
         super().__init__(env, rate, 30.0, first=0.5)
         self._store = store
         self._peers = peers
         self._rebuilder = rebuilder
         self._on_foreign = on_foreign
+        self._on_corrupt = on_corrupt
         self.queue: dict[bytes, tuple[str, int, float]] = {}
         self.lost: set[bytes] = set()  # chunks that no server has
         self.repaired = 0
@@ -89,11 +94,13 @@ class Repair(TransferWorker):
         log.error("chunk %s is bad: %s", chunk_id.hex(), reason)
         self.errors["a corrupt chunk replica is quarantined until a good replica is fetched"] += 1
         try:
-            await self._store.quarantine_chunk(chunk_id, reason)
+            moved = await self._store.quarantine_chunk(chunk_id, reason, unless_intact=True)
         except StoreFailed as e:  # the copy stays, but readers verify it
             self.errors[str(e)] += 1
             return
         self.add(chunk_id, reason)
+        if moved and self._on_corrupt is not None:
+            await self._on_corrupt()
 
     def pending(self) -> set[bytes]:
         """Return the queued chunks that a membership change must wait for."""

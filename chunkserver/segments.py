@@ -278,25 +278,26 @@ class SegmentStore:
 
         return await self._remove(DROP, chunk_ids, 0, held)
 
-    async def quarantine_chunk(self, chunk_id: bytes, reason: str) -> bool:
-        """Move a corrupt chunk from the index to the quarantine. Return False if it is absent."""
+    async def quarantine_chunk(
+        self, chunk_id: bytes, reason: str, *, unless_intact: bool = False
+    ) -> bool:
+        """Move a corrupt chunk from the index to the quarantine. Return False if nothing moved.
+
+        A put may have replaced the copy since the caller found it corrupt. The new copy can be the
+        only one of an acknowledged write, so `unless_intact` verifies it again under the lock.
+        """
         async with self._quarantine_lock:
             entry = self.index.get(chunk_id)
             if entry is None:
                 return False
             with self._segments[entry.segment] as segment:
-                await self._disk.run(self._copy_to_quarantine, segment, chunk_id, entry, reason)
+                data, intact = await self._disk.run(_examine, segment, chunk_id, entry)
+            if intact and unless_intact:
+                return False
+            place = entry.segment, entry.offset
+            await self._disk.run(self.quarantine.add, chunk_id, *place, reason, data)
             await self._remove(DROP, [chunk_id], None, lambda _, now: entry.same_record(now))
             return True
-
-    def _copy_to_quarantine(
-        self, segment: OpenSegment, chunk_id: bytes, entry: ChunkEntry, reason: str
-    ) -> None:
-        try:
-            data = segment.open_file().pread(entry.stored, entry.offset)
-        except StoreFailed:  # the reason says so already
-            data = b""
-        self.quarantine.add(chunk_id, entry.segment, entry.offset, reason, data)
 
     async def release_quarantine(self, chunk_id: bytes) -> None:
         """Remove a chunk from the quarantine if it has been repaired or collected."""
@@ -644,6 +645,17 @@ class SegmentStore:
 
 def _read_from(segment: OpenSegment, entry: ChunkEntry, first: int, count: int) -> list[Buffer]:
     return read_chunk(segment.open_file(), entry, first, count)
+
+
+def _examine(segment: OpenSegment, chunk_id: bytes, entry: ChunkEntry) -> tuple[bytes, bool]:
+    """Return what can be read of a copy, and whether it is intact."""
+    data = b""
+    try:
+        data = segment.open_file().pread(entry.stored, entry.offset)
+        chunks.verify(data, chunk_id)
+    except (Corrupt, StoreFailed):
+        return data, False
+    return data, True
 
 
 def allocate_record(size: int) -> tuple[memoryview, memoryview]:

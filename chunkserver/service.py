@@ -14,6 +14,7 @@ from dfs.chunkserver.accounts import UserAccounts
 from dfs.chunkserver.boot import ChunkBoot
 from dfs.chunkserver.catchup import CatchUp
 from dfs.chunkserver.compaction import Compaction
+from dfs.chunkserver.corruptions import CorruptionLog
 from dfs.chunkserver.handlers import ChunkHandlers
 from dfs.chunkserver.handover import HandOver
 from dfs.chunkserver.metrics import measure
@@ -97,7 +98,10 @@ class ChunkNode:
         )
         rate = RepairRate(env.clock, lambda: self.settings.current.repair_rate)
         self.rebuilder = FragmentRebuilder(env, peers)
-        self.repair = Repair(env, store, peers, self.rebuilder, rate, self._wake_hand_over)
+        self.corruptions = CorruptionLog(env)
+        self.repair = Repair(
+            env, store, peers, self.rebuilder, rate, self._wake_hand_over, self._note_corruption
+        )
         self.scrub = Scrub(
             env,
             store,
@@ -179,6 +183,8 @@ class ChunkNode:
             "unreachable": unreachable,
             "run": self.run_id,
             "repair_rate": self.settings.current.repair_rate,
+            "out_after": self.settings.current.out_after,
+            "corruptions": tuple(map(tuple, self.corruptions.recent())),
         }
 
     def backlogs(self) -> dict[str, int]:
@@ -243,6 +249,9 @@ class ChunkNode:
     def _map_changed(self, _old: ClusterMap, new: ClusterMap) -> None:
         self.catch_up.map_changed(new)
         self.hand_over.wake()
+
+    async def _note_corruption(self) -> None:
+        await self.corruptions.add(self.scrub.fields()["passes"])
 
     def _wake_hand_over(self) -> None:
         self.hand_over.wake()

@@ -1,7 +1,7 @@
 """The state of a running chunkserver, as `node.status` and the metrics report it."""
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from typing import Any
 
 from dfs.base.ids import whole_id
@@ -54,6 +54,7 @@ class ChunkserverStatus:
             "disk_level": self.store.disk_watch.level().label,
             "disk_room": self.store.disk_watch.room(),
             "disk_path": self.env.disk.path(),
+            "disk_limits": astuple(self.store.disk_watch.limits),
             "used": self.store.index.stored_bytes,
         }
 

@@ -37,7 +37,7 @@ _UNRESTRICTED = frozenset(
         "chunk.report",
     ]
 )
-_STORES = frozenset(("chunk.put", "chunk.touch", "chunk.sync"))
+_STORES = frozenset(("chunk.put", "chunk.touch", "chunk.reuse", "chunk.sync"))
 _OPENS = frozenset(("vol.open", "vol.succeed", "vol.resume"))
 _READS = _OPENS | {
     "vol.watch",

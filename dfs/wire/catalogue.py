@@ -133,8 +133,8 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "Returns only the fields of `node.status` that describe free space. This method is polled, so "
             "the size and cost of the reply do not depend on the number of volumes. Older daemons reply with "
             "UnknownMethod.\n"
-            "All daemons return disk_total, disk_free, disk_room, disk_level and disk_path. Chunkservers add used. "
-            "Metadata nodes add journals_full, and the garbage collector's gives_back, searched and reclaimable; see "
+            "All daemons return disk_total, disk_free, disk_room, disk_level, disk_limits and disk_path. Chunkservers add used. "
+            "Metadata nodes add time_ns, journals_full, and the garbage collector's gives_back, searched and reclaimable; see "
             "`dfs.client.capacity`.",
         ),
         "node.survey": RpcMethod(
@@ -870,7 +870,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "(call, ((sid, name), ...), owner)",
             "Asks all sessions to commit what programs have written. `call` = 0 starts a flush, and another value "
             "waits briefly for that flush. The reply lists the writing sessions that have not confirmed yet, and the "
-            "caller asks again.",
+            "caller asks again. It omits those that have been silent for 45 s.",
             needed=2,
         ),
         "vol.flushed": RpcMethod(
@@ -1134,6 +1134,13 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "pass `stamps`, one per chunk, and get no GC cycle in the reply. Without `stamps` the server uses its own "
             "time and ignores `stamp`.",
             needed=2,
+        ),
+        "chunk.reuse": RpcMethod(
+            ANYBODY,
+            (_CHUNKS, ("stamp", INT)),
+            "((bool, ...), round)",
+            "`chunk.touch` of up to 16 chunks for a client that could send them instead. The server first verifies "
+            "its copies, and quarantines the corrupt ones. `chunk.put` does the same with a copy that it has.",
         ),
         "chunk.sync": RpcMethod(
             ANYBODY,

@@ -16,6 +16,7 @@ Erasure-coded chunks are written by `dfs.client.chunks.stripe_writer`, and read 
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
+from itertools import islice
 from random import Random
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary, finalize
@@ -63,6 +64,7 @@ KEEP = 64 << 20  # unsynced bytes that start a barrier; at twice as many, puts w
 WRITE_TIMEOUT = 60.0  # seconds for a put with all its attempts
 REPLY_TIMEOUT = 2.0  # seconds without a reply before another server stands in
 SYNC_TIMEOUT = 20.0
+REUSED_AT_ONCE = 8  # chunks that a server verifies for one request
 PARALLEL_RESENDS = 8  # concurrent puts when a barrier has to send chunks again
 WARN_EVERY = 600.0  # seconds between warnings that chunks are replicated instead of erasure-coded
 
@@ -529,6 +531,22 @@ class ChunkClient:
             stripe_quorum=self.stripe_quorum,
         )
         return await touch.ask(ids)
+
+    async def reuse(self, ids: Iterable[bytes], *, least: int = 0) -> list[int]:
+        """Like `renew`, for a caller that can get the data: only verified copies count."""
+        left, found = iter(ids), list[int]()
+        while batch := [*islice(left, REUSED_AT_ONCE)]:
+            touch = ChunkTouch(
+                self.rpc,
+                self.get_map,
+                self.clock,
+                self.quorum,
+                least=least,
+                stripe_quorum=self.stripe_quorum,
+                verify=True,
+            )
+            found += await touch.ask(batch)
+        return found
 
     async def keep_stripe(self, stripe_id: bytes, *, least: int = 0) -> int:
         """See `ChunkStore.keep_stripe`."""

@@ -11,9 +11,10 @@ TOUCH_TIMEOUT = 2.0  # seconds, after which the chunk is sent anyway
 
 
 class DedupChunkClient(ChunkClient):
-    """Touches each chunk first, and sends it only if fewer than W servers have it.
+    """Touches each chunk first, and sends it only if fewer than W servers have an intact copy.
 
-    The touch costs a round trip and 50 bytes. For known data, nothing else crosses the network.
+    The touch costs a round trip and 50 bytes, and each server reads its copy. For known data,
+    nothing else crosses the network.
     """
 
     def __init__(self, *args: Any, **options: Any) -> None:
@@ -26,7 +27,7 @@ class DedupChunkClient(ChunkClient):
         """See `ChunkClient.put_prepared`."""
         gc_epoch = -1
         with trio.move_on_after(TOUCH_TIMEOUT):
-            (gc_epoch,) = await self.renew([prepared.chunk_id], least=least)
+            (gc_epoch,) = await self.reuse([prepared.chunk_id], least=least)
         if gc_epoch < least:
             return await super().put_prepared(prepared, durable=durable, least=least)
         self._prepared.pop(prepared.chunk_id, None)

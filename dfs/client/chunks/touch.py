@@ -5,7 +5,6 @@ chunks that have waited for a long time.
 """
 
 from collections.abc import Callable, Iterable
-from functools import partial
 from typing import Any
 
 import trio
@@ -18,11 +17,12 @@ from dfs.client.chunks.stripe_quorum import StripeQuorum
 from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Rpc
-from dfs.errors import DfsError
+from dfs.errors import DfsError, UnknownMethod
 from dfs.rpc.unresponsive import unresponsive_nodes_of
 
 TIMEOUT = 20.0
 REPLY_TIMEOUT = 2.0  # seconds without a reply after which the remaining servers are given up
+TOUCH, REUSE = "chunk.touch", "chunk.reuse"
 GRACE = 0.1  # the same if their replies could only improve the GC epoch
 
 
@@ -38,7 +38,9 @@ class ChunkTouch:
         *,
         least: int,
         stripe_quorum: type[StripeQuorum] = StripeQuorum,
+        verify: bool = False,
     ) -> None:
+        self._method = REUSE if verify else TOUCH
         self._rpc = rpc
         self._get_map = get_map
         self._clock = clock
@@ -59,18 +61,26 @@ class ChunkTouch:
             for node in chunk_replicas.replicas_of(cluster, chunk_id):
                 by_node.setdefault(node, []).append(chunk_id)
         self._pending = {node: tuple(asked) for node, asked in by_node.items()}
-        now = self._clock.time_ns()
-        for node, asked in [*self._pending.items()]:
-            self._rpc.request(
-                cluster.address(CHUNK, node),
-                "chunk.touch",
-                (asked, now),
-                timeout=TIMEOUT,
-                on_reply=partial(self._answered, node),
-                epoch=cluster.epoch,
-            )
+        for node in [*self._pending]:
+            self._send(cluster, node, self._method)
         await self._wait(cluster, wanted)
         return [self._gc_epoch(cluster, chunk_id, self._gc_cycles) for chunk_id in wanted]
+
+    def _send(self, cluster: ClusterMap, node: int, method: str) -> None:
+        def on_reply(answer: tuple[Any, Buffer] | DfsError) -> None:
+            if method == REUSE and isinstance(answer, UnknownMethod):  # COMPAT(0.4)
+                self._send(cluster, node, TOUCH)
+            else:
+                self._answered(node, answer)
+
+        self._rpc.request(
+            cluster.address(CHUNK, node),
+            method,
+            (self._pending[node], self._clock.time_ns()),
+            timeout=TIMEOUT,
+            on_reply=on_reply,
+            epoch=cluster.epoch,
+        )
 
     def _answered(self, node: int, answer: tuple[Any, Buffer] | DfsError) -> None:
         asked = self._pending.pop(node)
