@@ -243,5 +243,5 @@ def _may_free_space(report: dict[str, Any]) -> bool:
     """Whether this cycle has freed space, or later cycles could."""
     if not report["swept"] or report.get("unfinished"):
         return True
-    found = report["states"], report["dropped"], report["deleted"], report["totals"]["waiting"]
-    return any(found)
+    found = report["dropped"], report["deleted"], report["totals"]["waiting"]
+    return any(found) or bool(report.get("expiring"))

@@ -6,6 +6,7 @@ error in any part stops the node instead of leaving it half working.
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import astuple
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -459,6 +460,8 @@ class MetadataNode:
             "disk_level": self._disk_watch.level().label,
             "disk_room": self._disk_watch.room(),
             "disk_path": self._env.disk.path(),
+            "disk_limits": astuple(self._disk_watch.limits),
+            "time_ns": self._env.clock.time_ns(),
             "journals_full": self._journals_full(),
             "gives_back": self.collector.can_free_space,
             "searched": self.collector.searched,
@@ -504,6 +507,8 @@ class MetadataNode:
             "unreachable": () if self.presence is None else self.presence.gossip.unreachable(),
             "old_clients": rpc.older_clients() if isinstance(rpc, RpcEndpoint) else (),
             "gc_held_up": self.collector.held_up(),
+            "history_at_risk": self.collector.report.get("at_risk", ()),
+            "clocks_behind": self.collector.report.get("clocks_behind", 0.0),
             "checks_since": self._health_host.since,
             "refilling": self.entropy is not None and self.entropy.is_behind(),
             "has_audits": bool(self._health_host.audits),

@@ -15,6 +15,7 @@ only once per `UNCHECKED_BYTES` or `UNCHECKED_WRITES`, which is far less than th
 `full`.
 """
 
+from bisect import bisect_left
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum
@@ -80,6 +81,11 @@ class DiskLimits:
             if used >= percent or free < floor:
                 return level
         return DiskLevel.OK
+
+    def free_to_leave(self, level: DiskLevel, total: int) -> int:
+        """The fewest free bytes with which a disk at `level` gets a lower one."""
+        sizes = range(max(total, 6 * self.floor) + 1)
+        return bisect_left(sizes, True, key=lambda free: self.level(total, free, level) < level)
 
     def room(self, total: int, free: int) -> int:
         """Bytes that clients may write before the disk is `full`."""

@@ -7,6 +7,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from dfs.base.ids import SYSTEM_VOLUME
+from dfs.client.agreed_time import cluster_now
 from dfs.client.capacity import ClusterWatch, watching
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.connect import Cluster
@@ -87,7 +88,7 @@ async def find_volume(
     """
     if at is not None:
         info, past = await find_history(cluster, volume, timeout=timeout)
-        return info, past.find(at, cluster.clock.time_ns())
+        return info, past.find(at, await cluster_now(cluster))
     granted = await granted_volumes(cluster, timeout=timeout)
     if granted is not None:
         return _among_granted(volume, granted), None

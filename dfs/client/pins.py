@@ -19,6 +19,7 @@ from functools import partial
 import trio
 
 from dfs.client import states
+from dfs.client.agreed_time import TimeTracker, cluster_now
 from dfs.client.connect import Cluster
 from dfs.client.registry import Registry, VolumeInfo, open_registry
 from dfs.client.snapshots import create_snapshot
@@ -53,12 +54,14 @@ class Pin:
         self.state = state
         self._volumes = volumes
         self._info = info
+        self._time = TimeTracker(volumes.cluster)
 
     async def renew(self, *, early: bool = False) -> None:
         """Extend the pin if that is due, or in any case if `early` is set."""
-        now = self._volumes.cluster.clock.time_ns()
-        end = until(self.state.name)
-        if end is None or (end - now > LIFETIME - RENEW and not early):
+        if (end := until(self.state.name)) is None:
+            return
+        now = await self._time.now()
+        if end - now > LIFETIME - RENEW and not early:
             return
         use = self.state.name.partition("-")[0]
         old, new = self.state, self.state._replace(name=_name(self._volumes, now, use))
@@ -90,7 +93,7 @@ async def pin(
     """
     if state is not None and state.name and until(state.name) is None:
         return Pin(volumes, info, state)
-    name = _name(volumes, volumes.cluster.clock.time_ns(), use)
+    name = _name(volumes, await cluster_now(volumes.cluster), use)
     return Pin(volumes, info, await create_snapshot(volumes, info.name, name, by=by, state=state))
 
 

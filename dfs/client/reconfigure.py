@@ -14,6 +14,7 @@ from dfs.client.session.session import open_session
 from dfs.client.usage import change_limits
 from dfs.errors import InvalidArgument
 from dfs.volume.parameters import PARAMETERS, parse_params
+from dfs.volume.retention import MINIMUM
 
 # Takes the number of bytes to convert, and yields a function that is called with each step.
 ConversionProgress = Callable[[int], AbstractContextManager[Callable[[int], None]]]
@@ -66,6 +67,9 @@ async def change_volume(
         if "history" in wanted:
             await volumes.set_retention(name, wanted["history"])
             on_change("history")
+        if MINIMUM in wanted:
+            await volumes.update_params(name, {MINIMUM: wanted[MINIMUM]})
+            on_change("minimum of history")
         if not converts:
             return ChangedVolume(*limits)
         await set_copies(volume.fs.session, redundancy)

@@ -22,12 +22,11 @@ from dfs.base.ids import ROOT_INO
 from dfs.client import states
 from dfs.client.links import check_mode
 from dfs.client.registry import PENDING, Registry, VolumeInfo, change_params
-from dfs.client.session.checkpoints import ForcedCheckpoint
 from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import open_session
 from dfs.client.session.tree_replacement import replace_tree
 from dfs.client.settings import VolumeSettings, read_settings, tree_with
-from dfs.client.snapshots import check_there, find_snapshot, free_name, list_found, mark_now
+from dfs.client.snapshots import check_there, dated_state, find_snapshot, free_name, list_found
 from dfs.client.states import State
 from dfs.errors import Fenced, InUse, NotFound
 from dfs.volume import items
@@ -59,23 +58,22 @@ async def roll_back(
     )
     await there.read(lambda txn: txn.get(items.inode_key(ROOT_INO)))  # or it raises
 
-    async def find() -> tuple[ForcedCheckpoint, bytes, VolumeSettings]:
-        now_is = await mark_now(volumes, info)
+    async def find() -> tuple[State, bytes, VolumeSettings]:
+        now_is = await dated_state(volumes, info)
         await alone.refresh()  # quotas can be set beside an exclusive session
         wanted = adjust(await read_settings(alone))
         old = await there.read(lambda txn: VolumeSettings.read(txn, alone.params))
         return now_is, await tree_with(alone, target.root, wanted.edits(old)), wanted
 
     def pin(
-        txn: Txn, found: tuple[ForcedCheckpoint, bytes, VolumeSettings]
+        txn: Txn, found: tuple[State, bytes, VolumeSettings]
     ) -> tuple[State, State, VolumeSettings]:
         now_is, root, wanted = found
         check_there(txn, info)
         if not states.is_kept(txn, info.volume_id, target):
             raise NotFound(f"snapshot {name} of volume {volume} was deleted meanwhile")
-        now = max(volumes.cluster.clock.time_ns(), now_is.time_ns)
-        called = free_name(txn, info.volume_id, now, BEFORE)
-        before = State(now_is.seq, now, now_is.root, called, (by,))
+        called = free_name(txn, info.volume_id, now_is.time, BEFORE)
+        before = now_is._replace(name=called, made_by=(by,))
         pinned = target._replace(name=TARGET + name, root=root)
         for state in (before, pinned):
             states.put_snapshot(txn, info.volume_id, state)

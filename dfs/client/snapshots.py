@@ -19,6 +19,7 @@ from itertools import chain, count
 from typing import Any, TypeVar
 
 from dfs.client import links, states
+from dfs.client.agreed_time import date_now
 from dfs.client.registry import PENDING, RECEIVED, ROOT, SEALED_KEY, Registry, VolumeInfo, begin
 from dfs.client.session.checkpoints import ForcedCheckpoint, force_checkpoint
 from dfs.client.session.fixed import FixedSession
@@ -29,6 +30,7 @@ from dfs.errors import AlreadyExists, InvalidArgument, NotFound, UnknownMethod
 from dfs.volume import items
 from dfs.volume.lineage import RESTORED
 from dfs.volume.parameters import KEYSPACE, parse_params
+from dfs.volume.retention import EXPIRED_EARLY
 from dfs.volume.view import Txn
 
 T = TypeVar("T")
@@ -45,6 +47,7 @@ _NOT_CLONED = frozenset(
         RECEIVED,
         PENDING,
         RESTORED,
+        EXPIRED_EARLY,
         "csi",
         "docker",
         KEYSPACE,
@@ -75,7 +78,7 @@ async def create_snapshot(
     """
     if name:
         check_snapshot_name(name)
-    info, now = await volumes.find(volume), volumes.cluster.clock.time_ns()
+    info = await volumes.find(volume)
     if await volumes.session.read(partial(states.count, volume_id=info.volume_id)) >= MAX_SNAPSHOTS:
         raise InvalidArgument(
             f"volume {volume} has {MAX_SNAPSHOTS} snapshots, which is the limit: delete some"
@@ -93,16 +96,13 @@ async def create_snapshot(
         states.put_snapshot(txn, info.volume_id, made)
         return made
 
-    def write_now(txn: Txn, now_is: ForcedCheckpoint) -> State:
-        return write(txn, State(now_is.seq, max(now, now_is.time_ns), now_is.root))
-
     def write_then(txn: Txn, then: State) -> State:
         if not states.names(txn, info.volume_id, then.root):
             raise NotFound(f"that restore point of volume {volume} no longer exists")
         return write(txn, then)
 
     if state is None:
-        return await list_now(volumes, info, write_now)
+        return await list_found(volumes, partial(dated_state, volumes, info), write)
     return await volumes.session.transact(partial(write_then, then=state))
 
 
@@ -211,6 +211,12 @@ async def mark_now(volumes: Registry, info: VolumeInfo) -> ForcedCheckpoint:
         )
     except UnknownMethod as e:
         raise UnknownMethod(_OLD) from e
+
+
+async def dated_state(volumes: Registry, info: VolumeInfo) -> State:
+    """Checkpoint the current state and date it by the cluster's time. It is not listed yet."""
+    now_is = await mark_now(volumes, info)
+    return State(now_is.seq, await date_now(volumes.cluster), now_is.root)
 
 
 async def list_now(

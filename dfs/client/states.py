@@ -1,7 +1,7 @@
 """The rows of the system volume that list the restore points of each volume.
 
 A restore point (`State`) is a volume's tree at one journal entry. History retains restore points by
-a policy, and expires them early when space is short. A *snapshot* is a named restore point that
+a policy, and may expire them early when space is short. A *snapshot* is a named restore point that
 stays until it is deleted. GC keeps everything that a listed restore point refers to. The functions
 here run in transactions on the system volume.
 """

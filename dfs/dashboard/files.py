@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import trio
 
+from dfs.client.agreed_time import cluster_now
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import answered
@@ -113,7 +114,7 @@ class BrowsedVolume:
             raise no_such_volume(name)
         if (at or history) and not user.may_read_history(info.volume_id):
             raise _no_history(name)
-        state = points.find(at, cluster.clock.time_ns()) if at else None
+        state = points.find(at, await cluster_now(cluster)) if at else None
         return cls(cluster, user, info, points, state)
 
     @contextlib.asynccontextmanager

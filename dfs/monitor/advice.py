@@ -11,9 +11,11 @@ from dfs.cluster.stripes import refusal
 from dfs.daemon.datadir import PROGRAMS
 from dfs.daemon.workers import PAUSED
 from dfs.monitor.observation import ClusterObservation
+from dfs.monitor.protection_checks import proposed_weights
 from dfs.monitor.report import Advice
 
 _REFILLS = {CHUNK: "catch-up", METADATA: "anti-entropy"}  # the workers that fetch missing copies
+_SWITCHES = {"SCRUB_OFF": ("--scrub-period", "7d"), "SELF_HEALING_OFF": ("--out-after", "15m")}
 _NO_BACKUP = "no backup or old disk has its data"
 
 
@@ -24,6 +26,10 @@ def advise(seen: ClusterObservation, code: str, subjects: list[str]) -> Iterator
     if code == "CHANGE_STUCK":
         when = "the new layout has too little space, or its new nodes are dead"
         yield Advice("cancel-change", "cluster", ("dfs", "cluster", "cancel"), when=when)
+    if code in _SWITCHES:
+        yield Advice("switch-on", "cluster", ("dfs", "cluster", "set", *_SWITCHES[code]))
+    if code == "DISKS_UNEVEN":
+        yield from _reweigh(seen)
     for node in seen.map.nodes:
         if node.name not in subjects:
             continue
@@ -33,6 +39,14 @@ def advise(seen: ClusterObservation, code: str, subjects: list[str]) -> Iterator
             yield from _make_room(seen, node)
         elif code in ("RECOVERING", "WORKER_PAUSED"):
             yield from _run_workers(seen, node, code)
+
+
+def _reweigh(seen: ClusterObservation) -> Iterator[Advice]:
+    for number, weight in proposed_weights(seen).items():
+        name = seen.map.name_of(number)
+        argv = "dfs", "cluster", "node", "weight", "--role", "chunk", name, f"{weight:g}"
+        when = "its size is all for dfs (then run `dfs cluster plan`)"
+        yield Advice("set-weight", name, argv, when=when)
 
 
 def _revive(seen: ClusterObservation, node: ClusterNode, code: str) -> Iterator[Advice]:

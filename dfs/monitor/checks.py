@@ -11,6 +11,7 @@ from dfs.monitor.limit_checks import check_limits
 from dfs.monitor.mutes import ALL
 from dfs.monitor.node_checks import check_nodes
 from dfs.monitor.observation import ClusterObservation, Finding
+from dfs.monitor.protection_checks import check_protection
 from dfs.monitor.report import Check, ClusterReport, DataMovement
 from dfs.monitor.volume_checks import check_volumes
 
@@ -33,6 +34,7 @@ def evaluate(seen: ClusterObservation) -> list[Check]:
     """Return the raised checks in the order of `CODES`, which has the most severe first."""
     findings = [*check_nodes(seen), *check_volumes(seen), *check_limits(seen)]
     findings += check_keyspaces(seen)
+    findings += check_protection(seen)
     findings += _failed_reads(seen, {code for code, _, _ in findings})
     texts: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     for code, subject, text in dict.fromkeys(findings):

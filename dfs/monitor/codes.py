@@ -190,6 +190,25 @@ _TYPES = (
         "disks.md#replacing-a-failed-disk",
     ),
     CheckType(
+        "DISK_CORRUPTING",
+        WARNING,
+        "A disk corrupts data again and again",
+        "A chunkserver has found corrupt replicas in two scrub passes, or on days apart, within 90"
+        " days. The check outlasts their repair and a restart, and ends with a new disk.",
+        "Check its SMART data, its cables and the machine's memory. To replace it, stop its"
+        " chunkserver, mount a new disk, and run `dfs node disk replace NAME`.",
+        "disks.md#replacing-a-failed-disk",
+    ),
+    CheckType(
+        "DISKS_UNEVEN",
+        WARNING,
+        "The weights of some disks do not match their sizes",
+        "Small disks will be full while large ones have space. With weights by size, the cluster"
+        " would hold at least 15 % more.",
+        "Stage the proposed weights, run `dfs cluster plan`, and apply the change.",
+        "disks.md#disks-of-different-sizes",
+    ),
+    CheckType(
         "DISK_MISPLACED",
         WARNING,
         "A disk is mounted at the path of another disk",
@@ -198,6 +217,22 @@ _TYPES = (
         "Stop the chunkservers of these disks, mount each disk at its own path, and start them"
         " again. Name the disks by UUID in `/etc/fstab`.",
         "disks.md#correcting-mistakes",
+    ),
+    CheckType(
+        "SCRUB_OFF",
+        WARNING,
+        "Scrubbing is switched off",
+        "Nothing finds the corrupt replicas of data that is not read, until the last one fails.",
+        "Run `dfs cluster set --scrub-period 7d`, or mute the check.",
+        "disks.md#scrubbing",
+    ),
+    CheckType(
+        "SELF_HEALING_OFF",
+        WARNING,
+        "Self-healing is switched off",
+        "The cluster does not re-create the replicas of a node that is down.",
+        "When the maintenance is over, run `dfs cluster set --out-after 15m`. Or mute the check.",
+        "operations.md",
     ),
     CheckType(
         "SCRUB_OVERDUE",
@@ -236,6 +271,26 @@ _TYPES = (
         " garbage collection has removed them.",
         "Let the history expire or run `dfs history purge` for the damaged files.",
         "snapshots.md",
+    ),
+    CheckType(
+        "HISTORY_AT_RISK",
+        WARNING,
+        "Restore points are about to expire early",
+        "A disk is nearly full, and these restore points hold enough of it to change that. They"
+        " expire after 15 minutes, after one minute if the disk is 90 % full, and at once if it"
+        " refuses writes.",
+        "Free space on that disk. To keep the restore points, run `dfs snapshot create --at TIME`"
+        " or `dfs volume set --history-minimum`.",
+        "snapshots.md#when-disks-fill-up",
+    ),
+    CheckType(
+        "HISTORY_EXPIRED",
+        WARNING,
+        "Restore points have expired early",
+        "A disk needed their space, so the history is thinner or shorter than its policy says. The"
+        " check ends a day after the last such expiry.",
+        "Add capacity, or shorten the policy with `dfs volume set --history`.",
+        "snapshots.md#when-disks-fill-up",
     ),
     CheckType(
         "RECOVERING",
@@ -312,7 +367,8 @@ _TYPES = (
         WARNING,
         "A node's clock is wrong",
         "A node's clock differs by more than 5 s from the median of all nodes and the checking"
-        " machine. Consistency does not depend on clocks, but timestamps, expiry and retention do.",
+        " machine. Or the time of most nodes has gone back. Consistency does not depend on"
+        " clocks, but timestamps do.",
         "Run NTP on that machine.",
         "install.md#clocks",
     ),
@@ -478,10 +534,19 @@ _TYPES = (
         "BACKUP_FAILED",
         WARNING,
         "The last run of a backup policy failed",
-        "The details have the error. Every `dfs backup run` tries again, and the check ends with"
-        " the first success.",
+        "The details have the error, or the files that a partial backup lacks. Every `dfs backup"
+        " run` tries again, and the check ends with the first success.",
         "Remove the cause, and run `dfs backup run`.",
         "backup.md",
+    ),
+    CheckType(
+        "BACKUP_DAMAGED",
+        WARNING,
+        "Stored backups have decayed",
+        "A check has found damage in the target. A restore from these backups may lack files. No"
+        " run builds on them, and the check ends when they have expired or pass a check.",
+        "Check the target's storage. `dfs backup list POLICY` shows the damaged backups.",
+        "backup.md#checking-stored-backups",
     ),
     CheckType(
         "BACKUP_LATE",

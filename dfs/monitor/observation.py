@@ -13,6 +13,7 @@ from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import DfsError
 from dfs.monitor.mutes import Mutes
 from dfs.monitor.report import BackupSummary, VolumeSummary
+from dfs.volume.retention import EarlyExpiryRecord
 
 Finding = tuple[str, str, str]  # a code, the name of the affected thing, and what is wrong with it
 
@@ -86,6 +87,7 @@ class ClusterObservation:
     directories: list[Finding] = field(default_factory=list)  # see `directory_checks`
     # (volume, session name), for a user who cannot list `volumes`
     granted_sessions: list[tuple[str, SessionNameParts]] = field(default_factory=list)
+    expired_early: dict[str, EarlyExpiryRecord] = field(default_factory=dict)  # by volume
 
     def availability(self) -> Availability:
         """The model of what the daemons that work can do."""

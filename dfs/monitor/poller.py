@@ -73,6 +73,7 @@ class ClusterMonitor:
                 nursery.start_soon(_attempt, seen, "mutes", self._read_mutes)
             await self.disks.fill_in(seen, has_quorum=has_quorum)
         seen.backups, seen.mutes = self._backups, self._mutes
+        seen.expired_early = self._volumes.expired_early
         policies = defaultdict(list)
         for backup in seen.backups:
             policies[backup.volume].append(backup)
@@ -128,7 +129,9 @@ class ClusterMonitor:
 
     async def _read_backups(self, _seen: ClusterObservation) -> None:
         self._backups = [
-            BackupSummary(p.name, p.volume, p.target, p.last_success, p.late_at, p.error)
+            BackupSummary(
+                p.name, p.volume, p.target, p.last_success, p.late_at, p.error, p.record.damage
+            )
             for p in await self._policies.read()
         ]
 

@@ -122,6 +122,7 @@ class BackupSummary:
     last_success: float | None
     late_at: float  # from this time on, the next backup counts as late
     error: str  # why the last run failed, or ""
+    damage: str = ""  # what the last check has found in the stored backups
 
 
 class VolumeCondition(StrEnum):

@@ -20,6 +20,7 @@ from dfs.errors import DfsError, NotHome, VolumeDeleted, VolumeNotFound, from_wi
 from dfs.monitor.replicas import TIMEOUT, ReplicaPosition, peek
 from dfs.monitor.report import ClientActivity, PeerState, VolumeSummary
 from dfs.volume.parameters import stored_problems
+from dfs.volume.retention import EarlyExpiryRecord
 from dfs.wire.geo_report import MIRROR, SESSION_NAME, SOURCE, GeoReport
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ class VolumeTracker:
         self._creators: dict[bytes, set[str]] = {}  # of the snapshots of each volume
         self._idle: dict[bytes, ReplicaPosition] = {}  # where a volume without sessions was read
         self.directory_quotas: dict[bytes, bytes] = {}  # that item, of the volumes that have it
+        self.expired_early: dict[str, EarlyExpiryRecord] = {}  # by name
         self._copies = 0  # the cluster's default, as of `_idle`
 
     def has_snapshot_by(self, volume: VolumeSummary, creator: str) -> bool:
@@ -78,13 +80,14 @@ class VolumeTracker:
         # A forced recovery may have replaced the end of the journal.
         known = self._registry if era == self._listed[0] else None
         self._registry = session = await peek(self._cluster, SYSTEM_VOLUME, replica, known)
-        volumes, links = {}, {}
+        volumes, links, expired = {}, {}, {}
         for info in await Registry(self._cluster, session).list():
             key = info.volume_id
             volume = volumes[key] = self._volumes.get(key) or VolumeSummary(info.name, key.hex())
             volume.name, volume.state = info.name, info.state
             volume.encrypted = bool(info.params.get(SEALED_KEY))
             volume.invalid_settings = [*stored_problems(info.name, info.params)]
+            expired[info.name] = EarlyExpiryRecord.of(info.params)
             snapshots = await session.read(partial(states.snapshots, volume_id=key))
             self._creators[key] = {name for snapshot in snapshots for name in snapshot.made_by}
             volume.snapshots = sum(states.until(snapshot.name) is None for snapshot in snapshots)
@@ -93,6 +96,7 @@ class VolumeTracker:
             else:
                 volume.peers, volume.paused, volume.conflicts, volume.site_actors = [], False, 0, 0
         self._volumes, self._links, self._listed = volumes, links, (era, replica.seq)
+        self.expired_early = expired
         self.directory_quotas = {k: v for k, v in self.directory_quotas.items() if k in volumes}
         self._creators = {key: self._creators[key] for key in volumes}
         self._idle = {key: position for key, position in self._idle.items() if key in volumes}

@@ -94,11 +94,20 @@ _TABLE = (
         retention.storable,
         "Retention policy for automatic restore points: `none`, or a space-separated list of"
         " STEP:SPAN rules. Each rule keeps one restore point per STEP for the last SPAN, so 1h:7d"
-        " keeps one per hour for seven days. The units are s, m, h, d, w, mo and y. Restore points"
-        " expire early when disks fill up.",
+        " keeps one per hour for seven days. The units are s, m, h, d, w, mo and y.",
         default=retention.DEFAULT,
         flag="--history",
         storage_class="history",
+    ),
+    VolumeParameter(
+        retention.MINIMUM,
+        retention.storable_minimum,
+        "How much of the history is kept even when a disk is full, such as 2d, or `none`. Older"
+        " restore points expire early if that helps such a disk. If only newer ones hold its space,"
+        " writes fail.",
+        default=retention.NONE,
+        flag="--history-minimum",
+        storage_class="historyMinimum",
     ),
     VolumeParameter(
         "copies",
@@ -160,7 +169,7 @@ _TABLE = (
 )
 PARAMETERS = {row.key: row for row in _TABLE}
 _BY_NAME = {
-    name.lstrip("-").replace("-", "_"): row
+    name.lower().lstrip("-").replace("-", "_"): row
     for row in _TABLE
     for name in (row.key, row.flag, row.storage_class, row.docker)
     if name
@@ -172,9 +181,13 @@ _INTERNAL: dict[str, type] = {
     **dict.fromkeys(("chunk_size", "created", "n", "w", "foreign"), int),
     **dict.fromkeys(("class", "name", "copy_of", "pending"), str),
     **dict.fromkeys(("csi", "received"), dict),
+    retention.EXPIRED_EARLY: tuple,
 }
 # The parameters that backups, mirrors and sites take from their source.
-SENT_PARAMS = ("chunk_size", "compress", "class", "quota_bytes", "quota_inodes", "history", "acls")
+SENT_PARAMS = (
+    *("chunk_size", "compress", "class", "quota_bytes", "quota_inodes"),
+    *("history", retention.MINIMUM, "acls"),
+)
 
 
 def parse_params(given: Mapping[str, Any]) -> dict[str, Any]:
@@ -224,9 +237,10 @@ def stored_limit(value: Any) -> int:
 
 def is_valid(key: str, value: Any) -> bool:
     """Whether a value of one of `SENT_PARAMS` is in the form in which dfs stores it."""
-    if key == "history":
+    if key in ("history", retention.MINIMUM):
         with contextlib.suppress(InvalidArgument):
-            retention.parse(value)
+            retention.policy_of({key: value})
+            retention.minimum_of({key: value})
             return True
         return False
     if key in ("compress", "class", "acls"):
@@ -244,7 +258,7 @@ def sent_params(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 def stored_problems(volume: str, stored: Mapping[str, Any]) -> Iterator[str]:
     """Describe each stored setting that is not in effect, with its remedy."""
-    for key in ("quota_bytes", "quota_inodes", "history"):
+    for key in ("quota_bytes", "quota_inodes", "history", retention.MINIMUM):
         if key in stored and not is_valid(key, stored[key]):
             command = f"dfs volume set {PARAMETERS[key].flag} VALUE {volume}"
             yield f"{key} is {stored[key]!r:.60}: run `{command}`"

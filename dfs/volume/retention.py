@@ -2,6 +2,8 @@
 
 A policy is a list of *tiers*. `1m:1h 1h:1d 1d:30d` keeps one restore point per minute for an hour,
 one per hour for a day, and one per day for thirty days. `none` keeps nothing.
+
+History may expire earlier when a disk is short of space, except for the volume's *minimum*.
 """
 
 import re
@@ -14,6 +16,9 @@ from dfs.errors import InvalidArgument
 PARAMETER = "history"  # of a volume: its policy, as text
 DEFAULT = "1m:1h 1h:1d 1d:30d"
 NONE = "none"
+MINIMUM = "history_minimum"  # of a volume: a duration, as text
+EXPIRED_EARLY = "history_expired"  # of a volume: its `EarlyExpiryRecord`
+EXPIRY_SHOWN = 24 * 3600 * 10**9  # ns for which health reports an early expiry
 _STORED = re.compile(r"\d{1,6}[smhdwy]:\d{1,6}[smhdwy]")
 
 
@@ -22,6 +27,34 @@ class Tier(NamedTuple):
 
     step: int
     span: int
+
+
+class EarlyExpiryRecord(NamedTuple):
+    """The restore points that have recently expired for lack of space. Times are in ns."""
+
+    time: int = 0  # of the last expiry
+    points: int = 0
+    oldest: int = 0
+    newest: int = 0
+    cause: str = ""
+
+    @classmethod
+    def of(cls, params: Mapping[str, Any]) -> "EarlyExpiryRecord":
+        """The record of a volume with these parameters."""
+        match params.get(EXPIRED_EARLY):
+            case (int(time), int(points), int(oldest), int(newest), str(cause), *_):
+                return cls(time, points, oldest, newest, cause)
+        return cls()
+
+    def is_recent(self, now: int) -> bool:
+        """Whether health still reports it."""
+        return self.points > 0 and abs(now - self.time) < EXPIRY_SHOWN
+
+    def extended(self, now: int, dates: Sequence[int], cause: str) -> "EarlyExpiryRecord":
+        """Add the restore points with these dates."""
+        earlier = self.points if self.is_recent(now) else 0
+        span = [*dates, self.oldest, self.newest] if earlier else [*dates] or [0]
+        return EarlyExpiryRecord(now, earlier + len(dates), min(span), max(span), cause)
 
 
 def parse(text: str) -> tuple[Tier, ...]:
@@ -69,6 +102,27 @@ def storable(text: str) -> str:
 def policy_of(params: Mapping[str, Any]) -> tuple[Tier, ...]:
     """The policy of a volume with these parameters."""
     return parse(params.get(PARAMETER, DEFAULT))
+
+
+def storable_minimum(value: Any) -> str:
+    """A minimum in the form in which it is stored; raises `InvalidArgument`."""
+    text = str(value).strip()
+    minimum_of({MINIMUM: text})
+    return text
+
+
+def minimum_of(params: Mapping[str, Any]) -> int:
+    """The minimum of a volume with these parameters, in ns; raises `InvalidArgument`."""
+    text = str(params.get(MINIMUM, NONE))
+    return 0 if text == NONE else round(durations.parse(text).total() * 10**9)
+
+
+def first_protected(times: Sequence[int], now: int, minimum: int) -> int:
+    """The index from which restore points are needed to restore any time within the minimum."""
+    if not minimum:
+        return len(times)
+    inside = next((i for i, time in enumerate(times) if now - time <= minimum), len(times))
+    return max(0, inside - 1)  # This one has the state at the beginning.
 
 
 def surplus(times: Sequence[int], now: int, tiers: Sequence[Tier]) -> list[int]:

@@ -6,7 +6,7 @@ nodes check each deletion themselves.
 
 import logging
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -31,19 +31,24 @@ from dfs.metadata.gc import accounts, dead_pages, deleted_volumes, orphans, recl
 from dfs.metadata.gc import refcounts as table
 from dfs.metadata.gc.budget import PhaseBudget
 from dfs.metadata.gc.counting import RootCounter, Unreadable
+from dfs.metadata.gc.early_expiry import EarlyExpiry, protected_states
 from dfs.metadata.gc.history import (
     WRITERS,
     HistoryChange,
     batch_transaction,
     batches,
     inherit_writers,
+    with_lowered_dates,
 )
+from dfs.metadata.gc.history_space import GcDisk
 from dfs.metadata.gc.quotas import QuotaEnforcer, writable
 from dfs.metadata.gc.refcounts import AT_REPLICAS, Garbage, RefCounts
 from dfs.metadata.gc.report import GcReport
+from dfs.metadata.gc.retentionclock import CycleTime
 from dfs.metadata.leader.exclusion import COLLECTOR_SESSION
+from dfs.volume.dates import TOLERANCE, next_date
 from dfs.volume.entries import BARRIER, NEXT
-from dfs.volume.retention import least_useful, policy_of, surplus
+from dfs.volume.retention import policy_of, surplus
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +60,6 @@ PAGE = 1000  # names in one request
 REQUEST = 30.0  # seconds for one
 DAY = 24 * 3600 * 10**9  # grace period in ns of never referenced objects, unless space is low
 SPREAD = 60.0  # seconds that rate-limited deletion may take in one cycle
-SHARE = 2  # while space is low, each cycle expires 1/SHARE of the history
 MAX_SCALE = 32  # times the usual time limits, while trees change faster than they are counted
 
 # Notes
@@ -104,23 +108,28 @@ class GcCycle:
         dry: bool = False,
         rate: float = 0.0,
         retention_time: int | None = None,
+        time: CycleTime | None = None,
     ) -> None:
         """Set the options of the cycle.
 
         `urgent` deletes all garbage at once, but no history. `dry` only counts garbage. `rate`
         limits the deletions per second unless space is low; what remains after a minute waits for
-        the next cycle. `retention_time` is the time in ns for expiry, by default the wall clock.
+        the next cycle. `retention_time` is the time in ns for expiry, and `time` dates the restore
+        points. Both default to the local wall clock.
         """
         self._cluster = cluster
         self._counts = counts
         self._clock = cluster.clock
         self._retention_time = retention_time
+        self._time = time
         self._urgent = urgent
         self.report = GcReport(rate=rate)
         self._blocked: set[bytes] = set()  # volume families whose references are incomplete
         self._dry = dry
         self._asked: set[bytes] = set()  # volumes that were to be marked
         self._waits = False  # this cycle deletes nothing
+        self._short: set[GcDisk] = set()  # disks that have passed their first level
+        self._protected: dict[bytes, bytes] = {}  # root -> family, for each minimum of history
 
     async def run(self) -> GcReport:
         """Run the cycle. Raises `DfsError` if it cannot begin with a unique number."""
@@ -181,7 +190,12 @@ class GcCycle:
         if not behind:
             self._counts.put_note(SCALE, self._counts.note(SCALE) // 2)
         stays = {head: roots.named.get(head, b"") for head, _ in roots.heads.values()} | listed
-        report.reclaimable = await reclaimable.reclaimable(self._cluster, self._counts, stays)
+        held = await reclaimable.reclaimable_by_family(
+            self._cluster, self._counts, stays | self._protected
+        )
+        report.reclaimable = sum(held.values())
+        if report.swept and not behind:  # Otherwise older garbage awaits its turn.
+            await self._expire_early(roots, stays, held)
         report.totals = self._counts.totals()
         report.took = clock.monotonic() - started
         return report
@@ -219,7 +233,9 @@ class GcCycle:
                 self.report.held_up.append(f"the {name} is skipped: {e}")
                 self._counts.put_cursor(kind, node.number, b"")
             else:
-                self.report.need |= level > 0
+                if level:
+                    self.report.need = True
+                    self._short.add(GcDisk(kind, node.number))
                 self.report.level = max(self.report.level, level)
                 if before >= number - self.KNOWN:
                     ready.add(GcServer(kind, node.number))
@@ -297,9 +313,7 @@ class GcCycle:
     async def _keep_history(
         self, session: Session, volumes: Sequence[VolumeInfo], marks: dict[bytes, ForcedCheckpoint]
     ) -> None:
-        """Add this cycle's restore points, and expire others by policy or for lack of space."""
-        now = self._clock.time_ns()
-        # New states are dated by the wall clock, and expire by the retention clock.
+        """Add this cycle's restore points, and expire others by policy."""
         expiry = self._expiry_time()
 
         def in_round() -> bool:
@@ -318,24 +332,30 @@ class GcCycle:
 
         changes: list[HistoryChange] = []
         for info in volumes:
-            volume, kept = info.volume_id, histories[info.volume_id]
-            new: list[State] = []
+            volume, stored = info.volume_id, histories[info.volume_id]
+            snapshots = await session.read(partial(states.snapshots, volume_id=volume))
+            latest, trusted = self._dates()
+            kept, redated = with_lowered_dates(stored, snapshots, latest, trusted)
             if volume in writers:
-                new = [State(marks[volume].seq, now, marks[volume].root, made_by=writers[volume])]
+                date = next_date([state.time for state in kept], latest)
+                kept.append(State(marks[volume].seq, date, marks[volume].root, "", writers[volume]))
             try:
-                gone = self._surplus(info, [*kept, *new], expiry)
+                due = surplus([state.time for state in kept], expiry, policy_of(info.params))
             except InvalidArgument as e:  # this release cannot read its retention policy
                 self.report.held_up.append(f"history of volume {info.name}: {e}")
-                self.report.states += len(kept)
+                self.report.states += len(stored)
                 continue
-            gone_seqs = {state.seq for state in gone}
-            new = [state for state in new if state.seq not in gone_seqs]
-            gone = [state for state in gone if state in kept]
+            gone_seqs = {kept[index].seq for index in due}
+            successors = {state.seq: state for state in inherit_writers(kept, gone_seqs)}
+            left = [successors.get(s.seq, s) for s in kept if s.seq not in gone_seqs]
+            new = sorted({*left} - {*stored})
+            gone = [state for state in stored if state.seq in gone_seqs]
             pins = await session.read(partial(expired, volume_id=volume, now=expiry))
-            if new or gone or pins:
-                successors = inherit_writers([*kept, *new], gone_seqs)
-                changes.append(HistoryChange(info, [*new, *successors], gone, pins))
-            self.report.states += len(kept) + len(new) - len(gone)
+            if new or redated or gone or pins:
+                changes.append(HistoryChange(info, [*new, *redated], gone, pins))
+            for state in protected_states(info, left, expiry):
+                self._protected[state.root] = info.params.get("salt", b"")
+            self.report.states += len(left)
             self.report.dropped += len(gone)
         # A failed commit ends the cycle: it may still take effect after the roots have been read.
         for batch in batches(changes):
@@ -356,15 +376,28 @@ class GcCycle:
                 nursery.start_soon(one, volume)
         return found
 
-    def _surplus(self, info: VolumeInfo, kept: Sequence[State], now: int) -> list[State]:
-        times = [state.time for state in kept]
-        gone = {*surplus(times, now, policy_of(info.params))}
-        # Early expiry frees no space in a dry cycle, or while older garbage awaits its turn.
-        if self.report.need and not self._dry and not self._counts.note(BEHIND):
-            left = [i for i in range(len(kept)) if i not in gone]
-            most = -(-len(left) // SHARE)
-            gone |= {left[i] for i in least_useful([times[i] for i in left], now, most)}
-        return [kept[i] for i in sorted(gone)]
+    def _dates(self) -> tuple[int, int]:
+        """The date of a state that exists now, and the latest date that may be right."""
+        if self._time is None:
+            return self._clock.time_ns(), 1 << 63
+        reading, agreed = self._time
+        latest = self._clock.time_ns() + agreed.bound
+        return latest, max(latest, reading.reached) + TOLERANCE
+
+    async def _expire_early(
+        self, roots: GcRoots, stays: Collection[bytes], held: Mapping[bytes, int]
+    ) -> None:
+        """`held` has the estimated size of each family's history."""
+        sizes = self._counts.families()
+        families = sorted({*roots.named.values()} - self._blocked)
+        families.sort(key=lambda family: (held.get(family, 0), sizes.get(family, 0)), reverse=True)
+        step = EarlyExpiry(
+            self._cluster, self._counts, self.report, self._call, self._expiry_time()
+        )
+        try:
+            await step.run(self._short, stays, families)
+        except DfsError as e:
+            self.report.held_up.append(f"history cannot expire early: {e}")
 
     async def _listed(self, session: Session, volumes: Sequence[VolumeInfo]) -> dict[bytes, bytes]:
         """The roots of snapshots and of the origins of clones: root -> family."""
@@ -537,7 +570,7 @@ class GcCycle:
         """Record the unreferenced ones among a server's new objects as garbage."""
         kind, number = server
         named = self._counts.referenced(kind, [name for name, _ in found])
-        now = self._clock.time_ns()
+        now = self._expiry_time()
 
         def garbage(name: bytes, size: int) -> Garbage:
             if number not in self._locations(kind, name):

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 from dfs.client import states
 from dfs.client.registry import VolumeInfo
 from dfs.client.states import State
+from dfs.volume.dates import lowered
 from dfs.volume.items import ROUND_KEY, decode_volume, volume_key
 from dfs.volume.view import Txn
 
@@ -18,7 +19,7 @@ class HistoryChange(NamedTuple):
     """The rows that a GC cycle changes for one volume."""
 
     info: VolumeInfo
-    new: Sequence[State]  # restore points to add or to rewrite
+    new: Sequence[State]  # restore points to add or to rewrite; snapshots are only rewritten
     gone: Sequence[State]  # restore points to remove
     pins: Sequence[str]  # names of the snapshots to remove
 
@@ -57,6 +58,20 @@ def inherit_writers(kept: Sequence[State], gone: Container[int]) -> list[State]:
     return found
 
 
+def with_lowered_dates(
+    history: Sequence[State], snapshots: Sequence[State], latest: int, trusted: int
+) -> tuple[list[State], list[State]]:
+    """Correct the dates after `trusted`. Return the history, and the snapshots that change."""
+    dates = lowered([state.time for state in history], latest, trusted)
+    corrected = [state._replace(time=date) for state, date in zip(history, dates, strict=True)]
+
+    def bound(snapshot: State) -> int:
+        later = (state.time for state in corrected if state.seq >= snapshot.seq)
+        return min(next(later, latest), snapshot.time)
+
+    return corrected, [s._replace(time=bound(s)) for s in snapshots if s.time > trusted]
+
+
 def history_transaction(
     volume_id: bytes,
     new: Sequence[State],
@@ -76,7 +91,10 @@ def history_transaction(
         listed = {state.seq for state in states.history(txn, volume_id)}
         last = max(listed, default=-1)
         for state in new:
-            if state.seq in listed or (state.seq > last and in_round()):
+            if state.name:
+                if states.is_kept(txn, volume_id, state):
+                    states.put_snapshot(txn, volume_id, state)
+            elif state.seq in listed or (state.seq > last and in_round()):
                 states.put_history(txn, volume_id, state)
         for state in gone:
             states.drop_history(txn, volume_id, state.seq)

@@ -19,6 +19,7 @@ from dfs.metadata.gc.report import GcReport
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.volume.dates import MARGIN
 
 
 def about(path: str, prefix: bytes) -> list[dict[str, Any]]:
@@ -59,14 +60,16 @@ async def run_cycle(cluster: Cluster, counts: RefCounts, *, urgent: bool, dry: b
     """Run one GC cycle with the cluster's settings and its retention clock."""
     entry = await KV(cluster, space=CLUSTER_SPACE).get_or_stale(settings.KEY)
     rate = settings.decode(entry.values).gc_rate
-    reading = await retentionclock.tick(cluster)
-    now = reading.now
+    time = await retentionclock.advance(cluster)
+    reading, now = time.reading, time.reading.now
     report = await GcCycle(
-        cluster, counts, urgent=urgent, dry=dry, rate=rate, retention_time=now
+        cluster, counts, urgent=urgent, dry=dry, rate=rate, retention_time=now, time=time
     ).run()
+    if time.agreed.bound - time.agreed.estimate == MARGIN:
+        report.clocks_behind = (reading.retention - reading.wall) / 1e9
     if (minutes := (reading.wall - now) // (60 * 10**9)) > 0:
         report.held_up.append(
-            f"history expires {minutes / 60:.1f} h late for up to a day, because the collector's"
-            " clock jumped ahead or the cluster was off: check the clocks of the metadata nodes"
+            f"history expires {minutes / 60:.1f} h late for up to a day, because the time"
+            " jumped ahead or the cluster was off: check the clocks of the metadata nodes"
         )
     return report

@@ -1,7 +1,7 @@
 """Estimates the space that only the history references, which `df` reports as free.
 
-The estimate is a lower bound. It subtracts the sizes of a family's newest trees and snapshots,
-although they share much data. With many snapshots, the estimate is therefore zero.
+The estimate is a lower bound. It subtracts the sizes of a family's newest trees, snapshots
+and minimum of history, although they share much data. With many of these, the estimate is zero.
 """
 
 from collections.abc import Mapping
@@ -18,6 +18,13 @@ TIMEOUT = 10.0  # seconds
 
 async def reclaimable(cluster: Cluster, counts: RefCounts, stays: Mapping[bytes, bytes]) -> int:
     """Return the reclaimable uncompressed bytes; `stays` maps permanent roots to families."""
+    return sum((await reclaimable_by_family(cluster, counts, stays)).values())
+
+
+async def reclaimable_by_family(
+    cluster: Cluster, counts: RefCounts, stays: Mapping[bytes, bytes]
+) -> dict[bytes, int]:
+    """Like `reclaimable`, for each family."""
     known, needed = counts.sizes(), dict[bytes, int]()
     left = counts.families()
     for root, family in stays.items():
@@ -30,7 +37,7 @@ async def reclaimable(cluster: Cluster, counts: RefCounts, stays: Mapping[bytes,
         else:
             left[family] -= needed[root]
     counts.put_sizes(needed)
-    return sum(size for size in left.values() if size > 0)
+    return {family: max(0, size) for family, size in left.items()}
 
 
 async def _size(cluster: Cluster, root: bytes) -> int:

@@ -31,6 +31,9 @@ class GcReport:
     reclaimable: int = 0  # uncompressed bytes that only the history references
     totals: dict[str, int] = field(default_factory=dict)
     unfinished: list[str] = field(default_factory=list)  # work that the next cycle continues
+    expiring: bool = False  # expiring history early is about to free space
+    at_risk: list[tuple[str, str]] = field(default_factory=list)  # volume, what is about to expire
+    clocks_behind: float = 0.0  # seconds by which the nodes' clocks have gone back
 
     def as_dict(self) -> dict[str, Any]:
         """As a codec value."""

@@ -20,8 +20,8 @@ from dfs.admin.backups.contents import SILENT
 from dfs.admin.backups.policies import BackupPolicy
 from dfs.client.states import State
 from dfs.errors import Corrupt, DiskFull, NotFound
+from dfs.testing.simulator.object_store import MemoryStore
 from tests.support.plugins.tiers import tiered
-from tests.support.services.objectstores import MemoryStore
 
 PARTS = 3
 

@@ -20,9 +20,9 @@ from dfs.errors import Busy
 from dfs.s3.store.bucket import Bucket
 from dfs.testing.clusters.chunk_cluster import inline
 from dfs.testing.geo.site_cluster import VOLUME, chunk_client, make_sites
+from dfs.testing.simulator.object_store import MemoryStore
 from dfs.wire.geo_report import MIRROR, SITE
 from tests.sim.linked_sites import chunks_of, linked, sent, write
-from tests.support.services.objectstores import MemoryStore
 from tests.unit.s3.store.support import get, put, upload
 
 pytestmark = pytest.mark.full

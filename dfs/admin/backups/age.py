@@ -10,6 +10,8 @@ from dfs.client.keysource import read_file
 from dfs.errors import ConfigError, Corrupt, Forbidden, InvalidArgument
 from dfs.system import usertext
 
+UNKNOWN_RECIPIENTS = ("unknown",)  # of an encrypted backup whose catalog was lost
+
 
 def normalize_recipients(texts: Sequence[str]) -> tuple[str, ...]:
     """Return distinct public keys in a fixed order. Raises `InvalidArgument`."""
@@ -40,11 +42,18 @@ class AgeIdentities:
 
     def check(self, recipients: Sequence[str], what: str) -> None:
         """Raise `Forbidden` if `what` is encrypted for other keys than these."""
-        if recipients and not any(str(key.to_public()) in recipients for key in self._keys):
+        if tuple(recipients) == UNKNOWN_RECIPIENTS:
+            if not self._keys:
+                raise Forbidden(f"{what} is encrypted: give --identity FILE")
+        elif recipients and not any(str(key.to_public()) in recipients for key in self._keys):
             raise Forbidden(
                 f"{what} is encrypted: give --identity FILE with the secret key of"
                 f" {' or '.join(recipients)}"
             )
+
+    def secret_keys(self) -> list[str]:
+        """The keys as they are written in their files."""
+        return [*map(str, self._keys)]
 
     async def decrypt(self, data: bytes, what: str) -> bytes:
         """Decrypt and authenticate an age file. Raises `Corrupt`."""

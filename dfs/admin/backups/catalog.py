@@ -6,6 +6,7 @@ every object contains the generation that wrote it, so no object is ever overwri
     catalog/GENERATION.claim               empty; fences all lower generations
     catalog/GENERATION.STEP.{a,b}.json     two copies of a `BackupCatalog`; the highest name counts
     data/ID/NUMBER.GENERATION.dfs[.age]    a part of a `dfs send` stream
+    data/ID/NUMBER.GENERATION.spare        a second copy of its metadata; see `spares.py`
     data/ID/ID.damaged                     empty; the last check could not verify this backup
     volumes/NAME.ID/                       of a cluster policy: the same layout for each volume
 
@@ -20,17 +21,33 @@ from random import Random
 from dfs.admin.backups import documents
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.snapshots import check_snapshot_name
-from dfs.errors import Corrupt, DfsError, InUse, InvalidArgument, NotFound, StoreFailed
+from dfs.errors import (
+    Corrupt,
+    DfsError,
+    InUse,
+    InvalidArgument,
+    NotFound,
+    StoreFailed,
+    WrongVersion,
+)
 
 CATALOG, DATA = "catalog", "data"
 GENERATION = re.compile(r"\d{10}-[0-9a-f]{8}")
 VOLUME_FOLDER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}\.[0-9a-f]{32}")
 MAX_PARTS = 10**7
+MAX_LOST = 1000  # extents that a partial backup lists; one more entry stands for the rest
+UNKNOWN_ROOT = "00"  # of a backup in a rebuilt catalog
+SPARE = ".spare"
+PARTIAL = "its backup is partial"  # begins the error of such an `IncludedVolume`
 _COPY = re.compile(rf"({GENERATION.pattern}\.\d{{8}})\.[ab]\.json")
 
 
 class RunnerSuperseded(InUse):
     """Another runner has claimed the catalog, so this one must stop."""
+
+
+class CatalogDamaged(Corrupt):
+    """The store has returned all copies of the catalog, and none is intact."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,11 +65,16 @@ class IncludedVolume:
     name: str
     volume_id: str
     backup: str = ""  # the ID of a backup in the volume's folder
-    error: str = ""  # why that backup is an older one, or why there is none
+    error: str = ""  # why that backup is partial or an older one, or why there is none
 
     def __post_init__(self) -> None:
         if not VOLUME_FOLDER.fullmatch(self.folder):
             raise InvalidArgument(f"{self.folder!r} is not the name and the ID of a volume")
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether its backup is current, but lacks files."""
+        return self.error.startswith(PARTIAL)
 
     @property
     def folder(self) -> str:
@@ -73,8 +95,10 @@ class StoredBackup:
     parts: tuple[PartRun, ...] = ()
     items: int = 0  # of the tree, in these parts
     size: int = 0  # stored bytes
+    # The checksum is "" in a rebuilt catalog.
     checksum: str = ""  # BLAKE3 of the hex checksum of the earlier parts, and then the last part
     volumes: tuple[IncludedVolume, ...] = ()  # of a backup of the cluster
+    lost: tuple[str, ...] = ()  # "KEY:CHUNK" in hex, for each extent whose chunk the chain lacks
 
     def __post_init__(self) -> None:
         check_snapshot_name(self.name)
@@ -127,6 +151,16 @@ class StoredBackup:
             left -= run.count
         return ""
 
+    def name_of_spare(self, number: int) -> str:
+        """Return the name of the spare of a stored part."""
+        return self.name_of_part(number).partition(".dfs")[0] + SPARE
+
+    def has_object(self, name: str) -> bool:
+        """Whether this is the name of one of its parts or spares, or of its damage marker."""
+        if name.endswith(SPARE):
+            return name[:8].isdecimal() and name == self.name_of_spare(int(name[:8]))
+        return name == self.damage_marker or bool(self.number_of_part(name))
+
     def number_of_part(self, name: str) -> int:
         """Return the number of the part with this name, or 0 if there is none."""
         number = int(name[:8]) if name[:8].isdecimal() else 0
@@ -178,13 +212,13 @@ async def find_catalog(store: ObjectStore) -> BackupCatalog | None:
             try:
                 data = await store.get(name)
                 return documents.decode(CATALOG, BackupCatalog, data, f"{store.location}/{name}")
-            except (Corrupt, NotFound, StoreFailed) as e:
+            except (Corrupt, NotFound, StoreFailed, WrongVersion) as e:
                 problems.append(e)
+    if problems and all(isinstance(e, WrongVersion) for e in problems):  # not one decayed digit
+        raise problems[0]
     if problems:  # An older catalog would not do, because the sweep would delete newer backups.
-        raise Corrupt(
-            f"no copy of the catalog is readable: {problems[0]}; `dfs receive` can still restore"
-            f" the streams in {store.location}/{DATA}"
-        )
+        error = Corrupt if any(isinstance(e, StoreFailed) for e in problems) else CatalogDamaged
+        raise error(f"no copy of the catalog is readable: {problems[0]}")
     return None
 
 
@@ -217,7 +251,8 @@ class CatalogWriter:
     @classmethod
     async def claim(cls, store: ObjectStore, random: Random) -> "CatalogWriter":
         """Begin a generation, which fences all earlier writers."""
-        newest = max(map(generation_of, (await store.list(CATALOG)).objects), default="")
+        names = [*(await store.list(CATALOG)).objects] or (await store.list(DATA)).folders
+        newest = max(map(generation_of, names), default="")
         generation = f"{int(newest.partition('-')[0] or 0) + 1:010}-{random.randbytes(4).hex()}"
         await store.put(f"{CATALOG}/{generation}.claim", b"")
         return cls(store, generation)
@@ -246,7 +281,7 @@ class CatalogWriter:
     async def _sweep(self, folder: str, kept: StoredBackup | None, page: dict[str, int]) -> None:
         names = [*filter(self._may_delete, page)]
         if kept:
-            names = [n for n in names if n != kept.damage_marker and not kept.number_of_part(n)]
+            names = [n for n in names if not kept.has_object(n)]
         await self.store.delete(folder, names)
 
     async def check_current(self) -> None:

@@ -1,13 +1,14 @@
 """Writes, reads and verifies the parts of a stored backup."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
 from blake3 import blake3
 
-from dfs.admin.backups import age
-from dfs.admin.backups.catalog import CatalogWriter, Chain, PartRun, StoredBackup
+from dfs.admin.backups import age, spares
+from dfs.admin.backups.catalog import UNKNOWN_ROOT, CatalogWriter, Chain, PartRun, StoredBackup
 from dfs.client.backup.checking import check
 from dfs.client.backup.format import StreamReader
 from dfs.client.backup.parts import read_parts
@@ -25,19 +26,37 @@ class ByteProgress(NamedTuple):
 SILENT = ByteProgress(lambda _: None, lambda _: None)
 
 
-async def append_part(writer: CatalogWriter, backup: StoredBackup, part: bytes) -> StoredBackup:
-    """Store the next part, and return the backup that includes it."""
+async def append_part(
+    writer: CatalogWriter, backup: StoredBackup, part: bytes, spare: bytes = b""
+) -> StoredBackup:
+    """Store the next part and the content of its spare. Return the backup that includes them."""
     if backup.recipients:
         part = await age.encrypt(part, backup.recipients)
     name = backup.part_name(backup.part_count + 1, writer.generation)
     await writer.store.put(f"{backup.folder}/{name}", part)
     counts = {run.generation: run.count for run in backup.parts}
     counts[writer.generation] = counts.get(writer.generation, 0) + 1
-    return replace(
+    longer = replace(
         backup,
         parts=tuple(PartRun(*run) for run in counts.items()),
         size=backup.size + len(part),
         checksum=_extended(backup.checksum, part),
+    )
+    if spare:
+        name = longer.name_of_spare(longer.part_count)
+        await writer.store.put(
+            f"{backup.folder}/{name}", await spares.seal(spare, backup.recipients)
+        )
+    return longer
+
+
+async def read_spare(
+    store: ObjectStore, backup: StoredBackup, number: int, identities: age.AgeIdentities
+) -> bytes:
+    """Return the content of a part's spare. Raises `Corrupt` or `NotFound`."""
+    name = f"{backup.folder}/{backup.name_of_spare(number)}"
+    return await spares.unseal(
+        await store.get(name), identities if backup.recipients else None, name
     )
 
 
@@ -109,8 +128,18 @@ class BackupReader:
 
     async def verify_checksum(self) -> None:
         """Verify that the store returns exactly what was written. This needs no key."""
+        if not self._backup.checksum and self._backup.recipients:
+            raise Corrupt(f"{self._what} has lost its checksum with the catalog: give --identity")
         while self._unread:
             await self._next_part()
+
+    async def verify_spares(self) -> None:
+        """Verify the spares that exist. This needs no key."""
+        backup = self._backup
+        for name in map(backup.name_of_spare, range(1, backup.part_count + 1)):
+            with suppress(NotFound):
+                stored = await self._store.get(f"{backup.folder}/{name}")
+                spares.payload_of(stored, f"the spare {name} of {self._what}")
 
     async def verify_stream(self, identities: age.AgeIdentities) -> None:
         """Verify the checksum, the encryption, and each frame and chunk of the stream."""
@@ -119,7 +148,7 @@ class BackupReader:
 
     def check_root(self, root: bytes) -> None:
         """Verify that the stream has produced the tree that the catalog names."""
-        if root.hex() != self._backup.root:
+        if self._backup.root not in (root.hex(), UNKNOWN_ROOT):
             raise Corrupt(f"{self._what} contains another snapshot than the catalog says")
 
     def stream(self, identities: age.AgeIdentities) -> StreamReader:
@@ -145,7 +174,7 @@ class BackupReader:
         except NotFound as e:
             raise Corrupt(f"{self._what} is damaged: the part {name} is missing") from e
         self._checksum = _extended(self._checksum, part)
-        if not self._unread and self._checksum != self._backup.checksum:
+        if not self._unread and self._backup.checksum not in (self._checksum, ""):
             raise Corrupt(f"{self._what} is damaged: its checksum does not match")
         self._progress.done(len(part))
         return part

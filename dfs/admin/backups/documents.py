@@ -3,9 +3,11 @@
     {"format": "dfs backup KIND", "version": 1, "blake3": CHECKSUM, "content": {...}}
 
 `content` has the fields of a dataclass. CHECKSUM is the hash of `content` as ASCII JSON with sorted
-keys and without white space. A writer would drop the fields that it does not know, so a new field
-needs a new version. Version 2 is that of the policy and the catalog of a whole cluster. Their
-`volume` is "*", and their backups have the field `volumes` unless it is empty.
+keys and without white space. The fields in `_OPTIONAL` are left out while they have their defaults.
+
+A writer would drop the fields that it does not know, so a field that must not be lost needs a new
+version. Version 2 is that of the policy and the catalog of a whole cluster, whose `volume` is "*".
+Version 3 is that of a catalog with a partial backup.
 """
 
 import json
@@ -18,16 +20,18 @@ from blake3 import blake3
 from dfs.errors import Corrupt, InvalidArgument, WrongVersion
 
 T = TypeVar("T")
-VERSION, CLUSTER_VERSION = 1, 2
+VERSION, CLUSTER_VERSION, PARTIAL_VERSION = 1, 2, 3
 ALL_VOLUMES = "*"
+CHECK_EVERY = 30 * 86400  # seconds, by default
+_OPTIONAL = {"volumes": (), "lost": (), "check_every": CHECK_EVERY, "checked": 0, "damage": ""}
 
 
 def encode(kind: str, value: Any) -> bytes:
     """Encode a dataclass of strings, integers, tuples, optional values and other dataclasses."""
     content = asdict(
-        value, dict_factory=lambda pairs: dict(p for p in pairs if p != ("volumes", ()))
+        value, dict_factory=lambda pairs: dict(p for p in pairs if p not in _OPTIONAL.items())
     )
-    version = CLUSTER_VERSION if _is_of_cluster(content) else VERSION
+    version = _version_of(content)
     envelope = {"format": f"dfs backup {kind}", "version": version, "blake3": _checksum(content)}
     return json.dumps(envelope | {"content": content}, indent=1).encode() + b"\n"
 
@@ -38,9 +42,9 @@ def decode(kind: str, cls: type[T], data: bytes, name: str) -> T:
         envelope = json.loads(data)
         if envelope["format"] != f"dfs backup {kind}":
             raise Corrupt(f"{name} is not a backup {kind}")
-        known = CLUSTER_VERSION if _is_of_cluster(envelope.get("content")) else VERSION
+        known = _version_of(envelope.get("content"))
         intact = envelope.get("blake3") == _checksum(envelope.get("content"))
-        if envelope["version"] not in ((known,) if intact else (VERSION, CLUSTER_VERSION)):
+        if envelope["version"] not in ((known,) if intact else range(1, PARTIAL_VERSION + 1)):
             raise WrongVersion(
                 f"{name} has format version {envelope['version']!r:.20}, but this program reads"
                 f" version {known}: upgrade dfs on this machine"
@@ -53,8 +57,14 @@ def decode(kind: str, cls: type[T], data: bytes, name: str) -> T:
     return value
 
 
-def _is_of_cluster(content: Any) -> bool:
-    return isinstance(content, dict) and content.get("volume") == ALL_VOLUMES
+def _version_of(content: Any) -> int:
+    if not isinstance(content, dict):
+        return VERSION
+    if content.get("volume") == ALL_VOLUMES:
+        return CLUSTER_VERSION
+    backups = [backup for chain in content.get("chains", ()) for backup in chain]
+    partial = any("lost" in backup for backup in (*backups, content.get("pending") or ()))
+    return PARTIAL_VERSION if partial else VERSION
 
 
 def _checksum(content: Any) -> str:
@@ -70,6 +80,6 @@ def _typed(wanted: Any, value: Any) -> Any:
     if get_origin(wanted) is tuple and type(value) is list:
         return tuple(_typed(get_args(wanted)[0], item) for item in value)
     if isinstance(wanted, type) and is_dataclass(wanted):
-        value = {"volumes": [], **value}
-        return wanted(**{f.name: _typed(f.type, value[f.name]) for f in fields(wanted)})
+        given = (f for f in fields(wanted) if f.name in value or f.name not in _OPTIONAL)
+        return wanted(**{f.name: _typed(f.type, value[f.name]) for f in given})
     raise TypeError(f"{value!r:.40} has the wrong type")

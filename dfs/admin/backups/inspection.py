@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from dfs.admin.backups.age import AgeIdentities
-from dfs.admin.backups.catalog import CATALOG, BackupCatalog, Chain, StoredBackup
+from dfs.admin.backups.catalog import CATALOG, DATA, GENERATION, BackupCatalog, Chain, StoredBackup
 from dfs.admin.backups.contents import (
     SILENT,
     BackupReader,
@@ -16,7 +16,8 @@ from dfs.admin.backups.policies import NAME, subject_of
 from dfs.base.formatting import local_time
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.history import timespec
-from dfs.errors import Corrupt, DfsError, NotFound, StoreFailed
+from dfs.errors import Corrupt, DfsError, InvalidArgument, NotFound, StoreFailed
+from dfs.volume.dates import contradicts_earlier
 
 
 class BackupVerdict(NamedTuple):
@@ -27,15 +28,21 @@ class BackupVerdict(NamedTuple):
 
 
 async def stored_policies(target: ObjectStore) -> list[str]:
-    """Return the names of the folders of a target that have a catalog. Raises `NotFound`."""
+    """Return the names of the folders of a target that have backups. Raises `NotFound`."""
     folders = sorted(filter(NAME.fullmatch, (await target.list("")).folders))
-    found = [name for name in folders if (await target.list(f"{name}/{CATALOG}")).objects]
+    found = [name for name in folders if await _has_backups(target, name)]
     if not found:
         raise NotFound(
             f"{target.location} has no backups: give the target as in `dfs backup add --to`,"
             " without the name of the policy, and check that its disk is mounted"
         )
     return found
+
+
+async def _has_backups(target: ObjectStore, name: str) -> bool:
+    if (await target.list(f"{name}/{CATALOG}")).objects:
+        return True
+    return any(map(GENERATION.fullmatch, (await target.list(f"{name}/{DATA}")).folders))
 
 
 def select_chain(catalog: BackupCatalog, at: str | None, now: int) -> Chain:
@@ -51,7 +58,7 @@ def select_chain(catalog: BackupCatalog, at: str | None, now: int) -> Chain:
     if at is not None:
         found = [backup for backup in backups if backup.name == at.strip()]
         if not found and (moment := timespec.parse(at, now)) is not None:
-            found = [backup for backup in backups if backup.time <= moment]
+            found = _not_later(backups, moment, now)
     if not found:
         raise NotFound(
             f"no backup matches {at!r}: give a name that `dfs backup list POLICY` shows, or a time"
@@ -59,6 +66,17 @@ def select_chain(catalog: BackupCatalog, at: str | None, now: int) -> Chain:
         )
     chain = next(chain for chain in catalog.chains if found[-1] in chain)
     return chain[: chain.index(found[-1]) + 1]
+
+
+def _not_later(backups: list[StoredBackup], moment: int, now: int) -> list[StoredBackup]:
+    dated = [backup for backup in backups if backup.time]  # A rebuilt catalog may lack times.
+    found = [backup for backup in dated if backup.time <= moment]
+    if found and contradicts_earlier([b.time for b in dated], dated.index(found[-1]), now):
+        raise InvalidArgument(
+            f"it is not known which backup was the newest at {local_time(moment)}, because a clock"
+            " was wrong: give a name that `dfs backup list POLICY` shows"
+        )
+    return found
 
 
 async def list_backups(store: ObjectStore, chains: Sequence[Chain]) -> list[BackupVerdict]:
@@ -84,6 +102,7 @@ async def check_backups(
                 await reader.verify_checksum()
             else:
                 await reader.verify_stream(identities)
+            await reader.verify_spares()
         except (Corrupt, StoreFailed) as e:
             problem = str(e)
         verdicts.append(BackupVerdict(backup, problem))

@@ -1,6 +1,6 @@
 """Makes one backup and applies retention. A job may be killed or superseded at any point."""
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Protocol
@@ -9,6 +9,7 @@ import trio
 
 from dfs.admin.backups.catalog import (
     DATA,
+    MAX_LOST,
     BackupCatalog,
     CatalogWriter,
     Chain,
@@ -28,13 +29,30 @@ from dfs.base.formatting import printable
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.states import State
 from dfs.errors import Corrupt, DfsError, NotFound, WrongCluster, leaves
+from dfs.volume.dates import MARGIN, TOLERANCE, lowered, next_date
 
 CHECKPOINT_INTERVAL = 30.0  # seconds of uploading that a crash may lose
 MAX_ERROR = 1000  # characters in a run record
 BEHIND = "-behind"  # ends the name of a backup of a mirror or site that lacked changes
 
-# Receives a part, the number of items up to its end, and whether it is the last part.
-StorePart = Callable[[bytes, int, bool], Awaitable[None]]
+NAMED = 10  # files in the error of a partial backup
+
+
+class StorePart(Protocol):
+    """Receives a part, the number of items up to its end, and whether it is the last part."""
+
+    async def __call__(
+        self,
+        part: bytes,
+        items: int,
+        last: bool,
+        /,
+        *,
+        spare: bytes = b"",
+        lost: Sequence[str] = (),
+    ) -> None:
+        """`lost` has further extents that could not be read, as in `StoredBackup`."""
+        ...
 
 
 class SnapshotSource(Protocol):
@@ -58,13 +76,21 @@ class SnapshotSource(Protocol):
         """Produce the parts that `backup` lacks. `base` names a snapshot, or is ""."""
         ...
 
+    async def still_lacks(self, backup: StoredBackup) -> bool:
+        """Whether the volume still has a partial backup's lost extents, and cannot read them."""
+        ...
+
+    async def name_files(self, backup: StoredBackup, lost: Collection[str]) -> list[str]:
+        """Return the paths of the files with these extents in the snapshot of a backup."""
+        ...
+
 
 @dataclass(slots=True)
 class RunOutcome:
     """What a run did for one policy. It is filled in step by step, so an error loses nothing."""
 
     policy: str
-    result: str = "failed"  # or "full", "incremental", "snapshot", "cluster" or "busy"
+    result: str = "failed"  # or "full", "incremental", "snapshot", "cluster", "check" or "busy"
     name: str = ""  # of the new backup or snapshot
     root: str = ""
     time: int = 0  # ns, of the snapshot
@@ -73,6 +99,7 @@ class RunOutcome:
     expired: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     error: str = ""
+    unreadable: list[str] = field(default_factory=list)  # the files that a partial backup lacks
 
 
 def describe_error(error: Exception) -> str:
@@ -131,7 +158,8 @@ async def claim_catalog(
 async def retained(store: ObjectStore, chains: tuple[Chain, ...], keep: int) -> tuple[Chain, ...]:
     """Return the fewest newest chains that have `keep` backups without known damage.
 
-    Backups of a volume that was behind expire only each other, because they may lack files.
+    Backups that may lack files expire only each other: those that are partial or incomplete, of a
+    volume that was behind, or from a rebuilt catalog.
     """
     if sum(map(len, chains[1:])) < keep:
         return chains
@@ -141,12 +169,28 @@ async def retained(store: ObjectStore, chains: tuple[Chain, ...], keep: int) -> 
         if len(usable) < keep or (_count_current(usable) < keep and _count_current(chain)):
             kept.append(chain)
             if chain is not chains[0]:
-                usable += chain[: await usable_length(store, chain)]
+                usable += [b for b in chain[: await usable_length(store, chain)] if b.checksum]
     return tuple(reversed(kept))
 
 
 def _count_current(backups: Collection[StoredBackup]) -> int:
-    return sum(not backup.name.endswith(BEHIND) for backup in backups)
+    return sum(
+        bool(b.checksum) and not (b.name.endswith(BEHIND) or b.lost or b.failed_volumes)
+        for b in backups
+    )
+
+
+def with_ascending_times(chains: tuple[Chain, ...]) -> tuple[Chain, ...]:
+    """Lower the dates that the newest backup shows to be too late; see `dfs.volume.dates`."""
+    dates = [backup.time for chain in chains for backup in chain]
+    latest = dates[-1]
+    if len(dates) < 2 or not latest <= dates[-2] <= latest + 2 * MARGIN:
+        return chains
+    if dates[-2] > latest + TOLERANCE:
+        dates[:-1] = lowered(dates[:-1], latest - 1, latest)
+    dates[-1] = next_date(dates[:-1], latest)
+    each = iter(dates)
+    return tuple(tuple(replace(backup, time=next(each)) for backup in chain) for chain in chains)
 
 
 async def back_up(
@@ -159,15 +203,19 @@ async def back_up(
     progress: ByteProgress,
     full: bool = False,
     pinned: Callable[[BackupCatalog], Awaitable[Collection[str]]] | None = None,
+    only_to_repair: bool = False,
 ) -> StoredBackup:
     """Complete an interrupted backup or make a new one, and expire old ones.
 
-    `pinned` is called after the claim, and returns the IDs of backups that must not expire.
+    `pinned` is called after the claim, and returns the IDs of backups that must not expire. If the
+    backup is partial, `outcome.error` says so. With `only_to_repair`, a partial backup is replaced
+    only if the new one would be better.
     Raises `RunnerSuperseded`, `WrongCluster`, and the errors of the source and the store.
     """
     writer, catalog = await claim_catalog(store, source.cluster_id, policy, random)
     pins = await pinned(catalog) if pinned else ()
-    return await _Job(policy, source, writer, catalog, outcome, progress, pins).run(full=full)
+    job = _Job(policy, source, writer, catalog, outcome, progress, pins)
+    return await job.run(full=full, only_to_repair=only_to_repair)
 
 
 @dataclass(slots=True)
@@ -179,10 +227,25 @@ class _Job:
     outcome: RunOutcome
     progress: ByteProgress
     pinned: Collection[str]
+    lost: set[str] = field(default_factory=set)  # extents of the new backup, without a limit
 
-    async def run(self, *, full: bool) -> StoredBackup:
+    async def run(self, *, full: bool, only_to_repair: bool) -> StoredBackup:
         snapshots = {(state.name, state.root.hex()) for state in await self.source.existing()}
-        base = None if full else await self._base(snapshots)
+        last = self.catalog.backups[-1] if self.catalog.chains else None
+        if last is not None and last.lost and not full:
+            # An increment would not send the missing chunks, and could not tell that they are gone.
+            unchanged = (last.name, last.root) in snapshots and await self.source.still_lacks(last)
+            chain = self.catalog.chains[-1]
+            if (
+                unchanged
+                and only_to_repair
+                and await usable_length(self.writer.store, chain) == len(chain)
+            ):
+                return await self._report(last)
+            continues = unchanged and len(last.lost) <= MAX_LOST
+        else:
+            continues = not full
+        base = await self._base(snapshots) if continues else None
         backup = None if full else await self._resumable(snapshots, base)
         self.outcome.resumed = backup is not None
         await self._settle(self.catalog.chains, backup)  # frees space before more is needed
@@ -196,17 +259,31 @@ class _Job:
         try:
             backup = await self._upload(backup, base.name if base and backup.base else "")
             self.progress.expect(backup.size)
-            await BackupReader(self.writer.store, backup, self.progress).verify_checksum()
+            reader = BackupReader(self.writer.store, backup, self.progress)
+            await reader.verify_checksum()
+            await reader.verify_spares()
         except (Corrupt, NotFound):  # Resuming would fail in the same way for ever.
             await self._settle(self.catalog.chains, None)
             raise
         chains = self.catalog.chains
         chains = (*chains[:-1], (*chains[-1], backup)) if backup.base else (*chains, (backup,))
-        await self._settle(chains, None)
+        await self._settle(with_ascending_times(chains), None)
+        self.outcome.bytes_stored = backup.size
+        return await self._report(self.catalog.backups[-1])
+
+    async def _report(self, backup: StoredBackup) -> StoredBackup:
         outcome = self.outcome
         outcome.result = "incremental" if backup.base else "full"
         outcome.name, outcome.root, outcome.time = backup.name, backup.root, backup.time
-        outcome.bytes_stored = backup.size
+        if backup.lost:
+            files = await self.source.name_files(backup, self.lost.union(backup.lost))
+            shown = ", ".join(files[:NAMED]) + (", ..." if len(files) > NAMED else "")
+            outcome.unreadable = files
+            outcome.error = printable(
+                f"backup {backup.name} is partial: it has all files but {shown}, which cannot be"
+                " read; start the nodes that are down, or restore or delete what"
+                f" `dfs fsck --lost {self.policy.volume}` lists"
+            )[:MAX_ERROR]
         return backup
 
     async def _base(self, snapshots: set[tuple[str, str]]) -> StoredBackup | None:
@@ -215,7 +292,8 @@ class _Job:
         if not 0 < len(chain) < self.policy.full_every:
             return None
         last = chain[-1]
-        if last.recipients != self.policy.recipients:  # One key must open a whole chain.
+        # One key must open a whole chain.
+        if last.recipients != self.policy.recipients or not last.checksum:
             return None
         if (usable := await usable_length(self.writer.store, chain)) < len(chain):
             problem = f"data of backup {chain[usable].name} is missing or damaged"
@@ -249,14 +327,20 @@ class _Job:
             root=state.root.hex(),
             base=base.id if base else "",
             recipients=self.policy.recipients,
+            lost=base.lost if base else (),
         )
 
     async def _upload(self, backup: StoredBackup, base: str) -> StoredBackup:
         checkpoint_at = trio.current_time()
 
-        async def store(part: bytes, items: int, last: bool) -> None:
+        async def store(
+            part: bytes, items: int, last: bool, /, *, spare: bytes = b"", lost: Sequence[str] = ()
+        ) -> None:
             nonlocal backup, checkpoint_at
-            backup = replace(await append_part(self.writer, backup, part), items=items)
+            self.lost.update(lost)
+            listed = tuple(dict.fromkeys((*backup.lost, *lost)))[: MAX_LOST + 1]
+            backup = await append_part(self.writer, backup, part, spare)
+            backup = replace(backup, items=items, lost=listed)
             if not last and trio.current_time() >= checkpoint_at:
                 await self.writer.commit(replace(self.catalog, pending=backup))
                 checkpoint_at = trio.current_time() + CHECKPOINT_INTERVAL

@@ -49,7 +49,9 @@ class RunRecord:
     attempted: int = 0  # when the last run began
     started: int = 0  # when the last successful backup began
     finished: int = 0  # when that backup was complete
-    error: str = ""  # why the last run failed
+    error: str = ""  # why the last run failed, or which files its backup lacks
+    checked: int = 0  # when the stored backups were last read
+    damage: str = ""  # which of them are damaged
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +69,7 @@ class BackupPolicy:
     full_every: int = 7  # the number of backups in a chain
     recipients: tuple[str, ...] = ()  # age public keys
     grace: int | None = None  # seconds that a due backup may take; None is half a period
+    check_every: int = documents.CHECK_EVERY  # seconds between checks of all backups; 0: never
 
     def __post_init__(self) -> None:
         check_policy_name(self.name)
@@ -102,6 +105,12 @@ class BackupPolicy:
         from_future = record.started > now + max(self.every, MIN_GRACE) * SECOND
         failed = bool(record.error) or not record.finished
         return failed or from_future or now >= self.due_at(record)
+
+    def is_check_due(self, record: RunRecord, now: int) -> bool:
+        """Whether a runner should read the stored backups now."""
+        if not (self.target and self.check_every and record.finished):
+            return False
+        return abs(now - (record.checked or self.created)) >= self.check_every * SECOND
 
     def late_at(self, record: RunRecord) -> int:
         """Return the time from which the next backup counts as late, in ns."""

@@ -4,21 +4,43 @@ The chain is received into a staging volume, which gets the requested name at th
 that name therefore never holds an intermediate state, and an existing volume is never changed.
 """
 
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
 from dfs.admin.backups.age import AgeIdentities
-from dfs.admin.backups.catalog import Chain, read_catalog
+from dfs.admin.backups.catalog import Chain, StoredBackup
 from dfs.admin.backups.contents import SILENT, BackupReader, ByteProgress, missing_data
 from dfs.admin.backups.locking import locked
+from dfs.admin.backups.rebuilding import load_catalog
+from dfs.admin.backups.salvage.state import FileLoss
+from dfs.admin.backups.salvage.writing import salvage_chain
+from dfs.base.formatting import count
 from dfs.client.backup.following import ReceiveRecord
 from dfs.client.backup.increment import discard_staging, staging_name
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.backup.target import MakeChunks, receive
-from dfs.client.registry import CREATED, Registry, VolumeInfo, check_name
+from dfs.client.registry import CREATED, RECEIVING, Registry, VolumeInfo, check_name
 from dfs.client.snapshots import delete_snapshot, list_snapshots
-from dfs.errors import AlreadyExists, Corrupt, NotFound
+from dfs.errors import AlreadyExists, Corrupt, NotFound, VolumeNotFound, WrongVersion
+
+log = logging.getLogger("dfs.backup")
 
 SUFFIX = ".restoring"
+
+
+class BackupDamaged(Corrupt):
+    """A volume was restored, but `losses` are not as they were."""
+
+    def __init__(self, volume: str, backup: StoredBackup, losses: list[FileLoss]) -> None:
+        super().__init__(
+            f"volume {volume} has all that is intact of backup {backup.name}, but"
+            f" {count(len(losses), 'file')} could not be restored as before: take these from"
+            " another backup with --at"
+        )
+        self.losses = losses
 
 
 async def restore_chain(
@@ -32,50 +54,108 @@ async def restore_chain(
     by: str = "",
     progress: ByteProgress = SILENT,
     params: dict[str, Any] | None = None,
+    warn: Callable[[str], None] = log.warning,
 ) -> None:
     """Create the volume `name` from the last backup of `chain`, or resume doing so.
 
-    The volume gets the registry parameters `params` together with its name.
-    Raises `AlreadyExists`, `Corrupt`, `Forbidden` without the key, `NotFound` if the chain
-    expires in the meantime, and the errors of `receive`.
+    The volume gets the registry parameters `params` together with its name. If a backup is damaged
+    or partial, the volume gets all that is intact, and `BackupDamaged` then names the rest.
+    Raises `AlreadyExists`, `Corrupt` if nothing is left, `Forbidden` without the key, `NotFound` if
+    the chain expires in the meantime, and the errors of `receive`.
     """
     check_name(name)
-    for index, backup in enumerate(chain):
+    for backup in chain:
         identities.check(backup.recipients, f"backup {backup.name}")
-        if problem := await missing_data(store, backup):
-            raise Corrupt(f"backup {backup.name} is damaged: {problem}; {_advice(chain, index)}")
-    staging = staging_name(name, SUFFIX)
+    restore = _ChainRestore(volumes, name, store, chain, make_chunks, identities, by, progress)
     async with locked(volumes, f"volume {name}"):
         existing = {info.name: info for info in await volumes.list()}
         if name in existing:
             raise AlreadyExists(f"volume {name} exists: restore the backup under another name")
-        first = _resume_at(existing.get(staging), chain)
-        progress.expect(sum(backup.size for backup in chain[first:]))
-        for index, backup in enumerate(chain[first:], first):
-            reader = BackupReader(store, backup, progress)
+        losses = []
+        if damage := await restore.receive_all(existing.get(restore.staging)):
+            warn(f"{damage}; restoring all that is intact")
+            losses = await restore.salvage()
+        await volumes.rename(restore.staging, name, params or {})
+    if losses:
+        raise BackupDamaged(name, chain[-1], losses)
+
+
+@dataclass(slots=True)
+class _ChainRestore:
+    volumes: Registry
+    name: str
+    store: ObjectStore
+    chain: Chain
+    make_chunks: MakeChunks
+    identities: AgeIdentities
+    by: str
+    progress: ByteProgress
+
+    @property
+    def staging(self) -> str:
+        return staging_name(self.name, SUFFIX)
+
+    async def receive_all(self, begun: VolumeInfo | None) -> str:
+        """Fill the staging volume from intact backups, or return what is wrong with one."""
+        volumes, staging, chain = self.volumes, self.staging, self.chain
+        first = _resume_at(begun, chain)
+        for backup in chain:
+            if problem := await missing_data(self.store, backup):
+                return f"backup {backup.name} is damaged: {problem}"
+            if backup.lost or not backup.checksum:
+                return f"backup {backup.name} {'is partial' if backup.lost else 'has no checksum'}"
+        self.progress.expect(sum(backup.size for backup in chain[first:]))
+        for backup in chain[first:]:
+            reader = BackupReader(self.store, backup, self.progress)
             try:
-                stream = reader.stream(identities)
-                got = await receive(volumes, staging, stream, make_chunks, by=by, final_name=name)
+                stream = reader.stream(self.identities)
+                got = await receive(
+                    volumes, staging, stream, self.make_chunks, by=self.by, final_name=self.name
+                )
                 reader.check_root(got.root)
-            except Corrupt as e:
-                if backup not in (await read_catalog(store)).backups:
-                    raise NotFound(
-                        f"backup {backup.name} expired during the restore: raise the policy's"
-                        " --keep, and restore a newer backup"
-                    ) from e
-                raise Corrupt(f"{e}; {_advice(chain, index)}") from e
+            except (Corrupt, WrongVersion) as e:  # The catalog's version covers that of streams.
+                return str(e).partition("; ")[0]
             if backup.base and got.history is not None:
                 await volumes.update_params(staging, {"history": got.history})
         await discard_staging(volumes, staging)  # of a later increment that could not be read
         for state in await list_snapshots(volumes, staging):
             if state.name != chain[-1].name:
                 await delete_snapshot(volumes, staging, state.name)
-        await volumes.rename(staging, name, params or {})
+        return ""
+
+    async def salvage(self) -> list[FileLoss]:
+        """Replace the staging volume by one with all that is intact."""
+        await self._check_listed()
+        await discard_staging(self.volumes, self.staging)
+        with suppress(VolumeNotFound):
+            await self.volumes.delete(self.staging, force=True, by=self.by)
+        losses = await salvage_chain(
+            self.volumes,
+            self.staging,
+            self.store,
+            self.chain,
+            self.make_chunks,
+            self.identities,
+            by=self.by,
+            final_name=self.name,
+            progress=self.progress,
+        )
+        if losses:
+            await self._check_listed()
+        return losses
+
+    async def _check_listed(self) -> None:
+        newest = self.chain[-1]
+        if all(backup.id != newest.id for backup in (await load_catalog(self.store)).backups):
+            raise NotFound(
+                f"backup {newest.name} expired during the restore: raise the policy's --keep, and"
+                " restore a newer backup"
+            )
 
 
 def _resume_at(staging: VolumeInfo | None, chain: Chain) -> int:
     """Return the index of the first backup to receive."""
-    if staging is None or staging.state != CREATED:
+    if staging is None or (staging.state != CREATED and RECEIVING in staging.params):
         return 0
     record = ReceiveRecord.of(staging.params)
     for index, backup in enumerate(chain):
@@ -85,9 +165,3 @@ def _resume_at(staging: VolumeInfo | None, chain: Chain) -> int:
         f"volume {staging.name} exists, and is not an interrupted restore of this backup: restore"
         f" under another name, or run `dfs volume delete --force {staging.name}`"
     )
-
-
-def _advice(chain: Chain, damaged: int) -> str:
-    if damaged:
-        return f"restore the backup before it with --at {chain[damaged - 1].name}"
-    return "find an intact backup with `dfs backup check`, and restore it with --at"

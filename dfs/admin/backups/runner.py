@@ -1,7 +1,7 @@
 """Adds, removes and runs the backup policies of a cluster."""
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -9,11 +9,14 @@ from typing import NamedTuple
 import trio
 
 from dfs.admin.backups import targets
+from dfs.admin.backups.age import AgeIdentities
 from dfs.admin.backups.catalog import (
+    BackupCatalog,
     CatalogWriter,
     StoredBackup,
     read_catalog,
 )
+from dfs.admin.backups.checking import check_and_mark, describe_damage, list_all
 from dfs.admin.backups.cluster.job import ClusterBackupJob
 from dfs.admin.backups.contents import SILENT, ByteProgress
 from dfs.admin.backups.job import (
@@ -27,7 +30,9 @@ from dfs.admin.backups.job import (
 from dfs.admin.backups.locking import locked
 from dfs.admin.backups.own_storage import check_target
 from dfs.admin.backups.policies import BackupPolicy, PolicyTable, RunRecord
+from dfs.admin.backups.rebuilding import load_catalog, replace_damaged_catalog
 from dfs.admin.backups.snapshots import PolicySnapshots, delete_own_snapshots
+from dfs.client.agreed_time import cluster_now
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.backup.target import MakeChunks
 from dfs.client.registry import Registry
@@ -40,6 +45,14 @@ class _RunOptions(NamedTuple):
     force: bool
     full: bool
     jobs: int
+    only_to_repair: bool = False  # The period has its backup, which may be partial.
+
+
+_Step = Callable[[BackupPolicy, RunRecord, RunOutcome], Awaitable[bool]]  # False: nothing to do
+
+
+def _has_work(policy: BackupPolicy, record: RunRecord, now: int) -> bool:
+    return policy.is_due(record, now) or policy.is_check_due(record, now)
 
 
 class BackupRunner:
@@ -111,7 +124,7 @@ class BackupRunner:
             if policy.target:
                 await read_catalog(self._open_store(policy.target, name))  # Is its disk mounted?
                 await self._prepare(policy, warn, adopt=True)
-                policy = replace(policy, created=self._cluster.clock.time_ns())
+                policy = replace(policy, created=await cluster_now(self._cluster))
                 await self._table.put(policy)
                 await self._table.record(name, RunRecord())
             return policy
@@ -138,18 +151,23 @@ class BackupRunner:
         """
         async with locked(self._volumes, f"policy {name}"):
             status = await self._table.find(name)
-            policy = status.readable()
-            if not policy.target:
-                return
-            catalog = await read_catalog(self._open_store(policy.target, name))
-            if not (catalog.chains and any(b.id == backup.id for b in catalog.chains[-1])):
-                return
-            if not policy.whole_cluster:
-                # The chain ends without its base, even if the target has refused the marker.
-                pending = [catalog.pending.name] if catalog.pending else []
-                await delete_own_snapshots(self._volumes, policy, keep=pending)
-            error = f"backup {backup.name} failed a check, so the next run makes a full backup"
-            await self._table.record(name, replace(status.record, error=error))
+            if status.readable().target:
+                record = await self._end_chain(status.readable(), status.record, backup)
+                if record != status.record:
+                    await self._table.record(name, record)
+
+    async def _end_chain(
+        self, policy: BackupPolicy, record: RunRecord, damaged: StoredBackup
+    ) -> RunRecord:
+        catalog = await load_catalog(self._open_store(policy.target, policy.name))
+        if not (catalog.chains and any(b.id == damaged.id for b in catalog.chains[-1])):
+            return record
+        if not policy.whole_cluster:
+            # The chain ends without its base, even if the target has refused the marker.
+            pending = [catalog.pending.name] if catalog.pending else []
+            await delete_own_snapshots(self._volumes, policy, keep=pending)
+        error = f"backup {damaged.name} failed a check, so the next run makes a full backup"
+        return replace(record, error=error)
 
     async def run(
         self,
@@ -162,70 +180,115 @@ class BackupRunner:
     ) -> list[RunOutcome]:
         """Run those of the named policies, or of all, that are due; `jobs` of them at a time.
 
+        A policy first makes its backup, and then checks the stored ones if that is due too.
         `force` ignores the schedule, and `full` begins new chains. The failure of a policy is part
         of its outcome. `report` receives each outcome as soon as it is known.
         """
         chosen = [await self._table.find(name) for name in dict.fromkeys(names)]
-        now = self._cluster.clock.time_ns()
+        now = await cluster_now(self._cluster)
         due = [
             status
             for status in chosen or await self._table.all()
-            if force or status.policy is None or status.policy.is_due(status.record, now)
+            if force or status.policy is None or _has_work(status.policy, status.record, now)
         ]
         # A policy that gets its runner killed goes last, so that it cannot starve the others.
         queue = iter(sorted(due, key=lambda status: status.record.attempted))
         outcomes: list[RunOutcome] = []
 
+        def note(outcome: RunOutcome) -> None:
+            outcomes.append(outcome)
+            report(outcome)
+
+        async def back_up_until_current(name: str, how: _RunOptions) -> None:
+            while outcome := await self._locked_step(name, partial(self._run_one, how=how)):
+                note(outcome)
+                # A resumed backup holds an old snapshot, so a new one may still be wanted.
+                if outcome.error or not outcome.resumed:
+                    break
+
         async def work() -> None:
             for status in queue:
-                while outcome := await self._run_one(status.name, _RunOptions(force, full, jobs)):
-                    outcomes.append(outcome)
-                    report(outcome)
-                    # A resumed backup holds an old snapshot, so a new one may still be wanted.
-                    if outcome.error or not outcome.resumed:
-                        break
+                await back_up_until_current(status.name, _RunOptions(force, full, jobs))
+                if not (status.policy and status.policy.is_check_due(status.record, now)):
+                    continue
+                if checked := await self._locked_step(status.name, self._check_one):
+                    note(checked)
+                    if checked.result == "check" and checked.error:  # Replace what is damaged.
+                        await back_up_until_current(status.name, _RunOptions(False, False, jobs))
 
         async with trio.open_nursery() as nursery:
             for _ in range(jobs):
                 nursery.start_soon(work)
         return outcomes
 
-    async def _run_one(self, name: str, how: _RunOptions) -> RunOutcome | None:
+    async def _locked_step(self, name: str, step: _Step) -> RunOutcome | None:
+        """Run a step under the policy's lock. Return None if it finds nothing to do."""
         outcome = RunOutcome(name)
         try:
             async with locked(self._volumes, f"policy {name}"):
                 # Another command may have run, changed or removed the policy in the meantime.
-                status, now = await self._table.get(name), self._cluster.clock.time_ns()
-                if status is None or not (
-                    how.force or status.readable().is_due(status.record, now)
-                ):
+                status = await self._table.get(name)
+                if status is None or not await step(status.readable(), status.record, outcome):
                     return None
-                record = replace(status.record, attempted=now)
-                await self._attempt(status.readable(), record, outcome, how)
         except InUse as e:
             outcome.result, outcome.error = "busy", str(e)
         except DfsError as e:
             outcome.result, outcome.error = "failed", outcome.error or describe_error(e)
         return outcome
 
-    async def _attempt(
+    async def _run_one(
         self, policy: BackupPolicy, record: RunRecord, outcome: RunOutcome, how: _RunOptions
-    ) -> None:
-        """Execute a policy, and record the attempt and its result."""
-        await self._table.record(policy.name, record)
+    ) -> bool:
+        """Execute a policy if it is due, and record the attempt and its result."""
+        now = await cluster_now(self._cluster)
+        if not (how.force or policy.is_due(record, now)):
+            return False
+        scheduled = how.force or policy.is_due(replace(record, error=""), now)
+        await self._table.record(policy.name, record := replace(record, attempted=now))
         try:
+            if policy.target and record.finished:  # Otherwise the folder may be another cluster's.
+                await self._replace_damaged_catalog(policy, outcome)
             execute = self._back_up_cluster if policy.whole_cluster else self._execute
-            await execute(policy, outcome, how)
+            await execute(policy, outcome, how._replace(only_to_repair=not scheduled))
+            if record.damage and policy.target:  # The damaged backups may have expired.
+                store = self._open_store(policy.target, policy.name)
+                record = replace(record, damage=describe_damage(await list_all(store)))
         except InUse:  # The runner that has taken over records its own result.
             raise
         except Exception as e:  # Even a bug must show as a failure, and not stop other policies.
             log.exception("backup policy %s failed", policy.name)
-            outcome.error = describe_error(e)
-            record = replace(record, error=outcome.error)
+            outcome.result, outcome.error = "failed", describe_error(e)
         else:
-            started = min(outcome.time, record.attempted)
-            record = RunRecord(record.attempted, started, self._cluster.clock.time_ns())
+            finished = await cluster_now(self._cluster)
+            record = replace(record, started=min(outcome.time, now), finished=finished)
+        await self._table.record(policy.name, replace(record, error=outcome.error))
+        return True
+
+    async def _check_one(
+        self, policy: BackupPolicy, record: RunRecord, outcome: RunOutcome
+    ) -> bool:
+        """Read the stored backups if that is due, and record the result."""
+        now = await cluster_now(self._cluster)
+        if not policy.is_check_due(record, now):
+            return False
+        store = self._open_store(policy.target, policy.name)
+        catalog = await read_catalog(store)
+        warn = outcome.warnings.append
+        verdicts = await check_and_mark(
+            store, catalog, catalog.chains, AgeIdentities(), warn, self._progress
+        )
+        outcome.result, outcome.error = "check", describe_damage(verdicts)
+        outcome.bytes_stored = sum(verdict.backup.size for verdict in verdicts)
+        record = replace(record, checked=now, damage=outcome.error)
+        if damaged := [verdict.backup for verdict in verdicts if verdict.problem]:
+            record = await self._end_chain(policy, record, damaged[-1])
         await self._table.record(policy.name, record)
+        return True
+
+    async def _replace_damaged_catalog(self, policy: BackupPolicy, outcome: RunOutcome) -> None:
+        store, cluster = self._open_store(policy.target, policy.name), self._cluster
+        owner = BackupCatalog(cluster.get_map().cluster_id.hex(), policy.volume_id, policy.volume)
+        await replace_damaged_catalog(store, owner, cluster.random, outcome.warnings.append)
 
     async def _back_up_cluster(
         self, policy: BackupPolicy, outcome: RunOutcome, how: _RunOptions
@@ -257,7 +320,14 @@ class BackupRunner:
             random = self._cluster.random
             await check_target(self._volumes, policy, store, outcome.warnings.append)
             await back_up(
-                policy, source, store, outcome, random=random, progress=progress, full=how.full
+                policy,
+                source,
+                store,
+                outcome,
+                random=random,
+                progress=progress,
+                full=how.full,
+                only_to_repair=how.only_to_repair,
             )
             return
         older = [state.name for state in await source.existing()]

@@ -1,31 +1,42 @@
 """The snapshots that a policy makes, and the streams that are sent from them."""
 
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from itertools import chain, count
+from operator import methodcaller
 
+import trio
+
+from dfs.admin.backups import spares
 from dfs.admin.backups.catalog import StoredBackup, read_catalog
 from dfs.admin.backups.contents import ByteProgress, usable_length
 from dfs.admin.backups.job import BEHIND, StorePart
 from dfs.admin.backups.policies import SECOND, BackupPolicy, DerivedPolicy
 from dfs.client import states
+from dfs.client.agreed_time import cluster_now
 from dfs.client.backup import parts
-from dfs.client.backup.sending import StreamSender, differences
+from dfs.client.backup.sending import StreamSender, chunk_uses, differences
 from dfs.client.backup.source import SendSource, source
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.backup.target import MakeChunks
 from dfs.client.geo.staleness import catch_up
+from dfs.client.history.damage import paths_of
 from dfs.client.history.restore_points import SNAPSHOT
-from dfs.client.registry import Registry
-from dfs.client.snapshots import create_snapshot, flush_volume
+from dfs.client.history.tree_paths import TreePaths
+from dfs.client.registry import Registry, VolumeInfo
+from dfs.client.session.fixed import FixedSession
+from dfs.client.snapshots import create_snapshot, flush_volume, mark_now
 from dfs.client.states import State
-from dfs.errors import Busy, Corrupt, VolumeNotFound
+from dfs.errors import Busy, Corrupt, DfsError, VolumeNotFound
+from dfs.volume import items
 from dfs.volume.tree import EMPTY
 from dfs.volume.view import Txn
 from dfs.wire.geo_report import MIRROR
 
+PROBES = 32  # lost chunks that are tried at a time
 BATCH = 200  # snapshots deleted in one transaction
 
 
@@ -123,7 +134,9 @@ class PolicySnapshots:
         for mount in await flush_volume(volumes, policy.volume):
             self._warn(f"a mount did not sync in time, so its last writes may be missing: {mount}")
         used = {*taken, *(state.name for state in await _all_snapshots(volumes, policy))}
-        name = backup_name(policy, volumes.cluster.clock.time_ns(), used, BEHIND if stale else "")
+        name = backup_name(
+            policy, await cluster_now(volumes.cluster), used, BEHIND if stale else ""
+        )
         state = await create_snapshot(volumes, policy.volume, name, by=_creator(policy))
         await self.check_volume()
         return state
@@ -144,7 +157,10 @@ class PolicySnapshots:
         last = False
 
         async def store_part(part: bytes) -> None:
-            await store(part, backup.items + sender.sent.items, last)
+            lost = [f"{key.hex()}:{chunk_id.hex()}" for key, chunk_id in sender.unreadable]
+            sender.unreadable.clear()
+            spare = await trio.to_thread.run_sync(spares.of_stream, part)
+            await store(part, backup.items + sender.sent.items, last, spare=spare, lost=lost)
 
         async with source(self._volumes, self._policy.volume, at=at, since=since) as found:
             if found.head.root.hex() != backup.root:
@@ -153,13 +169,60 @@ class PolicySnapshots:
             sink = parts.BufferedSink(store_part, parts.PART_SIZE)
             chunks = self._make_chunks(found.there.params)
             sender = StreamSender(
-                found.there, chunks, sink, alive=found.renew, progress=self._progress.done
+                found.there,
+                chunks,
+                sink,
+                alive=found.renew,
+                progress=self._progress.done,
+                skip_unreadable=True,
             )
             self._progress.expect(found.head.size)
             await sender.run(replace(found.head, after=after, part=backup.part_count + 1))
             self._progress.expect(sender.sent.size - found.head.size)  # corrects the estimate
             last = True
             await sink.flush()
+
+    async def still_lacks(self, backup: StoredBackup) -> bool:
+        """See `SnapshotSource`."""
+        info = await self._volumes.find(self._policy.volume)
+        now_is = await mark_now(self._volumes, info)
+        tree = self._reader(info, now_is.root)
+        extents = [*map(_parse_lost, backup.lost)]
+        for key, chunk_id in extents:
+            value = await tree.read(methodcaller("get", key))
+            if (key, chunk_id) not in chunk_uses([(key, value)]):
+                return False
+        chunks, left = self._make_chunks(info.params), iter({chunk_id for _, chunk_id in extents})
+        readable = False
+
+        async def try_all() -> None:
+            nonlocal readable
+            for chunk_id in left:
+                with suppress(DfsError):  # It is still unreadable.
+                    await chunks.read_encoded(chunk_id)
+                    readable = True
+                    nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(PROBES):
+                nursery.start_soon(try_all)
+        return not readable
+
+    async def name_files(self, backup: StoredBackup, lost: Collection[str]) -> list[str]:
+        """See `SnapshotSource`."""
+        info, root = await self._volumes.find(self._policy.volume), bytes.fromhex(backup.root)
+        inodes = {items.split_key(key)[0] for key, _ in map(_parse_lost, lost)}
+        paths = await paths_of(TreePaths(self._reader(info, root), root, {}), inodes)
+        return sorted(f"/{paths[ino]}" if ino in paths else f"inode {ino}" for ino in inodes)
+
+    def _reader(self, info: VolumeInfo, root: bytes) -> FixedSession:
+        cluster, deadline = self._volumes.cluster, self._volumes.session.deadline
+        return FixedSession(cluster, info.volume_id, info.params, root, 0, deadline=deadline)
+
+
+def _parse_lost(text: str) -> tuple[bytes, bytes]:
+    key, _, chunk_id = text.partition(":")
+    return bytes.fromhex(key), bytes.fromhex(chunk_id)
 
 
 async def _key_of_item(found: SendSource, number: int) -> bytes:

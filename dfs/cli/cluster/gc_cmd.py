@@ -108,9 +108,8 @@ def _lines(found: dict[str, Any]) -> list[str]:
         if last.get("rate"):
             lines.append(f"rate      at most {last['rate']:g} deletions per second")
         if last["need"]:
-            lines.append(
-                "a disk is filling up: restore points are being expired early to free space"
-            )
+            lines.append("a disk is filling up: garbage is deleted without delay")
+        lines += [f"at risk   volume {name}: {what}" for name, what in last.get("at_risk", ())]
         lines += [f"ongoing   {work}" for work in last.get("unfinished", ())]
         lines += [f"held up   {why}" for why in last["held_up"]]
         lines += [f"closed    {why}" for why in last.get("closed", ())]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
-from dfs.base.formatting import count, printable
+from dfs.base.formatting import count, human_duration
 from dfs.cli.common.completion import policy_names, volume_names
 from dfs.cli.common.invocation import (
     cluster_file,
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
     from dfs.admin.backups.catalog import Chain, StoredBackup
     from dfs.admin.backups.inspection import BackupVerdict
+    from dfs.admin.backups.job import RunOutcome
     from dfs.admin.backups.policies import BackupPolicy
     from dfs.admin.backups.runner import BackupRunner
     from dfs.client.registry import Registry
@@ -48,6 +49,10 @@ def _seconds(text: str) -> int:
     if (seconds := duration(text)) < 1:
         raise click.BadParameter(f"{text!r} is not a duration of at least one second")
     return round(seconds)
+
+
+def _seconds_or_never(text: str) -> int:
+    return 0 if text.strip().lower() == "never" else _seconds(text)
 
 
 def _with_runner(
@@ -148,6 +153,14 @@ def backup() -> None:
     "[default: half a period, and at least 15m]",
 )
 @click.option(
+    "--check-every",
+    type=_seconds_or_never,
+    default="30d",
+    show_default=True,
+    metavar="DURATION|never",
+    help="Read all stored backups this often, to find decay before a restore does.",
+)
+@click.option(
     "--encrypt-to",
     "recipients",
     multiple=True,
@@ -176,6 +189,7 @@ def add(
     keep: int,
     full_every: int,
     grace: int | None,
+    check_every: int,
     recipients: tuple[str, ...],
     replace: bool,
     adopt: bool,
@@ -198,13 +212,14 @@ def add(
     from dfs.admin.backups.documents import ALL_VOLUMES
     from dfs.admin.backups.policies import SECOND, BackupPolicy
     from dfs.admin.backups.targets import normalize_target
+    from dfs.client.agreed_time import cluster_now
     from dfs.client.history import timespec
 
     if whole_cluster == (volume is not None):
         raise click.UsageError("give either VOLUME or --all")
 
     async def work(runner: "BackupRunner", volumes: "Registry") -> "BackupPolicy":
-        now = volumes.cluster.clock.time_ns()
+        now = await cluster_now(volumes.cluster)
         if (moment := timespec.parse(start, now)) is None:
             raise click.BadParameter(f"{start!r} is not a time such as 02:00", param_hint="--start")
         info = None if volume is None else await volumes.find(volume)
@@ -220,6 +235,7 @@ def add(
             full_every=full_every,
             recipients=normalize_recipients(recipients),
             grace=grace,
+            check_every=check_every,
         )
         await runner.add(policy, overwrite=replace, adopt=adopt, warn=warn)
         return policy
@@ -300,15 +316,26 @@ def run(
 
     Without POLICY, all policies are considered. Each backup is read back and verified before it
     counts. An interrupted backup is resumed, and a failed one is tried again by the next run.
+    A policy also checks its stored backups when that is due. The cluster's time decides.
 
-    The exit status is 1 if any policy failed. A policy on which another runner is working is
-    skipped, which counts as a failure only with --now or --full.
+    If files cannot be read, the backup saves all others, names these, and is partial.
+
+    The exit status is 1 if a policy failed, made a partial backup or found damage. A policy on
+    which another runner is working is skipped, which counts as a failure only with --now or
+    --full.
     """
+    from dfs.client.agreed_time import read_time
+    from dfs.volume.dates import TOLERANCE
+
     force, report = now or full, partial(output.print_outcome, quiet=as_json)
-    outcomes = _with_runner(
-        cluster_path,
-        lambda runner, _: runner.run(policies, force=force, full=full, jobs=jobs, report=report),
-    )
+
+    async def work(runner: "BackupRunner", volumes: "Registry") -> "list[RunOutcome]":
+        if abs(behind := (await read_time(volumes.cluster)).estimate) > TOLERANCE:
+            skew = f"{human_duration(abs(behind) / 1e9)} {'behind' if behind > 0 else 'ahead of'}"
+            warn(f"the clock of this machine is {skew} the cluster's, which decides: run NTP")
+        return await runner.run(policies, force=force, full=full, jobs=jobs, report=report)
+
+    outcomes = _with_runner(cluster_path, work)
     if as_json:
         echo_json([asdict(outcome) for outcome in outcomes])
     elif not outcomes:
@@ -329,9 +356,9 @@ def list_(cluster_path: str | None, as_json: bool, target: str | None, policy: s
     lists the backups of that policy, oldest first. With --from, it lists the backups in a target
     and needs no cluster.
     """
-    from dfs.admin.backups.catalog import read_catalog
-    from dfs.admin.backups.cluster.inspection import list_cluster_backups
-    from dfs.admin.backups.inspection import list_backups, stored_policies
+    from dfs.admin.backups.checking import list_all
+    from dfs.admin.backups.inspection import stored_policies
+    from dfs.admin.backups.rebuilding import load_catalog
     from dfs.admin.backups.targets import normalize_target, open_target
 
     if policy is None and target is None:
@@ -342,7 +369,9 @@ def list_(cluster_path: str | None, as_json: bool, target: str | None, policy: s
         return
     found: dict[str, list[BackupVerdict]] = {}
 
-    async def work() -> list[str]:
+    problems: list[str] = []
+
+    async def work() -> None:
         if policy is None:
             names = await stored_policies(open_target(normalize_target(target or "")))
         else:
@@ -350,17 +379,16 @@ def list_(cluster_path: str | None, as_json: bool, target: str | None, policy: s
         for name in names:
             store = await policy_store(cluster_path, target, name)
             try:
-                catalog = await read_catalog(store)
-                judge = list_cluster_backups if catalog.whole_cluster else list_backups
-                found[name] = await judge(store, catalog.chains)
+                found[name] = await list_all(store, await load_catalog(store, warn=problems.append))
             except (Corrupt, NotFound, WrongVersion) as e:
-                warn(printable(str(e)))
-        return names
+                problems.append(str(e))
 
-    names = run_async(work)
+    run_async(work)
+    for problem in problems:
+        warn_printable(problem)
     if found:
         output.print_backups(found, "complete", as_json=as_json)
-    if len(found) < len(names):
+    if problems:
         click.get_current_context().exit(1)
 
 
@@ -386,42 +414,40 @@ def check(
     """Read the stored backups of POLICY and verify them.
 
     Encrypted backups are verified by their checksums, and with --identity they are decrypted
-    too. With --from, the command needs no cluster. The exit status is 1 if a backup cannot be
-    restored, if there is none, or if the newest backup of a cluster is incomplete.
+    too. With --from, the command needs no cluster. The exit status is 1 if a backup is
+    damaged, if there is none, or if the newest backup is partial or incomplete.
 
     Damaged backups are marked in the target, so that no run continues their chain. Without
     --from, damage in the newest chain also fails the policy until its next run.
     """
     from dfs.admin.backups.age import AgeIdentities
-    from dfs.admin.backups.catalog import read_catalog
-    from dfs.admin.backups.cluster.inspection import check_cluster_backups
+    from dfs.admin.backups.checking import check_and_mark
     from dfs.admin.backups.contents import ByteProgress
-    from dfs.admin.backups.inspection import check_backups, record_verdicts, select_chain
+    from dfs.admin.backups.inspection import select_chain
+    from dfs.admin.backups.rebuilding import load_catalog
     from dfs.base.clock import SystemClock
     from dfs.cli.display.progress import ProgressMeter
 
-    identities = AgeIdentities(identity_files)
+    identities, lost_catalogs = AgeIdentities(identity_files), list[str]()
 
     async def work() -> "tuple[list[BackupVerdict], Chain]":
         store = await policy_store(cluster_path, target, policy)
-        catalog = await read_catalog(store)
+        catalog = await load_catalog(store, identities, lost_catalogs.append)
         chosen = select_chain(catalog, at, SystemClock().time_ns())
         chains = catalog.chains if at is None else (chosen,)
         with ProgressMeter("check") as meter:
             progress = ByteProgress(meter.expect, meter.done)
-            if catalog.whole_cluster:
-                verdicts = await check_cluster_backups(
-                    store, chains, identities, warn_printable, progress
-                )
-            else:
-                verdicts = await check_backups(store, chains, identities, progress)
-                await record_verdicts(store, verdicts, warn_printable)
+            verdicts = await check_and_mark(
+                store, catalog, chains, identities, warn_printable, progress
+            )
         return verdicts, catalog.chains[-1]
 
     verdicts, newest = run_async(work)
     output.print_backups({policy: verdicts}, "verified", as_json=as_json)
     if not (damaged := [verdict.backup.id for verdict in verdicts if verdict.problem]):
-        if verdicts[-1].backup.failed_volumes:
+        if lost_catalogs:
+            raise Corrupt(f"{lost_catalogs[0]}: the next `dfs backup run` of {policy} rebuilds it")
+        if verdicts[-1].backup.failed_volumes or verdicts[-1].backup.lost:
             raise NotFound(
                 f"backup {verdicts[-1].backup.name} is incomplete: remove the cause that"
                 f" `dfs backup list` shows, and run `dfs backup run {policy}`"
@@ -433,7 +459,7 @@ def check(
         if target is None:
             _with_runner(cluster_path, lambda runner, _: _report_damage(runner, policy, first))
     raise Corrupt(
-        f"{count(len(damaged), 'backup')} of policy {policy} cannot be restored: check the"
+        f"{count(len(damaged), 'backup')} of policy {policy} cannot be restored in full: check the"
         f" target's storage{advice}"
     )
 

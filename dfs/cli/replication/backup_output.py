@@ -34,9 +34,17 @@ def describe_policy(policy: "BackupPolicy") -> str:
 
 def print_outcome(outcome: "RunOutcome", *, quiet: bool) -> None:
     """Print what a run did for a policy. If `quiet` is set, print only its problems."""
+    from dfs.admin.backups.job import NAMED
+
     for problem in filter(None, (*outcome.warnings, outcome.error)):
         warn(printable(f"{outcome.policy}: {problem}"))
+    if len(outcome.unreadable) > NAMED:
+        for path in outcome.unreadable:
+            warn(printable(f"{outcome.policy}: {path} cannot be read"))
     if quiet or outcome.error:
+        return
+    if outcome.result == "check":
+        click.echo(f"{outcome.policy}: verified all backups, {human_size(outcome.bytes_stored)}")
         return
     if outcome.result == "snapshot":
         noun, text = "snapshot", f"made snapshot {outcome.name}"
@@ -76,6 +84,7 @@ def print_policies(found: "list[PolicyStatus]", *, as_json: bool) -> None:
         if (policy := status.policy)
     ]
     errors = [printable(f"{status.name}: {status.error}") for status in found if status.error]
+    errors += [printable(f"{s.name}: {s.record.damage}") for s in found if s.record.damage]
     click.echo("\n".join([*table_lines(rows), *errors]))
 
 
@@ -95,6 +104,8 @@ def _status_as_dict(status: "PolicyStatus", now: int) -> dict[str, Any]:
         "due_at": policy and policy.due_at(record),
         "late_at": policy and policy.late_at(record),
         "error": record.error,
+        "last_check": record.checked or None,
+        "damage": record.damage,
     }
 
 
@@ -116,11 +127,11 @@ def print_backups(found: "dict[str, list[BackupVerdict]]", good: str, *, as_json
         [
             backup["policy"],
             backup["name"],
-            local_time(backup["time"]),
+            local_time(backup["time"]) if backup["time"] else "unknown",
             backup["kind"],
             human_size(backup["bytes_stored"]),
             "yes" if backup["recipients"] else "no",
-            "DAMAGED" if backup["problem"] else "INCOMPLETE" if _failures(backup) else good,
+            _backup_state(backup) or good,
         ]
         for backup in backups
     ]
@@ -129,12 +140,24 @@ def print_backups(found: "dict[str, list[BackupVerdict]]", good: str, *, as_json
     click.echo("\n".join([*table_lines(rows), *problems]))
 
 
+def _backup_state(backup: dict[str, Any]) -> str:
+    if backup["problem"]:
+        return "DAMAGED"
+    if backup["partial"]:
+        return "PARTIAL"
+    return "INCOMPLETE" if _failures(backup) else ""
+
+
 def _failures(backup: dict[str, Any]) -> list[str]:
-    return [
-        f"volume {v['name']} {'has an older state' if v['backup'] else 'is missing'}: {v['error']}"
-        for v in backup.get("volumes", ())
-        if v["error"]
-    ]
+    from dfs.admin.backups.catalog import IncludedVolume
+
+    def state(volume: IncludedVolume) -> str:
+        if volume.is_partial:
+            return "lacks files"
+        return "has an older state" if volume.backup else "is missing"
+
+    volumes = [IncludedVolume(**fields) for fields in backup.get("volumes", ())]
+    return [f"volume {v.name} {state(v)}: {v.error}" for v in volumes if v.error]
 
 
 def print_cluster_restore(
@@ -165,6 +188,7 @@ def backup_as_dict(policy: str, backup: "StoredBackup") -> dict[str, Any]:
         "name": backup.name,
         "time": backup.time,
         "kind": "incremental" if backup.base else "full",
+        "partial": bool(backup.lost),
         "root": backup.root,
         "bytes_stored": backup.size,
         "recipients": backup.recipients,

@@ -30,6 +30,7 @@ from dfs.errors import DfsError
 if TYPE_CHECKING:
     from dfs.admin.backups.age import AgeIdentities
     from dfs.admin.backups.catalog import BackupCatalog, StoredBackup
+    from dfs.admin.backups.cluster.report import ClusterRestoreReport
     from dfs.client.backup.stores import ObjectStore
     from dfs.client.registry import Registry
 
@@ -74,6 +75,9 @@ def restore(
     With --from, nothing is needed from the cluster that made the backup. The volume appears only
     when it is complete and verified. If the command is interrupted, repeat it to resume.
 
+    If the backup is damaged or partial, the volume gets every intact file. The command names
+    the others, and exits with 1.
+
     --all overwrites nothing. It continues after a failed volume, and then exits with 1.
 
     \b
@@ -83,13 +87,14 @@ def restore(
       dfs backup restore cluster --all --from s3://backups/dfs --identity backup.key
     """
     from dfs.admin.backups.age import AgeIdentities
-    from dfs.admin.backups.catalog import read_catalog
     from dfs.admin.backups.cluster.inspection import select_volume
     from dfs.admin.backups.contents import ByteProgress
     from dfs.admin.backups.inspection import select_chain
-    from dfs.admin.backups.restoring import restore_chain
+    from dfs.admin.backups.rebuilding import load_catalog
+    from dfs.admin.backups.restoring import BackupDamaged, restore_chain
     from dfs.cli.common.client import connect_registry, session_name
     from dfs.cli.display.progress import ProgressMeter
+    from dfs.client.agreed_time import cluster_now
     from dfs.client.backup.target import chunk_client
 
     if whole_cluster == (new_volume is not None) or (whole_cluster and volume is not None):
@@ -98,7 +103,7 @@ def restore(
         raise click.UsageError("--old-access needs --all and --at")
     identities = AgeIdentities(identity_files)
     store = run_async(policy_store, cluster_path, target, policy)
-    catalog = run_async(read_catalog, store)
+    catalog = run_async(load_catalog, store, identities, warn_printable)
     if catalog.whole_cluster != (whole_cluster or volume is not None):
         raise click.UsageError(
             f"policy {policy} backs up a whole cluster: give --all, or --volume with NEW_VOLUME"
@@ -118,28 +123,49 @@ def restore(
         )
         return
 
+    damage: list[BackupDamaged] = []
+
     async def work() -> "tuple[ObjectStore, StoredBackup]":
         async with connect_registry(cluster_file(cluster_path)) as volumes:
-            now = volumes.cluster.clock.time_ns()
+            now = await cluster_now(volumes.cluster)
             if volume is None:
                 folder, chain = store, select_chain(catalog, at, now)
             else:
-                folder, chain = await select_volume(store, catalog, volume, at, now)
+                folder, chain = await select_volume(store, catalog, volume, at, now, identities)
             chunks, by = partial(chunk_client, volumes.cluster), session_name(volumes.cluster)
             with ProgressMeter("restore") as meter:
                 progress = ByteProgress(meter.expect, meter.done)
-                await restore_chain(
-                    volumes, new_volume, folder, chain, chunks, identities, by=by, progress=progress
-                )
+                try:
+                    await restore_chain(
+                        volumes,
+                        new_volume,
+                        folder,
+                        chain,
+                        chunks,
+                        identities,
+                        by=by,
+                        progress=progress,
+                        warn=warn_printable,
+                    )
+                except BackupDamaged as e:
+                    damage.append(e)
             warn_if_too_small(volumes.cluster)
         return folder, chain[-1]
 
     folder, done = run_async(work)
+    losses = [loss for error in damage for loss in error.losses]
     if as_json:
         path = f"{policy}{folder.location.removeprefix(store.location)}/{done.folder}"
-        echo_json({"volume": new_volume} | output.backup_as_dict(policy, done) | {"folder": path})
-    else:
-        click.echo(f"restored backup {done.name} of {local_time(done.time)} as volume {new_volume}")
+        more = {"folder": path, "losses": [loss._asdict() for loss in losses]}
+        echo_json({"volume": new_volume} | output.backup_as_dict(policy, done) | more)
+    elif not losses:
+        time = f" of {local_time(done.time)}" if done.time else ""
+        click.echo(f"restored backup {done.name}{time} as volume {new_volume}")
+    for loss in losses:
+        warn_printable(f"{new_volume}:{loss}")
+    if damage:
+        warn_printable(str(damage[0]))
+        click.get_current_context().exit(1)
 
 
 def _restore_cluster(
@@ -153,29 +179,27 @@ def _restore_cluster(
     old_access: bool,
     as_json: bool,
 ) -> None:
-    from dfs.admin.backups.cluster.report import ClusterRestoreReport
     from dfs.admin.backups.cluster.restoring import ClusterRestore
     from dfs.admin.backups.contents import ByteProgress
     from dfs.admin.backups.inspection import select_chain
-    from dfs.base.clock import SystemClock
     from dfs.cli.common.client import connect_registry
     from dfs.cli.display.progress import ProgressMeter
+    from dfs.client.agreed_time import cluster_now
     from dfs.client.backup.target import chunk_client
 
-    chosen = select_chain(catalog, at, SystemClock().time_ns())[-1]
-    access = chosen if old_access else catalog.backups[-1]
-
-    async def work() -> ClusterRestoreReport:
+    async def work() -> "tuple[ClusterRestoreReport, StoredBackup, StoredBackup]":
         async with connect_registry(cluster_file(cluster_path)) as volumes:
+            chosen = select_chain(catalog, at, await cluster_now(volumes.cluster))[-1]
+            access = chosen if old_access else catalog.backups[-1]
             chunks = partial(chunk_client, volumes.cluster)
             with ProgressMeter("restore") as meter:
                 progress = ByteProgress(meter.expect, meter.done)
                 attempt = ClusterRestore(volumes, policy, store, chunks, identities, progress)
                 report = await attempt.run(chosen, access)
             warn_if_too_small(volumes.cluster)
-        return report
+        return report, chosen, access
 
-    report = run_async(work)
+    report, chosen, access = run_async(work)
     if as_json:
         echo_json({"policy": policy, "name": chosen.name, "time": chosen.time} | asdict(report))
     else:

@@ -29,7 +29,7 @@ def history() -> None:
     """List or purge the automatic restore points of a volume.
 
     dfs records restore points as a volume changes; together they are its history. The retention
-    policy (`dfs volume set --history`) determines which are kept. Restore points expire early
+    policy (`dfs volume set --history`) determines which are kept. Restore points may expire early
     when disks fill up, so use a snapshot for anything that must be kept.
     """
 

@@ -176,13 +176,14 @@ def diff(cluster_path: str | None, as_json: bool, volume: str, **moments: str | 
       dfs diff photos --from yesterday
       dfs diff photos --from release --to "2026-12-23 14:30"
     """
+    from dfs.client.agreed_time import cluster_now
     from dfs.client.diagnosis import reached
     from dfs.client.history.changes import pinned_changes
 
     async def work() -> "Sequence[PathChange]":
         async with reached(cluster_file(cluster_path)) as cluster:
             past, session = await open_history(cluster, volume)
-            now = cluster.clock.time_ns()
+            now = await cluster_now(cluster)
             old = past.find(moments["from"] or "", now)
             live = moments["to"] in (None, "now")  # the volume, not its last restore point
             new = None if live else past.find(moments["to"] or "", now)

@@ -72,6 +72,7 @@ def create(
       dfs snapshot create --at "yesterday 14:00" photos good
     """
     from dfs.cli.common.client import session_name
+    from dfs.client.agreed_time import cluster_now
     from dfs.client.history.restore_points import read_restore_points
     from dfs.client.snapshots import create_snapshot, flush_volume
 
@@ -83,7 +84,7 @@ def create(
         unresponsive: tuple[str, ...] = ()
         if at is not None:
             past = await volumes.read(partial(read_restore_points, info=await volumes.find(volume)))
-            state = past.find(at, volumes.cluster.clock.time_ns())
+            state = past.find(at, await cluster_now(volumes.cluster))
         elif sync:
             unresponsive = await flush_volume(volumes, volume)
         by = session_name(volumes.cluster)

@@ -41,6 +41,7 @@ from dfs.cli.volumes.volumeoptions import (
     check_one_redundancy,
     copies_option,
     erasure_option,
+    history_minimum_option,
     history_option,
     quota_options,
 )
@@ -80,6 +81,7 @@ def _owner() -> tuple[int, int]:
 @click.option("--no-acls", is_flag=True, help="Do not allow setting POSIX ACLs on mounts.")
 @quota_options
 @history_option
+@history_minimum_option
 @copies_option
 @erasure_option
 @click.option("--encrypt", is_flag=True, help=PARAMETERS["encrypt"].help)
@@ -92,6 +94,7 @@ def create(
     quota_bytes: int | None,
     quota_files: int | None,
     history: str | None,
+    history_minimum: str | None,
     copies: int | None,
     erasure: Scheme | None,
     encrypt: bool,
@@ -123,6 +126,7 @@ def create(
         "quota_bytes": quota_bytes,
         "quota_files": quota_files,
         "history": history,
+        "history_minimum": history_minimum,
         "copies": copies,
         "erasure": erasure,
         "encrypt": encrypt,
@@ -175,6 +179,7 @@ def clone(
       dfs volume clone --at "yesterday 14:00" photos photos-yesterday
     """
     from dfs.cli.common.client import connect_registry
+    from dfs.client.agreed_time import cluster_now
     from dfs.client.history.restore_points import SNAPSHOT, read_restore_points
     from dfs.client.snapshots import clone_volume
 
@@ -189,7 +194,7 @@ def clone(
                 past = await volumes.read(
                     partial(read_restore_points, info=await volumes.find(volume))
                 )
-                state = past.find(when, volumes.cluster.clock.time_ns())
+                state = past.find(when, await cluster_now(volumes.cluster))
             then = state and await copies_in_state(volumes, volume, state)
             made = await clone_volume(volumes, volume, new, state)
             if then is not None:
@@ -333,6 +338,7 @@ async def _entry(fs: "FileSystem", name: str) -> "VolumeInfo":
 @json_option
 @quota_options
 @history_option
+@history_minimum_option
 @copies_option
 @erasure_option
 @click.argument("name", shell_complete=volume_names)
@@ -342,6 +348,7 @@ def set_(
     quota_bytes: int | None,
     quota_files: int | None,
     history: str | None,
+    history_minimum: str | None,
     copies: int | None,
     erasure: Scheme | None,
     name: str,
@@ -368,9 +375,13 @@ def set_(
     check_one_redundancy(copies, erasure)
     redundancy = erasure.redundancy() if erasure else copies
     set_too = {"history": history, "copies": copies, "erasure": erasure and str(erasure)}
+    if history_minimum is not None:
+        set_too["history_minimum"] = history_minimum
     params = {"quota_bytes": quota_bytes, "quota_files": quota_files, **set_too}
     if all(value is None for value in params.values()):
-        options = "--quota-bytes, --quota-files, --history, --copies or --erasure"
+        options = (
+            "--quota-bytes, --quota-files, --history, --history-minimum, --copies or --erasure"
+        )
         raise click.UsageError(f"nothing to set: give {options}")
     changed: list[str] = []
 
@@ -402,6 +413,7 @@ def set_(
         echo_json(fields | {key: value for key, value in set_too.items() if value is not None})
     else:
         kept = "" if history is None else f", history {history}"
+        kept += "" if history_minimum is None else f", at least {history_minimum} of history"
         kept += f", {copies_in_words(redundancy)}" if redundancy else ""
         click.echo(f"volume {name}: quota {quota_in_words(size, files)}{kept}")
 

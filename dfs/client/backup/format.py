@@ -55,10 +55,10 @@ MAX_BODY = {  # bytes of a body
     END: 531,
 }
 
-_START = struct.Struct(">8sH")
-_FRAME = struct.Struct(">IB")
+START = struct.Struct(">8sH")
+FRAME = struct.Struct(">IB")
 _END = struct.Struct(">?QQH512s")
-TAIL = _FRAME.size + _END.size + PROOF  # bytes of the last frame of a part
+TAIL = FRAME.size + _END.size + PROOF  # bytes of the last frame of a part
 
 Change = tuple[bytes, bytes | None]  # an item's key and value; None if it was removed
 Read = Callable[[int], Awaitable[Buffer]]  # reads that many bytes, fewer only at the end
@@ -112,9 +112,9 @@ class PartEnd(NamedTuple):
     @classmethod
     def of_tail(cls, tail: bytes) -> "PartEnd | None":
         """Parse the last `TAIL` bytes of a file. Return None if no part ends there."""
-        if len(tail) < TAIL or not tail.startswith(_FRAME.pack(_END.size, END)):
+        if len(tail) < TAIL or not tail.startswith(FRAME.pack(_END.size, END)):
             return None
-        return cls.decode(tail[_FRAME.size : -PROOF])
+        return cls.decode(tail[FRAME.size : -PROOF])
 
 
 Frame = StreamHead | StreamChunk | tuple[Change, ...] | PartEnd
@@ -139,7 +139,7 @@ class StreamWriter:
     def head(self, head: StreamHead) -> list[Buffer]:
         """Encode the magic, the version and the header."""
         self._key = head.after
-        self._proof = _START.pack(MAGIC, CODED_VERSION if CODED in head.params else VERSION)
+        self._proof = START.pack(MAGIC, CODED_VERSION if CODED in head.params else VERSION)
         body = pack({f.name: getattr(head, f.name) for f in fields(head)})
         return [self._proof, *self._frame(HEAD, body)]
 
@@ -147,8 +147,8 @@ class StreamWriter:
         """Encode a chunk, which the caller has verified."""
         self._chunks += 1
         length = DIGEST_SIZE + len(encoded)
-        start = _FRAME.pack(length, CHUNK)
-        self._proof = _prove(self._proof, start, chunk_id)
+        start = FRAME.pack(length, CHUNK)
+        self._proof = prove(self._proof, start, chunk_id)
         return [start + chunk_id, encoded, self._proof]
 
     def items(self, changed: Sequence[Change]) -> list[Buffer]:
@@ -166,12 +166,13 @@ class StreamWriter:
             raise InvalidArgument(
                 f"a frame of {len(body)} bytes exceeds the limit of {MAX_BODY[kind]}"
             )
-        start = _FRAME.pack(len(body), kind)
-        self._proof = _prove(self._proof, start, body)
+        start = FRAME.pack(len(body), kind)
+        self._proof = prove(self._proof, start, body)
         return [start + body + self._proof]
 
 
-def _prove(before: bytes, start: bytes, body: Buffer) -> bytes:
+def prove(before: bytes, start: bytes, body: Buffer) -> bytes:
+    """The proof of a frame, from the proof before it, its length and kind, and its body."""
     hasher = blake3(before)
     hasher.update(start)
     hasher.update(body)
@@ -210,8 +211,8 @@ class StreamReader:
         if self._ended:
             await self._start()
         began = self.at
-        start = await self._exactly(_FRAME.size)
-        length, kind = _FRAME.unpack(start)
+        start = await self._exactly(FRAME.size)
+        length, kind = FRAME.unpack(start)
         if kind not in MAX_BODY or length > MAX_BODY[kind]:
             raise self._corrupt(f"a frame of kind {kind} with {length} bytes", began)
         if kind == CHUNK and length < DIGEST_SIZE:
@@ -219,7 +220,7 @@ class StreamReader:
         body = await self._exactly(length)
         proof = await self._exactly(PROOF)
         proven = body[:DIGEST_SIZE] if kind == CHUNK else body
-        self._proof = _prove(self._proof, bytes(start), proven)
+        self._proof = prove(self._proof, bytes(start), proven)
         if self._proof != proof:
             raise self._corrupt("bytes were changed in transit or are out of order", began)
         try:
@@ -243,12 +244,12 @@ class StreamReader:
             )
 
     async def _start(self) -> None:
-        start = bytes(await self._read(_START.size))
+        start = bytes(await self._read(START.size))
         if not start and self._head is not None:
             missing = self._head.part + 1
             raise Cut(f"{self._name} ends after {self.at} bytes: part {missing} is missing")
         if (
-            len(start) < _START.size
+            len(start) < START.size
             and MAGIC.startswith(start[: len(MAGIC)])
             and self.at + len(start)
         ):
@@ -263,7 +264,7 @@ class StreamReader:
                 why = f"it begins with {start[:8]!r}"
             raise Corrupt(f"{self._name} is not a `dfs send` stream: {why}")
         self.at += len(start)
-        version = _START.unpack(start)[1]
+        version = START.unpack(start)[1]
         if version not in (VERSION, CODED_VERSION):
             raise WrongVersion(
                 f"{self._name} is a stream of version {version}, but this program reads up to"
@@ -310,10 +311,7 @@ class StreamReader:
         return changed
 
     def _begun(self, body: Any) -> StreamHead:
-        known = {f.name for f in fields(StreamHead)}
-        head = StreamHead(**{key: value for key, value in body.items() if key in known})
-        _check_head(head)
-        before = self._head
+        head, before = parse_head(body), self._head
         if before is not None and (
             (head.root, head.base, head.salt) != (before.root, before.base, before.salt)
             or (head.part, head.after) != (before.part + 1, self._key)
@@ -351,6 +349,14 @@ def check_items(changed: Any, after: bytes) -> None:
 def effect(key: bytes, value: bytes | None) -> Effect:
     """Return the transaction effect that applies a change."""
     return (DELETE, key) if value is None else (PUT, key, value)
+
+
+def parse_head(body: Any) -> StreamHead:
+    """Validate the decoded body of a HEAD frame."""
+    known = {f.name for f in fields(StreamHead)}
+    head = StreamHead(**{key: value for key, value in body.items() if key in known})
+    _check_head(head)
+    return head
 
 
 def _check_head(head: StreamHead) -> None:

@@ -38,7 +38,7 @@ class IncomingChunks:
         """Store a chunk; raises what `ChunkClient.put` raises."""
         self._buffer(chunk)
         began, least = self._session.cluster.clock.elapsed_ns(), self._session.min_gc_epoch
-        (stamp,) = await self._chunks.renew([chunk.chunk_id], least=least)
+        (stamp,) = await self._chunks.reuse([chunk.chunk_id], least=least)
         if stamp < least or stamp < 0:
             prepared = PreparedChunk(chunk.chunk_id, (chunk.encoded,), ())
             stamp = await self._chunks.put_prepared(prepared, least=least)
@@ -55,7 +55,7 @@ class IncomingChunks:
         others = [chunk_id for chunk_id in wanted if chunk_id not in self._known]
         if others:
             began, least = self._session.cluster.clock.elapsed_ns(), self._session.min_gc_epoch
-            stamps = await self._chunks.renew(others, least=least)
+            stamps = await self._chunks.reuse(others, least=least)
             for chunk_id, stamp in zip(others, stamps, strict=True):
                 young = stamp >= max(least, 0)
                 self._note(

@@ -22,7 +22,7 @@ from dfs.base.ids import redundancy_of
 from dfs.chunks.format import ChunkHeader
 from dfs.client.backup.format import Change, PartEnd, StreamChunk, StreamHead, StreamReader, effect
 from dfs.client.backup.incoming import IncomingChunks
-from dfs.client.backup.sending import chunk_of, inline_size
+from dfs.client.backup.sending import chunk_uses, inline_size
 from dfs.client.data.replication import admit_class
 from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.session.session import Session
@@ -203,11 +203,7 @@ class StreamReceiver:
         last = changed[-1][0]
         if self._over:
             await self._clear(last + b"\0", {key for key, _ in changed})
-        named = [
-            chunk[0]
-            for key, value in changed
-            if key[8] == items.EXTENT and value is not None and (chunk := chunk_of(value))
-        ]
+        named = [chunk_id for _, chunk_id in chunk_uses(changed)]
         wanted = [effect(key, value) for key, value in changed]
         cursor = ReceiveCursor(head.root, head.base, last, self._over).encode()
 

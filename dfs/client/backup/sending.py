@@ -7,7 +7,7 @@ is bounded and a slow consumer slows the sender.
 
 import os
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol
 
@@ -18,7 +18,7 @@ from dfs.base.formatting import printable
 from dfs.client.backup.format import Change, StreamHead, StreamWriter
 from dfs.client.history.tree_paths import TreePaths
 from dfs.client.session.fixed import FixedSession
-from dfs.errors import DfsError, FsError, NoQuorum
+from dfs.errors import Corrupt, DfsError, FsError, NoQuorum, NotFound
 from dfs.volume import items
 from dfs.volume.node import Missing
 from dfs.volume.paged_diff import changes
@@ -29,6 +29,7 @@ ITEMS = 800  # in one frame, which becomes a transaction
 ITEM_BYTES = 256 << 10
 CHUNK_BYTES = 32 << 20  # before the items that name them
 PREFETCH_CHUNKS = 8  # chunks that are fetched while others are written
+MAX_UNAVAILABLE = 64  # chunks in a row that a sender may skip although they are not lost
 MAX_REMEMBERED = 100_000  # ids of chunks that are remembered: they are not sent again
 
 
@@ -92,12 +93,18 @@ class StreamSender:
         *,
         alive: Callable[[], Awaitable[None]],
         progress: Callable[[int], None] = lambda _: None,
+        skip_unreadable: bool = False,
     ) -> None:
         """`there` reads the trees of the volume.
 
         `alive` is awaited after each frame of items. `progress` receives each amount of file data.
+        With `skip_unreadable`, the stream lacks the chunks that cannot be read, but has all items.
         """
         self.sent = SendResult()
+        self.unreadable: list[tuple[bytes, bytes]] = []  # the key and chunk ID of each such extent
+        self._skip_unreadable = skip_unreadable
+        self._skipped: set[bytes] = set()
+        self._unavailable = 0  # chunks in a row whose servers did not answer
         self._there = there
         self._chunks = chunks
         self._sink = sink
@@ -136,7 +143,9 @@ class StreamSender:
             if isinstance(piece, _Fetched):
                 await piece.done.wait()
                 if piece.error is not None:
-                    raise await self._unreadable(head, piece.ino, piece.error) from piece.error
+                    await self._skip(head, piece, piece.error)
+                    continue
+                self._unavailable = 0
                 await sink.write(writer.chunk(piece.chunk_id, piece.encoded))
                 sent.chunks += 1
                 sent.size += piece.length
@@ -144,6 +153,8 @@ class StreamSender:
                 continue
             await sink.write(writer.items(piece))
             sent.items += len(piece)
+            if self._skipped:
+                self.unreadable += [use for use in chunk_uses(piece) if use[1] in self._skipped]
             inline = inline_size(piece)
             sent.size += inline
             self._progress(inline)
@@ -151,6 +162,13 @@ class StreamSender:
             full = sink.full
             await self._alive()
         await sink.write(writer.end(last=True))
+
+    async def _skip(self, head: StreamHead, piece: _Fetched, error: DfsError) -> None:
+        """Leave a chunk out, unless that is not wanted or the whole cluster seems to be down."""
+        self._unavailable += not isinstance(error, NotFound | Corrupt)
+        if not self._skip_unreadable or self._unavailable > MAX_UNAVAILABLE:
+            raise await self._unreadable(head, piece.ino, error) from error
+        self._skipped.add(piece.chunk_id)
 
     # ------------------------------------------------------------------------------------ reading
 
@@ -244,6 +262,13 @@ def chunk_of(extent: bytes) -> tuple[bytes, int] | None:
     """Return (ID, plain length) of an EXTENT's chunk, or None if the data is inline."""
     _, where, *chunk = items.decode_extent(extent)
     return (chunk[0], chunk[2]) if where == 1 else None
+
+
+def chunk_uses(changed: Iterable[Change]) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the key and the chunk ID of each extent among these items that has a chunk."""
+    for key, value in changed:
+        if key[8] == items.EXTENT and value is not None and (chunk := chunk_of(value)):
+            yield key, chunk[0]
 
 
 def inline_size(changed: Sequence[Change]) -> int:

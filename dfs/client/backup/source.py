@@ -8,6 +8,7 @@ from typing import NamedTuple
 import trio
 
 from dfs.base.ids import scheme_in
+from dfs.client.agreed_time import cluster_now
 from dfs.client.backup.following import settings_params
 from dfs.client.backup.format import CODED, StreamHead
 from dfs.client.data.replication import read_copies
@@ -83,7 +84,7 @@ async def source(
     """
     token, info = ResumeToken.parse(resume), await volumes.find(volume)
     there = await volumes.read(partial(read_restore_points, info=info))
-    now = volumes.cluster.clock.time_ns()
+    now = await cluster_now(volumes.cluster) if at or since else 0
     wanted = there.find(at, now) if at else None
     if token is not None:
         wanted = _resumed(there, token, wanted, at)

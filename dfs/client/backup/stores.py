@@ -21,6 +21,7 @@ from dfs.system.durable import make_directory, replacing
 T = TypeVar("T")
 PARTIAL = ".partial"  # the suffix of a file that is being written
 TIMEOUT = 900.0  # seconds for one operation, which moves at most one part
+SECTORS = 4096  # bytes that are read at a time from a file that has bad ones
 PAGE = 1000  # objects that `scan` reads at a time
 
 VisitPage = Callable[[dict[str, int]], Awaitable[None]]  # receives names and sizes
@@ -93,7 +94,7 @@ class DirectoryStore:
 
     async def get(self, name: str) -> bytes:
         """See `ObjectStore`."""
-        return await self._run(Path.read_bytes, name)
+        return await self._run(_read, name)
 
     async def list(self, folder: str) -> StoreListing:
         """See `ObjectStore`."""
@@ -129,6 +130,25 @@ class DirectoryStore:
             make_directory(self._root / folder)
         with replacing(path, path.name + PARTIAL) as file:
             write_all(file.write, data)
+
+
+def _read(path: Path) -> bytes:
+    """Read a file, with zeros for its bad sectors. The checksums of backups detect these."""
+    try:
+        return path.read_bytes()
+    except OSError as e:
+        if e.errno != errno.EIO:
+            raise
+        with path.open("rb", buffering=0) as file:
+            size = os.fstat(file.fileno()).st_size
+            data, readable = bytearray(size), False
+            for at in range(0, size, SECTORS):
+                with suppress(OSError):
+                    block = os.pread(file.fileno(), SECTORS, at)
+                    data[at : at + len(block)], readable = block, True
+        if not readable:
+            raise
+        return bytes(data)
 
 
 def _list(path: Path) -> StoreListing:

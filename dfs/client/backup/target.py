@@ -1,6 +1,7 @@
 """The entry point of `dfs receive`. A new volume becomes visible only when it is complete."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -10,7 +11,12 @@ from dfs.client.backup.following import ReceiveRecord, SourceSettings
 from dfs.client.backup.format import Cut, StreamHead, StreamReader
 from dfs.client.backup.incoming import IncomingChunks
 from dfs.client.backup.increment import apply_increment, staging_name
-from dfs.client.backup.receiving import ReceiveResult, StreamReceiver, read_cursor
+from dfs.client.backup.receiving import (
+    CHECKPOINT_TIMEOUT,
+    ReceiveResult,
+    StreamReceiver,
+    read_cursor,
+)
 from dfs.client.backup.source import ResumeToken
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.connect import Cluster
@@ -27,8 +33,8 @@ from dfs.client.registry import (
     complete,
 )
 from dfs.client.session.checkpoints import force_checkpoint
-from dfs.client.session.session import open_session
-from dfs.client.settings import VolumeSettings
+from dfs.client.session.session import Session, open_session
+from dfs.client.settings import VolumeSettings, read_settings
 from dfs.client.snapshots import check_snapshot_name, check_there
 from dfs.client.states import State, until
 from dfs.errors import AlreadyExists, InvalidArgument, UnknownMethod
@@ -73,9 +79,7 @@ async def receive(
     fill = partial(_fill, volumes, head, reader, make_chunks, by, progress, name)
     if head.base is None:
         await _check_new(volumes, name, head)
-        new = volumes.new(name, {**params, "name": final_name or name, RECEIVING: head.root})
-        info = await volumes.session.transact(partial(begin_receiving, new=new))
-        await volumes.genesis(info)
+        info = await _begin(volumes, name, head, final_name)
         received = await fill(info)
         state = state._replace(seq=received.seq)
         await _publish(volumes, info, head, state, received.settings, by)
@@ -86,6 +90,41 @@ async def receive(
         )
     received.root, received.history = head.root, params.get("history")
     return received
+
+
+async def create_with(
+    volumes: Registry,
+    name: str,
+    head: StreamHead,
+    write: Callable[[Session], Awaitable[None]],
+    *,
+    by: str = "",
+    final_name: str = "",
+) -> None:
+    """Create a volume as `receive` would from a stream with this header, but let `write` fill it.
+
+    The volume's tree need not be the one that the header names.
+    """
+    cluster, deadline = volumes.cluster, volumes.session.deadline
+    info = await _begin(volumes, name, head, final_name)
+    if (offer := SourceSettings.of(head)) is not None:
+        await admit_class(cluster, offer.settings.copies)
+    async with open_session(
+        cluster, info.volume_id, mode="rwx", name=by, deadline=deadline
+    ) as session:
+        await write(session)
+        await session.commit_pending()
+        written = await force_checkpoint(cluster, info.volume_id, deadline=CHECKPOINT_TIMEOUT)
+        settings = await read_settings(session)
+    head = replace(head, root=written.root)
+    await _publish(volumes, info, head, _state(head, by)._replace(seq=written.seq), settings, by)
+
+
+async def _begin(volumes: Registry, name: str, head: StreamHead, final_name: str) -> VolumeInfo:
+    new = volumes.new(name, {**_params(head), "name": final_name or name, RECEIVING: head.root})
+    info = await volumes.session.transact(partial(begin_receiving, new=new))
+    await volumes.genesis(info)
+    return info
 
 
 async def _publish(

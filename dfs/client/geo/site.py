@@ -1,12 +1,13 @@
 """The role of an active-active site, which runs a `SiteReplica` on a real cluster."""
 
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cached_property, partial
 from math import inf
 from typing import TypeVar
 
 import trio
 
+from dfs.client.agreed_time import TimeTracker
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.orphans import OrphanPurger
 from dfs.client.geo.converted_chunks import read_converted
@@ -56,6 +57,11 @@ class SiteRole(VolumeRole):
         await super().start()
         await self._report_state()
 
+    @cached_property
+    def _time(self) -> TimeTracker:
+        """The time that decides for how long discarded versions are kept."""
+        return TimeTracker(self._store.volumes.cluster)
+
     async def fetch(self, offer: GeoReport, peer: PeerStorage, fetcher: TreeFetcher) -> bool:
         """See `VolumeRole.fetch`."""
         await self._volume.chunks.fetch_lost(peer.chunks.read_encoded)
@@ -75,7 +81,7 @@ class SiteRole(VolumeRole):
         replica, report = self._replica, self._report
         await self._capture()
         for offer in offers:
-            await replica.merge(offer.tree, self._clock.time_ns())
+            await replica.merge(offer.tree, await self._time.now())
             self._merged[offer.report.site] = offer.report.shared
             await self._report_state()
         self.problems = []
@@ -89,7 +95,7 @@ class SiteRole(VolumeRole):
         await self._volume.rest()
 
     async def _capture(self) -> None:
-        await self._replica.capture(await self._mark(), self._clock.time_ns())
+        await self._replica.capture(await self._mark(), await self._time.now())
         self._store.written.clear()
         if self._report.shared != self._store.root(SHARED):
             await self._report_state()

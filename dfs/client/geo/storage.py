@@ -51,9 +51,9 @@ class FreshChunks:
         self._epochs: dict[bytes, int] = {}
 
     async def lacking(self, ids: Sequence[bytes]) -> list[bytes]:
-        """Renew those of the chunks that the cluster has, and return the others."""
+        """Renew those of the chunks that the cluster has intact, and return the others."""
         least = self._system.min_gc_epoch
-        epochs = await self._client.renew(ids, least=least) if ids else []
+        epochs = await self._client.reuse(ids, least=least)
         self._epochs.update(zip(ids, epochs, strict=True))
         return [chunk_id for chunk_id in ids if self._epochs[chunk_id] < least]
 

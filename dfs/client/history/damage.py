@@ -103,7 +103,7 @@ async def trace_chunks(
         session.cluster, session.volume, session.params, b"", 0, deadline=session.deadline
     )
     for state, inodes in shown.items():
-        paths = await _paths(TreePaths(reader, state.root, {}), inodes)
+        paths = await paths_of(TreePaths(reader, state.root, {}), inodes)
         for ino in inodes:
             there = [u for leaf, some in uses[ino].items() if state in having(leaf) for u in some]
             path = f"{mounted_path(state)}/{paths.get(ino, f'inode {ino}')}"
@@ -112,7 +112,7 @@ async def trace_chunks(
     return PastDamage(files, used, having(*walk.lost))
 
 
-async def _paths(tree: TreePaths, inodes: Iterable[int]) -> dict[int, str]:
+async def paths_of(tree: TreePaths, inodes: Iterable[int]) -> dict[int, str]:
     """Find relative paths, with one search per directory. Unreadable names are left out."""
     by_parent: dict[int, list[int]] = {}
     for ino in inodes:

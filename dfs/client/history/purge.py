@@ -13,6 +13,7 @@ from functools import partial
 from typing import NamedTuple
 
 from dfs.client import states
+from dfs.client.agreed_time import date_now
 from dfs.client.history.restore_points import current_state, read_restore_points
 from dfs.client.history.tree_paths import Names, TreePaths, names_of, prefetch_path
 from dfs.client.registry import Registry, VolumeInfo
@@ -21,6 +22,7 @@ from dfs.client.site_names import stem_of
 from dfs.client.snapshots import check_there, list_found
 from dfs.client.states import State
 from dfs.errors import InUse, NotFound
+from dfs.volume.dates import next_date
 from dfs.volume.view import Txn
 
 BATCH_SIZE = 256  # restore points that expire in one transaction
@@ -87,15 +89,15 @@ async def _list_now(volumes: Registry, info: VolumeInfo) -> tuple[State, bool]:
     """Add the current state to the history. Return it, and whether it was newly added."""
 
     async def find() -> State:
-        return await current_state(
-            volumes.cluster, info.volume_id, deadline=volumes.session.deadline
-        )
+        cluster = volumes.cluster
+        state = await current_state(cluster, info.volume_id, deadline=volumes.session.deadline)
+        return state._replace(time=await date_now(cluster))
 
     def write(txn: Txn, now: State) -> tuple[State, bool]:
         check_there(txn, info)
         if states.is_kept(txn, info.volume_id, now):
             return now, False
-        time = max(volumes.cluster.clock.time_ns(), now.time)
+        time = next_date([state.time for state in states.history(txn, info.volume_id)], now.time)
         listed = now._replace(time=time, made_by=())  # the next GC cycle adds the writers
         states.put_history(txn, info.volume_id, listed)
         return listed, True

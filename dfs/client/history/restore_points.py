@@ -12,6 +12,7 @@ from dfs.client.session.checkpoints import force_checkpoint, recent_writers
 from dfs.client.session.session import DEADLINE, open_session
 from dfs.client.states import State, until
 from dfs.errors import InvalidArgument, NotFound
+from dfs.volume.dates import TOLERANCE, contradicts_earlier
 from dfs.volume.view import Txn
 
 SNAPSHOT, TIME = "snapshot:", "time:"  # prefixes for a snapshot name that looks like a time
@@ -75,15 +76,35 @@ class RestorePoints(NamedTuple):
         raise NotFound(f"volume {self.volume} has no snapshot {name!r}: {self}")
 
     def _newest(self, moment: int, text: str, now: int) -> State:
-        if moment >= now + SECOND:
+        points = self.by_time()
+        if points and now <= moment < now + SECOND:  # whatever their dates are
+            return points[-1]
+        known = [state for state in points if state.time <= moment]
+        exact = [state for state in known if state.time > moment - SECOND]
+        if moment >= now + SECOND and not exact:
             raise InvalidArgument(f"{text} is in the future, {local_time(moment)}")
-        known = [state for state in self.by_time() if state.time <= moment]
         if not known:
             raise NotFound(
                 f"volume {self.volume} has no restore point at or before {local_time(moment)}:"
                 f" {self}"
             )
-        return known[-1]
+        if not self._is_doubtful(known[-1], now):
+            return known[-1]
+        if exact:
+            return exact[-1]
+        raise InvalidArgument(
+            f"it is not known which restore point volume {self.volume} had at {local_time(moment)},"
+            " because the cluster's clocks were wrong: give the exact time of one that"
+            f" `dfs history list {self.volume}` shows"
+        )
+
+    def _is_doubtful(self, selected: State, now: int) -> bool:
+        """Whether wrong dates may have selected this restore point instead of another one."""
+        dates = [state.time for state in self.history]
+        following = sum(state.seq <= selected.seq for state in self.history)
+        if following < len(dates) and dates[following] > now + TOLERANCE:
+            return True
+        return not selected.name and contradicts_earlier(dates, following - 1, now)
 
     def __str__(self) -> str:
         found = self.by_time()

@@ -15,6 +15,7 @@ from typing import NamedTuple, TypeVar
 
 import trio
 
+from dfs.client.agreed_time import read_time
 from dfs.client.filesystem import ROOT
 from dfs.client.posix import listing
 from dfs.client.posix.attributes import Attr
@@ -50,6 +51,7 @@ T = TypeVar("T")
 RESTRICTED = 0o1000  # in the mode of a part whose permissions the object must take over
 MIN_PART = 5 << 20  # bytes of each part except the last
 EXPIRY = 7 * 86400 * 10**9  # nanoseconds after the last part
+MAX_CLOCK_LEAD = 3600 * 10**9  # nanoseconds by which an upload may expire early
 _UPLOAD_ID = re.compile(r"[0-9a-f]{32}")  # the start time, then random bits
 _STAGING_PATH = KeyPath((STAGING,), is_dir=True)
 _PART_NAME = re.compile(rb"[0-9]{5}")
@@ -273,6 +275,9 @@ class MultipartUploads:
         """Delete the uploads that have expired, and the remains of those that have ended."""
         staging = await self._tree.read(lambda txn: self._tree.directories(txn, [STAGING])[1:])
         if not staging:
+            return
+        if (await read_time(self._session.cluster)).estimate < -MAX_CLOCK_LEAD:
+            log.warning("no upload is deleted, because the clock of this machine is ahead")
             return
 
         def page(cookie: int, txn: Txn) -> Sequence[listing.Name]:

@@ -1,4 +1,4 @@
-"""Object stores for the tests of backups: one in memory, and a MinIO server on loopback."""
+"""The contract of the object stores that hold backups, and a MinIO server on loopback."""
 
 import contextlib
 import os
@@ -8,57 +8,12 @@ import sys
 from unittest import mock
 
 import pytest
-import trio
 
-from dfs.client.backup.stores import StoreListing
 from dfs.errors import NotFound
 from tests.support.clusters.localcluster import free_ports
 from tests.support.waiting import wait_until
 
 BUCKET = "backups"
-
-
-class MemoryStore:
-    """An `ObjectStore` in a dict.  Each operation first awaits `before(operation, name)`."""
-
-    location = "memory"
-
-    def __init__(self, objects=None):
-        self.objects = {} if objects is None else objects
-
-    async def before(self, operation, name):
-        await trio.lowlevel.checkpoint()
-
-    async def create(self):
-        await self.before("create", "")
-
-    async def put(self, name, data):
-        await self.before("put", name)
-        assert name not in self.objects, "objects are written once"
-        self.objects[name] = data
-
-    async def get(self, name):
-        await self.before("get", name)
-        if name not in self.objects:
-            raise NotFound(f"{name} does not exist")
-        return self.objects[name]
-
-    async def list(self, folder):
-        await self.before("list", folder)
-        prefix = folder and f"{folder}/"
-        below = {n[len(prefix) :]: len(d) for n, d in self.objects.items() if n.startswith(prefix)}
-        folders = sorted({name.split("/")[0] for name in below if "/" in name})
-        return StoreListing({name: below[name] for name in below if "/" not in name}, folders)
-
-    async def scan(self, folder, visit):
-        found = [*(await self.list(folder)).objects.items()]
-        for at in range(0, len(found) + 1, 2):
-            await visit(dict(found[at : at + 2]))
-
-    async def delete(self, folder, names):
-        for name in names:
-            await self.before("delete", f"{folder}/{name}")
-            self.objects.pop(f"{folder}/{name}", None)
 
 
 async def scanned(store, folder):

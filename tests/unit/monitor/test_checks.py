@@ -28,6 +28,7 @@ from dfs.monitor.report import (
     VolumeSummary,
 )
 from dfs.rpc.transport import REFUSED
+from dfs.volume.retention import EarlyExpiryRecord
 
 MAP = ClusterMap.create(bytes(16), local_nodes(4, 4, 7400))
 OUT = ClusterMap.decode(with_out(MAP.encode(), (4,), (4,)))
@@ -141,7 +142,7 @@ CASES = [
     ("CHANGE_STUCK cluster", STUCK),
     ("", STUCK | {"c2": {"backlogs": {"hand-over": (5, 5, 1, 700)}}}),
     (
-        "SCRUB_OVERDUE node2",
+        "SCRUB_OFF cluster; SCRUB_OVERDUE node2",
         {
             f"c{i}": {"scrub": {"period": period, "age": 9000, "fraction": 0.5}}
             for i, period in ((1, 0), (2, 4000), (3, 5000))
@@ -191,6 +192,15 @@ CASES = [
     ("SITE_CONFLICTS v", peer(5, conflicts=2)),
     ("", backup()),
     ("BACKUP_FAILED daily", backup(error="gone")),
+    ("BACKUP_DAMAGED daily", {"backups": [BackupSummary("daily", "v", "/b", 1, 0, "", "why")]}),
+    ("HISTORY_AT_RISK v", {"m1": {"history_at_risk": (("v", "3 restore points"),)}}),
+    ("HISTORY_EXPIRED v", {"expired_early": {"v": EarlyExpiryRecord(NOW * 10**9, 3, 1, 2, "why")}}),
+    ("", {"expired_early": {"v": EarlyExpiryRecord((NOW - 86401) * 10**9, 3, 1, 2, "why")}}),
+    ("CLOCK_SKEW cluster", {"m1": {"clocks_behind": 7200.0}}),
+    ("", {"c2": {"corruptions": ((1, 5, 30),)}}),
+    ("DISK_CORRUPTING node2", {"c2": {"corruptions": ((1, 5, 1), (2, 9, 1))}}),
+    ("SELF_HEALING_OFF cluster", {"c2": {"out_after": 0.0}}),
+    ("DISKS_UNEVEN node2", {"c2": {"disk_total": 51 * GIB}}),
     ("BACKUP_LATE daily", backup(late_at=NOW - 1)),
     ("CHECK_INCOMPLETE backups", {"failures": {"backups": Busy("why")}}),
     ("NODE_UNRESPONSIVE node4", {"m4": HUNG, "failures": {"backups": HUNG}}),

@@ -19,11 +19,12 @@ from dfs.client.registry import CREATED, PENDING, RECEIVED, SEALED_KEY, Registry
 from dfs.cluster import settings
 from dfs.volume.entries import FOREIGN
 from dfs.volume.parameters import KEYSPACE, SENT_PARAMS
+from dfs.volume.retention import EXPIRED_EARLY
 
 ORIGIN_KEY = b"backup-origin"
 # A volume's own stream carries these parameters, or they make sense only in this cluster.
 _OMITTED = {*SENT_PARAMS, "salt", "copies", SEALED_KEY, "n", "w", "name"}
-_OMITTED |= {FOREIGN, RECEIVED, PENDING, COPY_OF, KEYSPACE}
+_OMITTED |= {FOREIGN, RECEIVED, PENDING, COPY_OF, KEYSPACE, EXPIRED_EARLY}
 
 
 async def origin_id(volumes: Registry) -> str:

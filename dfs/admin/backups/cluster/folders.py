@@ -3,9 +3,8 @@
 from collections.abc import Sequence
 from functools import partial
 
-from dfs.admin.backups.catalog import CATALOG, DATA, Chain, IncludedVolume, find_catalog
+from dfs.admin.backups.catalog import CATALOG, DATA
 from dfs.client.backup.stores import ObjectStore, StoreListing, VisitPage
-from dfs.errors import Corrupt
 
 VOLUMES = "volumes"
 
@@ -51,16 +50,3 @@ class VolumeFolder:
         for folder in (*backups, DATA, CATALOG):
             await self.scan(folder, partial(delete, folder))
         await self.delete("", [])
-
-
-async def volume_chain(store: ObjectStore, volume: IncludedVolume) -> tuple[VolumeFolder, Chain]:
-    """Return the backups that restore a volume of a cluster backup. Raises `Corrupt`."""
-    if not volume.backup:
-        raise Corrupt(f"the volume has no backup: {volume.error}")
-    folder = VolumeFolder(store, volume.folder)
-    catalog = await find_catalog(folder)
-    for chain in catalog.chains if catalog else ():
-        for length, backup in enumerate(chain, 1):
-            if backup.id == volume.backup:
-                return folder, chain[:length]
-    raise Corrupt(f"a backup is missing from {folder.location}: choose another one with --at")

@@ -6,8 +6,14 @@ from contextlib import suppress
 from dataclasses import replace
 
 from dfs.admin.backups.age import AgeIdentities
-from dfs.admin.backups.catalog import BackupCatalog, Chain, StoredBackup, find_catalog, read_catalog
-from dfs.admin.backups.cluster.folders import VOLUMES, VolumeFolder, volume_chain
+from dfs.admin.backups.catalog import (
+    BackupCatalog,
+    Chain,
+    IncludedVolume,
+    StoredBackup,
+    find_catalog,
+)
+from dfs.admin.backups.cluster.folders import VOLUMES, VolumeFolder
 from dfs.admin.backups.cluster.records import read_index
 from dfs.admin.backups.contents import SILENT, BackupReader, ByteProgress
 from dfs.admin.backups.inspection import (
@@ -17,6 +23,7 @@ from dfs.admin.backups.inspection import (
     record_verdicts,
     select_chain,
 )
+from dfs.admin.backups.rebuilding import load_catalog
 from dfs.client.backup.stores import ObjectStore
 from dfs.errors import Corrupt, NotFound, StoreFailed
 
@@ -49,7 +56,10 @@ async def check_cluster_backups(
 
 async def _check_records(store: ObjectStore, backup: StoredBackup, keys: AgeIdentities) -> str:
     try:
-        await BackupReader(store, backup, SILENT).verify_checksum()
+        reader = BackupReader(store, backup, SILENT)
+        if backup.checksum or not keys:
+            await reader.verify_checksum()
+        await reader.verify_spares()
         if keys or not backup.recipients:
             await read_index(store, backup, keys)
     except (Corrupt, StoreFailed) as e:
@@ -90,7 +100,12 @@ async def _judge_folder(
 
 
 async def select_volume(
-    store: ObjectStore, catalog: BackupCatalog, name: str, at: str | None, now: int
+    store: ObjectStore,
+    catalog: BackupCatalog,
+    name: str,
+    at: str | None,
+    now: int,
+    identities: AgeIdentities | None = None,
 ) -> tuple[ObjectStore, Chain]:
     """Select a backup of one volume. Raises `NotFound` or `Corrupt`.
 
@@ -104,10 +119,31 @@ async def select_volume(
         folders = (await store.list(VOLUMES)).folders
         for folder in (VolumeFolder(store, f) for f in folders if f.rpartition(".")[0] == name):
             with suppress(NotFound):  # Another volume may have had the name at that time.
-                found.append((folder, select_chain(await read_catalog(folder), at, now)))
+                found.append(
+                    (folder, select_chain(await load_catalog(folder, identities), at, now))
+                )
     if not found:
         raise NotFound(
             f"{store.location} has no such backup of volume {name!r}: `dfs backup list POLICY"
             " --json` shows the volumes of each backup"
         )
     return max(found, key=lambda choice: choice[1][-1].time)
+
+
+async def volume_chain(store: ObjectStore, volume: IncludedVolume) -> tuple[VolumeFolder, Chain]:
+    """Return the backups that restore a volume of a cluster backup. Raises `Corrupt`."""
+    if not volume.backup:
+        raise Corrupt(f"the volume has no backup: {volume.error}")
+    folder = VolumeFolder(store, volume.folder)
+    for chain in await _chains_in(folder):
+        for length, backup in enumerate(chain, 1):
+            if backup.id == volume.backup:
+                return folder, chain[:length]
+    raise Corrupt(f"a backup is missing from {folder.location}: choose another one with --at")
+
+
+async def _chains_in(folder: VolumeFolder) -> tuple[Chain, ...]:
+    try:
+        return (await load_catalog(folder)).chains
+    except NotFound:
+        return ()

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 import trio
 
 from dfs.admin.backups.catalog import (
+    PARTIAL,
     VOLUME_FOLDER,
     BackupCatalog,
     CatalogWriter,
@@ -19,10 +20,19 @@ from dfs.admin.backups.cluster.capture import capture, is_covered
 from dfs.admin.backups.cluster.folders import VOLUMES, VolumeFolder
 from dfs.admin.backups.cluster.records import RecordWriter
 from dfs.admin.backups.contents import SILENT, BackupReader, ByteProgress, usable_length
-from dfs.admin.backups.job import RunOutcome, back_up, describe_error, owned_catalog, retained
+from dfs.admin.backups.job import (
+    RunOutcome,
+    back_up,
+    describe_error,
+    owned_catalog,
+    retained,
+    with_ascending_times,
+)
 from dfs.admin.backups.policies import BackupPolicy, RunRecord
+from dfs.admin.backups.rebuilding import replace_damaged_catalog
 from dfs.admin.backups.snapshots import PolicySnapshots, backup_name, delete_own_snapshots
 from dfs.base.formatting import count
+from dfs.client.agreed_time import cluster_now, date_now
 from dfs.client.backup.target import MakeChunks
 from dfs.client.registry import Registry
 from dfs.errors import DfsError
@@ -47,22 +57,26 @@ class ClusterBackupJob:
     progress: ByteProgress
     force: bool
     full: bool
+    now: int = 0  # the cluster's time when the run began
+    amends: bool = False  # whether it retries the failed volumes of this period's backup
 
     async def run(self, jobs: int) -> None:
         """Back up `jobs` volumes at a time. Raises `BackupIncomplete` at the end if any failed."""
+        self.now = await cluster_now(self.volumes.cluster)
         await self._settle(self.catalog.chains)
         last = self.catalog.backups[-1] if self.catalog.chains else None
         before = {volume.folder: volume for volume in last.volumes} if last else {}
         # A failed policy runs every few minutes. Its retries amend the backup of the period,
         # because new backups would soon expire all older ones.
         amends = last is not None and bool(last.failed_volumes) and self._is_current(last)
-        existing = await self._existing()
+        self.amends, existing = amends, await self._existing()
         wanted = {f: v for f, v in (existing | before).items() if amends or f in existing}
         included = await self._back_up_volumes(wanted.values(), jobs)
         failed = [volume for volume in included if volume.error]
         if not (amends and failed and _results(included) == _results(before.values())):
             backup = await self._store_records(included)
-            await self._settle((*self.catalog.chains[: -1 if amends else None], (backup,)))
+            chains = *self.catalog.chains[: -1 if amends else None], (backup,)
+            await self._settle(with_ascending_times(chains))
         if failed:
             causes = "; ".join(f"{volume.name}: {volume.error}" for volume in failed)
             raise BackupIncomplete(
@@ -78,8 +92,14 @@ class ClusterBackupJob:
             self.force
             or backup.time < self.policy.created
             or backup.recipients != self.policy.recipients
-            or self.policy.is_due(record, self.volumes.cluster.clock.time_ns())
+            or self.policy.is_due(record, self.now)
         )
+
+    def _is_of_this_run(self, backup: StoredBackup) -> bool:
+        """Whether an earlier attempt at this backup of the cluster has made that of a volume."""
+        finished = self.catalog.backups[: -1 if self.amends else None]
+        used = any(volume.backup == backup.id for other in finished for volume in other.volumes)
+        return not used and self._is_current(backup)
 
     async def _existing(self) -> dict[str, IncludedVolume]:
         infos = filter(is_covered, await self.volumes.list())
@@ -95,7 +115,7 @@ class ClusterBackupJob:
         async def work() -> None:
             for volume in queue:
                 try:
-                    done.append(replace(volume, backup=await self._back_up(volume), error=""))
+                    done.append(await self._back_up(volume))
                 except Exception as e:  # Even a bug must not stop the other volumes.
                     log.exception("the backup of volume %s failed", volume.name)
                     done.append(replace(volume, error=describe_error(e)))
@@ -108,8 +128,8 @@ class ClusterBackupJob:
         kept += [replace(v, error="") for v in done if v.folder not in existing and v.backup]
         return tuple(sorted(kept, key=lambda volume: volume.name))
 
-    async def _back_up(self, volume: IncludedVolume) -> str:
-        """Give a volume an intact backup of this period, and return its ID."""
+    async def _back_up(self, volume: IncludedVolume) -> IncludedVolume:
+        """Give a volume an undamaged backup of this period."""
         policy = self.policy.for_volume(volume.name, volume.volume_id)
         store, random = VolumeFolder(self.writer.store, volume.folder), self.volumes.cluster.random
 
@@ -125,13 +145,16 @@ class ClusterBackupJob:
         source = PolicySnapshots(self.volumes, policy, self.make_chunks, self.progress, warn, store)
         await source.check_volume()
         await self.writer.check_current()
+        owner = BackupCatalog(source.cluster_id, policy.volume_id, policy.volume)
+        await replace_damaged_catalog(store, owner, random, warn)
         if (catalog := await find_catalog(store)) is None:
             writer = await CatalogWriter.claim(store, random)
             await writer.commit(await owned_catalog(store, source.cluster_id, policy))
         elif catalog.chains and not volume.error:
             chain = catalog.chains[-1]
-            if self._is_current(chain[-1]) and await usable_length(store, chain) == len(chain):
-                return chain[-1].id
+            reusable = self._is_of_this_run(chain[-1]) and not chain[-1].lost
+            if reusable and await usable_length(store, chain) == len(chain):
+                return replace(volume, backup=chain[-1].id)
         while True:
             outcome = RunOutcome(policy.name)
             backup = await back_up(
@@ -143,18 +166,21 @@ class ClusterBackupJob:
                 progress=self.progress,
                 full=self.full,
                 pinned=pinned,
+                only_to_repair=self.amends,
             )
             for warning in outcome.warnings:
                 warn(warning)
-            self.outcome.bytes_stored += backup.size
+            self.outcome.bytes_stored += outcome.bytes_stored
             if not outcome.resumed or self._is_current(backup):
-                return backup.id
+                self.outcome.unreadable += [f"{volume.name}:{path}" for path in outcome.unreadable]
+                error = outcome.error and f"{PARTIAL}: {outcome.error.partition(': ')[2]}"
+                return replace(volume, backup=backup.id, error=error)
 
     async def _store_records(self, included: tuple[IncludedVolume, ...]) -> StoredBackup:
-        policy, outcome, now = self.policy, self.outcome, self.volumes.cluster.clock.time_ns()
+        policy, outcome, now = self.policy, self.outcome, await date_now(self.volumes.cluster)
         if policy.recipients:  # The catalog is not encrypted, and an error can name a file.
-            included = tuple(replace(v, error=v.error and "its backup failed") for v in included)
-        name = backup_name(policy, now, {backup.name for backup in self.catalog.backups})
+            included = tuple(replace(v, error=_without_names(v)) for v in included)
+        name = backup_name(policy, self.now, {backup.name for backup in self.catalog.backups})
         backup = StoredBackup(
             self.writer.generation, name, now, "", recipients=policy.recipients, volumes=included
         )
@@ -192,6 +218,10 @@ def _last_backups_of_predecessors(chains: tuple[Chain, ...]) -> set[str]:
     newest = {v.name: chain[0].id for chain in chains for v in chain[0].volumes if v.backup}
     lacking = {v.name for chain in chains[-1:] for v in chain[0].volumes if not v.backup}
     return {newest[name] for name in lacking & newest.keys()}
+
+
+def _without_names(volume: IncludedVolume) -> str:
+    return PARTIAL if volume.is_partial else volume.error and "its backup failed"
 
 
 def _results(volumes: Collection[IncludedVolume]) -> set[tuple[str, str, bool]]:

@@ -16,6 +16,7 @@ The body is the `dfs.base.codec` tuple (backup ID, part number, is last part, re
 """
 
 from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -23,10 +24,10 @@ from blake3 import blake3
 
 from dfs.admin.backups.age import AgeIdentities
 from dfs.admin.backups.catalog import CatalogWriter, StoredBackup
-from dfs.admin.backups.contents import SILENT, BackupReader, append_part
+from dfs.admin.backups.contents import append_part, read_spare
 from dfs.base.codec import pack, unpack
 from dfs.client.backup.stores import ObjectStore
-from dfs.errors import Corrupt, RemoteProtocolError, WrongVersion
+from dfs.errors import Corrupt, NotFound, RemoteProtocolError, WrongVersion
 
 MAGIC, VERSION = b"DFSRECS", 1
 PART_SIZE = 4 << 20  # a part ends with the first record after this many bytes
@@ -100,7 +101,7 @@ class RecordWriter:
     async def _flush(self, *, last: bool) -> None:
         backup = replace(self._backup, items=self._backup.items + len(self._records))
         part = encode_part((backup.id, backup.part_count + 1, last), self._records)
-        self._backup = await append_part(self._writer, backup, part)
+        self._backup = await append_part(self._writer, backup, part, spare=part)
         self._records, self._size = [], 0
 
 
@@ -108,8 +109,10 @@ class RecordReader(AsyncIterator[list[ClusterRecord]]):
     """Yields the records of each part. Raises `Corrupt`, `WrongVersion` or `Forbidden`."""
 
     def __init__(self, store: ObjectStore, backup: StoredBackup, identities: AgeIdentities) -> None:
-        self._fetch = BackupReader(store, backup, SILENT).parts(identities)
+        identities.check(backup.recipients, f"backup {backup.name}")
+        self._store = store
         self._backup = backup
+        self._identities = identities
         self.number = 0  # of the part that was read last
 
     async def __anext__(self) -> list[ClusterRecord]:
@@ -119,7 +122,21 @@ class RecordReader(AsyncIterator[list[ClusterRecord]]):
         self.number += 1
         position = (backup.id, self.number, self.number == backup.part_count)
         what = f"part {self.number} of backup {backup.name}"
-        return decode_part(position, await self._fetch(), what)
+        try:
+            return decode_part(position, await self._read_part(what), what)
+        except (Corrupt, WrongVersion):
+            with suppress(Corrupt, NotFound):  # The error of the part says more.
+                spare = await read_spare(self._store, backup, self.number, self._identities)
+                return decode_part(position, spare, what)
+            raise
+
+    async def _read_part(self, what: str) -> bytes:
+        backup = self._backup
+        try:
+            part = await self._store.get(f"{backup.folder}/{backup.name_of_part(self.number)}")
+        except NotFound as e:
+            raise Corrupt(f"{what} is damaged: it is missing") from e
+        return await self._identities.decrypt(part, what) if backup.recipients else part
 
 
 async def read_index(

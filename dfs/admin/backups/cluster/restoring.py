@@ -11,7 +11,7 @@ from dfs.admin.backups.age import AgeIdentities
 from dfs.admin.backups.catalog import IncludedVolume, StoredBackup
 from dfs.admin.backups.cluster import records
 from dfs.admin.backups.cluster.capture import origin_id
-from dfs.admin.backups.cluster.folders import volume_chain
+from dfs.admin.backups.cluster.inspection import volume_chain
 from dfs.admin.backups.cluster.key_data import KeyDataRestore
 from dfs.admin.backups.cluster.records import RecordIndex, RecordReader, read_index
 from dfs.admin.backups.cluster.report import ClusterRestoreReport
@@ -19,7 +19,7 @@ from dfs.admin.backups.contents import SILENT, ByteProgress
 from dfs.admin.backups.job import BEHIND, describe_error
 from dfs.admin.backups.locking import locked
 from dfs.admin.backups.policies import POLICY, BackupPolicy, PolicyTable
-from dfs.admin.backups.restoring import restore_chain
+from dfs.admin.backups.restoring import BackupDamaged, restore_chain
 from dfs.admin.users import UserAdmin
 from dfs.auth import access_keys, grants
 from dfs.base.codec import unpack
@@ -27,6 +27,7 @@ from dfs.base.formatting import count, local_time
 from dfs.base.hashing import digest
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.client import links
+from dfs.client.agreed_time import cluster_now
 from dfs.client.backup.following import ReceiveRecord
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.backup.target import MakeChunks
@@ -72,7 +73,7 @@ class ClusterRestore:
         except Corrupt as e:
             raise Corrupt(
                 f"{e}; restore an older backup with --at and --old-access, and then revoke the"
-                " access that has ended since"
+                " access that has ended since; --volume restores a volume without these records"
             ) from e
         index = rights
         if backup != access:
@@ -147,6 +148,11 @@ class ClusterRestore:
         received = ReceiveRecord.of(info.params)
         if received.root.hex() == chain[-1].root:
             return
+        if received.snapshot == chain[-1].name or not chain[-1].checksum:
+            self._report.warnings.append(
+                f"volume {volume.name} keeps what an earlier restore took from a damaged backup"
+            )
+            return
         state = (
             f"state of {local_time(received.time)} from an earlier restore; to replace it, delete"
             " the volume and repeat the command"
@@ -164,18 +170,22 @@ class ClusterRestore:
             )
         folder, chain = await volume_chain(self._store, volume)
         kept = {k: v for k, v in params.items() if k not in ("created", links.PARAMETER)}
-        await restore_chain(
-            self._volumes,
-            name,
-            folder,
-            chain,
-            self._make_chunks,
-            self._identities,
-            by=CLUSTER_BACKUP + self._policy,
-            progress=self._progress,
-            params=kept | VolumeLineage.of(name, params).after_restore(name, old_id),
-        )
-        if volume.error:
+        try:
+            await restore_chain(
+                self._volumes,
+                name,
+                folder,
+                chain,
+                self._make_chunks,
+                self._identities,
+                by=CLUSTER_BACKUP + self._policy,
+                progress=self._progress,
+                params=kept | VolumeLineage.of(name, params).after_restore(name, old_id),
+                warn=lambda text: self._report.warnings.append(f"volume {name}: {text}"),
+            )
+        except BackupDamaged as e:
+            self._report.errors += [f"{name}:{loss}" for loss in e.losses]
+        if volume.error and not volume.is_partial:
             self._report.warnings.append(
                 f"volume {name} has the older state of {local_time(chain[-1].time)}: {volume.error}"
             )
@@ -296,7 +306,7 @@ class ClusterRestore:
         new_id = new_ids.get(bytes.fromhex(policy.volume_id), b"").hex()
         table, now = (
             PolicyTable(self._cluster, timeout=self._timeout),
-            self._cluster.clock.time_ns(),
+            await cluster_now(self._cluster),
         )
         policy = replace(policy, volume_id=origin if policy.whole_cluster else new_id, created=now)
         if policy.volume_id and await table.restore(policy):

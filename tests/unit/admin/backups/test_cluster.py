@@ -22,7 +22,8 @@ from dfs.admin.backups.cluster.inspection import (
     select_volume,
 )
 from dfs.admin.backups.cluster.restoring import ClusterRestore
-from dfs.admin.backups.policies import BackupPolicy, PolicyTable
+from dfs.admin.backups.policies import BackupPolicy, PolicyTable, RunRecord
+from dfs.admin.backups.rebuilding import load_catalog
 from dfs.admin.backups.runner import BackupRunner
 from dfs.admin.users import UserAdmin
 from dfs.auth.grants import Grants
@@ -40,8 +41,9 @@ from dfs.csi.volumes import find, lasting_snapshots
 from dfs.errors import Corrupt, DiskFull, Forbidden, InUse, NotFound, VolumeNotFound, WrongCluster
 from dfs.testing.clusters.chunk_cluster import inline
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from dfs.testing.simulator.object_store import MemoryStore
+from tests.support.clusters.decay import rot
 from tests.support.plugins.tiers import tiered
-from tests.support.services.objectstores import MemoryStore
 from tests.unit.client.backup.streams import chunks_of, registry
 
 full = pytest.mark.full
@@ -74,9 +76,9 @@ class Target:
         name = self.parts(prefix)[-1]
         self.store.objects[name] = self.store.objects[name][::-1]
 
-    def refuse(self, prefix):
+    def refuse(self, prefix, refused="put"):
         async def before(operation, name):
-            if operation == "put" and name.startswith(prefix):
+            if operation == refused and name.startswith(prefix):
                 raise DiskFull("no space for private.txt")
 
         self.store.before = before
@@ -303,9 +305,10 @@ async def test_an_older_backup_fills_a_gap_without_reviving_access(target):
         await old.users.revoke("alice", ("b",), ())
         await old.users.revoke("bob", (), ())
         await old.back_up()
-    target.damage("volumes/a.")
+    target.refuse("volumes/a.", "get")
     async with cluster(target, 2) as new:
         report = await new.restore()
+        del target.store.before
         assert (report.volumes, [error[:9] for error in report.errors]) == (["b"], ["volume a:"])
         await new.users.revoke("carol", ("a",), ())
         assert (await new.restore(at=0)).errors == []
@@ -313,8 +316,54 @@ async def test_an_older_backup_fills_a_gap_without_reviving_access(target):
         assert await new.access() == {"alice": ["a"], "carol": []}
         assert [key.user for key in await new.keys.list()] == ["carol"]
         target.damage("data/")
+        assert (await new.restore(at=0)).errors == []
+        del target.store.objects[target.parts("data/")[-1].partition(".dfs")[0] + ".spare"]
         with pytest.raises(Corrupt, match="--old-access"):
             await new.restore(at=0)
+
+
+@full
+@pytest.mark.parametrize("loses_catalogs", [False, True])
+async def test_a_lost_chunk_costs_one_file_of_one_volume(target, loses_catalogs):
+    data = Random(1).randbytes(70_000)
+    async with cluster(target, 1, "a", "b") as old:
+        await old.add_policy(keep=1, full_every=1)
+        await old.add_user("alice", "a")
+        await old.back_up()
+        async with old.world.filesystem(old.world.connect("writer"), "a") as fs:
+            _, handle = await fs.create(ROOT_INO, b"lost", 0o644)
+            await fs.write(handle, 0, data)
+            await fs.fsync(handle)
+        assert rot(old.world.machines, data) == 3
+        assert (await old.back_up()).unreadable == ["a:/lost"]
+        stored = [name for name in target.store.objects if "data/" in name]
+        assert "/lost" in (await old.back_up(force=False)).error
+        assert [name for name in target.store.objects if "data/" in name] == stored
+        assert [[v.is_partial for v in b.volumes] for b in await target.backups()] == [
+            [False, False],
+            [True, False],
+        ]
+    if loses_catalogs:
+        target.store.objects = {
+            k: v for k, v in target.store.objects.items() if "catalog/" not in k
+        }
+    async with cluster(target, 2) as new:
+        newest = (await load_catalog(target.store, target.keys)).backups[-1]
+        restore = ClusterRestore(new.volumes, "all", target.store, new.chunks, target.keys)
+        report = await restore.run(newest, newest)
+        assert (report.volumes, report.errors) == (["a", "b"], ["a:/lost is not restored"])
+        assert await new.access() == {"alice": ["a"]}
+
+
+@full
+async def test_a_new_backup_takes_a_new_snapshot_even_in_the_same_period(target):
+    async with cluster(target, 1, "a") as old:
+        await old.add_policy()
+        await old.back_up()
+        await old.policies.record("all", RunRecord(error="due again"))
+        await old.back_up(force=False)
+        first, second = await target.backups()
+        assert first.volumes[0].backup != second.volumes[0].backup
 
 
 @full
@@ -420,7 +469,8 @@ async def test_stalling_and_dying_runners_without_the_lock_leave_restorable_back
                 await trio.sleep(random.uniform(0, 2))
                 await old.volumes.delete(f"v{number}", force=True)
                 await old.volumes.create(f"v{number + 1}")
-            assert await target.problems() == [""]
+            newest_is_incomplete = bool((await target.backups())[-1].failed_volumes)
+            assert await target.problems() == [""] * (1 + newest_is_incomplete)
         assert (await old.back_up()).result == "cluster"
 
 

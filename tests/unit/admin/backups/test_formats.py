@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.admin.backups import documents
+from dfs.admin.backups import documents, spares
 from dfs.admin.backups.age import AgeIdentities, normalize_recipients
 from dfs.admin.backups.catalog import BackupCatalog, PartRun, StoredBackup, read_catalog
 from dfs.admin.backups.inspection import check_backups, select_chain
@@ -14,6 +14,7 @@ from dfs.admin.backups.targets import normalize_target, open_store
 from dfs.errors import ConfigError, Corrupt, InvalidArgument, NotFound, WrongVersion
 
 GOLDEN = Path(__file__).parents[3] / "data" / "backups-v1"
+GOLDEN_V3 = GOLDEN.with_name("backups-v3")
 HOUR = 3600 * SECOND
 POLICY = BackupPolicy("daily", "photos", "ab" * 16, 10 * HOUR, 2 * HOUR, 86400, 30, "s3://b/dfs")
 RECORD = RunRecord(10 * HOUR, 10 * HOUR, 11 * HOUR)
@@ -43,6 +44,22 @@ async def test_the_golden_target_is_readable():
     verdicts = await check_backups(store, (await read_catalog(store)).chains, keys)
     found = [(bool(backup.base), bool(backup.recipients), problem) for backup, problem in verdicts]
     assert found == [(False, False, ""), (True, False, ""), (False, True, "")]
+
+
+def test_a_catalog_with_a_partial_backup_has_version_3():
+    catalog = replace(CATALOG, chains=((FULL, replace(NEXT, lost=("0102:0304",))),))
+    data = (GOLDEN_V3 / "catalog.json").read_bytes()
+    assert b'"version": 3' in data
+    assert documents.encode("catalog", catalog) == data
+    assert documents.decode("catalog", BackupCatalog, data, "it") == catalog
+
+
+@pytest.mark.realtime
+async def test_the_golden_spare_has_the_items_of_its_part():
+    part = min(GOLDEN.rglob("*.dfs")).read_bytes()
+    content = await spares.unseal((GOLDEN_V3 / "first.spare").read_bytes(), None, "it")
+    assert content == spares.of_stream(part)
+    assert spares.read_items(content, part).changes
 
 
 def test_a_catalog_cannot_name_other_folders_or_a_broken_chain():

@@ -1,11 +1,5 @@
 """Policies, runs and restores on whole simulated clusters, with targets in memory."""
 
-import contextlib
-from collections import defaultdict
-from dataclasses import replace
-from functools import partial
-from random import Random
-
 import pyrage
 import pytest
 import trio
@@ -13,23 +7,28 @@ import trio
 from dfs.admin.backups.age import AgeIdentities
 from dfs.admin.backups.catalog import read_catalog
 from dfs.admin.backups.contents import known_damage, record_check
-from dfs.admin.backups.inspection import check_backups, select_chain
-from dfs.admin.backups.policies import BackupPolicy, PolicyWatcher
-from dfs.admin.backups.restoring import restore_chain
-from dfs.admin.backups.runner import BackupRunner
-from dfs.base.ids import CLUSTER_SPACE, ROOT_INO
+from dfs.admin.backups.policies import PolicyTable, RunRecord
+from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.backup import parts, sending
 from dfs.client.geo.staleness import StaleCopy
 from dfs.client.kv import KV
 from dfs.client.rollback import roll_back
-from dfs.client.snapshots import create_snapshot, delete_snapshot, list_snapshots, mark_now
-from dfs.errors import AlreadyExists, Corrupt, DiskFull, Forbidden, InUse, NotFound, WrongCluster
+from dfs.client.snapshots import create_snapshot, delete_snapshot
+from dfs.errors import (
+    AlreadyExists,
+    Corrupt,
+    DiskFull,
+    Forbidden,
+    InUse,
+    NotFound,
+    StoreFailed,
+    WrongCluster,
+)
 from dfs.testing.clusters.chunk_cluster import inline
-from dfs.testing.clusters.whole_cluster import make_whole_cluster
-from tests.support.services.objectstores import MemoryStore
-from tests.unit.client.backup.streams import chunks_of, registry
+from dfs.testing.simulator.object_store import MemoryStore
+from tests.unit.admin.backups.backup_site import make_site
+from tests.unit.client.backup.streams import registry
 
-NO_KEYS = AgeIdentities()
 full = pytest.mark.full
 
 
@@ -39,71 +38,6 @@ def small_parts_and_no_threads(monkeypatch):
     monkeypatch.setattr(sending, "BATCH_ITEMS", 3)
     monkeypatch.setattr(parts, "PART_SIZE", 1)
     monkeypatch.setattr(trio.to_thread, "run_sync", inline)
-
-
-class Site:
-    """A cluster with the volume `v`.  The default policy is `p`."""
-
-    def __init__(self, world, volumes):
-        self.world, self.volumes, self.changes = world, volumes, 0
-        self.stores = defaultdict(MemoryStore)
-        self.store = self.stores["p"]
-        self.chunks = partial(chunks_of, volumes.cluster)
-        self.runner = self.runner_on(volumes)
-
-    def runner_on(self, volumes):
-        return BackupRunner(volumes, self.chunks, open_store=lambda _, name: self.stores[name])
-
-    async def add(self, name="p", *, overwrite=False, adopt=False, **options):
-        info, now = await self.volumes.find("v"), self.world.clock.time_ns()
-        policy = BackupPolicy(name, "v", info.volume_id.hex(), now, now, 3600, 9, "memory")
-        await self.runner.add(replace(policy, **options), overwrite=overwrite, adopt=adopt)
-
-    async def change(self):
-        self.changes += 1
-        async with self.world.filesystem(self.world.connect("writer"), "v") as fs:
-            for number in range(2):
-                await fs.symlink(ROOT_INO, b"private-%d-%d" % (self.changes, number), b"private")
-
-    async def back_up(self, **options):
-        await self.change()
-        (outcome,) = await self.runner.run(["p"], force=True, **options)
-        return outcome
-
-    async def stored(self):
-        return (await read_catalog(self.store)).backups
-
-    async def parts(self, index):
-        backup = (await self.stored())[index]
-        return [f"{backup.folder}/{name}" for name in backup.part_names()]
-
-    async def problems(self, keys=NO_KEYS):
-        chains = (await read_catalog(self.store)).chains
-        return [verdict.problem for verdict in await check_backups(self.store, chains, keys)]
-
-    async def restore(self, name="copy", at=None, keys=NO_KEYS):
-        """Restore a backup, and return the root of the live volume."""
-        chain = select_chain(await read_catalog(self.store), at, 0)
-        await restore_chain(self.volumes, name, self.store, chain, self.chunks, keys)
-        return (await mark_now(self.volumes, await self.volumes.find(name))).root.hex()
-
-    async def snapshots(self, volume="v"):
-        return [state.name for state in await list_snapshots(self.volumes, volume)]
-
-    async def volume_names(self):
-        return [info.name for info in await self.volumes.list()]
-
-    async def statuses(self):
-        return {s.name: s for s in await PolicyWatcher(self.volumes.cluster, timeout=10).read()}
-
-
-@contextlib.asynccontextmanager
-async def make_site(**options):
-    async with make_whole_cluster(Random(1)) as world, registry(world) as volumes:
-        await volumes.create("v")
-        site = Site(world, volumes)
-        await site.add(**options)
-        yield site
 
 
 def fail(store, error, where=""):
@@ -210,7 +144,7 @@ async def test_a_backup_that_reads_back_wrong_does_not_count():
 
         site.store.before = rot
         assert "checksum does not match" in (await site.back_up()).error
-        assert [name for name in site.store.objects if name.startswith("data/")] == before
+        assert [name for name in site.store.objects if name.endswith(".dfs")] == before
 
 
 @full
@@ -266,9 +200,6 @@ async def test_backups_with_missing_data_are_not_continued_and_not_counted():
         for begins in (True, True, False):
             await site.back_up(full=begins)
         del site.store.objects[(await site.parts(1))[0]]
-        with pytest.raises(Corrupt, match="is missing"):
-            await site.restore()
-        assert await site.volume_names() == ["v"]
         healed = await site.back_up()
         assert (healed.result, healed.expired) == ("full", [])
         assert [bool(problem) for problem in await site.problems()] == [False, True, True, False]
@@ -318,19 +249,24 @@ async def test_a_backup_that_expires_during_its_restore_is_not_called_damaged():
 
 
 @full
-async def test_a_restore_stops_at_damage_and_then_resumes_or_takes_an_earlier_backup():
+async def test_an_interrupted_restore_resumes_or_takes_an_earlier_backup():
     async with make_site() as site:
         runs = [await site.back_up() for _ in range(3)]
-        objects, part = site.store.objects, (await site.parts(2))[-1]
-        objects[part] = objects[part][::-1]
+        part = (await site.parts(2))[-1]
+
+        async def time_out(operation, name):
+            if (operation, name) == ("get", part):
+                raise StoreFailed("no answer")
+
+        site.store.before = time_out
         for name in ("early", "late"):
-            with pytest.raises(Corrupt, match=f"--at {runs[1].name}"):
+            with pytest.raises(StoreFailed):
                 await site.restore(name)
             assert name not in await site.volume_names()
         with pytest.raises(AlreadyExists, match="not an interrupted restore of this backup"):
             await site.restore("early", runs[0].name)
         assert await site.restore("early", runs[1].name) == runs[1].root
-        objects[part] = objects[part][::-1]
+        del site.store.before
         assert await site.restore("late") == runs[2].root
         assert await site.volume_names() == ["early", "late", "v"]
 
@@ -344,6 +280,9 @@ async def test_data_without_a_readable_catalog_is_never_swept():
         objects[first] = objects[first].replace(b'"v"', b'"w"')
         assert (await read_catalog(site.store)).volume == "v"
         del objects[second]
+        await PolicyTable(site.volumes.cluster, timeout=10).record(
+            "p", RunRecord()
+        )  # as if restored
         assert "no copy of the catalog is readable" in (await site.back_up()).error
         del objects[first]
         with pytest.raises(Corrupt, match="has data but no backup catalog"):
@@ -377,5 +316,5 @@ async def test_encryption_hides_names_and_detects_changed_parts(tmp_path):
             objects.update(intact | damage)
             assert "is damaged" in (await site.problems())[0]
             assert "is damaged" in (await site.problems(keys))[0]
-            with pytest.raises(Corrupt):
-                await site.restore("other", keys=keys)
+            assert await site.restore("other", keys=keys) == made.root  # by the spares
+            await site.volumes.delete("other", force=True)

@@ -12,7 +12,8 @@ from dfs.client.backup import stores
 from dfs.client.backup.s3 import INSTANCE_CREDENTIALS, BucketStore
 from dfs.client.backup.stores import DirectoryStore
 from dfs.errors import ConfigError, DeadlineExceeded, DiskFull, NotFound
-from tests.support.services.objectstores import MemoryStore, check_store_contract
+from dfs.testing.simulator.object_store import MemoryStore
+from tests.support.services.objectstores import check_store_contract
 
 pytestmark = pytest.mark.realtime
 

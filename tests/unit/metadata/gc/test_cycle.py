@@ -7,6 +7,7 @@ from random import Random
 import pytest
 import trio
 
+from dfs.base.disk_limits import DiskLevel
 from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
 from dfs.client import states
 from dfs.client.fsck import fsck
@@ -26,6 +27,7 @@ from dfs.client.states import State
 from dfs.cluster.map import ClusterMap
 from dfs.cluster.mark_out import with_out
 from dfs.metadata.gc import cycle as round_module
+from dfs.metadata.gc.early_expiry import DiskShortage
 from dfs.metadata.gc.history import inherit_writers
 from dfs.metadata.leader import service
 from dfs.testing.clusters.chunk_cluster import inline
@@ -137,7 +139,7 @@ async def test_a_volume_stays_intact_until_its_interrupted_deletion_resumes():
 
 
 @pytest.mark.full
-async def test_history_keeps_deleted_data_and_expires_when_a_disk_fills():
+async def test_history_keeps_deleted_data_and_expires_when_a_disk_fills(monkeypatch):
     async with (
         gc_cluster(history="1s:1d") as gc,
         gc.world.filesystem(gc.world.connect("c"), "v") as fs,
@@ -147,12 +149,13 @@ async def test_history_keeps_deleted_data_and_expires_when_a_disk_fills():
         await gc.remove(fs, b"a")
         report = await gc.round(5, urgent=True)  # which takes no history
         assert (gc.chunks(), report.states) == ([1, 1, 1], 2)
-        gc.world.nodes("chunk")[0].store.disk_watch.level = lambda: 1
+        gc.world.nodes("chunk")[0].store.disk_watch.level = lambda: DiskLevel.FULL
+        monkeypatch.setattr(DiskShortage, "of", lambda *_: DiskShortage(DiskLevel.FULL, 1, 1))
         report = await gc.round(5, dry=True)  # as during a fork: it would free no space
         assert (gc.chunks(), report.states) == ([1, 1, 1], 2)
         report = await gc.round(5)
         assert report.need
-        assert (gc.chunks(), report.states) == ([0, 0, 0], 0)
+        assert (gc.chunks(), report.states) == ([0, 0, 0], 1)
 
 
 @pytest.mark.full

@@ -82,7 +82,7 @@ async def test_history_and_pins_survive_a_round_with_all_clocks_a_month_ahead():
 
 
 async def test_one_clock_that_stays_ahead_is_outvoted(monkeypatch):
-    monkeypatch.setattr(retentionclock, "DOUBT", MINUTE)
+    monkeypatch.setattr("dfs.cluster.retention_clock.DOUBT", MINUTE)
     async with gc_cluster() as gc:
         gc.cluster.clock = wrong = Wrong()
         wrong.ahead = 40 * DAY

@@ -1,0 +1,1 @@
+"""Restores what is left of a damaged chain of backups; see "Damage" in ../README.md."""

@@ -1,0 +1,228 @@
+"""Turns the remains of a chain into a consistent volume, and names what is not as in the backup."""
+
+import heapq
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from itertools import count, groupby
+from operator import itemgetter
+from typing import NamedTuple
+
+from dfs.admin.backups.salvage.reading import ChainRemains
+from dfs.admin.backups.salvage.verdicts import (
+    InodeEvidence,
+    LostRanges,
+    SalvagedItem,
+    Verdict,
+    ino_of,
+    newest_items,
+)
+from dfs.base.ids import ROOT_INO
+from dfs.client.backup.sending import chunk_of
+from dfs.system.scratch import Scratch, ScratchSet
+from dfs.volume import items
+from dfs.volume.check import LOST_FOUND, VolumeChecker
+from dfs.volume.effects import DELETE_RANGE, PUT
+from dfs.volume.inode_names import InodeNames, Link
+from dfs.volume.overlay import Item
+from dfs.volume.repair import ExcerptRepair
+from dfs.volume.salvage import PASSES
+from dfs.volume.treeedit import TreeWriter
+
+_NO_FILES = (items.ADMIN_INO, items.REGISTRY_INO)
+_UNLINKED = (Verdict.DELETED, Verdict.MISSING, Verdict.DAMAGED)
+_TEXTS = {
+    Verdict.MISSING: "is not restored",
+    Verdict.DAMAGED: "is not restored; what is left of it, with zeros for the rest, is {found}",
+    Verdict.NAMELESS: "has lost its name",
+    Verdict.RESTRICTED: "has lost its permissions or attributes, so only its owner can use it",
+    Verdict.INCOMPLETE: "may lack entries, or have those of an earlier backup",
+    Verdict.OUTDATED: "is from an earlier backup, and may lack later changes",
+}
+
+
+class FileLoss(NamedTuple):
+    """A file or directory that a restore could not bring back as it was."""
+
+    path: str
+    kind: str  # the name of a `Verdict`, in lower case
+    what: str
+
+    def __str__(self) -> str:
+        return f"{self.path} {self.what}"
+
+
+class SalvagedState:
+    """The items of the volume to create. Its methods take long, and keep little in memory."""
+
+    def __init__(self, remains: ChainRemains, salt: bytes, root: bytes, scratch: Scratch) -> None:
+        """`root` is that of the tree which the newest backup was made from, if it is known."""
+        self.elsewhere: set[bytes] = set()  # chunks that the backups lack, but the caller has
+        self._remains = remains
+        self._salt = salt
+        self._scratch = scratch
+        self._lost = LostRanges(remains.gaps)
+        if remains.gaps and self._root() == root:  # The lost frames changed nothing.
+            remains.gaps.clear()
+            self._lost = LostRanges(())
+        self._verdicts: dict[int, Verdict] = {}
+        self._private: set[int] = set()  # inodes that only their owners may use
+        self._only_certain: set[int] = set()  # files whose uncertain extents are stale
+        self._last_ino = 1 << 16
+        self._repairs: dict[bytes, bytes | None] = {}
+        self._emptied: set[bytes] = set()  # groups that the repairs delete
+
+    def _newest(self) -> Iterator[SalvagedItem]:
+        return newest_items(self._remains, self._lost)
+
+    def _root(self) -> bytes:
+        writer = TreeWriter(self._salt, lambda _name, _data: None)
+        writer.extend((item.key, item.value) for item in self._newest() if item.value is not None)
+        return writer.finish()
+
+    def absent_chunks(self) -> set[bytes]:
+        """The chunks that files need, and that the backups lack."""
+        values = (item.value for item in self._newest() if item.key[8] == items.EXTENT)
+        needed = (chunk[0] for value in values if value and (chunk := chunk_of(value)))
+        return {chunk_id for chunk_id in needed if chunk_id not in self._remains.chunks}
+
+    def _has_chunk(self, chunk_id: bytes) -> bool:
+        return chunk_id in self._remains.chunks or chunk_id in self.elsewhere
+
+    def settle(self, now: int) -> list[FileLoss]:
+        """Judge all inodes, and repair the volume's structure. `now` dates new directories."""
+        linked = self._judge()
+        losses = self._name(linked)
+        minted = count(self._last_ino + 1)
+        for _ in range(PASSES if self._verdicts or self._remains.gaps else 0):
+            if not self._repair(now, minted.__next__):
+                break
+        return losses
+
+    def _judge(self) -> ScratchSet[int]:
+        """Return the inodes that should have a name."""
+        linked = ScratchSet[int](self._scratch)
+        for ino, own in groupby(self._newest(), ino_of):
+            if ino in _NO_FILES:
+                continue
+            evidence = InodeEvidence(ino, own, self._lost, self._has_chunk)
+            verdict = evidence.verdict()
+            self._last_ino = max(self._last_ino, ino)
+            if verdict and evidence.inode and not evidence.inode.nlink:  # It was only open.
+                verdict = Verdict.DELETED
+            if verdict is Verdict.DELETED and not self._remains.gaps and not evidence.inode:
+                continue  # Nothing refers to it.
+            if verdict:
+                self._verdicts[ino] = verdict
+            if verdict is Verdict.DAMAGED or evidence.may_lack_attributes:
+                self._private.add(ino)
+            if evidence.has_all_certain_data and self._lost.has_group(ino, items.EXTENT):
+                self._only_certain.add(ino)
+            if evidence.inode is None or evidence.inode.nlink:
+                linked.add(ino)
+        return linked
+
+    def _name(self, linked: ScratchSet[int]) -> list[FileLoss]:
+        """Find the names without inodes, and the inodes without names. Return all losses."""
+        if not self._verdicts and not self._remains.gaps:
+            return []
+        directories, named = InodeNames(self._scratch), ScratchSet[int](self._scratch)
+        links: dict[int, list[Link]] = defaultdict(list)
+        for item in self._newest():
+            if item.key[8] != items.ENTRY or item.value is None or ino_of(item) in _NO_FILES:
+                continue
+            if self._verdicts.get(ino_of(item)) is Verdict.DELETED:
+                continue
+            for name, ino, kind in items.decode_entries(item.value):
+                named.add(ino)
+                self._last_ino = max(self._last_ino, ino)
+                if ino not in linked:
+                    self._verdicts.setdefault(ino, Verdict.MISSING)
+                if ino in self._verdicts:
+                    links[ino].append((ino_of(item), name))
+                if kind == items.DIR:
+                    directories[ino] = ino_of(item), name
+        if ROOT_INO not in linked:
+            self._verdicts[ROOT_INO] = Verdict.INCOMPLETE
+        for ino in linked:
+            if ino != ROOT_INO and ino not in named:
+                if self._verdicts.get(ino) not in _UNLINKED:
+                    self._verdicts[ino] = Verdict.NAMELESS
+                self._private.add(ino)  # Its directory no longer protects it.
+                directories[ino] = ROOT_INO, b"%s/#%x" % (LOST_FOUND, ino)
+        return sorted(self._describe(links, directories))
+
+    def _describe(
+        self, links: dict[int, list[Link]], directories: InodeNames
+    ) -> Iterator[FileLoss]:
+        for ino, verdict in self._verdicts.items():
+            if verdict is Verdict.DELETED:
+                continue
+            what = _TEXTS[verdict].format(found=f"/{LOST_FOUND.decode()}/#{ino:x}")
+            paths = [
+                f"{directories.path(parent).rstrip('/')}/{name.decode(errors='surrogateescape')}"
+                for parent, name in links.get(ino, ())
+            ]
+            if not paths:
+                paths = [f"inode {ino}" if verdict in _UNLINKED else directories.path(ino)]
+            yield from (FileLoss(path, verdict.name.lower(), what) for path in paths)
+
+    def _repair(self, now: int, mint: Callable[[], int]) -> bool:
+        """Apply the rules of `dfs fsck --repair` once, and return whether they changed anything."""
+        with Scratch() as scratch:
+            checker, involved = VolumeChecker(self._salt, scratch, 0), set[int]()
+            checker.read(self.items())
+            for steps in checker.finish(), checker.involved(involved):
+                for _ in steps:
+                    pass
+            repair = ExcerptRepair(checker, involved, now, mint)
+            repair.read_page(self.items())
+            effects = repair.plan().effects
+        for effect in effects:
+            if effect[0] == DELETE_RANGE:
+                self._emptied.add(effect[1])
+            else:
+                self._repairs[effect[1]] = effect[2] if effect[0] == PUT else None
+        return bool(effects)
+
+    def items(self) -> Iterator[Item]:
+        """Yield the items of the volume in key order."""
+        kept = (item for item in self._kept() if item[0][: items.GROUP_SIZE] not in self._emptied)
+        repairs = sorted(self._repairs.items())
+        for key, versions in groupby(heapq.merge(repairs, kept, key=itemgetter(0)), itemgetter(0)):
+            if (value := next(versions)[1]) is not None:
+                yield key, value
+
+    def _kept(self) -> Iterator[tuple[bytes, bytes | None]]:
+        for ino, own in groupby(self._newest(), ino_of):
+            if self._verdicts.get(ino) not in (Verdict.DELETED, Verdict.MISSING):
+                yield from self._kept_of(ino, own)
+
+    def _kept_of(
+        self, ino: int, own: Iterable[SalvagedItem]
+    ) -> Iterator[tuple[bytes, bytes | None]]:
+        end = 0  # of the last extent
+        for key, value, _, certain in own:
+            if value is None:
+                continue
+            if key[8] == items.INODE and ino in self._private:
+                inode = items.Inode.decode(value)
+                inode.mode &= 0o700
+                yield key, inode.encode()
+            elif key[8] == items.XATTR and ino in self._private and _is_acl(key):
+                continue
+            elif key[8] == items.ENTRY and ino not in _NO_FILES:
+                entries = items.decode_entries(value)
+                left = tuple(e for e in entries if self._verdicts.get(e[1]) not in _UNLINKED)
+                yield key, items.encode_entries(left) if left else None
+            elif key[8] == items.EXTENT:
+                readable = (chunk := chunk_of(value)) is None or self._has_chunk(chunk[0])
+                stale = not certain and ino in self._only_certain
+                if readable and not stale and items.suffix_u64(key) >= end:
+                    end = items.suffix_u64(key) + items.decode_extent(value)[0]
+                    yield key, value
+            else:
+                yield key, value
+
+
+def _is_acl(key: bytes) -> bool:
+    return key[items.GROUP_SIZE :] == b"system.posix_acl_access"

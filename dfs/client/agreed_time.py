@@ -1,0 +1,131 @@
+"""The time on which the cluster agrees, for all decisions that delete or select data.
+
+It is the median of the voters' wall clocks. The local clock counts only if no node answers. If the
+median is behind the retention clock, the clocks have gone back, and the time is an estimate.
+"""
+
+import logging
+from typing import NamedTuple
+
+import trio
+
+from dfs.base.ids import CLUSTER_SPACE
+from dfs.client.connect import Cluster
+from dfs.client.kv import KV
+from dfs.cluster import retention_clock
+from dfs.cluster.map import METADATA
+from dfs.cluster.retention_clock import Reading
+from dfs.errors import DfsError, UnknownMethod
+from dfs.volume.dates import MARGIN, TOLERANCE
+
+log = logging.getLogger(__name__)
+
+TIMEOUT = 2.0  # seconds for a node to report its time
+MAX_AGE = 600 * 10**9  # ns for which a `TimeTracker` keeps its offset
+
+
+class MedianOffsets(NamedTuple):
+    """By how many ns the two middle clocks are ahead. They are one clock if the number is odd."""
+
+    low: int
+    high: int
+
+
+class AgreedTime(NamedTuple):
+    """The cluster's time, as offsets in ns from the local wall clock."""
+
+    estimate: int
+    bound: int  # The true time is not later; see `dfs.volume.dates`.
+
+    @classmethod
+    def of(cls, median: MedianOffsets, reading: Reading | None, local: int) -> "AgreedTime":
+        """Combine the nodes' clocks with the retention clock of the local time `local`."""
+        if reading is not None and local + median.high < reading.retention - TOLERANCE:
+            return cls(reading.retention - local, reading.retention - local + MARGIN)
+        if abs(median.high) <= TOLERANCE:
+            return cls(0, max(0, median.high))
+        low_is_plausible = reading is None or local + median.low >= reading.retention - TOLERANCE
+        return cls(median.low if low_is_plausible else median.high, median.high)
+
+
+async def median_offsets(cluster: Cluster) -> MedianOffsets:
+    """Read the voters' clocks, until most of them agree or all have had their time."""
+    known, offsets = cluster.get_map(), list[int]()
+
+    async def ask(number: int) -> None:
+        try:
+            reported = await _clock_of(cluster, known.address(METADATA, number))
+        except DfsError as e:
+            log.debug("node %d does not report its time: %s", number, e)
+            return
+        if reported is not None:
+            offsets.append(offset := reported - cluster.clock.time_ns())
+            agreeing = [other for other in offsets if abs(other - offset) <= TOLERANCE]
+            if 2 * len(agreeing) > len(known.voters):
+                offsets[:] = agreeing
+                nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        for number in known.voters:
+            nursery.start_soon(ask, number)
+    found = sorted(offsets) or [0]
+    return MedianOffsets(found[(len(found) - 1) // 2], found[len(found) // 2])
+
+
+async def _clock_of(cluster: Cluster, address: str) -> int | None:
+    try:
+        (status,), _ = await cluster.rpc.call(address, "node.space", timeout=TIMEOUT)
+    except UnknownMethod:  # COMPAT(0.2): these nodes report no time
+        return None
+    if "time_ns" not in status:  # COMPAT(0.4)
+        (status,), _ = await cluster.rpc.call(address, "node.status", timeout=TIMEOUT)
+    reported: int | None = status.get("time_ns")
+    return reported
+
+
+async def read_time(cluster: Cluster) -> AgreedTime:
+    """Ask the cluster for its time. What cannot be read is left out, so this raises nothing."""
+    registers = KV(cluster, space=CLUSTER_SPACE, timeout=TIMEOUT)
+    try:
+        entry = await registers.get_or_stale(retention_clock.KEY)
+    except DfsError as e:  # A user may not read it.
+        log.debug("cannot read the retention clock: %s", e)
+        reading = None
+    else:
+        reading = retention_clock.stored_reading(entry.values)
+    median, local = await median_offsets(cluster), cluster.clock.time_ns()
+    return AgreedTime.of(median, reading and reading.advanced(local + median.low), local)
+
+
+async def cluster_now(cluster: Cluster) -> int:
+    """The best estimate of the time, in ns."""
+    return (await read_time(cluster)).estimate + cluster.clock.time_ns()
+
+
+async def date_now(cluster: Cluster) -> int:
+    """The date of a state that exists now, in ns."""
+    return (await read_time(cluster)).bound + cluster.clock.time_ns()
+
+
+class TimeTracker:
+    """`cluster_now` for frequent callers. It asks again when the local clock jumps."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._offset = 0
+        self._read_at: tuple[int, int] | None = None  # on the wall clock, and in elapsed time
+
+    async def now(self) -> int:
+        """The best estimate of the time, in ns."""
+        clock = self._cluster.clock
+        if not self._is_current():
+            self._offset = (await read_time(self._cluster)).estimate
+            self._read_at = clock.time_ns(), clock.elapsed_ns()
+        return clock.time_ns() + self._offset
+
+    def _is_current(self) -> bool:
+        if self._read_at is None:
+            return False
+        clock, (wall, elapsed) = self._cluster.clock, self._read_at
+        age = clock.elapsed_ns() - elapsed
+        return age < MAX_AGE and abs(clock.time_ns() - wall - age) <= TOLERANCE

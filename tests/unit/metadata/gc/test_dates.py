@@ -1,0 +1,128 @@
+"""No single clock dates a restore point, and no jump of all clocks makes `--at` select a later one."""
+
+import contextlib
+
+import pytest
+import trio
+
+from dfs.client.agreed_time import cluster_now
+from dfs.client.history.restore_points import RestorePoints, reference
+from dfs.client.opening import find_history, find_volume
+from dfs.client.pins import pin
+from dfs.client.registry import open_registry
+from dfs.client.snapshots import create_snapshot, list_snapshots
+from dfs.client.states import State
+from dfs.errors import InvalidArgument
+from dfs.metadata.gc.job import run_cycle
+from dfs.testing.clusters.chunk_cluster import SimClock
+from dfs.volume.dates import lowered
+from tests.support.clusters.decay import DAY, HOUR, SECOND, WrongClock, set_all_clocks
+from tests.unit.metadata.gc.gc_cluster import gc_cluster
+
+full = pytest.mark.full
+
+
+class Diary:
+    """Makes restore points, and remembers a true time at which each was the newest."""
+
+    def __init__(self, gc, fs):
+        self.gc, self.fs, self.times = gc, fs, []
+
+    async def record(self):
+        await self.gc.write(self.fs, b"%d" % len(self.times), 10)
+        report = await run_cycle(self.gc.cluster, self.gc.counts, urgent=False, dry=False)
+        await trio.sleep(10)
+        self.times.append(SimClock().time_ns())
+        await trio.sleep(10)
+        return report
+
+    async def history(self):
+        return (await find_history(self.gc.world.connect("reader"), "v"))[1].history
+
+    async def selected(self, text):
+        _, state = await find_volume(self.gc.world.connect("reader"), "v", at=text)
+        return [other.seq for other in await self.history()].index(state.seq)
+
+    async def selections(self):
+        return [await self.selected(f"@{time // SECOND}") for time in self.times]
+
+
+@contextlib.asynccontextmanager
+async def diary():
+    async with (
+        gc_cluster(history="1s:30d") as gc,
+        gc.world.filesystem(gc.world.connect("c"), "v") as fs,
+    ):
+        made = Diary(gc, fs)
+        await made.record()
+        yield made
+
+
+@pytest.mark.parametrize("ahead", [-2 * HOUR, pytest.param(40 * DAY, marks=full)])
+async def test_the_clock_of_the_collector_or_a_client_dates_nothing(ahead):
+    async with diary() as d, open_registry(d.gc.world.connect("o")) as volumes:
+        d.gc.cluster.clock = volumes.cluster.clock = WrongClock(ahead)
+        for _ in range(2):
+            await d.record()
+        assert await d.selections() == [0, 1, 2]
+        assert abs((await create_snapshot(volumes, "v", "s")).time - SimClock().time_ns()) < SECOND
+        assert abs(await cluster_now(volumes.cluster) - SimClock().time_ns()) < SECOND
+
+
+@full
+async def test_a_reader_with_a_slow_clock_keeps_its_pin():
+    async with diary() as d, open_registry(d.gc.world.connect("o")) as volumes:
+        volumes.cluster.clock = WrongClock(-2 * DAY)
+        held = await pin(volumes, await volumes.find("v"), None, by="a reader")
+        await held.renew(early=True)
+        await d.record()
+        assert await list_snapshots(volumes, "v") == [held.state]
+
+
+@pytest.mark.parametrize(
+    "ahead", [-2 * HOUR, *(pytest.param(x, marks=full) for x in (-400 * DAY, 2 * HOUR, 40 * DAY))]
+)
+async def test_a_jump_of_all_clocks_never_selects_a_later_state(ahead):
+    async with diary() as d:
+        set_all_clocks(d.gc.world, ahead)
+        for _ in range(2):
+            report = await d.record()
+        assert bool(report.clocks_behind) == (ahead < 0)
+        assert await d.selected("now") == 2
+        assert await d.selected(reference((await d.history())[1])) == 1
+        set_all_clocks(d.gc.world, 0)
+        with pytest.raises(InvalidArgument, match="clocks were wrong"):
+            await d.selections()
+        for _ in range(2):
+            assert not (await d.record()).clocks_behind
+        dates = [state.time for state in await d.history()]
+        assert dates == sorted(dates)
+        found = await d.selections()
+        assert all(selected <= right for right, selected in enumerate(found))
+        assert (found[0], found[-1]) == (0, len(dates) - 1)
+
+
+def test_wrong_dates_of_release_0_4_are_refused_unless_they_are_named_exactly():
+    good, bad = State(1, 10 * HOUR, b"good"), State(2, 8 * HOUR, b"bad")
+    points, now = RestorePoints("v", [good, bad], []), 11 * HOUR
+    with pytest.raises(InvalidArgument, match="clocks were wrong"):
+        points.find(f"@{10 * 3600 + 5}", now)
+    assert [points.find(when, now) for when in (reference(good), reference(bad), "now")] == [
+        good,
+        bad,
+        bad,
+    ]
+
+
+@pytest.mark.parametrize(
+    ("dates", "expected"),
+    [
+        ([10, 20], [10, 20]),
+        ([10, 900, 930], [10, 70, 100]),
+        ([10, 900, 20, 500], [10, 19, 20, 100]),
+        ([90, 900, 930], [90, 91, 100]),
+        ([10, 900, 500], [10, 99, 100]),
+    ],
+)
+def test_dates_in_the_future_become_upper_bounds_in_order(dates, expected):
+    assert lowered(dates, 100, 105) == expected
