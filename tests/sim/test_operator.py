@@ -3,6 +3,7 @@
 import pytest
 
 from dfs.testing.operator import scenario_operator
+from dfs.testing.operator.protection import SLOW_TROUBLES
 from dfs.testing.operator.stages import PAIRS, troubles_of
 from dfs.testing.operator.troubles import TROUBLES
 from tests.support.plugins.tiers import tiered
@@ -15,8 +16,10 @@ COVERING = [
     50,  # A disk is added to a change that has run out of space.
     64,  # Two disks die before a power cut.
     128,  # A metadata disk and a chunk disk die.
+    257,  # Another program fills a disk, and the collector's clock is wrong.
+    267,  # A backup and a disk decay.
 ]
-SEEDS = [*dict.fromkeys([*COVERING, *range(len(PAIRS)), *range(64, 128, 3), *range(192, 256, 5)])]
+SEEDS = [*dict.fromkeys([*COVERING, *range(len(PAIRS)), *range(64, 128, 3), *range(192, 320, 5)])]
 
 
 def describe(seed):
@@ -29,4 +32,7 @@ def test_the_advice_of_health_ends_overlapping_troubles(seed):
 
 
 def test_the_full_tier_stages_every_trouble():
-    assert {trouble for seed in COVERING for trouble in troubles_of(seed)} == set(TROUBLES)
+    assert {trouble for seed in COVERING for trouble in troubles_of(seed)} == {
+        *TROUBLES,
+        *SLOW_TROUBLES,
+    }

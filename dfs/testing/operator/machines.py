@@ -99,6 +99,7 @@ class FailingDisk(SimDisk):
     """A disk that can fail for good."""
 
     fault: Literal["", "dead", "hung", "unreadable"] = ""
+    foreign = 0  # bytes of other programs
 
     def maybe_fail(self, kind: Kind, name: str) -> None:
         if self.fault == "dead" or (self.fault, kind) == ("unreadable", "read"):
@@ -106,7 +107,7 @@ class FailingDisk(SimDisk):
 
     def usage(self) -> tuple[int, int]:
         used = sum(inode.used() for inode in self._names.values())
-        return self.capacity, max(0, self.capacity - SCALE * used)
+        return self.capacity, max(0, self.capacity - self.foreign - SCALE * used)
 
     def take(self, growth: int, name: str) -> None:
         """Never refuse, because a real daemon has a reserve for the writes that it admits."""
@@ -115,6 +116,17 @@ class FailingDisk(SimDisk):
         if self.fault == "hung":
             await trio.sleep_forever()
         return await super().run(fn, *args)
+
+
+class HostClock(SimClock):
+    """The clock of one machine, whose wall clock may be wrong."""
+
+    def __init__(self, skews: dict[str, int], host: str) -> None:
+        self._skews = skews
+        self._host = host
+
+    def time_ns(self) -> int:
+        return super().time_ns() + self._skews.get(self._host, 0)
 
 
 class SimDaemon:
@@ -186,7 +198,7 @@ class SimDaemon:
             known = ClusterMap.decode(file.pread(file.size(), 0))
         check_not_removed(known, self.member.node_id)
         rpc, random = room.network.endpoint(self.member.name), Random(room.random.random())
-        env = Env(room.clock, disk, rpc, SimProcesses(random), random)
+        env = Env(HostClock(room.skews, self.member.host), disk, rpc, SimProcesses(random), random)
 
         def save(data: bytes) -> None:
             disk.write_atomic("map", data)
@@ -255,6 +267,7 @@ class MachineRoom:
         self.clock = SimClock()
         self.map = _first_map(layout)  # the newest that any daemon has seen
         self.daemons: dict[str, SimDaemon] = {}
+        self.skews: dict[str, int] = {}  # ns by which the clock of a machine is ahead
         self.destroyed: set[str] = set()  # machines
         self.repair_rate = 0.0  # in place of the setting, which the servers read only every 10 s
 
@@ -299,12 +312,14 @@ class MachineRoom:
         """Return the mount point of a new disk."""
         return self.directory / f"disk-{self.random.getrandbits(32):08x}"
 
-    def connect(self, name: str) -> Cluster:
+    def connect(self, name: str, host: str = "") -> Cluster:
         """Connect like a new command, which knows nothing about earlier failures."""
         rpc, random = self.network.endpoint(name), Random(self.random.random())
         keeper = MapKeeper(self.map, rpc=rpc, clock=self.clock, random=random)
         blobs = BlobClient(rpc, keeper, self.clock)
-        return Cluster(rpc, keeper, blobs, self.clock, random, is_here=lambda _: False)
+        return Cluster(
+            rpc, keeper, blobs, HostClock(self.skews, host), random, is_here=lambda _: False
+        )
 
     @contextlib.contextmanager
     def disk_commands(self, host: str) -> Iterator[disks.LocalDisks]:

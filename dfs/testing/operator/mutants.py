@@ -1,13 +1,18 @@
-"""Mutants of the operator test. Each brings back a fault of release 0.3."""
+"""Mutants of the operator test. Each brings back a fault of release 0.3 or 0.4."""
 
 from typing import Any
 
-from dfs.client import losses
+from dfs.base.disk_limits import DiskLevel
+from dfs.chunkserver.corruptions import CorruptionLog
+from dfs.client import agreed_time, losses
+from dfs.client.agreed_time import MedianOffsets
 from dfs.client.membership import Membership
 from dfs.cluster.availability import Availability
 from dfs.cluster.map import CHUNK
 from dfs.daemon.disk_probe import DiskProbe
 from dfs.errors import ConfigError
+from dfs.metadata.gc import retentionclock
+from dfs.metadata.gc.early_expiry import DiskShortage
 from dfs.monitor import loss_audit
 from dfs.testing.simulator.wrapping import Wrapper
 
@@ -27,6 +32,14 @@ async def _only_when_stable(real: Any, members: Membership, *args: Any) -> None:
     await real(members, *args)
 
 
+async def _own_clock(*_: object) -> MedianOffsets:
+    return MedianOffsets(0, 0)
+
+
+def _needs_all(real: Any, *args: Any) -> DiskShortage | None:
+    return real(*args) and DiskShortage(DiskLevel.FULL, 1, 1 << 60)
+
+
 REVERTED_FIXES: dict[str, tuple[str, list[Wrapper]]] = {
     "no_probe": ("nothing probes a disk", [(DiskProbe, "run", _nothing)]),
     "no_audit": (
@@ -40,6 +53,18 @@ REVERTED_FIXES: dict[str, tuple[str, list[Wrapper]]] = {
     "no_stand_ins": (
         "health does not count stand-ins for writes",
         [(Availability, "unwritable_chunks", _without_stand_ins)],
+    ),
+    "own_clock": (
+        "the collector and each runner believe their own clock",
+        [(module, "median_offsets", _own_clock) for module in (agreed_time, retentionclock)],
+    ),
+    "blind_expiry": (
+        "history expires whenever a disk fills up",
+        [(DiskShortage, "of", _needs_all)],
+    ),
+    "no_corruption_log": (
+        "a repaired corruption is forgotten",
+        [(CorruptionLog, "add", _nothing)],
     ),
     "no_amendments": (
         "a running change blocks the commands that would let it finish",

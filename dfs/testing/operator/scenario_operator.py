@@ -7,9 +7,13 @@ The daemons, the health checks and the commands are the real ones. The invariant
 - O3: the advice leads to OK, if necessary through the deletion of lost files.
 - O4: only files that the troubles have destroyed are lost; the advice destroys none.
 - O5: health and `fsck --lost` list exactly the files and snapshots that cannot be read.
+- O6: each time selects the version of a file that was current, and dates never go backwards.
+- O7: no backup is made before it is due, a damaged one is replaced, and the newest is whole.
+- O8: health names a wrong clock, a disk that fills up, and a disk that decays.
 
-Each block of 64 seeds stages every ordered pair of troubles. Of four blocks, the second and the
-fourth add a third trouble, and in the last two the first failing disk holds metadata.
+Each block of 64 seeds stages every ordered pair of troubles. The second and the fourth block add a
+third trouble, and in the third and the fourth the first failing disk holds metadata. Every fifth
+block stages the slow troubles of `protection.py`, for O6 to O8.
 `python -m dfs.testing.operator SEED` prints the story of a run.
 """
 

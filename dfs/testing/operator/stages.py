@@ -5,6 +5,7 @@ import tempfile
 from itertools import product
 from pathlib import Path
 from random import Random
+from unittest import mock
 
 import trio
 
@@ -14,10 +15,11 @@ from dfs.client.membership import Membership
 from dfs.errors import DfsError
 from dfs.monitor.poller import ClusterMonitor
 from dfs.monitor.report import ClusterReport
-from dfs.testing.clusters.chunk_cluster import SimClock
+from dfs.testing.clusters.chunk_cluster import SimClock, inline
 from dfs.testing.operator.follower import AdviceFollower
 from dfs.testing.operator.machines import MachineLayout, MachineRoom, saving_cpu_time
 from dfs.testing.operator.mutants import REVERTED_FIXES
+from dfs.testing.operator.protection import SLOW_TROUBLES, Archive, SlowTroubles
 from dfs.testing.operator.troubles import TROUBLES, TroubleMaker
 from dfs.testing.operator.user_data import SIZES, FileName, UserData
 from dfs.testing.simulator.network import SimNetwork
@@ -27,6 +29,9 @@ from dfs.testing.simulator.wrapping import wrapped
 log = logging.getLogger(__name__)
 
 PAIRS = list(product(TROUBLES, repeat=2))
+# The last block of each five combines the slow troubles with each other and with these.
+SUDDEN = ("dead-disk", "hung-disk", "emptied-disk", "restart")
+SLOW_PAIRS = [(slow, other) for other in (*SLOW_TROUBLES, *SUDDEN) for slow in SLOW_TROUBLES]
 LAYOUTS = (
     MachineLayout(3, 2, Scheme(2, 1)),
     MachineLayout(3, 2, Scheme(4, 2)),
@@ -39,6 +44,9 @@ WRITES = 4  # files of which one must be refused if health says that writes fail
 
 def troubles_of(seed: int) -> tuple[str, ...]:
     block, pair = divmod(seed, len(PAIRS))
+    if block % 5 == 4:
+        turn, pair = divmod(pair, len(SLOW_PAIRS))
+        return SLOW_PAIRS[pair][:: -1 if turn else 1]
     return *PAIRS[pair], *Random(seed).sample(list(TROUBLES), block % 2)
 
 
@@ -74,6 +82,29 @@ class OperatorRun:
             await TROUBLES[trouble](maker)
             self._data.note_destruction()
         await trio.sleep(HANG_DETECTION if "hung-disk" in troubles else DETECTION)
+
+    async def stage_slowly(self, troubles: tuple[str, ...]) -> None:
+        """Stage troubles around a volume with history and backups, and check O6 to O8."""
+        archive = Archive(self._room, self._data, self._random)
+        await archive.create()
+        maker = TroubleMaker(self._room, self._random, metadata_disk=False)
+        slow = SlowTroubles(self._room, maker, archive, self._random)
+        for trouble in troubles:
+            log.info("trouble: %s", trouble)
+            await (TROUBLES[trouble](maker) if trouble in SUDDEN else SLOW_TROUBLES[trouble](slow))
+            self._data.note_destruction()
+            await trio.sleep(HANG_DETECTION if trouble == "hung-disk" else DETECTION)
+            await archive.rewrite()
+            await archive.tick()
+        alarms = _alarms(await self.health())
+        for code, subject in sorted(slow.expected):
+            assert subject in alarms.get(code, ()), f"O8: health lacks {code} for {subject}"
+        await archive.check_history()
+        await archive.check_backup()
+        await archive.remove()
+        await slow.end()
+        self._data.note_destruction()
+        await trio.sleep(DETECTION)
 
     async def recover(self) -> None:
         operator = AdviceFollower(self._room, self._data, has_spares=self._random.random() < 0.5)
@@ -164,7 +195,11 @@ async def _play(seed: int, directory: Path) -> None:
             await data.create(layout.scheme)
             await trio.sleep(1)
             stages = OperatorRun(room, data, random)
-            await stages.stage(troubles_of(seed), metadata_disk=seed // len(PAIRS) % 4 >= 2)
+            if SLOW_TROUBLES.keys() & (troubles := troubles_of(seed)):
+                with mock.patch.object(trio.to_thread, "run_sync", inline):
+                    await stages.stage_slowly(troubles)
+            else:
+                await stages.stage(troubles, metadata_disk=seed // len(PAIRS) % 4 >= 2)
             await stages.recover()
         nursery.cancel_scope.cancel()
 

@@ -25,7 +25,8 @@ class TroubleMaker:
         self._random = random
         self._struck: set[str] = set()  # disks and machines
 
-    def _victim(self) -> SimDaemon:
+    def victim(self) -> SimDaemon:
+        """Choose a chunkserver that no trouble has struck."""
         room = self._room
         disks = [x for x in room.map.chunkservers() if x.name not in self._struck]
         name = self._random.choice([x for x in disks if x.host not in self._struck] or disks).name
@@ -35,7 +36,7 @@ class TroubleMaker:
 
     def _failing(self) -> SimDaemon:
         if not self._metadata_disk:
-            return self._victim()
+            return self.victim()
         self._metadata_disk = False
         name = self._random.choice([x for x in self._room.map.nodes if x.metadata_addr]).name
         log.info("the trouble strikes the metadata disk of %s", name)
@@ -55,13 +56,13 @@ class TroubleMaker:
 
     async def full_disk(self) -> None:
         """Shrink a disk to little more than its data."""
-        disk = self._victim().disk
+        disk = self.victim().disk
         total, free = disk.usage()
         disk.capacity = max(int((total - free) / 0.96), 16 << 20)
 
     async def emptied_disk(self) -> None:
         """Let a chunkserver come back without its data, as a pod does on a new volume."""
-        victim = self._victim()
+        victim = self.victim()
         victim.exchange_disk()
         if victim.member.host not in self._struck:
             await self._room.install(self._room.map, victim.member)
