@@ -42,6 +42,11 @@ class AgreedTime(NamedTuple):
         """Combine the nodes' clocks with the retention clock of the local time `local`."""
         if reading is not None and local + median.high < reading.retention - TOLERANCE:
             return cls(reading.retention - local, reading.retention - local + MARGIN)
+        # Between two clocks that disagree, as while a third voter is down, the retention clock
+        # decides: it has seen the time pass, and follows neither of them over such a distance.
+        disagree = median.high - median.low > retention_clock.STEP
+        if reading and disagree and abs(local + median.low - reading.retention) <= TOLERANCE:
+            median = MedianOffsets(median.low, median.low)
         if abs(median.high) <= TOLERANCE:
             return cls(0, max(0, median.high))
         low_is_plausible = reading is None or local + median.low >= reading.retention - TOLERANCE

@@ -5,13 +5,14 @@ import contextlib
 import pytest
 import trio
 
-from dfs.client.agreed_time import cluster_now
+from dfs.client.agreed_time import AgreedTime, MedianOffsets, cluster_now
 from dfs.client.history.restore_points import RestorePoints, reference
 from dfs.client.opening import find_history, find_volume
 from dfs.client.pins import pin
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import create_snapshot, list_snapshots
 from dfs.client.states import State
+from dfs.cluster.retention_clock import Reading
 from dfs.errors import InvalidArgument
 from dfs.metadata.gc.job import run_cycle
 from dfs.testing.clusters.chunk_cluster import SimClock
@@ -126,3 +127,13 @@ def test_wrong_dates_of_release_0_4_are_refused_unless_they_are_named_exactly():
 )
 def test_dates_in_the_future_become_upper_bounds_in_order(dates, expected):
     assert lowered(dates, 100, 105) == expected
+
+
+@pytest.mark.parametrize("wrong", [-2 * HOUR, 2 * HOUR, 3 * DAY])
+@pytest.mark.parametrize("is_local", [False, True])
+def test_the_retention_clock_decides_between_two_voters(wrong, is_local):
+    now = 1000 * DAY
+    local = now + wrong * is_local
+    median = MedianOffsets(*sorted((now - local, now + wrong - local)))
+    reading = Reading(now - 60 * SECOND, now - 60 * SECOND).advanced(local + median.low)
+    assert [local + offset for offset in AgreedTime.of(median, reading, local)] == [now, now]
