@@ -69,7 +69,8 @@ class DiskShortage(NamedTuple):
             for_a_chunk = total - limits.room(total, total) + MIN_FREE_BYTES - free
             least = max(least if level is DiskLevel.FULL else 0, for_a_chunk * (role == CHUNK))
             level = DiskLevel.FULL
-        return cls(level, max(1, least), max(least, total // 100))
+        least = max(least, MIN_FREE_BYTES if role == CHUNK else 1)  # Less would hold no chunk.
+        return cls(level, least, max(least, total // 100))
 
 
 @dataclass(slots=True)

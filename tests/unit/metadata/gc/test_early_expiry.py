@@ -148,10 +148,10 @@ def test_a_disk_needs_enough_to_leave_its_level(level, percent, least):
     assert round(DiskShortage.of(CHUNK, space).least / GIB, 3) == least
 
 
-def test_any_space_helps_a_writer_who_waits_just_before_the_last_level():
+def test_room_for_a_chunk_helps_a_writer_who_waits_just_before_the_last_level():
     space = {"disk_total": 100 * GIB, "disk_free": 5 * GIB + 1, "disk_level": "backfill"}
     shortage = DiskShortage.of(CHUNK, space | {"disk_room": 1})
-    assert (shortage.level.label, shortage.least, shortage.wanted) == ("full", (4 << 20) - 1, GIB)
+    assert (shortage.level.label, shortage.least, shortage.wanted) == ("full", 4 << 20, GIB)
 
 
 def test_data_that_several_restore_points_hold_is_freed_only_with_all_of_them():
