@@ -38,6 +38,7 @@ MAX_PARTS = 10**7
 MAX_LOST = 1000  # extents that a partial backup lists; one more entry stands for the rest
 UNKNOWN_ROOT = "00"  # of a backup in a rebuilt catalog
 SPARE = ".spare"
+LOST_NODE = "tree"
 PARTIAL = "its backup is partial"  # begins the error of such an `IncludedVolume`
 _COPY = re.compile(rf"({GENERATION.pattern}\.\d{{8}})\.[ab]\.json")
 
@@ -98,7 +99,9 @@ class StoredBackup:
     # The checksum is "" in a rebuilt catalog.
     checksum: str = ""  # BLAKE3 of the hex checksum of the earlier parts, and then the last part
     volumes: tuple[IncludedVolume, ...] = ()  # of a backup of the cluster
-    lost: tuple[str, ...] = ()  # "KEY:CHUNK" in hex, for each extent whose chunk the chain lacks
+    # "KEY:CHUNK" in hex for each extent whose chunk the chain lacks, and "GROUP:tree" for each lost
+    # tree node. GROUP begins the node's last key, whose rest can have a name.
+    lost: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         check_snapshot_name(self.name)
@@ -113,6 +116,11 @@ class StoredBackup:
     def whole_cluster(self) -> bool:
         """Whether this is a backup of a cluster."""
         return not self.root
+
+    @property
+    def lacks_items(self) -> bool:
+        """Whether the chain has skipped lost nodes of the tree."""
+        return any(each.endswith(LOST_NODE) for each in self.lost)
 
     @property
     def failed_volumes(self) -> list[IncludedVolume]:

@@ -5,15 +5,23 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
+import trio
 from blake3 import blake3
 
 from dfs.admin.backups import age, spares
-from dfs.admin.backups.catalog import UNKNOWN_ROOT, CatalogWriter, Chain, PartRun, StoredBackup
+from dfs.admin.backups.catalog import (
+    CATALOG,
+    UNKNOWN_ROOT,
+    CatalogWriter,
+    Chain,
+    PartRun,
+    StoredBackup,
+)
 from dfs.client.backup.checking import check
 from dfs.client.backup.format import StreamReader
 from dfs.client.backup.parts import read_parts
 from dfs.client.backup.stores import ObjectStore
-from dfs.errors import Corrupt, NotFound
+from dfs.errors import Corrupt, NotFound, StoreFailed
 
 
 class ByteProgress(NamedTuple):
@@ -24,6 +32,24 @@ class ByteProgress(NamedTuple):
 
 
 SILENT = ByteProgress(lambda _: None, lambda _: None)
+RETRY_DELAYS = (0.5, 2.0)  # seconds before the further attempts to read an object
+
+
+async def read_object(store: ObjectStore, name: str) -> bytes:
+    """Read a part or a spare. Raises `NotFound`, and `StoreFailed` if the whole store fails.
+
+    An object that stays unreadable in a working store is damaged, which raises `Corrupt`.
+    """
+    for delay in RETRY_DELAYS:
+        with suppress(StoreFailed):  # The last attempt reports the error.
+            return await store.get(name)
+        await trio.sleep(delay)
+    try:
+        return await store.get(name)
+    except StoreFailed as e:
+        with suppress(NotFound):  # Only a working store gives that answer.
+            await store.get(f"{CATALOG}/absent")
+        raise Corrupt(f"a part of the backup is unreadable: {e}") from e
 
 
 async def append_part(
@@ -56,7 +82,7 @@ async def read_spare(
     """Return the content of a part's spare. Raises `Corrupt` or `NotFound`."""
     name = f"{backup.folder}/{backup.name_of_spare(number)}"
     return await spares.unseal(
-        await store.get(name), identities if backup.recipients else None, name
+        await read_object(store, name), identities if backup.recipients else None, name
     )
 
 
@@ -138,7 +164,7 @@ class BackupReader:
         backup = self._backup
         for name in map(backup.name_of_spare, range(1, backup.part_count + 1)):
             with suppress(NotFound):
-                stored = await self._store.get(f"{backup.folder}/{name}")
+                stored = await read_object(self._store, f"{backup.folder}/{name}")
                 spares.payload_of(stored, f"the spare {name} of {self._what}")
 
     async def verify_stream(self, identities: age.AgeIdentities) -> None:
@@ -170,7 +196,7 @@ class BackupReader:
     async def _next_part(self) -> bytes:
         name, self._unread = self._backup.name_of_part(self._unread[0]), self._unread[1:]
         try:
-            part = await self._store.get(f"{self._backup.folder}/{name}")
+            part = await read_object(self._store, f"{self._backup.folder}/{name}")
         except NotFound as e:
             raise Corrupt(f"{self._what} is damaged: the part {name} is missing") from e
         self._checksum = _extended(self._checksum, part)

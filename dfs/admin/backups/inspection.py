@@ -16,7 +16,7 @@ from dfs.admin.backups.policies import NAME, subject_of
 from dfs.base.formatting import local_time
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.history import timespec
-from dfs.errors import Corrupt, DfsError, InvalidArgument, NotFound, StoreFailed
+from dfs.errors import Corrupt, DfsError, InvalidArgument, NotFound
 from dfs.volume.dates import contradicts_earlier
 
 
@@ -98,12 +98,12 @@ async def check_backups(
     for backup in backups:
         reader, problem = BackupReader(store, backup, progress), ""
         try:
-            if backup.recipients and not identities:
+            if backup.lacks_items or (backup.recipients and not identities):
                 await reader.verify_checksum()
             else:
                 await reader.verify_stream(identities)
             await reader.verify_spares()
-        except (Corrupt, StoreFailed) as e:
+        except Corrupt as e:
             problem = str(e)
         verdicts.append(BackupVerdict(backup, problem))
     return _with_dependents(verdicts)

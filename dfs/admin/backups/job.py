@@ -21,7 +21,9 @@ from dfs.admin.backups.contents import (
     BackupReader,
     ByteProgress,
     append_part,
+    known_damage,
     missing_data,
+    record_check,
     usable_length,
 )
 from dfs.admin.backups.policies import BackupPolicy, subject_of
@@ -158,26 +160,24 @@ async def claim_catalog(
 async def retained(store: ObjectStore, chains: tuple[Chain, ...], keep: int) -> tuple[Chain, ...]:
     """Return the fewest newest chains that have `keep` backups without known damage.
 
-    Backups that may lack files expire only each other: those that are partial or incomplete, of a
-    volume that was behind, or from a rebuilt catalog.
+    Backups that lack files expire only each other: those that are partial or incomplete, or of a
+    volume that was behind. Those from a rebuilt catalog expire none.
     """
     if sum(map(len, chains[1:])) < keep:
         return chains
     kept: list[Chain] = []
     usable: list[StoredBackup] = []
     for chain in reversed(chains):
-        if len(usable) < keep or (_count_current(usable) < keep and _count_current(chain)):
+        complete = sum(map(_may_be_complete, usable))
+        if len(usable) < keep or (complete < keep and any(map(_may_be_complete, chain))):
             kept.append(chain)
             if chain is not chains[0]:
                 usable += [b for b in chain[: await usable_length(store, chain)] if b.checksum]
     return tuple(reversed(kept))
 
 
-def _count_current(backups: Collection[StoredBackup]) -> int:
-    return sum(
-        bool(b.checksum) and not (b.name.endswith(BEHIND) or b.lost or b.failed_volumes)
-        for b in backups
-    )
+def _may_be_complete(backup: StoredBackup) -> bool:
+    return not (backup.name.endswith(BEHIND) or backup.lost or backup.failed_volumes)
 
 
 def with_ascending_times(chains: tuple[Chain, ...]) -> tuple[Chain, ...]:
@@ -228,6 +228,7 @@ class _Job:
     progress: ByteProgress
     pinned: Collection[str]
     lost: set[str] = field(default_factory=set)  # extents of the new backup, without a limit
+    verified: set[str] = field(default_factory=set)  # IDs of the backups that this job has read
 
     async def run(self, *, full: bool, only_to_repair: bool) -> StoredBackup:
         snapshots = {(state.name, state.root.hex()) for state in await self.source.existing()}
@@ -265,6 +266,7 @@ class _Job:
         except (Corrupt, NotFound):  # Resuming would fail in the same way for ever.
             await self._settle(self.catalog.chains, None)
             raise
+        self.verified.add(backup.id)
         chains = self.catalog.chains
         chains = (*chains[:-1], (*chains[-1], backup)) if backup.base else (*chains, (backup,))
         await self._settle(with_ascending_times(chains), None)
@@ -312,6 +314,7 @@ class _Job:
             pending is not None
             and (pending.name, pending.root) in snapshots
             and pending.base in ("", base and base.id)
+            and not pending.lacks_items  # The number of its items does not lead to a key.
             and pending.recipients == self.policy.recipients
             and not await missing_data(self.writer.store, pending)
         ):
@@ -350,9 +353,33 @@ class _Job:
 
     async def _settle(self, chains: tuple[Chain, ...], pending: StoredBackup | None) -> None:
         """Commit what retention keeps of these chains, and delete all other data and snapshots."""
-        kept = await retained(self.writer.store, chains, self.policy.keep)
-        kept = tuple(c for c in chains if c in kept or any(b.id in self.pinned for b in c))
+        kept = await self._kept(chains)
+        while kept != chains and await self._finds_decay(kept):
+            kept = await self._kept(chains)
         self.catalog = replace(self.catalog, chains=kept, pending=pending)
         await self.writer.commit_and_sweep(self.catalog)
         self.outcome.expired += [b.name for chain in chains if chain not in kept for b in chain]
         await self.source.keep_only({b.name for b in (*self.catalog.backups[-1:], pending) if b})
+
+    async def _kept(self, chains: tuple[Chain, ...]) -> tuple[Chain, ...]:
+        kept = await retained(self.writer.store, chains, self.policy.keep)
+        return tuple(c for c in chains if c in kept or any(b.id in self.pinned for b in c))
+
+    async def _finds_decay(self, kept: tuple[Chain, ...]) -> bool:
+        """Read the newest complete full backup, before older ones expire in reliance on it."""
+        store = self.writer.store
+        for full, *_ in reversed(kept):
+            if not (full.checksum and _may_be_complete(full)) or await known_damage(store, full):
+                continue
+            if full.id in self.verified:
+                return False
+            self.verified.add(full.id)
+            self.progress.expect(full.size)
+            try:
+                await BackupReader(store, full, self.progress).verify_checksum()
+            except Corrupt as e:
+                await record_check(store, full, damaged=True)
+                self.outcome.error = f"{e}, so the next run makes a full backup"[:MAX_ERROR]
+                return True
+            return False
+        return False

@@ -25,6 +25,7 @@ from dfs.client.backup.target import MakeChunks, receive
 from dfs.client.registry import CREATED, RECEIVING, Registry, VolumeInfo, check_name
 from dfs.client.snapshots import delete_snapshot, list_snapshots
 from dfs.errors import AlreadyExists, Corrupt, NotFound, VolumeNotFound, WrongVersion
+from dfs.volume.retention import MINIMUM
 
 log = logging.getLogger("dfs.backup")
 
@@ -74,7 +75,7 @@ async def restore_chain(
         losses = []
         if damage := await restore.receive_all(existing.get(restore.staging)):
             warn(f"{damage}; restoring all that is intact")
-            losses = await restore.salvage()
+            losses = await restore.salvage(warn)
         await volumes.rename(restore.staging, name, params or {})
     if losses:
         raise BackupDamaged(name, chain[-1], losses)
@@ -117,13 +118,15 @@ class _ChainRestore:
                 return str(e).partition("; ")[0]
             if backup.base and got.history is not None:
                 await volumes.update_params(staging, {"history": got.history})
+            if backup.base and got.history_minimum is not None:
+                await volumes.update_params(staging, {MINIMUM: got.history_minimum})
         await discard_staging(volumes, staging)  # of a later increment that could not be read
         for state in await list_snapshots(volumes, staging):
             if state.name != chain[-1].name:
                 await delete_snapshot(volumes, staging, state.name)
         return ""
 
-    async def salvage(self) -> list[FileLoss]:
+    async def salvage(self, warn: Callable[[str], None]) -> list[FileLoss]:
         """Replace the staging volume by one with all that is intact."""
         await self._check_listed()
         await discard_staging(self.volumes, self.staging)
@@ -139,6 +142,7 @@ class _ChainRestore:
             by=self.by,
             final_name=self.name,
             progress=self.progress,
+            warn=warn,
         )
         if losses:
             await self._check_listed()

@@ -274,8 +274,10 @@ class BackupRunner:
         store = self._open_store(policy.target, policy.name)
         catalog = await read_catalog(store)
         warn = outcome.warnings.append
+        # An encrypted backup from a rebuilt catalog can be checked only with its key.
+        chains = [c for c in catalog.chains if all(b.checksum or not b.recipients for b in c)]
         verdicts = await check_and_mark(
-            store, catalog, catalog.chains, AgeIdentities(), warn, self._progress
+            store, catalog, chains, AgeIdentities(), warn, self._progress
         )
         outcome.result, outcome.error = "check", describe_damage(verdicts)
         outcome.bytes_stored = sum(verdict.backup.size for verdict in verdicts)

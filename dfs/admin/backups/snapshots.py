@@ -11,14 +11,15 @@ from operator import methodcaller
 import trio
 
 from dfs.admin.backups import spares
-from dfs.admin.backups.catalog import StoredBackup, read_catalog
+from dfs.admin.backups.catalog import LOST_NODE, StoredBackup, read_catalog
 from dfs.admin.backups.contents import ByteProgress, usable_length
 from dfs.admin.backups.job import BEHIND, StorePart
 from dfs.admin.backups.policies import SECOND, BackupPolicy, DerivedPolicy
 from dfs.client import states
 from dfs.client.agreed_time import cluster_now
 from dfs.client.backup import parts
-from dfs.client.backup.sending import StreamSender, chunk_uses, differences
+from dfs.client.backup.lost_nodes import SkippedKeys, SurvivingDiff
+from dfs.client.backup.sending import BATCH_ITEMS, StreamSender, chunk_uses, differences
 from dfs.client.backup.source import SendSource, source
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.backup.target import MakeChunks
@@ -30,7 +31,7 @@ from dfs.client.registry import Registry, VolumeInfo
 from dfs.client.session.fixed import FixedSession
 from dfs.client.snapshots import create_snapshot, flush_volume, mark_now
 from dfs.client.states import State
-from dfs.errors import Busy, Corrupt, DfsError, VolumeNotFound
+from dfs.errors import Busy, Corrupt, DfsError, FsError, VolumeNotFound
 from dfs.volume import items
 from dfs.volume.tree import EMPTY
 from dfs.volume.view import Txn
@@ -158,7 +159,9 @@ class PolicySnapshots:
 
         async def store_part(part: bytes) -> None:
             lost = [f"{key.hex()}:{chunk_id.hex()}" for key, chunk_id in sender.unreadable]
+            lost += [f"{key[: items.GROUP_SIZE].hex()}:{LOST_NODE}" for key in sender.gaps]
             sender.unreadable.clear()
+            sender.gaps.clear()
             spare = await trio.to_thread.run_sync(spares.of_stream, part)
             await store(part, backup.items + sender.sent.items, last, spare=spare, lost=lost)
 
@@ -187,9 +190,15 @@ class PolicySnapshots:
         info = await self._volumes.find(self._policy.volume)
         now_is = await mark_now(self._volumes, info)
         tree = self._reader(info, now_is.root)
-        extents = [*map(_parse_lost, backup.lost)]
+        extents, groups = _parse_lost(backup.lost)
+        for group in groups:
+            if not await _has_lost_node(SurvivingDiff(tree, EMPTY, now_is.root), group):
+                return False
         for key, chunk_id in extents:
-            value = await tree.read(methodcaller("get", key))
+            try:
+                value = await tree.read(methodcaller("get", key))
+            except FsError:  # Its node is lost too, which only a new backup can record.
+                return False
             if (key, chunk_id) not in chunk_uses([(key, value)]):
                 return False
         chunks, left = self._make_chunks(info.params), iter({chunk_id for _, chunk_id in extents})
@@ -211,18 +220,39 @@ class PolicySnapshots:
     async def name_files(self, backup: StoredBackup, lost: Collection[str]) -> list[str]:
         """See `SnapshotSource`."""
         info, root = await self._volumes.find(self._policy.volume), bytes.fromhex(backup.root)
-        inodes = {items.split_key(key)[0] for key, _ in map(_parse_lost, lost)}
+        extents, groups = _parse_lost(lost)
+        inodes = {items.split_key(key)[0] for key, _ in extents}
         paths = await paths_of(TreePaths(self._reader(info, root), root, {}), inodes)
-        return sorted(f"/{paths[ino]}" if ino in paths else f"inode {ino}" for ino in inodes)
+        files = [f"/{paths[ino]}" if ino in paths else f"inode {ino}" for ino in inodes]
+        ends = (int.from_bytes(group[:8]) for group in groups)
+        return sorted(files) + [f"those in the lost tree node that ends at inode {n}" for n in ends]
 
     def _reader(self, info: VolumeInfo, root: bytes) -> FixedSession:
         cluster, deadline = self._volumes.cluster, self._volumes.session.deadline
         return FixedSession(cluster, info.volume_id, info.params, root, 0, deadline=deadline)
 
 
-def _parse_lost(text: str) -> tuple[bytes, bytes]:
-    key, _, chunk_id = text.partition(":")
-    return bytes.fromhex(key), bytes.fromhex(chunk_id)
+def _parse_lost(lost: Collection[str]) -> tuple[list[tuple[bytes, bytes]], list[bytes]]:
+    """Return the key and the chunk of each extent, and the group of each tree node."""
+    extents, groups = [], []
+    for key, _, what in (text.partition(":") for text in sorted(lost)):
+        if what == LOST_NODE:
+            groups.append(bytes.fromhex(key))
+        else:
+            extents.append((bytes.fromhex(key), bytes.fromhex(what)))
+    return extents, groups
+
+
+async def _has_lost_node(tree: SurvivingDiff, group: bytes) -> bool:
+    """Whether some items of a group are in a lost node."""
+    after = (int.from_bytes(group) - 1).to_bytes(len(group)) + b"\xff" * 512
+    while found := await tree.next(after, BATCH_ITEMS):
+        if isinstance(found, SkippedKeys):
+            return True
+        after = found[-1][0]
+        if after >= items.group_end(group):
+            break
+    return False
 
 
 async def _key_of_item(found: SendSource, number: int) -> bytes:

@@ -74,6 +74,7 @@ class ReceiveResult:
     repeated: bool = False  # the volume had this state already
     applied: bool = True  # False: the volume's files were left as they were
     history: str | None = None  # the source's retention policy, which an increment does not apply
+    history_minimum: str | None = None  # likewise
 
 
 class _Group(NamedTuple):

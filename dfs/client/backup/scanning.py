@@ -9,11 +9,14 @@ from dfs.base.hashing import DIGEST_SIZE
 from dfs.chunks import format as chunks
 from dfs.client.backup.format import (
     CHUNK,
+    CODED_VERSION,
     END,
     FRAME,
+    MAGIC,
     MAX_BODY,
     PROOF,
     START,
+    VERSION,
     StreamChunk,
     prove,
 )
@@ -44,7 +47,7 @@ class ScannedFrame(NamedTuple):
 
 def frames_in(part: bytes) -> Iterator[ScannedFrame | None]:
     """Yield the intact frames but chunks, and None wherever such frames may be lost."""
-    at, before = START.size, part[: START.size]
+    at, before = START.size, _start_of(part)
     while at < len(part):
         frame = _frame_at(part, at, before)
         if frame is not None and not frame.is_intact:
@@ -66,6 +69,14 @@ def frames_in(part: bytes) -> Iterator[ScannedFrame | None]:
             continue
         at, before = frame.end, frame.stored_proof
     yield None  # The part lacks its last frame.
+
+
+def _start_of(part: bytes) -> bytes:
+    """The magic and the version that the first proof covers, even if they are damaged."""
+    for start in (START.pack(MAGIC, version) for version in (VERSION, CODED_VERSION)):
+        if (frame := _frame_at(part, START.size, start)) and frame.is_intact:
+            return start
+    return part[: START.size]
 
 
 def _frame_at(part: bytes, at: int, before: bytes) -> ScannedFrame | None:

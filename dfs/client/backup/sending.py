@@ -9,6 +9,7 @@ import os
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Protocol
 
 import trio
@@ -16,6 +17,7 @@ import trio
 from dfs.base.codec import Buffer
 from dfs.base.formatting import printable
 from dfs.client.backup.format import Change, StreamHead, StreamWriter
+from dfs.client.backup.lost_nodes import SkippedKeys, SurvivingDiff
 from dfs.client.history.tree_paths import TreePaths
 from dfs.client.session.fixed import FixedSession
 from dfs.errors import Corrupt, DfsError, FsError, NoQuorum, NotFound
@@ -79,7 +81,9 @@ class _Fetched:
     error: DfsError | None = None
 
 
-_Piece = _Fetched | list[Change] | DfsError  # what the reading task passes to the writing task
+# What the reading task passes to the writing task.
+_Piece = _Fetched | list[Change] | SkippedKeys | DfsError
+_ReadDifferences = Callable[[bytes], Awaitable[list[Difference] | SkippedKeys]]
 
 
 class StreamSender:
@@ -98,10 +102,12 @@ class StreamSender:
         """`there` reads the trees of the volume.
 
         `alive` is awaited after each frame of items. `progress` receives each amount of file data.
-        With `skip_unreadable`, the stream lacks the chunks that cannot be read, but has all items.
+        With `skip_unreadable`, the stream lacks the chunks that cannot be read. It also lacks the
+        items of lost tree nodes: a part then begins after a later key than the previous one had.
         """
         self.sent = SendResult()
         self.unreadable: list[tuple[bytes, bytes]] = []  # the key and chunk ID of each such extent
+        self.gaps: list[bytes] = []  # the last key of each lost tree node
         self._skip_unreadable = skip_unreadable
         self._skipped: set[bytes] = set()
         self._unavailable = 0  # chunks in a row whose servers did not answer
@@ -132,6 +138,9 @@ class StreamSender:
         await sink.write(writer.head(head))
         full = False  # the part: whatever comes next is in another one
         async for piece in ahead:
+            if isinstance(piece, SkippedKeys):
+                self.gaps.append(piece.last)
+                head, full = replace(head, after=piece.last), True
             if full and not isinstance(piece, DfsError):
                 await sink.write(writer.end(last=False))
                 head, writer = replace(head, part=head.part + 1), StreamWriter()
@@ -140,6 +149,8 @@ class StreamSender:
                 full = False
             if isinstance(piece, DfsError):
                 raise piece
+            if isinstance(piece, SkippedKeys):
+                continue
             if isinstance(piece, _Fetched):
                 await piece.done.wait()
                 if piece.error is not None:
@@ -180,7 +191,14 @@ class StreamSender:
             try:
                 after = head.after
                 old, new = head.base or EMPTY, head.root
-                while found := await differences(self._there, old, new, after):
+                read: _ReadDifferences = partial(differences, self._there, old, new)
+                if self._skip_unreadable:
+                    read = partial(SurvivingDiff(self._there, old, new).next, limit=BATCH_ITEMS)
+                while found := await read(after):
+                    if isinstance(found, SkippedKeys):
+                        await pieces.send(found)
+                        after = found.last
+                        continue
                     for wanted, changed in self._grouped(found):
                         for chunk_id, length, ino in wanted:
                             fetched = _Fetched(chunk_id, length, ino, trio.Event())

@@ -89,6 +89,7 @@ async def receive(
             volumes, name, head, params, fill, state, by=by, force=force, skip=reader.skip
         )
     received.root, received.history = head.root, params.get("history")
+    received.history_minimum = params.get("history_minimum")
     return received
 
 

@@ -155,6 +155,7 @@ class ClusterBackupJob:
             reusable = self._is_of_this_run(chain[-1]) and not chain[-1].lost
             if reusable and await usable_length(store, chain) == len(chain):
                 return replace(volume, backup=chain[-1].id)
+        has_current = any(map(self._is_current, catalog.backups[-1:] if catalog else ()))
         while True:
             outcome = RunOutcome(policy.name)
             backup = await back_up(
@@ -166,14 +167,16 @@ class ClusterBackupJob:
                 progress=self.progress,
                 full=self.full,
                 pinned=pinned,
-                only_to_repair=self.amends,
+                only_to_repair=self.amends and has_current,
             )
             for warning in outcome.warnings:
                 warn(warning)
             self.outcome.bytes_stored += outcome.bytes_stored
             if not outcome.resumed or self._is_current(backup):
                 self.outcome.unreadable += [f"{volume.name}:{path}" for path in outcome.unreadable]
-                error = outcome.error and f"{PARTIAL}: {outcome.error.partition(': ')[2]}"
+                error = outcome.error
+                if backup.lost:
+                    error = f"{PARTIAL}: {error.partition(': ')[2]}"
                 return replace(volume, backup=backup.id, error=error)
 
     async def _store_records(self, included: tuple[IncludedVolume, ...]) -> StoredBackup:

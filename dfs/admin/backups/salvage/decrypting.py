@@ -20,8 +20,11 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 BLOCK, TAG, NONCE = 64 << 10, 16, 16  # bytes
 MAX_HEADER = 64 << 10
-_STANZA = re.compile(rb"X25519 (.{43})\n(.{43})", re.DOTALL)
-_HEADER_END = re.compile(rb"\n--- .{43}\n", re.DOTALL)
+# Both patterns tolerate a damaged byte of the fixed text.
+_STANZA = re.compile(rb"(?=([A-Za-z0-9+/]{43}).([A-Za-z0-9+/]{43}))", re.DOTALL)
+_HEADER_END = re.compile(
+    rb"\n--- .{43}.|(?:.--- |\n.-- |\n-.- |\n--. |\n---.)[A-Za-z0-9+/]{43}\n", re.DOTALL
+)
 _BECH32 = "QPZRY9X8GF2TVDW0S3JN54KHCE6MUA7L"
 
 

@@ -10,7 +10,7 @@ import trio
 from dfs.admin.backups import spares
 from dfs.admin.backups.age import AgeIdentities
 from dfs.admin.backups.catalog import UNKNOWN_ROOT, Chain, StoredBackup
-from dfs.admin.backups.contents import ByteProgress, read_spare
+from dfs.admin.backups.contents import ByteProgress, read_object, read_spare
 from dfs.admin.backups.salvage.decrypting import decrypt_damaged
 from dfs.base.codec import unpack
 from dfs.chunks.format import ChunkHeader
@@ -50,6 +50,7 @@ class ChainRemains:
     chunks: ScratchMap[bytes, PartPlace]
     gaps: list[LostKeys] = field(default_factory=list)
     head: StreamHead | None = None  # of the newest backup that has one
+    head_is_current: bool = False  # It is that of the chain's last backup.
     salt: bytes = b""  # of some chunk
 
 
@@ -63,8 +64,9 @@ class DamagedParts:
     async def read(self, backup: StoredBackup, number: int) -> bytes:
         """Return what is left of a part, decrypted. Raises errors of the store that may pass."""
         try:
-            part = await self._store.get(f"{backup.folder}/{backup.name_of_part(number)}")
-        except NotFound:
+            part = await read_object(self._store, f"{backup.folder}/{backup.name_of_part(number)}")
+        except (Corrupt, NotFound) as e:
+            log.info("part %d of backup %s is lost: %s", number, backup.name, e)
             return b""
         if not backup.recipients:
             return part
@@ -185,7 +187,10 @@ async def read_remains(
         head = cursor.head
         if base and head is not None and head.root != base:  # A rebuilt catalog lacks a backup.
             remains.gaps.append(LostKeys(b"", END_OF_KEYS, depth - 1))
-        remains.head = remains.head or head
+        if head is None and index and backup.root == UNKNOWN_ROOT:  # It may be a full backup.
+            remains.gaps.append(LostKeys(b"", END_OF_KEYS, depth + 1))
+        if remains.head is None:
+            remains.head, remains.head_is_current = head, head is not None and depth == 0
         if head is not None and head.base is None:
             return remains
         depth, base = depth + 2, (head.base or b"") if head else b""

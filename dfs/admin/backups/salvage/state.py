@@ -18,6 +18,7 @@ from dfs.admin.backups.salvage.verdicts import (
 )
 from dfs.base.ids import ROOT_INO
 from dfs.client.backup.sending import chunk_of
+from dfs.client.settings import KINDS as SETTINGS
 from dfs.system.scratch import Scratch, ScratchSet
 from dfs.volume import items
 from dfs.volume.check import LOST_FOUND, VolumeChecker
@@ -38,13 +39,17 @@ _TEXTS = {
     Verdict.INCOMPLETE: "may lack entries, or have those of an earlier backup",
     Verdict.OUTDATED: "is from an earlier backup, and may lack later changes",
 }
+_SETTINGS_LOST = (
+    "may have lost its quota, redundancy or passphrase, or have earlier ones; without the"
+    " passphrase's record, encrypted files cannot be read"
+)
 
 
 class FileLoss(NamedTuple):
     """A file or directory that a restore could not bring back as it was."""
 
     path: str
-    kind: str  # the name of a `Verdict`, in lower case
+    kind: str  # "settings", or the name of a `Verdict` in lower case
     what: str
 
     def __str__(self) -> str:
@@ -54,14 +59,18 @@ class FileLoss(NamedTuple):
 class SalvagedState:
     """The items of the volume to create. Its methods take long, and keep little in memory."""
 
-    def __init__(self, remains: ChainRemains, salt: bytes, root: bytes, scratch: Scratch) -> None:
+    def __init__(
+        self, remains: ChainRemains, salt: bytes, root: bytes | None, scratch: Scratch
+    ) -> None:
         """`root` is that of the tree which the newest backup was made from, if it is known."""
         self.elsewhere: set[bytes] = set()  # chunks that the backups lack, but the caller has
         self._remains = remains
         self._salt = salt
         self._scratch = scratch
         self._lost = LostRanges(remains.gaps)
-        if remains.gaps and self._root() == root:  # The lost frames changed nothing.
+        if (
+            remains.gaps and root is not None and self._root() == root
+        ):  # The lost frames changed nothing.
             remains.gaps.clear()
             self._lost = LostRanges(())
         self._verdicts: dict[int, Verdict] = {}
@@ -93,10 +102,18 @@ class SalvagedState:
         linked = self._judge()
         losses = self._name(linked)
         minted = count(self._last_ino + 1)
-        for _ in range(PASSES if self._verdicts or self._remains.gaps else 0):
+        if self._may_lack_settings():
+            losses.insert(0, FileLoss("/", "settings", _SETTINGS_LOST))
+        has_new_salt = self._remains.head is None and not self._remains.salt  # It moves all names.
+        for _ in range(PASSES if self._verdicts or self._remains.gaps or has_new_salt else 0):
             if not self._repair(now, minted.__next__):
                 break
         return losses
+
+    def _may_lack_settings(self) -> bool:
+        """The header has a second copy of the items that are settings."""
+        lost = (self._lost.has_group(items.ADMIN_INO, kind) for kind in SETTINGS)
+        return not self._remains.head_is_current and any(lost)
 
     def _judge(self) -> ScratchSet[int]:
         """Return the inodes that should have a name."""

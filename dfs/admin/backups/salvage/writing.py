@@ -7,16 +7,19 @@ stores the chunks, so the collector finds each chunk referenced, however long th
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
+from random import Random
 from typing import TypeVar
 
 import trio
 
 from dfs.admin.backups.age import AgeIdentities
-from dfs.admin.backups.catalog import UNKNOWN_ROOT, Chain
+from dfs.admin.backups.catalog import UNKNOWN_ROOT, Chain, StoredBackup
 from dfs.admin.backups.contents import ByteProgress
 from dfs.admin.backups.salvage.reading import ChainRemains, DamagedParts, PartPlace, read_remains
 from dfs.admin.backups.salvage.state import FileLoss, SalvagedState
 from dfs.base.ids import redundancy_of
+from dfs.chunks.header import SALT_SIZE
+from dfs.client.backup.following import SETTINGS_KEY
 from dfs.client.backup.format import StreamChunk, StreamHead
 from dfs.client.backup.incoming import IncomingChunks
 from dfs.client.backup.receiving import PUTS
@@ -50,6 +53,7 @@ async def salvage_chain(
     by: str,
     final_name: str,
     progress: ByteProgress,
+    warn: Callable[[str], None],
 ) -> list[FileLoss]:
     """Create the volume `staging` with all that is intact, and return what is not.
 
@@ -58,8 +62,14 @@ async def salvage_chain(
     parts, newest = DamagedParts(store, identities), chain[-1]
     with Scratch() as scratch:
         remains = await read_remains(parts, chain, scratch, progress)
-        head = _head_of(remains, chain)
-        root = head.root if newest.root == UNKNOWN_ROOT else bytes.fromhex(newest.root)
+        head = _head_of(remains, newest, volumes.cluster.random)
+        root = head.root if remains.head_is_current else None
+        if root is None:
+            warn(
+                f"backup {newest.name} has lost the volume's options, such as its history policy:"
+                " check them with `dfs volume info`"
+            )
+            root = None if newest.root == UNKNOWN_ROOT else bytes.fromhex(newest.root)
         state = await trio.to_thread.run_sync(SalvagedState, remains, head.salt, root, scratch)
         chunks = make_chunks({"salt": head.salt})
 
@@ -82,16 +92,19 @@ async def salvage_chain(
     return losses
 
 
-def _head_of(remains: ChainRemains, chain: Chain) -> StreamHead:
-    newest = chain[-1]
-    if remains.head is not None:
-        return replace(remains.head, base=None)
-    if not remains.salt:
+def _head_of(remains: ChainRemains, newest: StoredBackup, random: Random) -> StreamHead:
+    """The header of the newest backup, or a substitute without outdated settings."""
+    head = remains.head
+    if head is not None and remains.head_is_current:
+        return replace(head, base=None)
+    if head is not None:
+        salt, params = head.salt, {k: v for k, v in head.params.items() if k != SETTINGS_KEY}
+    elif remains.salt or next(iter(remains.changes), None):
+        salt, params = remains.salt or random.randbytes(SALT_SIZE), _USUAL_PARAMS
+    else:
         key = ", or it needs another --identity" if newest.recipients else ""
         raise Corrupt(f"nothing is left of backup {newest.name}{key}")
-    return StreamHead(
-        remains.salt, b"", snapshot=newest.name, time=newest.time, params=_USUAL_PARAMS
-    )
+    return StreamHead(salt, b"", snapshot=newest.name, time=newest.time, params=params)
 
 
 def _batches(content: Iterable[Item]) -> Iterator[list[Item]]:

@@ -612,3 +612,22 @@ async def test_a_restored_keyspace_owns_its_restored_volume_and_no_other(target,
         assert not (await new.restore()).errors
         with pytest.raises(InUse, match="stores keyspace names/"):
             await new.volumes.delete(name)
+
+
+@pytest.mark.full
+async def test_a_retry_does_not_reuse_the_partial_backup_of_an_earlier_period(target):
+    data = Random(1).randbytes(70_000)
+    async with cluster(target, 1, "a") as old:
+        await old.add_policy(every=30, recipients=())
+        async with old.world.filesystem(old.world.connect("w"), "a") as fs:
+            _, handle = await fs.create(ROOT_INO, b"lost", 0o644)
+            await fs.write(handle, 0, data)
+            await fs.fsync(handle)
+        assert rot(old.world.machines, data) == 3
+        await old.back_up(force=False)
+        await old.change("a", b"work-of-today")
+        await trio.sleep(30)
+        for refused in ("volumes/", "nothing"):
+            target.refuse(refused)
+            await old.back_up(force=False)
+        assert any(b"work-of-today" in stored for stored in target.store.objects.values())

@@ -10,79 +10,39 @@ import pytest
 import trio
 
 from dfs.admin.backups import spares
-from dfs.admin.backups.age import AgeIdentities
 from dfs.admin.backups.catalog import read_catalog
-from dfs.admin.backups.inspection import select_chain
-from dfs.admin.backups.rebuilding import load_catalog
-from dfs.admin.backups.restoring import BackupDamaged, restore_chain
+from dfs.admin.backups.restoring import BackupDamaged
 from dfs.admin.backups.salvage.decrypting import BLOCK, decrypt_damaged
 from dfs.base.ids import ROOT_INO
-from dfs.client.backup import parts, sending
 from dfs.client.backup.format import StreamHead, StreamWriter
 from dfs.client.backup.scanning import frames_in
 from dfs.client.backup.stores import DirectoryStore
-from dfs.client.fsck import fsck
-from dfs.client.opening import open_volume
 from dfs.errors import Corrupt
-from dfs.testing.clusters.chunk_cluster import inline
 from dfs.testing.simulator.object_store import MemoryStore
 from dfs.volume import items
 from tests.support.clusters.decay import DAY, WrongClock, rot, set_all_clocks
 from tests.support.plugins.tiers import tiered
-from tests.unit.admin.backups.backup_site import NO_KEYS, make_site
+from tests.unit.admin.backups.backup_site import make_site
+from tests.unit.admin.backups.salvaging import (
+    LARGE,
+    age_keys,
+    empty_the_cluster,
+    flip,
+    opened,
+    run,
+    salvage,
+    use_small_parts_and_no_threads,
+    write,
+)
 from tests.unit.client.backup.streams import registry
 
 full = pytest.mark.full
-LARGE = 70_000
+small_parts_and_no_threads = pytest.fixture(autouse=True)(use_small_parts_and_no_threads)
 
 
-@pytest.fixture(autouse=True)
-def small_parts_and_no_threads(monkeypatch):
-    monkeypatch.setattr(sending, "ITEMS", 9)
-    monkeypatch.setattr(parts, "PART_SIZE", 150_000)
-    monkeypatch.setattr(trio.to_thread, "run_sync", inline)
-
-
-def opened(site, name, mode="rw"):
-    def chunks(*args, **options):
-        return site.world.chunk_client(*args, **options | {"offload": inline, "machine": b""})
-
-    return open_volume(site.world.connect("user"), name, mode=mode, chunks=chunks)
-
-
-async def write(site, files):
-    async with opened(site, "v") as volume:
-        for path, data in files.items():
-            await volume.write_bytes(path, data)
-
-
-async def run(site, **options):
-    (outcome,) = await site.runner.run(["p"], force=True, **options)
-    return outcome
-
-
-async def salvage(site, paths, store=None, keys=NO_KEYS):
-    """Restore the newest backup. Return the files among `paths` that exist, and the losses."""
-    store, losses = store or site.store, []
-    chain = select_chain(await load_catalog(store, keys), None, 0)
-    try:
-        await restore_chain(site.volumes, "copy", store, chain, site.chunks, keys)
-    except BackupDamaged as e:
-        losses = e.losses
-    found = {}
-    async with opened(site, "copy", "ro") as volume:
-        for path in paths:
-            if await volume.exists(path):
-                found[path] = await volume.read_bytes(path)
-    assert (await fsck(site.volumes.cluster, "copy")).problems == []
-    await site.volumes.delete("copy", force=True)
-    return found, {loss.path: loss.kind for loss in losses}
-
-
-async def empty_the_cluster(site):
-    """Otherwise a restore would take the chunks that the backup has lost from the cluster."""
-    for server in site.world.nodes("chunk"):
-        await server.store.drop([chunk_id for chunk_id, _ in server.store.index.after(b"", 9999)])
+@pytest.fixture
+def keys(tmp_path):
+    return age_keys(tmp_path)
 
 
 async def make_chain(site, random):
@@ -176,17 +136,6 @@ async def test_random_damage_of_a_chain_costs_only_the_damaged_files(seed):
                     )
             assert not has_names or losses.keys() == files.keys() - found.keys()
     assert seen["lost"]
-
-
-@pytest.fixture
-def keys(tmp_path):
-    key = pyrage.x25519.Identity.generate()
-    (tmp_path / "key").write_text(str(key))
-    return AgeIdentities([tmp_path / "key"]), (str(key.to_public()),)
-
-
-def flip(objects, name, at):
-    objects[name] = objects[name][:at] + bytes([objects[name][at] ^ 1]) + objects[name][at + 1 :]
 
 
 async def test_one_bad_byte_in_an_encrypted_backup_costs_one_file(keys):

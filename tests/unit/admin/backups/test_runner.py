@@ -252,16 +252,19 @@ async def test_a_backup_that_expires_during_its_restore_is_not_called_damaged():
 async def test_an_interrupted_restore_resumes_or_takes_an_earlier_backup():
     async with make_site() as site:
         runs = [await site.back_up() for _ in range(3)]
-        part = (await site.parts(2))[-1]
+        part, is_down = (await site.parts(2))[-1], False
 
         async def time_out(operation, name):
-            if (operation, name) == ("get", part):
+            nonlocal is_down
+            is_down |= (operation, name) == ("get", part)
+            if is_down:
                 raise StoreFailed("no answer")
 
         site.store.before = time_out
         for name in ("early", "late"):
             with pytest.raises(StoreFailed):
                 await site.restore(name)
+            is_down = False
             assert name not in await site.volume_names()
         with pytest.raises(AlreadyExists, match="not an interrupted restore of this backup"):
             await site.restore("early", runs[0].name)
