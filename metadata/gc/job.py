@@ -14,7 +14,7 @@ from dfs.cluster import settings
 from dfs.cluster.map import ClusterMap
 from dfs.metadata.gc import retentionclock
 from dfs.metadata.gc.cycle import GcCycle
-from dfs.metadata.gc.refcounts import RefCounts, opened
+from dfs.metadata.gc.refcounts import RefCounts, opened, verified
 from dfs.metadata.gc.report import GcReport
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.endpoint import RpcEndpoint
@@ -46,7 +46,7 @@ async def collect(map_bytes: bytes, path: str, urgent: bool, dry: bool) -> dict[
         welcome=lambda peer: revocation_reason(keeper.current, peer),
     )
     keeper = MapKeeper(first, rpc=endpoint, clock=clock, random=random)
-    with opened(path) as counts:
+    with verified(path) as counts:
         async with trio.open_nursery() as nursery:
             await nursery.start(endpoint.run)
             blobs = BlobClient(endpoint, keeper, clock)

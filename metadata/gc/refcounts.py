@@ -12,6 +12,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from blake3 import blake3
+
 from dfs.base.codec import pack, unpack
 from dfs.errors import Corrupt, DiskFull, StoreFailed, leaves
 
@@ -21,6 +23,7 @@ CACHE = 32 << 10  # KiB
 NODE, CHUNK = 0, 1
 AT_REPLICAS = -1
 COUNT, RELEASE = 1, -1  # the queues of tree nodes; see `counting.py`
+_CHECKSUM = "-checksum"  # ends the name of the file with the BLAKE3 digest of the database
 _PAGE = 500  # names in one query
 
 NO_ORPHANS = "no orphans in "  # a volume, by its id in hex: begins the name of a note
@@ -418,9 +421,51 @@ def opened(path: str) -> Iterator[RefCounts]:
         raise StoreFailed(f"{path}: {error}; check the health of the disk") from error
 
 
+@contextlib.contextmanager
+def verified(path: str) -> Iterator[RefCounts]:
+    """Like `opened`, but also raises `Corrupt` if the file has changed since the last such block.
+
+    SQLite has no checksums, and a flipped bit in an ID or a count makes a live object look like
+    garbage. A file without a checksum is trusted: it is from an earlier release, or its collector
+    was killed. The file is read only outside `opened`, because closing any descriptor of it would
+    release SQLite's locks.
+    """
+    checksum = Path(path + _CHECKSUM)
+    try:
+        with contextlib.suppress(FileNotFoundError):
+            if checksum.read_bytes() != _digest(path):
+                _remove(path)
+                raise Corrupt(
+                    f"{path} does not match its checksum: the file was removed, and the next GC"
+                    " cycle recounts all references"
+                )
+        checksum.unlink(missing_ok=True)
+    except OSError as error:
+        raise StoreFailed(f"{path}: {error.strerror}; check the health of the disk") from error
+    try:
+        with opened(path) as counts:
+            yield counts
+    finally:
+        # While `dfs gc why` has the database open, the log remains and is merged into it later.
+        if not Path(path + "-wal").exists():
+            try:
+                checksum.write_bytes(_digest(path))
+            except OSError:  # the disk is full, or `opened` has removed the database
+                with contextlib.suppress(OSError):
+                    checksum.unlink()
+
+
+def _digest(path: str) -> bytes:
+    hasher = blake3()
+    with Path(path).open("rb") as file:
+        while block := file.read(1 << 20):
+            hasher.update(block)
+    return hasher.digest()
+
+
 def _remove(path: str) -> None:
     if path != ":memory:":
-        for end in ("", "-wal", "-shm"):
+        for end in ("", "-wal", "-shm", _CHECKSUM):
             Path(path + end).unlink(missing_ok=True)
 
 

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dfs.errors import Corrupt, DiskFull, NoQuorum
-from dfs.metadata.gc.refcounts import opened
+from dfs.metadata.gc.refcounts import opened, verified
 
 
 @pytest.fixture
@@ -43,6 +43,34 @@ def test_a_damaged_file_is_replaced(path, at):
         counts.unref_nodes({os.urandom(16): 1 for _ in range(5000)})
     with opened(path) as counts:
         assert counts.totals()["nodes"] == 0
+
+
+def test_a_flipped_bit_in_a_row_is_detected_before_the_next_cycle(path):
+    name = bytes(range(100, 116))
+    with verified(path) as counts:
+        counts.ref_nodes({name: 1})
+    with open(path, "r+b") as file:
+        file.seek(file.read().index(name))
+        file.write(bytes([name[0] ^ 1]))
+    with pytest.raises(Corrupt, match="does not match its checksum"), verified(path):
+        pass
+    with verified(path) as counts:
+        assert counts.totals()["nodes"] == 0
+
+
+def test_readers_and_failed_cycles_cause_no_recount(path):
+    with verified(path) as counts:
+        counts.put_note("round", 1)
+    with opened(path) as reader:
+        reader.about(b"between cycles")
+    with pytest.raises(NoQuorum), verified(path):
+        raise NoQuorum("the cycle fails")
+    with opened(path) as reader:
+        reader.about(b"beyond the end of a cycle")
+        with verified(path) as counts:
+            counts.put_note("round", counts.note("round") + 1)
+    with verified(path) as counts:
+        assert counts.note("round") == 2
 
 
 async def test_errors_of_a_cycle_propagate(path):
