@@ -44,7 +44,6 @@ def load(disk: Disk, prefix: str, options: LsmOptions) -> Loaded:
     if manifest is None:
         manifest = Manifest(1, 1, 0, (), ())
         manifests.write(disk, prefix, manifest)
-    _clean(disk, prefix, manifest)
     missing: list[tuple[str, str]] = []
     runs = []
     for run in manifest.runs:
@@ -80,6 +79,8 @@ def load(disk: Disk, prefix: str, options: LsmOptions) -> Loaded:
         for batch in last.batches:
             memtables[0].apply(batch)
         memtables[0].end = last.end
+    # Only the log shows that the manifest is current. A stale one lacks the newest tables.
+    _clean(disk, prefix, manifest)
     cut = wal.cut(disk, prefix, first, last)
     return Loaded(manifest, memtables, runs, last.number, last.end, cut, missing)
 

@@ -10,6 +10,7 @@ from dfs.daemon.job_pool import WorkerProcesses
 from dfs.disk.real import RealDisk
 from dfs.env import Env
 from dfs.errors import ConfigError, Corrupt, DfsError, DiskFull, InvalidArgument, StoreFailed
+from dfs.metadata.store import manifest as manifests
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import MAX_KEY, MAX_VALUE, LsmOptions
 from dfs.metadata.store.policy import KeyShare, MergePlan, pick
@@ -277,6 +278,22 @@ async def test_missing_manifest_is_refused():
     env.disk.unlink("lsm/MANIFEST")
     with pytest.raises(Corrupt, match="MANIFEST is missing"):
         await Store.open(env, options=SMALL)
+
+
+async def test_stale_manifest_is_refused_and_removes_no_table():
+    env = make_env()
+    store = await Store.open(env, options=SMALL)
+    stale = manifests.read(env.disk, "lsm")
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(store.run)
+        await fill(store, {}, Random(1), 1000)
+        nursery.cancel_scope.cancel()
+    files = sorted(env.disk.listdir("lsm"))
+    assert any(name.endswith(".sst") for name in files)
+    manifests.write(env.disk, "lsm", stale)
+    with pytest.raises(Corrupt, match="log segment 1 is missing"):
+        await Store.open(env, options=SMALL)
+    assert sorted(env.disk.listdir("lsm")) == files
 
 
 async def test_two_stores_on_one_disk():
