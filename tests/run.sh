@@ -41,7 +41,7 @@ if [ "$tier" != default ]; then
         [ "$tier" = gate ] || tools+=(mariadbd:mariadb-server etcd:etcd-server etcdctl:etcd-client)
     fi
 fi
-[ "$tier" != slow ] || tools+=(dbench bonnie++ fs_mark:fsmark postmark qemu-system-x86_64:qemu-system-x86 mmdebstrap)
+[ "$tier" != slow ] || tools+=(dbench bonnie++ fs_mark:fsmark postmark qemu-system-x86_64:qemu-system-x86 mmdebstrap faketime)
 (setup "$extra" "${tools[@]}") || exit 1
 require_fuse
 
