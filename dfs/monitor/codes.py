@@ -251,7 +251,8 @@ _TYPES = (
         "A node has corrupt replicas",
         "A checksum did not match. The node has quarantined the replica, and repairs it from"
         " other nodes.",
-        "Wait for the repair. Replace the disk if this happens again.",
+        "Wait for the repair. Replace the disk if this happens again. A metadata node reports a"
+        " table until you delete its file `lsm/*.bad` and restart the node.",
     ),
     CheckType(
         "DATA_UNCHECKED",

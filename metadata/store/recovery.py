@@ -81,6 +81,9 @@ def load(disk: Disk, prefix: str, options: LsmOptions) -> Loaded:
         memtables[0].end = last.end
     # Only the log shows that the manifest is current. A stale one lacks the newest tables.
     _clean(disk, prefix, manifest)
+    kept = set(disk.listdir(prefix))  # The operator ends a report by deleting the table.
+    reported = tuple(name for name in manifest.quarantined if kept & {name, f"{name}.bad"})
+    manifest = manifest._replace(quarantined=reported)
     cut = wal.cut(disk, prefix, first, last)
     return Loaded(manifest, memtables, runs, last.number, last.end, cut, missing)
 

@@ -85,6 +85,10 @@ async def test_one_bad_block_loses_one_block():
     again = await Store.open(env, options=SMALL)
     assert again.quarantined == [name]
     assert audit(again, model) == lost
+    env.disk.unlink(f"lsm/{name}.bad")
+    again = await Store.open(env, options=SMALL)
+    assert again.quarantined == []
+    assert audit(again, model) == lost
 
     for key in lost:  # repair from a peer that has the data
         await again.batch([(key, model[key])])
