@@ -228,7 +228,7 @@ async def mount(
             async with opening() if is_successor else entered_under_load(file, opening) as volume:
                 session = volume.fs.session
                 session.on_fenced(lambda _discard, _inos: note_eviction(eviction_of(session)))
-                keep_client_note(session)
+                keep_client_note(session, read_only=read_only)
                 if outcome is not None:
                     _publish_losses(volume.fs, outcome, has_successor=recovery is not None)
                 governor = memory_governor(volume, recovery)

@@ -132,8 +132,8 @@ services:
       - |
         while umount -l /dfs/fs 2>/dev/null; do :; done
         dfs mount-point protect /dfs/fs
-        # A restarted container remains the same client, so that it cannot escape a fence.
-        export DFS_CLIENT_NOTE=/run/dfs/$$HOSTNAME-$$(cat /proc/sys/kernel/random/boot_id).client
+        # A restarted or recreated container remains the same client, so that it cannot escape a fence.
+        export DFS_CLIENT_NOTE=/run/dfs/$$(cat /proc/sys/kernel/random/boot_id).client
         find /run/dfs -name '*.client' ! -path $$DFS_CLIENT_NOTE -delete
         exec dfs mount --foreground --survive --hard default /dfs/fs
 

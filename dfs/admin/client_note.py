@@ -70,10 +70,11 @@ def continue_noted_client(recovery: "SessionRecovery") -> None:
             " used it, and delete the file"
         ) from e
     if state in _REFUSALS:
-        raise self_eviction(f"{_REFUSALS[state]}: stop its programs, and mount again")
+        delete = f", delete {path}" if VARIABLE in os.environ else ""
+        raise self_eviction(f"{_REFUSALS[state]}: stop its programs{delete}, and mount again")
 
 
-def keep_client_note(session: "Session") -> None:
+def keep_client_note(session: "Session", *, read_only: bool) -> None:
     """Write the note before any program uses the mount, and keep it current.
 
     Raises `ConfigError`.
@@ -85,6 +86,8 @@ def keep_client_note(session: "Session") -> None:
         if not path.exists():
             note = f"{_State.FREE}{session.admitted_at} {session.name}"
             replace_file(path, note.encode(), secret=True)
+        if path.read_text(encoding="utf-8").partition(" ")[2] != session.name:
+            return  # This mount is fenced, and the note is that of its replacement.
         first_byte = _StateByte(path)
     except (OSError, ValueError) as e:
         raise ConfigError(
@@ -100,7 +103,7 @@ def keep_client_note(session: "Session") -> None:
             first_byte.set(_State.FENCED)
 
     session.on_fenced(note_conflict)
-    if not session.locks.is_local:  # Otherwise no other client can write.
+    if not read_only:  # The kernel keeps the locks of an exclusive mount, which never reports any.
         session.locks.watch_holding(note_holding)
 
 

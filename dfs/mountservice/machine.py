@@ -42,6 +42,7 @@ from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.mount_logs import describe_log
 from dfs.system import linux
 from dfs.system.forks import is_descendant
+from dfs.system.kernel_locks import write_lock_holders
 from dfs.system.mountinfo import KIND, canonical, mounts, mounts_at
 from dfs.system.mountinfo import MountEntry as MountedThere
 from dfs.system.progress import ProgressDeadline, SoftTimeout, with_descendants
@@ -205,6 +206,8 @@ class LocalMountBackend:
             where = Path(target)
             if self.fence_reason(target):
                 self._give_up_fenced(target, mount)
+            else:
+                self._require_no_lock_holders(target, mount)
             self._clear(where)  # any access to a dead mount would fail
             if not mounts_at(where):
                 where.mkdir(parents=True, exist_ok=True)
@@ -243,6 +246,21 @@ class LocalMountBackend:
             return await self._run(run)
         finally:
             self._encrypted_starts.release()
+
+    def _require_no_lock_holders(self, target: str, mount: MountRequest) -> None:
+        """Raise `InUse` while a new mount would let a second program take a lock of the dead one.
+
+        The kernel keeps the locks of an exclusive mount until their holders close the files.
+        """
+        device = self._latest_device(target)
+        holders = write_lock_holders(device) if device else []
+        # Without containers, the number may be that of another file system by now.
+        if holders and self._containers_with(device, target):
+            processes = summarize([f"process {describe_process(pid)}" for pid in holders])
+            raise InUse(
+                f"the mount of {mount.volume} on {target} has died, and returns when no program"
+                f" holds a lock on it: restart {processes}"
+            )
 
     def _give_up_fenced(self, target: str, mount: MountRequest) -> None:
         """Prepare for a new client in place of a fenced mount; raises `Forbidden` or `InUse`.

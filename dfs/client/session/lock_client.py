@@ -513,6 +513,8 @@ class LockClient:
         else:
             if target.flock:  # Converting an `flock` lock releases the old one first.
                 table.drop(target, lock)
+                if not self.any_held:
+                    self._on_holding(False)
             if result != QUEUED:
                 pending.decide(result)
             elif pending.abandoned:

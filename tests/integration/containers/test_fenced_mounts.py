@@ -218,3 +218,21 @@ def test_a_shared_mount_is_not_restored_under_the_holder_of_a_lock(driver, start
             os.close(held)
     container.stop()
     pod.end()
+
+
+def test_an_exclusive_mount_returns_only_when_its_lock_holder_has_let_go(driver, start):
+    capability = mode("SINGLE_NODE_MULTI_WRITER")
+    pod = Pod(driver, driver.create("own", capability=capability).volume_id, "db", capability)
+    container = start(pod.stage().publish())
+    held = os.open(pod.where / "lock", os.O_RDWR | os.O_CREAT)
+    try:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        kill_mount(pod.staging)
+        wait_until(lambda: "holds a lock" in problem(pod), what=driver.mounts.log)
+        assert container.write()
+    finally:
+        with contextlib.suppress(OSError):  # The mount is dead.
+            os.close(held)
+    wait_until(lambda: container.write() == "", what=driver.mounts.log)
+    container.stop()
+    pod.end()
