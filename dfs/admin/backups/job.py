@@ -157,11 +157,14 @@ async def claim_catalog(
     return writer, catalog
 
 
-async def retained(store: ObjectStore, chains: tuple[Chain, ...], keep: int) -> tuple[Chain, ...]:
+async def retained(
+    store: ObjectStore, chains: tuple[Chain, ...], keep: int, damaged: Collection[str] = ()
+) -> tuple[Chain, ...]:
     """Return the fewest newest chains that have `keep` backups without known damage.
 
     Backups that lack files expire only each other: those that are partial or incomplete, or of a
-    volume that was behind. Those from a rebuilt catalog expire none.
+    volume that was behind. Those from a rebuilt catalog expire none, nor do those whose IDs are in
+    `damaged`.
     """
     if sum(map(len, chains[1:])) < keep:
         return chains
@@ -172,7 +175,8 @@ async def retained(store: ObjectStore, chains: tuple[Chain, ...], keep: int) -> 
         if len(usable) < keep or (complete < keep and any(map(_may_be_complete, chain))):
             kept.append(chain)
             if chain is not chains[0]:
-                usable += [b for b in chain[: await usable_length(store, chain)] if b.checksum]
+                intact = chain[: await usable_length(store, chain)]
+                usable += [b for b in intact if b.checksum and b.id not in damaged]
     return tuple(reversed(kept))
 
 
@@ -353,17 +357,15 @@ class _Job:
 
     async def _settle(self, chains: tuple[Chain, ...], pending: StoredBackup | None) -> None:
         """Commit what retention keeps of these chains, and delete all other data and snapshots."""
-        kept = await self._kept(chains)
+        kept = await retained(self.writer.store, chains, self.policy.keep)
+        # This precedes the pins, because the cluster backups that hold them are about to expire.
         while kept != chains and await self._finds_decay(kept):
-            kept = await self._kept(chains)
+            kept = await retained(self.writer.store, chains, self.policy.keep)
+        kept = tuple(c for c in chains if c in kept or any(b.id in self.pinned for b in c))
         self.catalog = replace(self.catalog, chains=kept, pending=pending)
         await self.writer.commit_and_sweep(self.catalog)
         self.outcome.expired += [b.name for chain in chains if chain not in kept for b in chain]
         await self.source.keep_only({b.name for b in (*self.catalog.backups[-1:], pending) if b})
-
-    async def _kept(self, chains: tuple[Chain, ...]) -> tuple[Chain, ...]:
-        kept = await retained(self.writer.store, chains, self.policy.keep)
-        return tuple(c for c in chains if c in kept or any(b.id in self.pinned for b in c))
 
     async def _finds_decay(self, kept: tuple[Chain, ...]) -> bool:
         """Read the newest complete full backup, before older ones expire in reliance on it."""

@@ -11,7 +11,6 @@ from dfs.admin.backups.catalog import (
     Chain,
     IncludedVolume,
     StoredBackup,
-    find_catalog,
 )
 from dfs.admin.backups.cluster.folders import VOLUMES, VolumeFolder
 from dfs.admin.backups.cluster.records import read_index
@@ -88,12 +87,12 @@ async def _judge_folder(
 ) -> dict[str, tuple[int, str]]:
     """Return the size and the problem of each of these backups."""
     try:
-        catalog = await find_catalog(folder)
+        stored = await _chains_in(folder)
     except Corrupt as e:
         return dict.fromkeys(ids, (0, str(e)))
     chains = [
         chain[: max((n for n, backup in enumerate(chain, 1) if backup.id in ids), default=0)]
-        for chain in (catalog.chains if catalog else ())
+        for chain in stored
     ]
     missing = dict.fromkeys(ids, (0, f"its backup is missing from {folder.location}"))
     return missing | {b.id: (b.size, problem) for b, problem in await judge(folder, chains)}
@@ -127,6 +126,9 @@ async def select_volume(
             f"{store.location} has no such backup of volume {name!r}: `dfs backup list POLICY"
             " --json` shows the volumes of each backup"
         )
+    for backup in catalog.backups[-1:] if at is None else ():
+        for volume in (v for v in backup.volumes if v.name == name and v.backup):
+            await volume_chain(store, volume)  # A rebuilt catalog would hide that it is gone.
     return max(found, key=lambda choice: choice[1][-1].time)
 
 

@@ -18,6 +18,7 @@ from dfs.admin.backups.catalog import (
 )
 from dfs.admin.backups.cluster.capture import capture, is_covered
 from dfs.admin.backups.cluster.folders import VOLUMES, VolumeFolder
+from dfs.admin.backups.cluster.inspection import list_cluster_backups
 from dfs.admin.backups.cluster.records import RecordWriter
 from dfs.admin.backups.contents import SILENT, BackupReader, ByteProgress, usable_length
 from dfs.admin.backups.job import (
@@ -202,6 +203,10 @@ class ClusterBackupJob:
         folders = {*filter(VOLUME_FOLDER.fullmatch, (await store.list(VOLUMES)).folders)}
         deleted = folders - (await self._existing()).keys()
         kept = await retained(store, chains, self.policy.keep)
+        if kept != chains:
+            verdicts = await list_cluster_backups(store, chains)
+            damaged = {verdict.backup.id for verdict in verdicts if verdict.problem}
+            kept = await retained(store, chains, self.policy.keep, damaged)
         needed = _last_backups_of_predecessors(chains)
         kept = tuple(chain for chain in chains if chain in kept or chain[0].id in needed)
         self.catalog = replace(self.catalog, chains=kept)

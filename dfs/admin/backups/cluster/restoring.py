@@ -8,7 +8,7 @@ from dfs.admin import restore_marks
 from dfs.admin.access_keys import AccessKeyStore
 from dfs.admin.backups import documents
 from dfs.admin.backups.age import AgeIdentities
-from dfs.admin.backups.catalog import IncludedVolume, StoredBackup
+from dfs.admin.backups.catalog import UNKNOWN_ROOT, IncludedVolume, StoredBackup
 from dfs.admin.backups.cluster import records
 from dfs.admin.backups.cluster.capture import origin_id
 from dfs.admin.backups.cluster.inspection import volume_chain
@@ -148,7 +148,12 @@ class ClusterRestore:
         received = ReceiveRecord.of(info.params)
         if received.root.hex() == chain[-1].root:
             return
-        if received.snapshot == chain[-1].name or not chain[-1].checksum:
+        if received.snapshot == chain[-1].name and chain[-1].root != UNKNOWN_ROOT:
+            raise AlreadyExists(
+                "it keeps what an earlier restore took from a damaged backup; to replace it, delete"
+                " the volume and repeat the command"
+            )
+        if not chain[-1].checksum:
             self._report.warnings.append(
                 f"volume {volume.name} keeps what an earlier restore took from a damaged backup"
             )

@@ -130,7 +130,8 @@ class SalvagedState:
                 continue  # Nothing refers to it.
             if verdict:
                 self._verdicts[ino] = verdict
-            if verdict is Verdict.DAMAGED or evidence.may_lack_attributes:
+            in_doubt = evidence.may_lack_attributes or evidence.may_have_old_permissions
+            if verdict is Verdict.DAMAGED or in_doubt:
                 self._private.add(ino)
             if evidence.has_all_certain_data and self._lost.has_group(ino, items.EXTENT):
                 self._only_certain.add(ino)
@@ -175,6 +176,8 @@ class SalvagedState:
             if verdict is Verdict.DELETED:
                 continue
             what = _TEXTS[verdict].format(found=f"/{LOST_FOUND.decode()}/#{ino:x}")
+            if ino in self._private and verdict in (Verdict.INCOMPLETE, Verdict.OUTDATED):
+                what += "; only its owner can use it"
             paths = [
                 f"{directories.path(parent).rstrip('/')}/{name.decode(errors='surrogateescape')}"
                 for parent, name in links.get(ino, ())

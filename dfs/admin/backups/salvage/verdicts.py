@@ -132,6 +132,11 @@ class InodeEvidence:
             return False
         return self._lost.has_group(self._ino, items.XATTR)
 
+    @property
+    def may_have_old_permissions(self) -> bool:
+        """Whether a lost backup may have closed it to some users."""
+        return self.inode is not None and self._record is not None and not self._record.certain
+
     def verdict(self) -> Verdict | None:
         """None if the inode is intact. Whether it has a name is for the caller to say."""
         record, inode = self._record, self.inode

@@ -631,3 +631,16 @@ async def test_a_retry_does_not_reuse_the_partial_backup_of_an_earlier_period(ta
             target.refuse(refused)
             await old.back_up(force=False)
         assert any(b"work-of-today" in stored for stored in target.store.objects.values())
+
+
+async def test_backups_with_a_decayed_volume_do_not_expire_the_last_intact_one(target):
+    async with cluster(target, 1, "a") as old:
+        await old.add_policy(keep=2, recipients=())
+        intact = await old.back_up()
+        await old.change("a", b"second")
+        await old.runner.run(["all"], force=True, full=True)
+        objects = target.store.objects
+        part = max(n for n in objects if n.startswith("volumes/a.") and n.endswith(".dfs"))
+        objects[part] = objects[part][:-1] + bytes([objects[part][-1] ^ 1])
+        assert "damaged" in (await old.back_up()).error
+        assert (await target.backups())[0].name == intact.name

@@ -214,3 +214,22 @@ async def test_a_lost_tree_node_costs_only_its_files():
         assert found.items() <= (files | later).items()
         assert 80 < len(found) < len(files)
         assert files.keys() - found.keys() <= losses.keys()
+
+
+async def test_a_lost_increment_does_not_reopen_a_private_directory():
+    async with make_site() as site:
+        async with opened(site, "v") as volume:
+            await volume.mkdir("/hr")
+            await volume.mkdir("/hr/pay")
+        await run(site)
+        async with opened(site, "v") as volume:
+            await volume.chmod("/hr", 0o700)
+        await run(site)
+        await write(site, {"/hr/pay/secret": b"secret"})
+        await run(site)
+        lose(site, (await site.stored())[1].folder)
+        with pytest.raises(BackupDamaged):
+            await site.restore()
+        async with opened(site, "copy", "ro") as volume:
+            assert await volume.read_bytes("/hr/pay/secret") == b"secret"
+            assert (await volume.stat("/hr")).mode & 0o777 == 0o700
