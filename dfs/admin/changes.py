@@ -20,7 +20,7 @@ from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reason
 from dfs.client.membership import Membership
 from dfs.cluster.address import is_local, is_nowhere
-from dfs.cluster.edits import Add, Edit, Replace, SetWeight
+from dfs.cluster.edits import Add, Edit, Replace, SetWeight, UnmeasuredNode
 from dfs.cluster.map import CHUNK, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.sizing import differs, weight_by_size
 from dfs.daemon.datadir import MARKER
@@ -107,7 +107,8 @@ async def _weights_by_size(cluster: Cluster, edits: Sequence[Edit]) -> dict[str,
     new_nodes = [edit.node for edit in edits if isinstance(edit, Add | Replace)]
     newest, found = cluster.get_map(), {}
     joined = {node.node_id for node in newest.nodes}
-    provisional |= {x.name: x.chunk_weight for x in new_nodes if x.by_size and x.node_id in joined}
+    unmeasured = [node for node in new_nodes if isinstance(node, UnmeasuredNode)]
+    provisional |= {x.name: x.chunk_weight for x in unmeasured if x.node_id in joined}
     if not provisional:
         return {}
     sizes = await running_sizes(cluster.rpc, newest)

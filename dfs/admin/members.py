@@ -16,7 +16,7 @@ from dfs.client.connect import Cluster
 from dfs.client.diagnosis import grouped, reached, reason
 from dfs.client.membership import Membership
 from dfs.cluster.domains import common_domains, inherit_domains, split_hosts
-from dfs.cluster.edits import Add, Edit, NewNode, Replace, SetDomains
+from dfs.cluster.edits import Add, Edit, NewNode, Replace, SetDomains, UnmeasuredNode
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.settings import ClusterSettings
 from dfs.errors import ConfigError, DfsError, Unreachable
@@ -74,7 +74,7 @@ def new_node(
     zone, rack = inherit_domains([*cluster.nodes, *coming], host, zone or "", rack)
     if not zone and like is not None:
         zone, rack = like.zone, rack or like.rack
-    return NewNode(
+    return (UnmeasuredNode if by_size else NewNode)(
         node_id=secrets.token_bytes(16),
         name=name,
         zone=zone or default_zone,
@@ -84,7 +84,6 @@ def new_node(
         chunk_addr=chunk or "",
         metadata_weight=weights[0],
         chunk_weight=weights[1],
-        by_size=by_size,
     )
 
 

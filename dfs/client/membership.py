@@ -28,6 +28,7 @@ from dfs.cluster.edits import (
     Replace,
     SetAddress,
     SetWeight,
+    UnmeasuredNode,
     admit_node,
     apply_edits,
     describe,
@@ -404,5 +405,6 @@ def _split(present: ClusterMap, edits: Sequence[Edit]) -> tuple[tuple[Add, ...],
             (CHUNK, new.chunk_addr, new.chunk_weight),
         ):
             if address and weight:
-                rest.append(SetWeight(new.name, role, weight, new.by_size and role == CHUNK))
+                by_size = role == CHUNK and isinstance(new, UnmeasuredNode)
+                rest.append(SetWeight(new.name, role, weight, by_size))
     return tuple(joining), tuple(rest)

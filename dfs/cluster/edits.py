@@ -27,7 +27,11 @@ class NewNode:
     chunk_addr: str
     metadata_weight: float = 1.0
     chunk_weight: float = 1.0
-    by_size: bool = False  # The chunk weight is provisional until the size of the disk is known.
+
+
+@dataclass(frozen=True, slots=True)
+class UnmeasuredNode(NewNode):
+    """A new node whose chunk weight is provisional until the size of its disk is known."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +93,7 @@ class SetWeight:
     name: str
     role: str
     weight: float
-    by_size: bool = False  # as in `NewNode`
+    by_size: bool = False  # as for an `UnmeasuredNode`
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,8 +139,8 @@ def edit_fields(edit: Edit) -> tuple[Any, ...]:
     # COMPAT(0.4): that release reads only edits without `by_size`.
     if isinstance(edit, SetWeight) and not edit.by_size:
         return verb, *fields[:-1]
-    if isinstance(edit, Add | Replace) and not edit.node.by_size:
-        return verb, *fields[:-1], fields[-1][:-1]
+    if isinstance(edit, Add | Replace) and isinstance(edit.node, UnmeasuredNode):
+        return verb, *fields[:-1], (*fields[-1], True)
     return verb, *fields
 
 
@@ -299,7 +303,7 @@ class _Draft:
                 f"node {new.name} has the id of a removed node, which is permanently banned: empty"
                 " its data directories so that it gets a new id"
             )
-        self.nodes.append(ClusterNode(self._number, *astuple(new)[:-1]))
+        self.nodes.append(ClusterNode(self._number, *astuple(new)))
         self._number += 1
         return self._number - 1
 
@@ -382,7 +386,7 @@ def _usual(nodes: Sequence[ClusterNode], role: str) -> float:
 
 
 def _new_node(fields: Any) -> NewNode:
-    new = NewNode(*fields)
+    new = UnmeasuredNode(*fields[:-1]) if fields[9:] == (True,) else NewNode(*fields)
     texts = (new.name, new.zone, new.rack, new.host, new.metadata_addr, new.chunk_addr)
     if (
         type(new.node_id) is not bytes

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from dfs.admin.spec import local_nodes
-from dfs.cluster.edits import Add, NewNode, SetWeight, edit_fields, edit_from_fields
+from dfs.cluster.edits import Add, NewNode, SetWeight, UnmeasuredNode, edit_fields, edit_from_fields
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.cluster.sizing import even_weights, weight_by_size
 
@@ -40,7 +40,7 @@ def test_a_new_disk_gets_the_usual_weight_per_byte():
 
 @pytest.mark.parametrize("by_size", [False, True])
 def test_only_a_provisional_weight_changes_the_form_of_a_staged_edit(by_size):
-    node = NewNode(bytes(16), "n", "z", "", "h", "", "tcp://h:1", by_size=by_size)
+    node = (UnmeasuredNode if by_size else NewNode)(bytes(16), "n", "z", "", "h", "", "tcp://h:1")
     add, weigh = Add(node), SetWeight("n", CHUNK, 2.0, by_size)
     assert [edit_from_fields(edit_fields(edit)) for edit in (add, weigh)] == [add, weigh]
     assert (len(edit_fields(add)[1]), len(edit_fields(weigh))) == (9 + by_size, 4 + by_size)
