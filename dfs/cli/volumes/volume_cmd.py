@@ -313,6 +313,8 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
     click.echo(
         f"  history     {found['params'].get('history', DEFAULT) or 'visible to operators only'}"
     )
+    if minimum := found["params"].get("history_minimum"):
+        click.echo(f"  minimum     {minimum}")
     acls = "can be set" if found["params"].get("acls") else "can be set only on mounts with --acls"
     click.echo(f"  ACLs        {acls}")
     click.echo(f"  commits     {found['seq']}, checkpoint at {found['checkpoint']}")
@@ -413,7 +415,7 @@ def set_(
         echo_json(fields | {key: value for key, value in set_too.items() if value is not None})
     else:
         kept = "" if history is None else f", history {history}"
-        kept += "" if history_minimum is None else f", at least {history_minimum} of history"
+        kept += "" if history_minimum is None else f", history minimum {history_minimum}"
         kept += f", {copies_in_words(redundancy)}" if redundancy else ""
         click.echo(f"volume {name}: quota {quota_in_words(size, files)}{kept}")
 

@@ -27,7 +27,7 @@ def quota_options(command: F) -> F:
 
 
 history_option = _option("history", "none|POLICY")
-history_minimum_option = _option("history_minimum", "none|DURATION")
+history_minimum_option = _option("history_minimum", "none|SPAN")
 copies_option = _option("copies", "N")
 erasure_option = _option("erasure", "K+M")
 
