@@ -34,7 +34,7 @@ from dfs.daemon.arrivals import ArrivalLog
 from dfs.daemon.gc_cycle import GcCycleKeeper
 from dfs.daemon.health import Health
 from dfs.env import Env, Handler, Reply, RequestContext
-from dfs.errors import Corrupt, DiskFull, InvalidArgument, NotFound, StoreFailed
+from dfs.errors import Busy, Corrupt, DiskFull, InvalidArgument, NotFound, StoreFailed
 from dfs.rpc.mapkeeper import MapKeeper, stale_epoch_error
 
 INLINE = 72 << 10  # bytes (a block and its header) that are verified without a thread
@@ -155,6 +155,10 @@ class ChunkHandlers:
                 await self.store.check(chunk_id)
             except NotFound:
                 return
+            except (
+                Busy
+            ) as e:  # Its segment cannot be opened, so the writer must use another server.
+                raise StoreFailed(str(e)) from e
             except Corrupt as e:
                 await self.repair.handle_corrupt(chunk_id, f"found by a write: {e}")
             else:
