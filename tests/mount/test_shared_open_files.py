@@ -58,6 +58,7 @@ def test_a_follower_can_read_as_far_as_fstat_says_while_its_mount_appends(mount)
     with path.open("ab") as log:
         logger = subprocess.Popen([sys.executable, "-c", script], stdout=log)
     try:
+        wait_until(lambda: os.fstat(reader).st_size > len(b"start;"), what="the first append")
         for _ in range(50):
             assert m.other("append", "log", "b" * 5000) == "ok"
             m.other("hear")
