@@ -85,7 +85,7 @@ async def test_backups_of_a_site_that_is_behind_expire_only_each_other(target, m
             await b.operate(control.set_paused, paused=paused)
             for _ in range(3):
                 await trio.sleep(1)
-                (outcome,) = await runner.run(force=True)
+                outcome, *_ = await runner.run(force=True)  # A check follows the first backup.
                 made.append(outcome.name)
                 expired += outcome.expired
             snapshots = await own_snapshots(volumes, policy)

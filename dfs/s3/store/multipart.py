@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeVar
 
 import trio
 
-from dfs.client.agreed_time import read_time
+from dfs.client.agreed_time import median_offsets
 from dfs.client.filesystem import ROOT
 from dfs.client.posix import listing
 from dfs.client.posix.attributes import Attr
@@ -276,7 +276,7 @@ class MultipartUploads:
         staging = await self._tree.read(lambda txn: self._tree.directories(txn, [STAGING])[1:])
         if not staging:
             return
-        if (await read_time(self._session.cluster)).estimate < -MAX_CLOCK_LEAD:
+        if (await median_offsets(self._session.cluster)).low < -MAX_CLOCK_LEAD:
             log.warning("no upload is deleted, because the clock of this machine is ahead")
             return
 

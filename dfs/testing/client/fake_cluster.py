@@ -61,6 +61,7 @@ class FakeMap:
     cluster_id = b"in-memory-fake-1"
     epoch = 1
     nodes: tuple[Any, ...] = ()
+    voters: tuple[int, ...] = ()
 
     def volume_replicas(self, volume: bytes) -> tuple[int, ...]:
         return REPLICAS

@@ -29,7 +29,9 @@ if TYPE_CHECKING:
     from dfs.metadata.store.engine import Store
 
 T = TypeVar("T")
-CHUNK_METHODS = [f"chunk.{name}" for name in ("put", "touch", "sync", "get", "delete", "arrived")]
+CHUNK_METHODS = [
+    f"chunk.{name}" for name in ("put", "touch", "reuse", "sync", "get", "delete", "arrived")
+]
 NODES = 4
 ACTS = 10  # maximum number of actions between two GC cycles
 WAY = 0.01  # seconds that a message takes, at most

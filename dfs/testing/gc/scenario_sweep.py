@@ -25,7 +25,7 @@ from dfs.base.ids import SYSTEM_VOLUME
 from dfs.chunkserver import segmentfiles, segments, transfers, writes
 from dfs.chunkserver.handlers import ChunkHandlers
 from dfs.chunkserver.records import TOUCH
-from dfs.client import diagnosis, registry, rollback, snapshots, states
+from dfs.client import agreed_time, diagnosis, registry, rollback, snapshots, states
 from dfs.client.chunks import client as chunkclient
 from dfs.client.chunks import dedup, put, touch
 from dfs.client.registry import Registry
@@ -333,6 +333,7 @@ def play(seed: int, *, mutant: str | None = None) -> SweepWorld:
     Odd seeds use the `_PATIENT` clients, and every fifth seed uses `_SHORT` cycles.
     """
     changes = [
+        (agreed_time, "read_time", _own_time),
         *_broken(mutant),
         *(_PATIENT if seed % 2 else ()),
         *(_SHORT if seed % 5 == 3 else ()),
@@ -344,6 +345,10 @@ def play(seed: int, *, mutant: str | None = None) -> SweepWorld:
         with _replaced([(deleted_volumes, "forget", _forgetting_none), *pasts, *sessions]):
             world.loop.run(world.run())
     return world
+
+
+async def _own_time(_cluster: object) -> agreed_time.AgreedTime:
+    return agreed_time.AgreedTime(0, 0)  # `scenario_operator` tests the agreement on the time
 
 
 async def _forgetting_none(*_: Any) -> int:

@@ -109,6 +109,7 @@ async def test_a_power_failure_does_not_return_a_repaired_chunk_to_the_quarantin
         for _ in range(8):  # A crash keeps unsynced changes at random.
             chunk_id = stored_ids(await cluster.plant())[0]
             replica = cluster.home(chunk_id)
+            cluster.flip(replica, chunk_id)
             await cluster.nodes[replica].repair.handle_corrupt(chunk_id, "bit rot")
             await trio.sleep(0.1)
             assert cluster.nodes[replica].repair.repaired == 1

@@ -11,6 +11,7 @@ from dfs.version import VERSION
 WITHOUT_JSON = {
     "csi": "a server",
     "dashboard": "a server",
+    "kubernetes-failover": "a server",
     "kubernetes-setup": "a server",
     "kv serve": "a server",
     "mount-service": "a server",

@@ -57,7 +57,7 @@ async def test_empty_cycles_are_reported_and_a_paused_collector_promises_no_spac
         for found, waiting, reported in (
             ({}, 0, (1, 0)),  # deletes nothing yet
             ({"swept": True}, 0, (2, 2)),
-            ({"swept": True, "states": 1}, 0, (3, 0)),
+            ({"swept": True, "expiring": True}, 0, (3, 0)),
             ({"swept": True}, 1, (4, 0)),
             ({"swept": True}, 0, (5, 5)),
         ):

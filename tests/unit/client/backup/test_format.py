@@ -123,7 +123,7 @@ async def test_keys_of_a_later_head_are_ignored():
     writer = StreamWriter()
     writer.head(HEAD)
     body = {"colour": "blue", "salt": SALT, "root": b""}
-    writer._proof = stream._START.pack(MAGIC, stream.VERSION)
+    writer._proof = stream.START.pack(MAGIC, stream.VERSION)
     data = joined([writer._proof], writer._frame(stream.HEAD, pack(body)))
     assert await reading(data).head() == StreamHead(salt=SALT, root=b"")
 
@@ -172,7 +172,7 @@ async def test_no_memory_is_allocated_for_the_claimed_size_of_a_frame():
 
     async def read(length):
         asked.append(length)
-        return (stream._START.pack(MAGIC, 1), b"\xff\xff\xff\xff\1")[len(asked) - 1]
+        return (stream.START.pack(MAGIC, 1), b"\xff\xff\xff\xff\1")[len(asked) - 1]
 
     with pytest.raises(Corrupt, match="kind 1 with 4294967295 bytes"):
         await stream.StreamReader(read, "test", None).next()

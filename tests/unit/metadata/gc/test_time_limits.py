@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from dfs.base.disk_limits import DiskLevel
 from dfs.errors import NoQuorum, NotFound
 from dfs.metadata.gc import budget, counting, cycle, quotas, sizes
 from dfs.metadata.gc.budget import PhaseBudget
@@ -147,7 +148,7 @@ async def test_a_long_count_adds_restore_points_and_neither_deletes_nor_expires_
             report = await gc.round(urgent=True)
             assert report.unfinished == [cycle.COUNTING]
             assert (report.states, report.swept, report.judged) == (number, False, 0)
-            gc.world.nodes("chunk")[0].store.disk_watch.level = lambda: 1
+            gc.world.nodes("chunk")[0].store.disk_watch.level = lambda: DiskLevel.NEAR
         assert (await gc.round(4)).swept
         assert gc.chunks() == [3, 3, 3]
 

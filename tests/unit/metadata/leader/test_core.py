@@ -136,7 +136,7 @@ def test_outcomes_survive_leader_changes_and_checkpoints():
         j.core = j.again(start)
         assert j.core.complete
         assert (j.core.covered, j.core.root, j.core.tree_bytes) == (4, b"root", 77)
-        assert j.core.params == {"salt": b"s" * 16}
+        assert j.core.params == {"salt": b"s" * 16, "exclusive_client": b""}
         assert j.run(commit(1, 1, 3, txn(put(5)))) == known
         assert isinstance(j.run(commit(2, 0, 3, txn(put(5)))), InvalidArgument)
         assert j.run(commit(1, 2, 3, txn(put(9), keys=[inode_key(99)]))) == (6, (False,))
