@@ -418,13 +418,18 @@ class FileSystem:
         target: bytes = b"",
         ino: int = 0,
         umask: int = 0,
+        prepare: Callable[[Txn, int], None] | None = None,
     ) -> Attr:
         self._require_writable(parent)
         ino = ino or await self.session.allocate_ino()
         new = parent, name, kind, mode, ino, caller, self._time_ns()
 
         def op(txn: Txn) -> Attr:
-            return self.namespace.create(txn, *new, rdev=rdev, target=target, umask=umask)
+            attr = self.namespace.create(txn, *new, rdev=rdev, target=target, umask=umask)
+            if prepare is None:
+                return attr
+            prepare(txn, ino)
+            return attributes.get_attr(txn, ino)
 
         try:
             return await self.session.transact(op)
@@ -438,6 +443,17 @@ class FileSystem:
     ) -> Attr:
         """Create a directory. `umask` applies unless the parent has a default ACL."""
         return await self._create_inode(parent, name, DIR, mode, caller, umask=umask)
+
+    async def create_prepared(
+        self,
+        parent: int,
+        name: bytes,
+        kind: int,
+        caller: Caller,
+        prepare: Callable[[Txn, int], None],
+    ) -> Attr:
+        """Create a private file or directory, and run `prepare(txn, ino)` in that transaction."""
+        return await self._create_inode(parent, name, kind, 0o700, caller, prepare=prepare)
 
     async def mknod(
         self,

@@ -21,6 +21,7 @@ from dfs.errors import FsError
 from dfs.system.pacing import Paced
 from dfs.system.scratch import Scratch, ScratchSet, ScratchSorter
 from dfs.system.scratch_list import ScratchList
+from dfs.system.umask import current_umask
 from dfs.volume import items
 from dfs.volume.node import Missing
 from dfs.volume.view import Txn
@@ -223,13 +224,14 @@ async def walk(
 
 
 async def make_directories(
-    fs: FileSystem, path: bytes, mode: int = 0o755, caller: Caller = ROOT
+    fs: FileSystem, path: bytes, mode: int | None = None, caller: Caller = ROOT
 ) -> Attr:
-    """mkdir -p; returns the directory."""
+    """mkdir -p; returns the directory. Without `mode`, the umask or a default ACL decides."""
+    mode, umask = _mode_and_umask(mode, 0o777)
     at = await fs.getattr(ROOT_INO)
     for name in split(path):
         try:
-            at = await fs.mkdir(at.ino, name, mode, caller)
+            at = await fs.mkdir(at.ino, name, mode, caller, umask=umask)
         except FsError as e:
             if e.errno != errno.EEXIST:
                 raise
@@ -237,6 +239,10 @@ async def make_directories(
             if not at.is_dir:
                 raise fs_error(errno.ENOTDIR, repr(path)) from None
     return at
+
+
+def _mode_and_umask(mode: int | None, default: int) -> tuple[int, int]:
+    return (default, current_umask()) if mode is None else (mode, 0)
 
 
 async def disk_usage(
@@ -326,10 +332,11 @@ class Sink(Protocol):
         """Write all of the bytes."""
 
 
-async def put_file(fs: FileSystem, path: bytes, source: Source, mode: int = 0o644) -> int:
+async def put_file(fs: FileSystem, path: bytes, source: Source, mode: int | None = None) -> int:
     """Write a stream to a file, replacing what it held; returns the number of bytes."""
     parent, name = await resolve_parent(fs, path)
-    _, handle = await fs.create(parent, name, mode, exclusive=False, truncate=True)
+    mode, umask = _mode_and_umask(mode, 0o666)
+    _, handle = await fs.create(parent, name, mode, exclusive=False, truncate=True, umask=umask)
     at = 0
     try:
         while data := source.read(BLOCK):
@@ -362,7 +369,7 @@ async def read_path(fs: FileSystem, path: bytes) -> bytes:
     return sink.getvalue()
 
 
-async def write_path(fs: FileSystem, path: bytes, data: bytes, mode: int = 0o644) -> None:
+async def write_path(fs: FileSystem, path: bytes, data: bytes, mode: int | None = None) -> None:
     """Create or overwrite a file with these bytes."""
     await put_file(fs, path, io.BytesIO(data), mode)
 

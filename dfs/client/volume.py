@@ -2,9 +2,9 @@
 
 A path is `str`, `bytes` or a path object. It starts at the root of the volume, with or without a
 leading slash. Names are returned as `os.fsdecode` decodes them. New files belong to the user who
-runs the program. The library does not check permission bits. File system errors are raised as
-`FsError`, which has an `errno`. Each is also an instance of the `OSError` subclass for that number,
-such as `FileNotFoundError`.
+runs the program, and get their mode from the umask or a default ACL. The library does not check
+permission bits. File system errors are raised as `FsError`, which has an `errno`. Each is also an
+instance of the `OSError` subclass for that number, such as `FileNotFoundError`.
 
 A change is *committed* when a majority of the replicas have it on stable storage. Every method of
 `Volume` commits before it returns. Changes made through a `File` are committed by `flush`, by
@@ -20,6 +20,7 @@ import operator
 import os
 import posixpath
 from collections.abc import AsyncGenerator, AsyncIterator
+from functools import partial
 from typing import BinaryIO, NamedTuple
 
 from dfs.base.buffers import byte_view
@@ -27,7 +28,7 @@ from dfs.base.codec import Buffer
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.data.filelocks import LockClaim
 from dfs.client.filesystem import FileSystem
-from dfs.client.history.restore import LiveCopy, RestoreProgress
+from dfs.client.history.restore import LiveCopy, RestoredEntry, RestoreProgress, RestoreRule
 from dfs.client.oserrors import as_os_error, os_errors
 from dfs.client.paths import (
     MAX_LINKS,
@@ -40,12 +41,15 @@ from dfs.client.paths import (
 )
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.namespace import Caller
+from dfs.client.posix.permission_rule import behind, replacing
+from dfs.client.posix.permissions import FilePermissions
 from dfs.client.session.fixed import FixedSession
 from dfs.client.treeremoval import remove_tree
 from dfs.client.watch.events import WatchEvent
 from dfs.client.watch.stream import watch_path
 from dfs.errors import AlreadyExists, FsError, InvalidArgument
 from dfs.system.forkguard import ForkGuard
+from dfs.system.umask import current_umask
 from dfs.volume.locks import END
 
 log = logging.getLogger(__name__)
@@ -333,11 +337,12 @@ class Volume:
                 return await self.fs.create(
                     parent,
                     name,
-                    0o644,
+                    0o666,
                     self._caller,
                     exclusive="x" in kind,
                     truncate="w" in kind,
                     readable="+" in kind,
+                    umask=current_umask(),
                 )
             except FsError as e:
                 if e.errno != errno.ELOOP:
@@ -462,7 +467,7 @@ class Volume:
                     await make_directories(self.fs, os.fsencode(path), caller=self._caller)
                 else:
                     parent, name = await resolve_parent(self.fs, os.fsencode(path))
-                    await self.fs.mkdir(parent, name, 0o755, self._caller)
+                    await self.fs.mkdir(parent, name, 0o777, self._caller, umask=current_umask())
 
     async def rename(self, old: Path, new: Path) -> None:
         """Rename a file or directory atomically. An existing file at `new` is replaced."""
@@ -510,22 +515,35 @@ class Volume:
                 await self.fs.link(attr.ino, parent, name)
 
     async def copy(
-        self, source: Path, target: Path, *, replace: bool = False, follow: bool = True
+        self,
+        source: Path,
+        target: Path,
+        *,
+        replace: bool = False,
+        follow: bool = True,
+        preserve: bool = False,
     ) -> None:
         """Copy a file or a directory tree to the path `target`, without transferring its data.
 
         The copy appears atomically. Like `cp -a`, it keeps owners, modes, times, extended
         attributes, holes, and the links inside a tree. `replace=True` replaces an existing file,
-        but not a directory. `follow=False` copies a symbolic link at `source` itself. A file that
-        changes at the moment when it is copied raises `FsError` with EBUSY.
+        but not a directory. That file's owner, mode and ACL stay, unless `preserve` is set.
+        `follow=False` copies a symbolic link at `source` itself. A file that changes at the moment
+        when it is copied raises `FsError` with EBUSY.
         """
+        rule = partial(copied_permissions, preserve=preserve)
+        await self._copy(source, target, rule, replace=replace, follow=follow)
+
+    async def _copy(
+        self, source: Path, target: Path, rule: RestoreRule, *, replace: bool, follow: bool
+    ) -> None:
         with os_errors(source, target):
             fs, place = self.fs, os.fsencode(target)
             attr = await self._resolve(source, follow=follow)
             there = await fs.find(*await resolve_parent(fs, place))
             if replace and there is not None and (there.is_dir or attr.is_dir):
                 raise fs_error(errno.EISDIR if there.is_dir else errno.ENOTDIR, repr(place))
-            job = LiveCopy(fs, fs, self.chunks, RestoreProgress(), unreadable=_fail_copy)
+            job = LiveCopy(fs, fs, self.chunks, RestoreProgress(), unreadable=_fail_copy, rule=rule)
             try:
                 async with self._committed():
                     await job.run(attr, place, force=replace)
@@ -593,6 +611,15 @@ class Volume:
 
     async def _resolve(self, path: Path, *, follow: bool = True) -> Attr:
         return await resolve(self.fs, os.fsencode(path), follow=follow)
+
+
+def copied_permissions(
+    entry: RestoredEntry, *, preserve: bool, gates: tuple[FilePermissions, ...] = ()
+) -> FilePermissions:
+    """Return the permissions of the copy that `Volume.copy` makes."""
+    if preserve or entry.replaced is None:
+        return behind(entry.original, gates)
+    return replacing(entry.replaced, entry.original, gates)
 
 
 def _fail_copy(path: bytes, error: FsError) -> None:

@@ -3,24 +3,28 @@
 import errno
 import logging
 import os
+import posixpath
 import stat
-from pathlib import Path
+from functools import partial
 from typing import NamedTuple
 
 from fsspec import AbstractFileSystem
 
-from dfs.client.paths import resolve_parent
-from dfs.client.posix import acl
+from dfs.client.paths import MAX_LINKS, resolve_parent
 from dfs.client.posix.attributes import fs_error
-from dfs.client.posix.permissions import get_permissions, set_permissions
+from dfs.client.posix.permission_rule import gate_of
+from dfs.client.posix.permissions import FilePermissions, get_permissions
+from dfs.client.transfer.attributes import AttributeSync
+from dfs.client.transfer.directories import DirectorySync
 from dfs.client.transfer.files import FileSync
 from dfs.client.transfer.job import Action, SyncJob, SyncOptions
-from dfs.client.transfer.preserve import caller, inherited, local_acl, local_mode
+from dfs.client.transfer.matching import NameMatcher
 from dfs.client.transfer.remote import VolumeTree
+from dfs.client.transfer.single_files import NewContent, create_in_volume, settle_permissions
 from dfs.client.transfer.tree import TreeSlot
-from dfs.client.volume import Volume
+from dfs.client.volume import Volume, copied_permissions
 from dfs.errors import FsError
-from dfs.volume.view import Txn
+from dfs.system.scratch import Scratch
 
 log = logging.getLogger(__name__)
 
@@ -36,11 +40,35 @@ class StagedCopy(NamedTuple):
 
     def commit(self) -> None:
         """Give the copy its final name."""
-        self.fs.replace(self.staged, self.path)
+        self.fs._publish(self.staged, self.path)
 
     def discard(self) -> None:
         """Remove the copy."""
         self.fs.rm_file(self.staged)
+
+
+Gates = tuple[FilePermissions, ...]
+
+
+class TreeGates:
+    """Remembers, for one recursive copy, whom the directories of its source keep out.
+
+    A directory that the target already has stays as it is, so its entries must keep them out.
+    """
+
+    def __init__(self) -> None:
+        self._inside: dict[str, Gates] = {}
+
+    def around(self, target: str) -> Gates:
+        """Return the limits for a path of the target."""
+        return self._inside.get(posixpath.dirname(target.rstrip("/")), ())
+
+    def enter(self, target: str, original: FilePermissions, present: FilePermissions) -> None:
+        """Note a directory that exists in the target."""
+        limits = original._replace(gid=present.gid), *self.around(target)
+        gates = [gate_of(limit, present._replace(uid=0)) for limit in limits]
+        if any(gates):
+            self._inside[target.rstrip("/")] = tuple(filter(None, gates))
 
 
 class _RaisingObserver:
@@ -57,13 +85,35 @@ class _RaisingObserver:
         """fsspec's `copy` has no callback."""
 
 
-async def copy_entry(
-    origin: Volume, source: str, destination: Volume, target: str, *, follow: bool
+async def copy_within(
+    volume: Volume, source: str, target: str, *, follow: bool, preserve: bool, gates: Gates
 ) -> None:
-    """Copy a file, a link, or a directory without its entries, as `dfs cp -fp` does."""
+    """Copy a file or a link by reference."""
+    rule = partial(copied_permissions, preserve=preserve, gates=gates)
+    await volume._copy(source, target, rule, replace=True, follow=follow)
+
+
+async def copy_entry(
+    origin: Volume,
+    source: str,
+    destination: Volume,
+    target: str,
+    *,
+    follow: bool,
+    preserve: bool = False,
+    gates: Gates = (),
+) -> None:
+    """Copy a file, a link, or a directory without its entries, as `dfs cp -fp` does.
+
+    A file that is replaced keeps its permissions, unless `preserve` is set.
+    """
     one, other = (VolumeTree("", v.fs, v.chunks, TEMPORARY.encode()) for v in (origin, destination))
-    job = SyncJob(one, other, SyncOptions("replace"), _RaisingObserver())
-    files, slot = FileSync(job), await _slot(other, target)
+    slot = await _slot(other, target)
+    present = await other.find(slot)
+    is_replaced = present is not None and present.kind == stat.S_IFREG
+    options = SyncOptions("replace", preserve=preserve or not is_replaced)
+    job = SyncJob(one, other, options, _RaisingObserver())
+    around = (await AttributeSync(job).surroundings(slot.directory))._replace(gates=gates)
     original = await (
         one.resolve(os.fsencode(source)) if follow else one.find(await _slot(one, source))
     )
@@ -72,9 +122,11 @@ async def copy_entry(
     async with destination._committed():
         with job.attempt(slot.path):
             if original.is_dir:
-                await files.copy_attributes(original, await files.make_directory(original, slot))
+                directories = DirectorySync(job, NameMatcher(job, scratch := Scratch()), scratch)
+                await directories.create(original, slot, slot.name, around)
+                await directories.finish()
             else:
-                await files.sync(original, slot, None)
+                await FileSync(job).sync(original, slot, None, around)
 
 
 async def _slot(tree: VolumeTree, path: str) -> TreeSlot:
@@ -82,55 +134,43 @@ async def _slot(tree: VolumeTree, path: str) -> TreeSlot:
     return TreeSlot(await tree.resolve(above), name)
 
 
-async def mode_for_download(volume: Volume, path: str) -> int:
-    """Return the widest mode that a copy without an ACL may have."""
+async def permissions_of(volume: Volume, path: str) -> FilePermissions:
+    """Return the permissions of a file or directory."""
     ino = (await volume.stat(path)).ino
-    found = await volume.fs.session.read(lambda txn: get_permissions(txn, ino))
-    return acl.mode_without(found.mode, found.acl) | stat.S_IRWXU
+    return await volume.fs.session.read(lambda txn: get_permissions(txn, ino))
 
 
-def create_download(path: Path, mode: int, *, is_dir: bool) -> None:
-    """Create an empty file or directory, to whose readers a default ACL adds nobody."""
-    create = path.mkdir if is_dir else path.touch
-    default = local_acl(path.resolve().parent, acl.DEFAULT) if mode & 0o044 != 0o044 else None
-    create(mode & stat.S_IRWXU if default else mode, exist_ok=True)
-    if default:
-        if os.fsdecode(acl.ACCESS) in os.listxattr(path):
-            os.removexattr(path, acl.ACCESS)
-        path.chmod(inherited(mode, default)[0] | path.stat().st_mode & stat.S_ISGID)
+async def prepare_file(volume: Volume, path: str, final: str, content: NewContent) -> None:
+    """Create or narrow the file `path` for content that will be at `final`."""
+    fs = volume.fs
+    last = await _last_name(volume, final)
+    place = last if path == final else await resolve_parent(fs, os.fsencode(path))
+    try:
+        await create_in_volume(fs, *place, content, None if path == final else last)
+    except FsError as e:
+        if e.errno != errno.EEXIST:
+            raise
+        if (present := await fs.lookup(*place)).is_file:
+            await settle_permissions(fs, present.ino, *place, content)
 
 
-def restrict_download(path: Path, limit: int) -> None:
-    """Take from an existing file the readers that the mode `limit` does not have."""
-    listed = limit & 0o044 != 0o044 and local_acl(path)
-    if listed or path.stat().st_mode & ~limit & 0o044:
-        path.chmod(local_mode(str(path)) & limit)
-    if listed:
-        os.removexattr(path, acl.ACCESS)
+async def publish_file(volume: Volume, staged: str, final: str) -> None:
+    """Give a staged file its name, and the permissions that the file of this name has by now."""
+    fs, last = volume.fs, await _last_name(volume, final)
+    file, replaced = await volume.stat(staged, follow=False), await fs.find(*last)
+    if file.is_file and replaced is not None and replaced.is_file:
+        content = NewContent(original=await permissions_of(volume, staged))
+        await settle_permissions(fs, file.ino, *last, content)
+    await volume.rename(staged, final)
 
 
-async def create_upload(volume: Volume, path: str, mode: int, *, is_dir: bool) -> int:
-    """Like `create_download`, in a volume. Returns the inode number, or raises EEXIST."""
-    fs, default = volume.fs, None
-    parent, name = await resolve_parent(fs, os.fsencode(path))
-    if mode & 0o044 != 0o044 and acl.DEFAULT in await fs.listxattr(parent):
-        default = await fs.getxattr(parent, acl.DEFAULT)
-    create = fs.mkdir if is_dir else fs.mknod
-    attr = await create(parent, name, mode & stat.S_IRWXU if default else mode, caller=caller())
-    if default:
-        if acl.ACCESS in await fs.listxattr(attr.ino):
-            await fs.removexattr(attr.ino, acl.ACCESS)
-        await fs.setattr(attr.ino, mode=inherited(mode, default)[0] | attr.mode & stat.S_ISGID)
-    return attr.ino
-
-
-async def restrict_upload(volume: Volume, path: str, limit: int) -> None:
-    """Like `restrict_download`, in a volume."""
-    attr, session = await volume.stat(path), volume.fs.session
-
-    def op(txn: Txn) -> None:
-        wanted = get_permissions(txn, attr.ino).limited(limit)
-        set_permissions(txn, attr.ino, wanted, session.cluster.clock.time_ns())
-
-    if attr.is_file:
-        await session.transact(op)
+async def _last_name(volume: Volume, path: str) -> tuple[int, bytes]:
+    """Return the directory and the name to which a path leads, also through a dangling link."""
+    fs, place = volume.fs, os.fsencode(path)
+    for _ in range(MAX_LINKS + 1):
+        parent, name = await resolve_parent(fs, place)
+        link = await fs.find(parent, name)
+        if link is None or not link.is_symlink:
+            return parent, name
+        place = posixpath.join(posixpath.dirname(place), await fs.readlink(link.ino))
+    raise fs_error(errno.ELOOP, repr(path))

@@ -45,7 +45,7 @@ class DfsFile(VolumeIO):
         if not self._committed:
             raise OSError(errno.EIO, "the file was not written completely", self.name)
         if self._staged is not None:
-            self.fs.replace(self._staged, self.path)
+            self.fs._publish(self._staged, self.path)
             self._staged = None
 
     def discard(self) -> None:

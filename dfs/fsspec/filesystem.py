@@ -13,7 +13,6 @@ import logging
 import os
 import posixpath
 import secrets
-import stat
 from collections.abc import Awaitable, Callable, Container, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -31,21 +30,24 @@ from dfs.client.diagnosis import reached
 from dfs.client.history.restore_points import When
 from dfs.client.opening import TIMEOUT, list_volumes
 from dfs.client.oserrors import as_os_error
-from dfs.client.paths import real_path, resolve_parent
+from dfs.client.paths import resolve_parent
 from dfs.client.posix.attributes import Attr, fs_error
-from dfs.client.transfer.preserve import inherit_permissions, local_mode
+from dfs.client.posix.permissions import FilePermissions
+from dfs.client.transfer.preserve import local_permissions
+from dfs.client.transfer.single_files import NewContent, create_in_volume, prepare_locally
 from dfs.client.transfer.tree import source_changed
 from dfs.client.volume import File, Volume
 from dfs.errors import Forbidden, FsError, VolumeNotFound
 from dfs.fsspec.copies import (
     TEMPORARY,
+    Gates,
     StagedCopy,
+    TreeGates,
     copy_entry,
-    create_download,
-    create_upload,
-    mode_for_download,
-    restrict_download,
-    restrict_upload,
+    copy_within,
+    permissions_of,
+    prepare_file,
+    publish_file,
 )
 from dfs.fsspec.file import DfsFile
 from dfs.fsspec.pool import VolumeChoice, VolumeLoan, pool_thread
@@ -328,6 +330,10 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
 
         self._call(rename, source, target, write=True)
 
+    def _publish(self, staged: str, path: str) -> None:
+        """Give the file of a transaction its final name."""
+        self._call(publish_file, staged, path, write=True)
+
     def mv(
         self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any
     ) -> None:
@@ -381,7 +387,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
     def _copy_tree(self, source: Info, target: str) -> Iterator[Info]:
         """Copy a tree, and yield what was copied, children before parents."""
         is_dir = source["type"] == "directory" and not source["islink"]
-        self._copy_entry(source["name"], target, follow=False, is_dir=is_dir)
+        self._copy_entry(source["name"], target, follow=False, is_dir=is_dir, preserve=True)
         for entry in self.ls(source["name"]) if is_dir else ():
             yield from self._copy_tree(entry, f"{target}/{posixpath.basename(entry['name'])}")
         yield source
@@ -400,6 +406,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         for volume in {self._split(target)[0] for target in targets}:
             self.info(volume)  # a recursive copy would ignore this error as a vanished source
         options["entered"] = self._operands(path1, path2) if recursive else None
+        options["gates"] = TreeGates()
         if self._only_looks_like_pattern(path1) and not isinstance(path2, list):
             path1, path2 = self._pair_up(path1, str(path2), self.isdir, recursive, maxdepth)
         super().copy(path1, path2, recursive, maxdepth, on_error, **options)
@@ -417,10 +424,15 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         if isinstance(lpath, os.PathLike):  # fsspec would take it for a list
             rpath, lpath = stringify_path(rpath), os.fspath(lpath)
         options["entered"] = self._operands(rpath, lpath) if recursive else None
+        options["gates"] = TreeGates()
         if self._only_looks_like_pattern(rpath) and not isinstance(lpath, list):
             local = make_path_posix(lpath)
             rpath, lpath = self._pair_up(rpath, local, os.path.isdir, recursive, maxdepth)
         super().get(rpath, lpath, recursive, callback, maxdepth, **options)
+
+    def put(self, lpath: Any, rpath: Any, *args: Any, **options: Any) -> None:
+        """Upload files, trees or the matches of a pattern."""
+        super().put(lpath, rpath, *args, **options, gates=TreeGates())
 
     def _pair_up(
         self,
@@ -444,18 +456,39 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         return set(self.expand_path(sources))
 
     def cp_file(
-        self, path1: str, path2: str, entered: Container[str] | None = None, **_: Any
+        self,
+        path1: str,
+        path2: str,
+        entered: Container[str] | None = None,
+        gates: TreeGates | None = None,
+        **_: Any,
     ) -> None:
         """Copy a file with its attributes. Within a volume, no data is transferred."""
+        gates, target = gates or TreeGates(), self._strip_protocol(path2)
         original = self.info(path1)
         follow = not _stays_link(original, entered)
         is_dir = follow and original["type"] == "directory"
         staged = self._temporary(path2) if self._intrans and not is_dir else None
-        self._copy_entry(path1, staged or path2, follow=follow, is_dir=is_dir)
+        if is_dir and original["name"] and self.isdir(target):
+            gates.enter(
+                target, self._call(permissions_of, path1), self._call(permissions_of, target)
+            )
+            return
+        around = gates.around(target)
+        self._copy_entry(path1, staged or path2, follow=follow, is_dir=is_dir, gates=around)
         if staged:
             self.transaction.files.append(StagedCopy(self, staged, path2))
 
-    def _copy_entry(self, source: str, target: str, *, follow: bool, is_dir: bool) -> None:
+    def _copy_entry(
+        self,
+        source: str,
+        target: str,
+        *,
+        follow: bool,
+        is_dir: bool,
+        preserve: bool = False,
+        gates: Gates = (),
+    ) -> None:
         thread, (one, old), (other, new) = pool_thread(), self._split(source), self._split(target)
 
         async def copy() -> None:
@@ -464,11 +497,21 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
                 loans.callback(to.release)
                 await _make_parents(to.volume, new)
                 if one == other and not is_dir:
-                    await to.volume.copy(old, new, replace=True, follow=follow)
+                    await copy_within(
+                        to.volume, old, new, follow=follow, preserve=preserve, gates=gates
+                    )
                     return
                 origin = await thread.value.borrow(self._choose(one, write=False))
                 loans.callback(origin.release)
-                await copy_entry(origin.volume, old, to.volume, new, follow=follow)
+                await copy_entry(
+                    origin.volume,
+                    old,
+                    to.volume,
+                    new,
+                    follow=follow,
+                    preserve=preserve,
+                    gates=gates,
+                )
 
         try:
             with self._errors(source, target):
@@ -487,8 +530,8 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         outfile: Any = None,
         **options: Any,
     ) -> None:
-        """Download a file. The copy is readable by no more users than the original."""
-        entered = options.pop("entered", None)
+        """Download a file. A new one is readable by no more users than the original."""
+        entered, gates = options.pop("entered", None), options.pop("gates", None) or TreeGates()
         if outfile is None and not isfilelike(lpath):
             original, local = self.info(rpath), Path(lpath)
             local.parent.mkdir(parents=True, exist_ok=True)
@@ -497,28 +540,32 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
                     "dfs://%s is a symbolic link and was skipped: `dfs get -r` copies links", rpath
                 )
                 return
-            limit = self._call(mode_for_download, rpath) if original["name"] else 0o777
-            is_dir = original["type"] == "directory"
-            if not (local.is_dir() if is_dir else local.exists()):
-                create_download(local, limit if is_dir else limit & 0o666, is_dir=is_dir)
-            elif local.is_file():
-                restrict_download(local, limit)
+            is_dir, target = original["type"] == "directory", os.fspath(local)
+            source = self._call(permissions_of, rpath) if original["name"] else None
+            if source and is_dir and local.is_dir():
+                gates.enter(target, source, local_permissions(local))
+            prepare_locally(local, _content_of(source, gates.around(target), is_dir=is_dir))
         super().get_file(rpath, lpath, callback, outfile, **options)
 
     def put_file(self, lpath: str, rpath: str, *args: Any, **options: Any) -> None:
-        """Upload a file. The copy is readable by no more users than the original."""
-        limit = local_mode(lpath) | stat.S_IRWXU
+        """Upload a file. A new one is readable by no more users than the original."""
+        gates, target = options.pop("gates", None) or TreeGates(), self._strip_protocol(rpath)
+        source = local_permissions(lpath)
+        content = _content_of(source, gates.around(target), is_dir=Path(lpath).is_dir())
 
         async def make(volume: Volume, inside: str) -> None:
             await _make_parents(volume, inside)
+            place = await resolve_parent(volume.fs, os.fsencode(inside))
             async with volume._committed():
-                await create_upload(volume, inside, 0o755 & limit, is_dir=True)
+                await create_in_volume(volume.fs, *place, content)
 
-        if 0o055 & ~limit and Path(lpath).is_dir() and not self.exists(rpath):
+        if content.is_dir and not self.exists(rpath):
             with contextlib.suppress(FileExistsError):  # Another upload may have created it.
                 self._call(make, rpath, write=True)
                 return
-        super().put_file(lpath, rpath, *args, **options, mode_limit=limit)
+        if content.is_dir:
+            gates.enter(target, source, self._call(permissions_of, rpath))
+        super().put_file(lpath, rpath, *args, **options, content=content)
 
     def _temporary(self, path: str) -> str:
         return f"{self._parent(path)}/{TEMPORARY}{secrets.token_hex(8)}"
@@ -530,7 +577,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         path: str,
         mode: str = "rb",
         autocommit: bool = True,
-        mode_limit: int = 0o777,
+        content: NewContent | None = None,
         **_: Any,
     ) -> DfsFile:
         mode = mode.replace("b", "") + "b"
@@ -544,9 +591,10 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         async def open_file() -> tuple[VolumeLoan, File]:
             loan = await thread.value.borrow(self._choose(volume, write=mode != "rb"))
             try:
-                if staged or (mode_limit & 0o044 != 0o044):
+                if staged or (content and content.is_restricted()):
                     await _make_parents(loan.volume, inside)
-                    await _restrict(loan.volume, inside, self._split(path)[1], mode_limit)
+                    final = self._split(path)[1]
+                    await prepare_file(loan.volume, inside, final, content or NewContent())
                 return loan, await _open_file(loan.volume, inside, mode)
             except BaseException:
                 loan.release()
@@ -614,29 +662,8 @@ def _stays_link(info: Info, entered: Container[str] | None) -> bool:
     return kind == "link" or (kind == "directory" and info["name"] not in entered)
 
 
-async def _restrict(volume: Volume, inside: str, final: str, limit: int) -> None:
-    """Prepare a file for content that will be at `final`, and whose mode may not exceed `limit`."""
-    fs = volume.fs
-    try:
-        old = await real_path(fs, os.fsencode(final))
-    except FsError as e:
-        if e.errno != errno.ENOENT:
-            raise
-        old = None
-    place = await resolve_parent(fs, os.fsencode(inside))
-    try:
-        ino = await create_upload(volume, inside, 0o600 if old else 0o644 & limit, is_dir=False)
-    except FsError as e:
-        if e.errno != errno.EEXIST:
-            raise
-        if not old and (link := await fs.lookup(*place)).is_symlink:  # It leads to nothing yet.
-            target = os.fsdecode(await fs.readlink(link.ino))
-            target = posixpath.join(posixpath.dirname(inside), target)
-            await _restrict(volume, target, target, limit)
-    else:
-        if old:
-            await inherit_permissions(fs, ino, *await resolve_parent(fs, old), limit)
-    await restrict_upload(volume, inside, limit)
+def _content_of(original: FilePermissions | None, gates: Gates, *, is_dir: bool) -> NewContent:
+    return NewContent(0o777 if is_dir else 0o666, original, gates, is_dir)
 
 
 def _raise_unless_missing(error: OSError) -> None:

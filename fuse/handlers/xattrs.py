@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from dfs.client.filesystem import FileSystem
+from dfs.client.mount_location import LOCATION_XATTR, encoded_location
 from dfs.client.posix.acl import ACCESS, DEFAULT, decode, is_minimal
 from dfs.client.posix.attributes import fs_error
 from dfs.client.posix.privileges import CAPABILITY
@@ -39,6 +40,9 @@ class MountXattrs:
 
     async def show(self, ino: int, name: bytes) -> bytes:
         """Return a value for the kernel, which programs may then copy to other files."""
+        if name == LOCATION_XATTR:
+            await self.fs.session.refresh()
+            return await encoded_location(self.fs, ino)
         self.require_served(name)
         if await self._is_absent_for_kernel(ino, name):
             raise FUSEError(errno.ENODATA)

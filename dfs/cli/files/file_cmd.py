@@ -258,6 +258,7 @@ def mkdir(cluster_path: str | None, parents: bool, places: tuple[VolumeLocation,
     """
     from dfs.client.paths import make_directories, resolve_parent
     from dfs.client.transfer.preserve import caller
+    from dfs.system.umask import current_umask
 
     async def work(fs: "FileSystem", place: VolumeLocation, _: "ErrorReporter") -> None:
         if parents:
@@ -266,7 +267,7 @@ def mkdir(cluster_path: str | None, parents: bool, places: tuple[VolumeLocation,
         if place.path == b"/":
             raise AlreadyExists(f"{place} is the root of the volume, which always exists")
         parent, name = await resolve_parent(fs, place.path)
-        await fs.mkdir(parent, name, 0o755, caller())
+        await fs.mkdir(parent, name, 0o777, caller(), umask=current_umask())
 
     on_each(cluster_path, places, work, mode="rw", adds=True, globs=False).finish()
 

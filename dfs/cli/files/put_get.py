@@ -18,13 +18,14 @@ from dfs.cli.display.problems import ErrorReporter
 from dfs.cli.files.sync_report import SyncPrinter
 from dfs.client.chunks.dedup import DedupChunkClient
 from dfs.client.filesystem import FileSystem
-from dfs.client.posix import acl
 from dfs.client.transfer.files import PIECE
 from dfs.client.transfer.job import SyncJob, SyncOptions
 from dfs.client.transfer.local import LocalTree, reachable
 from dfs.client.transfer.operands import resolve_if_present
-from dfs.client.transfer.preserve import inherit_permissions, inherited, local_mode
+from dfs.client.transfer.preserve import local_permissions
 from dfs.client.transfer.remote import VolumeTree
+from dfs.client.transfer.resumption import is_unfinished_copy
+from dfs.client.transfer.single_files import NewContent, settle_permissions
 from dfs.client.transfer.sync import TreeSync
 from dfs.client.transfer.tree import FileTree, TreeEntry, TreeSlot, target_exists
 from dfs.errors import InvalidArgument
@@ -93,17 +94,20 @@ class PutTransfer(_Transfer):
 
         `several` means that the user named several sources, so the target must be a directory.
         """
-        volume = VolumeTree(target.volume, self._fs, self._chunks, b".dfs-put-")
+        volume = VolumeTree(target.volume, self._fs, self._chunks, b".dfs-put-", resumable=True)
         with prefix_errors(target):
             if target.directory:
                 await volume.resolve(target.path + b"/")
             present = await resolve_if_present(volume, target.path)
         into = present if present and present.is_dir else None
-        if (several or len(sources) > 1) and not into:
+        local = LocalTree(b"/", operands=sources)
+        if into and len(sources) == 1 and await _is_resumed(volume, into, local, sources[0]):
+            into = None
+        elif (several or len(sources) > 1) and not into:
             raise InvalidArgument(f"{target} is not a directory: copying several files needs one")
         if sources == [b"-"] and into:
             raise InvalidArgument(f"{target} is a directory: name the file")
-        job, pairs = self._job(LocalTree(b"/", operands=sources), volume), []
+        job, pairs = self._job(local, volume), []
         with self._printer.meter:
             for source in sources:
                 with self._problems.reporting(), prefix_errors(target):
@@ -135,13 +139,14 @@ class PutTransfer(_Transfer):
         return None
 
     async def _stream(self, job: SyncJob, source: bytes, slot: TreeSlot) -> None:
-        """Store a stream. Unless it is a file, it keeps the permissions of what it replaces."""
+        """Store a stream. If it is a file, its copy gets no readers that it lacks."""
         present, size = await job.target.find(slot), 0
         if present and not self._force:
             raise target_exists()
         with job.reading(source):
             stream, descriptor = await _open_stream(source)
-            mode = local_mode(descriptor) if descriptor and os.path.isfile(descriptor) else None
+            is_file = descriptor is not None and os.path.isfile(descriptor)
+            original = local_permissions(descriptor) if descriptor and is_file else None
 
         async def pieces() -> AsyncGenerator[tuple[int, bytes], None]:
             nonlocal size
@@ -156,16 +161,9 @@ class PutTransfer(_Transfer):
             contextlib.aclosing(pieces()) as content,
         ):
             copy = await draft.write(0, content)
-            if mode is not None or not await inherit_permissions(
-                self._fs, copy.ino, slot.directory.ino, slot.name
-            ):
-                default = (await job.target.xattrs(slot.directory)).get(acl.DEFAULT)
-                mode = 0o644 if mode is None else mode
-                if default:
-                    mode, access = inherited(mode, default)
-                    if not access and acl.ACCESS in await self._fs.listxattr(copy.ino):
-                        await self._fs.removexattr(copy.ino, acl.ACCESS)
-                await self._fs.setattr(copy.ino, mode=mode)
+            mode = original.mode if original else 0o666
+            place = slot.directory.ino, slot.name
+            await settle_permissions(self._fs, copy.ino, *place, NewContent(mode, original))
         if descriptor is not None:
             os.close(descriptor)  # not after an error: a thread may be about to read from it
         job.totals.bytes += size
@@ -210,11 +208,17 @@ class GetTransfer(_Transfer):
                     raise InvalidArgument(
                         f"{source} is a device, pipe or socket: it has no content"
                     )
-                if present and into:
+                original = await volume.resolve(source.path)
+                is_resumed = (
+                    present
+                    and len(sources) == 1
+                    and await is_unfinished_copy(local, present, original)
+                )
+                if present and into and not is_resumed:
                     slot = TreeSlot(present, b"" if source.name == b".." else source.name)
                 else:
                     slot = await self._slot(local, target, present)
-                pairs.append((await volume.resolve(source.path), slot))
+                pairs.append((original, slot))
         with self._printer.meter:
             await TreeSync(self._job(volume, local), SystemClock()).copy(pairs)
 
@@ -234,6 +238,12 @@ class LocalSource:
     async def first(self) -> bytes:
         """COMPAT(0.3): return the first bytes."""
         return await self.next()
+
+
+async def _is_resumed(volume: FileTree, target: TreeEntry, local: FileTree, source: bytes) -> bool:
+    if source == b"-" or not os.path.isdir(source):
+        return False
+    return await is_unfinished_copy(volume, target, await local.resolve(source))
 
 
 async def _open_stream(path: bytes) -> tuple[LocalSource, int | None]:

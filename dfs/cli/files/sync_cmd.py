@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, cast
 
 import click
@@ -49,6 +50,16 @@ def _rate(text: str) -> int:
 @click.option("-n", "--dry-run", is_flag=True, help="List the changes without making them.")
 @click.option("--delete", is_flag=True, help="Delete what only TARGET has, unless it is excluded.")
 @click.option(
+    "--delete-before", is_flag=True, help="Like --delete, but delete first, which makes room."
+)
+@click.option(
+    "--max-delete",
+    type=click.IntRange(min=0),
+    metavar="COUNT",
+    help="Delete nothing, and exit with 1, if more than COUNT files and directories would go.",
+)
+@click.option("-u", "--update", is_flag=True, help="Skip files that are newer in TARGET.")
+@click.option(
     "--exclude",
     multiple=True,
     metavar="PATTERN",
@@ -87,12 +98,16 @@ def sync(
     no_xattrs: bool,
     source: Operand,
     target: Operand,
+    delete_before: bool = False,
+    max_delete: int | None = None,
+    update: bool = False,
 ) -> None:
     """Make TARGET equal to SOURCE, and copy only the files that differ.
 
     Each is a local path or VOLUME:/PATH. The directory TARGET gets the contents of the directory
     SOURCE, with or without a trailing slash. Modes, modification times, links, extended
-    attributes and holes are preserved, and so are owners if you are root.
+    attributes and holes are preserved, and so are owners if you are root. No file that only TARGET
+    has gains a reader.
 
     Each file is replaced atomically. To resume an interrupted run, start it again. A file that
     cannot be copied is reported; --delete is then skipped, and the exit status is 1.
@@ -114,14 +129,19 @@ def sync(
     if isinstance(source, bytes) and isinstance(target, bytes):
         warn("both SOURCE and TARGET are local; a path in a volume is written VOLUME:/PATH")
     given = ["\\" + text if text.startswith("#") else text for text in exclude]  # no comments
+    excluded = ExcludePatterns(operands=_absolute_names(source, target))
     try:
-        lines = [line for file in exclude_from for line in pattern_lines(file.read(), file.name)]
-        excluded = ExcludePatterns(lines + given)
+        for file in exclude_from:
+            excluded.add(pattern_lines(file.read(), file.name), file.name)
+        excluded.add(given)
     except InvalidArgument as e:
         raise click.UsageError(str(e)) from e
     options = SyncOptions(
         xattrs=not no_xattrs,
-        delete=delete,
+        delete=delete or delete_before,
+        delete_before=delete_before,
+        max_delete=max_delete,
+        keep_newer=update,
         checksum=checksum,
         dry_run=dry_run,
         bandwidth=bwlimit or 0,
@@ -209,6 +229,16 @@ def cp(
     printer.finish()
 
 
+def _absolute_names(*operands: Operand) -> list[str]:
+    """Return the operands as the author of a pattern might put them in front of it."""
+    local = [Path(os.fsdecode(each)).absolute() for each in operands if isinstance(each, bytes)]
+    # The directory /data may well have a subdirectory `data`, which the pattern /data/x means.
+    names = [
+        str(path) for path in local if not any(os.path.lexists(f"{top}{path}") for top in local)
+    ]
+    return names + [each.text for each in operands if not isinstance(each, bytes)]
+
+
 def _path(operand: Operand) -> bytes:
     if isinstance(operand, bytes):
         return operand
@@ -230,7 +260,9 @@ async def _trees(
         mode = "rw" if writes else "ro"
         opening = volume(cluster_file(cluster_path), operand.volume, mode=mode, adds=writes, at=at)
         try:
-            return VolumeTree(operand.volume, *await stack.enter_async_context(opening))
+            return VolumeTree(
+                operand.volume, *await stack.enter_async_context(opening), resumable=True
+            )
         except VolumeNotFound as e:
             if operand.volume != "dfs":
                 raise

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from dfs.client.history.restore_points import RestorePoints
     from dfs.client.history.tree_paths import Names
     from dfs.client.history.versions import PathHistory, PathVersion
+    from dfs.client.posix.permissions import FilePermissions
     from dfs.client.session.fixed import FixedSession
     from dfs.client.states import State
     from dfs.volume.items import Inode
@@ -228,6 +229,12 @@ def _change_as_dict(change: "PathChange") -> dict[str, Any]:
     is_flag=True,
     help="Replace an existing file, or an existing directory with all its contents.",
 )
+@click.option(
+    "-p",
+    "--preserve",
+    is_flag=True,
+    help="With -f, also restore permissions that let more users read than today's.",
+)
 @click.argument("place", type=LOCATION, metavar="VOLUME:/PATH")
 def restore(
     cluster_path: str | None,
@@ -236,6 +243,7 @@ def restore(
     target: VolumeLocation | None,
     force: bool,
     place: VolumeLocation,
+    preserve: bool = False,
 ) -> None:
     """Restore a file or directory from a snapshot or a point in time.
 
@@ -254,7 +262,12 @@ def restore(
     from dfs.cli.common.client import volume
     from dfs.cli.common.lookup import final_target, prefix_errors, stat_location, time_of
     from dfs.cli.display.problems import ErrorReporter
-    from dfs.client.history.restore import Restore, RestoreProgress
+    from dfs.client.history.restore import (
+        Restore,
+        RestoredEntry,
+        RestoreProgress,
+        without_new_readers,
+    )
     from dfs.client.paths import real_path
 
     if not place.name and (target is None or not target.name):
@@ -264,6 +277,13 @@ def restore(
         )
     file = cluster_file(cluster_path)
     done, problems, seen = RestoreProgress(), ErrorReporter(), 0
+    closed = 0  # paths that keep today's permissions
+
+    def rule(entry: RestoredEntry) -> "FilePermissions":
+        nonlocal closed
+        wanted = entry.original if preserve else without_new_readers(entry)
+        closed += wanted != entry.original
+        return wanted
 
     def restored() -> str:
         return f"{count(done.files, 'file')}, {human_size(done.bytes)}"
@@ -282,7 +302,7 @@ def restore(
                 above = place.path.rpartition(b"/")[0]
                 into = target or place._replace(path=await real_path(past, above))
             async with volume(file, into.volume, adds=True) as (fs, chunks):
-                job = Restore(past, fs, chunks, done, unreadable=unreadable)
+                job = Restore(past, fs, chunks, done, unreadable=unreadable, rule=rule)
                 if target is None:
                     into = into / place.name
                 elif place.name:
@@ -301,6 +321,11 @@ def restore(
         return into, time_of(past)
 
     into, then = run_async(work)
+    if closed:
+        warn(
+            f"{count(closed, 'path')} kept today's owner, mode and ACL, because the old ones let"
+            " more users read: -p restores them too"
+        )
     if as_json:
         echo_json(
             {

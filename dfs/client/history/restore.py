@@ -13,7 +13,7 @@ import contextlib
 import errno
 import os
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
@@ -28,9 +28,12 @@ from dfs.client.data.quota import read_limits
 from dfs.client.data.replication import read_copies
 from dfs.client.filesystem import FileSystem
 from dfs.client.paths import resolve_parent, split, visit_directory
+from dfs.client.posix import acl
 from dfs.client.posix.attributes import FLAG_XATTRS, Attr, fs_error, get_inode, patch_inode
 from dfs.client.posix.held_bytes import extra_of
 from dfs.client.posix.namespace import RENAME_EXCHANGE, RENAME_NOREPLACE
+from dfs.client.posix.permission_rule import adds_readers, replacing
+from dfs.client.posix.permissions import FilePermissions, get_default_acl, get_permissions
 from dfs.client.session.fixed import FixedSession
 from dfs.client.treeremoval import remove_tree
 from dfs.errors import (
@@ -69,6 +72,26 @@ class RestoreProgress:
     bytes: int = 0
 
 
+class RestoredEntry(NamedTuple):
+    """A file or directory that replaces one of its kind, or that is the restored path itself."""
+
+    path: bytes  # relative to the restored path
+    is_dir: bool
+    original: FilePermissions
+    replaced: FilePermissions | None
+
+
+RestoreRule = Callable[[RestoredEntry], FilePermissions]  # decides about the entry's permissions
+
+
+def without_new_readers(entry: RestoredEntry) -> FilePermissions:
+    """Restore the old permissions, unless they would give access back to a user who has lost it."""
+    original, replaced = entry.original, entry.replaced
+    if replaced is None or not adds_readers(original, replaced, is_dir=entry.is_dir):
+        return original
+    return replacing(replaced, original, is_dir=entry.is_dir)
+
+
 class _Node(NamedTuple):
     """An inode that is to be created."""
 
@@ -103,6 +126,7 @@ class Restore:
         done: RestoreProgress,
         *,
         unreadable: Callable[[bytes, FsError], None],
+        rule: RestoreRule = without_new_readers,
     ) -> None:
         """`chunks` is the chunk client of `fs`. `done` is updated as the restore proceeds.
 
@@ -119,7 +143,11 @@ class Restore:
         self._chunks = chunks
         self._clock = fs.session.cluster.clock
         self._done = done
-        self._linked = ScratchMap[int, int](Scratch())  # of hard links: old number -> new
+        self._rule = rule
+        # The new numbers of hard links, by the old number and any change of their permissions.
+        self._linked = ScratchMap[bytes, int](Scratch())
+        self._counterparts = ScratchMap[int, int](Scratch())  # new directory -> the one it replaces
+        self._replaced_top: Attr | None = None
         self._directories = ScratchList[tuple[int, int]]()  # with the mtimes to set in the end
         self._batch = _Batch()
         self._unreadable = unreadable
@@ -156,6 +184,7 @@ class Restore:
         if there is not None and not force:
             raise AlreadyExists(f"{target!r} exists already")
         self._made = self._replaced = (0, 0)
+        self._replaced_top = there
         if there is not None and (
             await fs.session.read(partial(_check_directory_quotas, replaced=there.ino))
             or any(await read_limits(fs.session))
@@ -256,16 +285,21 @@ class Restore:
 
     async def _add(self, parent: int, name: bytes, old: int, path: bytes) -> tuple[int, int]:
         """Queue an inode, or another link to it. Return its old and its new number."""
-        batch, ino = self._batch, self._linked.get(old)
+        inode, below = await self._past.session.read(lambda txn: _inode(txn, old))
+        replaced = await self._counterpart(parent, name, inode, path)
+        acls = await self._apply_rule(old, inode, replaced, path)
+        link = repr((old, acls and (inode.uid, inode.gid, inode.mode, acls))).encode()
+        batch, ino = self._batch, self._linked.get(link)
         if ino is not None and (why := self._lost.get(ino)):
             self._unreadable(path, _not_restored(from_wire(*why)))
         elif ino is not None:
             batch.links.append((ino, parent, name, path))
         else:
-            inode, below = await self._past.session.read(lambda txn: _inode(txn, old))
             ino = await self._fs.session.allocate_ino()
             if inode.nlink > 1 and inode.kind != DIR:
-                self._linked[old] = ino
+                self._linked[link] = ino
+            if replaced is not None and replaced.is_dir:
+                self._counterparts[ino] = replaced.ino
             if inode.kind == DIR:  # it is made empty, and a file with a single name
                 inode.nlink, inode.size = 2, 0
                 self._directories.append((ino, inode.mtime))
@@ -275,14 +309,48 @@ class Restore:
             node = _Node(parent, name, ino, inode, own, path)
             batch.nodes.append(node)
             batch.size += sum(len(key) + len(value) for key, value in own)
+            for key, value in acls.items():
+                if value is not None:
+                    inode.flags |= FLAG_XATTRS
+                    batch.items.append((items.xattr_key(ino, key), items.encode_xattr(value)))
+                    batch.size += len(value)
             if inode.flags & FLAG_XATTRS:
-                await self._add_items(items.group(old, items.XATTR), node)
+                await self._add_items(items.group(old, items.XATTR), node, omit=acls)
             if inode.kind == REG and inode.dataver:
                 await self._add_items(items.group(old, items.EXTENT), node)
         batch = self._batch
         if len(batch.nodes) + len(batch.links) >= BATCH or batch.size >= BATCH_BYTES:
             await self._commit()
         return old, ino
+
+    async def _counterpart(
+        self, parent: int, name: bytes, inode: Inode, path: bytes
+    ) -> Attr | None:
+        """Return the file or directory of the same kind that an inode is going to replace."""
+        there = self._replaced_top
+        if path and there is not None:
+            directory = self._counterparts.get(parent)
+            there = None if directory is None else await self._fs.find(directory, name)
+        return there if there and there.kind == inode.kind and inode.kind in (REG, DIR) else None
+
+    async def _apply_rule(
+        self, old: int, inode: Inode, replaced: Attr | None, path: bytes
+    ) -> dict[bytes, bytes | None]:
+        """Give `inode` the owner and mode that the rule says, and return the ACLs that change."""
+        if replaced is None and (path or inode.kind not in (REG, DIR)):
+            return {}
+        original = await self._past.session.read(lambda txn: get_permissions(txn, old))
+        today = default = None
+        if replaced is not None:
+            today, default = await self._fs.session.read(partial(_access_of, ino=replaced.ino))
+        wanted = self._rule(RestoredEntry(path, inode.kind == DIR, original, today))
+        if wanted == original:
+            return {}
+        inode.uid, inode.gid, inode.mode = wanted.uid, wanted.gid, wanted.mode
+        if replaced is None or not replaced.is_dir:
+            return {acl.ACCESS: wanted.acl}
+        inode.mode |= replaced.mode & ~0o777
+        return {acl.ACCESS: wanted.acl, acl.DEFAULT: default}
 
     def _count(self, inode: Inode, sign: int = 1) -> None:
         """Add an inode to the totals, or subtract it."""
@@ -292,7 +360,7 @@ class Restore:
             self._done.files += sign
             self._done.bytes += sign * inode.size if inode.kind == REG else 0
 
-    async def _add_items(self, group: bytes, node: _Node) -> None:
+    async def _add_items(self, group: bytes, node: _Node, omit: Container[bytes] = ()) -> None:
         """Add an inode's extents or extended attributes, in as many transactions as they need."""
         after = b""
         while page := await self._item_page(group, after, node.inode, node.path):
@@ -300,6 +368,8 @@ class Restore:
             for key, value in page:
                 if key[8] == items.XATTR and key[items.GROUP_SIZE :] == RESERVED:
                     continue  # Like any copy, the file reserves no space beyond its end.
+                if key[items.GROUP_SIZE :] in omit:
+                    continue
                 self._batch.items.append((_renumbered(key, node.ino), value))
                 self._batch.size += len(key) + len(value)
                 if self._batch.size >= BATCH_BYTES:
@@ -443,6 +513,13 @@ class LiveCopy(Restore):
                     errno.EBUSY,
                 )
         return page
+
+
+def _access_of(txn: Txn, ino: int) -> tuple[FilePermissions | None, bytes | None]:
+    """Return the permissions and the default ACL of an inode, unless it has just been removed."""
+    if txn.get(items.inode_key(ino)) is None:
+        return None, None
+    return get_permissions(txn, ino), get_default_acl(txn, ino)
 
 
 def _not_restored(why: DfsError) -> FsError:

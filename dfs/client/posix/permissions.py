@@ -1,9 +1,11 @@
 """The access rights of a file, as one value that a replacement of the file can take over."""
 
+from functools import partial
 from typing import NamedTuple
 
 from dfs.client.posix import acl
 from dfs.client.posix.attributes import get_inode, remove_xattr, set_attr, set_xattr
+from dfs.client.posix.namespace import Namespace
 from dfs.volume import items
 from dfs.volume.view import Txn
 
@@ -17,7 +19,7 @@ class FilePermissions(NamedTuple):
     acl: bytes | None
 
     def limited(self, limit: int) -> "FilePermissions":
-        """Return these permissions without the readers that the mode `limit` does not have."""
+        """COMPAT(0.4): return these permissions without the readers that the mode `limit` lacks."""
         if limit & 0o044 == 0o044 or not (self.acl or self.mode & ~limit & 0o044):
             return self
         return self._replace(mode=acl.mode_without(self.mode, self.acl) & limit, acl=None)
@@ -39,3 +41,27 @@ def set_permissions(txn: Txn, ino: int, wanted: FilePermissions, now: int) -> No
     else:
         set_xattr(txn, ino, acl.ACCESS, wanted.acl, now)
     set_attr(txn, ino, now, mode=wanted.mode, uid=wanted.uid, gid=wanted.gid)
+
+
+def change_permissions(
+    namespace: Namespace, txn: Txn, ino: int, wanted: FilePermissions, now: int
+) -> None:
+    """Like `set_permissions`, and charge the size of the ACL to the quotas."""
+    namespace.change_xattrs(txn, ino, [acl.ACCESS], partial(set_permissions, txn, ino, wanted, now))
+
+
+def change_xattr(
+    namespace: Namespace, txn: Txn, ino: int, name: bytes, value: bytes | None, now: int
+) -> None:
+    """Set an extended attribute, or remove it if `value` is None, and charge the quotas."""
+    if value is None:
+        change = partial(remove_xattr, txn, ino, name, now)
+    else:
+        change = partial(set_xattr, txn, ino, name, value, now)
+    namespace.change_xattrs(txn, ino, [name], change)
+
+
+def get_default_acl(txn: Txn, ino: int) -> bytes | None:
+    """Return the default ACL of a directory, if it has one."""
+    value = txn.get(items.xattr_key(ino, acl.DEFAULT))
+    return None if value is None else items.decode_xattr(value)

@@ -3,11 +3,13 @@
 import codecs
 import os
 import re
-from collections.abc import Iterable
+import unicodedata
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from pathspec import GitIgnoreSpec
 
+from dfs.client.transfer.pattern_mistakes import find_mistake
 from dfs.errors import ConfigError, InvalidArgument
 from dfs.system import usertext
 
@@ -26,24 +28,54 @@ _CLASSES = {
 }  # fmt: skip
 
 
-class _Rule(NamedTuple):
+class _Matcher(NamedTuple):
     regex: re.Pattern[str]
-    excludes: bool
     only_directories: bool
+
+    def matches(self, text: str, is_dir: bool) -> bool:
+        return (is_dir or not self.only_directories) and bool(self.regex.search(text))
+
+
+class _Rule(NamedTuple):
+    exact: _Matcher
+    as_seen: _Matcher  # for the path as a reader sees it
+    excludes: bool
 
 
 class ExcludePatterns:
-    """A list of patterns, of which the last matching one decides."""
+    """A list of patterns, of which the last matching one decides.
 
-    def __init__(self, lines: Iterable[str] = ()) -> None:
-        """Raises `InvalidArgument` for a pattern that cannot match, and so protects nothing."""
-        self._rules = [_rule(line) for line in lines if line.strip() and not line.startswith("#")]
+    A pattern also matches what looks the same: it ignores the white space around it, invisible
+    characters, the kind of a space, and whether an accent is a character of its own.
+    """
+
+    def __init__(self, lines: Iterable[str] = (), *, operands: Sequence[str] = ()) -> None:
+        """See `add` for `lines`, and `find_mistake` for `operands`."""
+        self._operands = operands
+        self._rules: list[_Rule] = []
+        self.add(lines)
+
+    def add(self, lines: Iterable[str], file: str | None = None) -> None:
+        """Raises `InvalidArgument` for a pattern that would not protect what its author meant."""
+        for number, line in enumerate(lines, start=1):
+            if not _trimmed(_as_seen(line)) or line.startswith("#"):
+                continue
+            try:
+                self._rules.append(_rule(line, self._operands))
+            except InvalidArgument as e:
+                if file is None:
+                    raise
+                raise InvalidArgument(f"{file}, line {number}: {e}") from e
 
     def match(self, path: bytes, *, is_dir: bool) -> bool:
         """Whether a relative path is excluded, given that the directories above it are not."""
         text = os.fsdecode(path) + _END
+        seen = _as_seen(text)
         for rule in reversed(self._rules):
-            if (is_dir or not rule.only_directories) and rule.regex.search(text):
+            if rule.exact.matches(text, is_dir):
+                return rule.excludes
+            is_different = seen != text or rule.as_seen is not rule.exact
+            if is_different and rule.as_seen.matches(seen, is_dir):
                 return rule.excludes
         return False
 
@@ -64,20 +96,39 @@ def pattern_lines(content: bytes, name: str) -> list[str]:
     return [os.fsdecode(line.removeprefix(codecs.BOM_UTF8)) for line in text.encode().splitlines()]
 
 
-def _rule(line: str) -> _Rule:
-    if line.startswith(("- ", "+ ")):
-        raise InvalidArgument(
-            f"the pattern {line!r} is an rsync filter rule: write NAME to exclude, !NAME to"
-            " include, or a leading backslash if the sign is part of the name"
-        )
-    if line.startswith(("./", "../")):
-        raise InvalidArgument(f"the pattern {line!r} never matches: /NAME is a name at the top")
-    _compile(line, line)
-    trimmed = line if line.endswith("\\ ") else line.rstrip(" ")
-    pattern = trimmed.removesuffix("/")
-    if pattern.endswith("/**"):
-        pattern += "/*"
-    return _Rule(_compile(pattern + _END, line), not line.startswith("!"), trimmed.endswith("/"))
+def _rule(line: str, operands: Sequence[str]) -> _Rule:
+    plain, excludes = _trimmed(_as_seen(line)), not line.startswith("!")
+    if plain.startswith("#"):  # an indented comment, which git takes for a name
+        plain = "\\" + plain
+    elif plain.startswith("!") and excludes:
+        raise InvalidArgument(f"the pattern {line!r} is indented: put ! first")
+    elif mistake := find_mistake(plain, operands):
+        raise InvalidArgument(f"the pattern {line!r} {mistake}")
+    as_seen = _matcher(plain, line)
+    return _Rule(as_seen if plain == line else _matcher(line, line), as_seen, excludes)
+
+
+def _as_seen(text: str) -> str:
+    if text.isascii():
+        return text
+    replacements = {"Zs": " ", "Cf": ""}  # Unicode's categories of spaces and invisible characters
+    visible = (replacements.get(unicodedata.category(char), char) for char in text)
+    return unicodedata.normalize("NFC", "".join(visible))
+
+
+def _trimmed(line: str) -> str:
+    """Remove the white space around a pattern, except for an escaped space."""
+    bare = line.strip()
+    return bare + " " if bare.endswith("\\") and line.lstrip().startswith(bare + " ") else bare
+
+
+def _matcher(pattern: str, line: str) -> _Matcher:
+    _compile(pattern, line)
+    trimmed = pattern if pattern.endswith("\\ ") else pattern.rstrip(" ")
+    body = trimmed.removesuffix("/")
+    if body.endswith("/**"):
+        body += "/*"
+    return _Matcher(_compile(body + _END, line), trimmed.endswith("/"))
 
 
 def _compile(pattern: str, line: str) -> re.Pattern[str]:

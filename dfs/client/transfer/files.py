@@ -5,19 +5,20 @@ import errno
 import itertools
 import os
 import stat
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from functools import partial
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import trio
 
 from dfs.base.codec import Buffer
 from dfs.base.throttle import BandwidthLimit
-from dfs.client.posix import acl
 from dfs.client.posix.attributes import fs_error
 from dfs.client.posix.namespace import Caller
+from dfs.client.posix.permission_rule import adds_readers
+from dfs.client.transfer.attributes import AttributeSync, EntryState, Surroundings
 from dfs.client.transfer.job import SourceError, SyncJob
-from dfs.client.transfer.preserve import SET_ID, caller, inherited, preserved
+from dfs.client.transfer.preserve import SET_ID, caller, preserved
 from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.tree import (
     MAY_BE_TORN,
@@ -25,7 +26,6 @@ from dfs.client.transfer.tree import (
     FileDraft,
     TreeEntry,
     TreeSlot,
-    Xattrs,
     source_changed,
     target_exists,
 )
@@ -35,13 +35,16 @@ from dfs.system.scratch import Scratch, ScratchMap, ScratchSet
 PIECE = 4 << 20  # bytes read at once: one chunk
 ATTEMPTS = 10  # to copy a file that keeps being replaced
 ORDINARY = (stat.S_IFREG, stat.S_IFLNK, stat.S_IFDIR)
-# The errors with which a file system refuses a hard link, an owner or an extended attribute.
-REFUSALS = {
-    errno.ENOTSUP, errno.ENOSYS, errno.EPERM, errno.EACCES, errno.EINVAL, errno.EMLINK,
-    errno.E2BIG, errno.ERANGE, errno.ENOSPC,
-}  # fmt: skip
 
 Reached = Callable[[int], None]  # receives the offset up to which a file is dealt with
+
+
+class _Place(NamedTuple):
+    """Where a copy goes."""
+
+    slot: TreeSlot
+    present: TreeEntry | None
+    surroundings: Surroundings
 
 
 class FileSync:
@@ -49,6 +52,7 @@ class FileSync:
 
     def __init__(self, job: SyncJob) -> None:
         self._job = job
+        self._attributes = AttributeSync(job)
         self._scratch = scratch = Scratch()
         # The first name of a source file is copied, and the others are linked to the copy.
         self._copies = ScratchMap[bytes, TreeEntry](scratch)  # by the key of the original
@@ -59,7 +63,13 @@ class FileSync:
         self._limit = BandwidthLimit(rate) if rate else None
         self._piece = min(PIECE, 1 << (rate // 4).bit_length()) if rate else PIECE
 
-    async def sync(self, original: TreeEntry, slot: TreeSlot, present: TreeEntry | None) -> None:
+    async def sync(
+        self,
+        original: TreeEntry,
+        slot: TreeSlot,
+        present: TreeEntry | None,
+        surroundings: Surroundings | None = None,
+    ) -> None:
         """Make `slot`, which holds `present`, equal to the original. Neither is a directory."""
         job, reported = self._job, 0
 
@@ -75,18 +85,19 @@ class FileSync:
                 raise target_exists()
             elif job.options.lenient and present is not None and present.kind not in ORDINARY:
                 raise FsError("it is a device, pipe or socket: remove it first", errno.EEXIST)
+            elif present is not None and job.options.skips(original, present):
+                job.totals.unchanged += 1
             else:
-                await self._sync_newest(original, slot, present, reached)
+                around = surroundings or await self._attributes.surroundings(slot.directory)
+                await self._sync_newest(original, _Place(slot, present, around), reached)
         reached(original.size)
 
-    async def _sync_newest(
-        self, original: TreeEntry, slot: TreeSlot, present: TreeEntry | None, reached: Reached
-    ) -> None:
+    async def _sync_newest(self, original: TreeEntry, place: _Place, reached: Reached) -> None:
         """A lenient copy starts again if another file has replaced the original."""
         job = self._job
         for _ in range(ATTEMPTS):
             try:
-                return await self._copy_or_link(original, slot, present, reached)
+                return await self._copy_or_link(original, place, reached)
             except SourceError as e:
                 if not job.options.lenient or e.error.errno != errno.ESTALE:
                     raise
@@ -104,25 +115,48 @@ class FileSync:
         with job.reading(original.path):
             raise FsError("it was replaced each time that it was read", errno.EAGAIN)
 
-    async def _copy_or_link(
-        self, original: TreeEntry, slot: TreeSlot, present: TreeEntry | None, reached: Reached
-    ) -> None:
+    async def _copy_or_link(self, original: TreeEntry, place: _Place, reached: Reached) -> None:
         if original.nlink <= 1:
-            await self._keep_or_copy(original, slot, present, reached)
+            await self._keep_or_copy(original, place, reached)
             return
         async with self._turns.setdefault(original.key, trio.Lock()):
+            group = await self._link_group(original, place)
             # No link can cross a mount point or the border of a quota, so each side gets a copy.
             for side in itertools.count():
-                copy = self._copies.get(key := original.key + side.to_bytes(4))
+                copy = self._copies.get(key := group + side.to_bytes(4))
                 try:
-                    if copy is not None and await self._tolerate(self._link(copy, slot, present)):
+                    if copy and await self._attributes.tolerate(self._link(copy, place)):
                         return
                     break
                 except (FsError, OSError) as e:
                     if e.errno != errno.EXDEV:
                         raise
-            self._copies[key] = await self._keep_or_copy(original, slot, present, reached)
-            self._linked[self._scratch.tag(slot.path)] = key
+            self._copies[key] = await self._keep_or_copy(original, place, reached)
+            self._linked[self._scratch.tag(place.slot.path)] = key
+
+    async def _link_group(self, original: TreeEntry, place: _Place) -> bytes:
+        """Return a key for the names that can share a copy, because they need equal permissions."""
+        if self._job.options.preserve and not place.surroundings.gates:
+            return original.key
+        source, replaced = await self._attributes.as_listed(original), await self._replaced(place)
+        fresh = EntryState(0o600, place.surroundings.new_owner(), {})
+        wanted = self._attributes.wanted(original.kind, source, fresh, place.surroundings, replaced)
+        return original.key + self._scratch.tag(repr(wanted.permissions).encode())
+
+    async def _replaced(self, place: _Place) -> EntryState | None:
+        """Return the file whose permissions a copy keeps, as it is now."""
+        options = self._job.options
+        if options.preserve or options.dry_run or options.existing == "refuse":
+            return None
+        present = await self._job.target.find(place.slot)
+        if present is None or present.kind != stat.S_IFREG:
+            return None
+        try:
+            return await self._attributes.of_copy(present)
+        except (FsError, OSError) as e:
+            if e.errno not in (errno.ENOENT, errno.ESTALE):
+                raise
+        return await self._replaced(place)  # Another program has just replaced or removed it.
 
     @contextlib.asynccontextmanager
     async def _draft(self, slot: TreeSlot) -> AsyncIterator[FileDraft]:
@@ -134,107 +168,38 @@ class FileSync:
             self._linked.discard(place)
             self._copies.discard(key)
 
-    async def _tolerate(self, change: Awaitable[None]) -> bool:
-        """Return whether the target accepts a change. Only a lenient copy survives a refusal."""
-        try:
-            await change
-        except (FsError, OSError) as e:
-            if not self._job.options.lenient or e.errno not in REFUSALS:
-                raise
-            return False
-        return True
-
     def _notice(self, original: TreeEntry, text: str) -> None:
         self._job.observer.notice(f"{self._job.source.describe(original.path)} {text}")
 
     async def attributes_differ(self, original: TreeEntry, copy: TreeEntry) -> bool:
-        """Whether `copy_attributes` would change anything."""
-        wanted, found = await self._wanted(original, copy)
-        mode, owner, xattrs = self._attributes(wanted, copy, found)
-        if (copy.mode, copy.owner, copy.mtime) != (mode, owner, original.mtime):
-            return True
-        return xattrs is not None and xattrs != await self._job.target.xattrs(copy)
+        """COMPAT(0.4): whether `copy_attributes` would change anything."""
+        present = await self._attributes.of_copy(copy)
+        return (await self._wanted(original, copy), original.mtime) != (present, copy.mtime)
 
     async def copy_attributes(self, original: TreeEntry, copy: TreeEntry) -> None:
-        """Give a file or directory the attributes of the original."""
-        wanted, found = await self._wanted(await self._with_current_mode(original), copy)
-        await self._apply(wanted, copy, found)
+        """COMPAT(0.4): give a file or directory the attributes of the original."""
+        await self._attributes.apply(original, copy, await self._wanted(original, copy))
 
-    async def _with_current_mode(self, original: TreeEntry) -> TreeEntry:
-        """The listed mode may hold the mask of an ACL that has been removed since."""
-        with self._job.reading(original.path):
-            newest = await self._job.source.refresh(original)
-        if (newest.identity, newest.kind) != (original.identity, original.kind):
-            return original
-        return original._replace(st_mode=newest.st_mode, owner=newest.owner)
-
-    async def _wanted(self, original: TreeEntry, directory: TreeEntry) -> tuple[TreeEntry, Xattrs]:
-        """Return the attributes to copy. `directory` is the copy, or the parent of a file."""
-        options, xattrs = self._job.options, await self._xattrs(original)
-        if not options.lenient or original.kind == stat.S_IFLNK:
-            return original, xattrs
-        there = await self._job.target.xattrs(directory)
-        if original.is_dir:
-            xattrs = {name: value for name, value in there.items() if name != acl.ACCESS} | xattrs
-        if options.preserve or acl.ACCESS in xattrs or acl.DEFAULT not in there:
-            return original, xattrs
-        st_mode, access = inherited(original.st_mode, there[acl.DEFAULT])
-        return original._replace(st_mode=st_mode), xattrs | access
-
-    async def _apply(self, original: TreeEntry, copy: TreeEntry, found: Xattrs) -> None:
-        mode, owner, xattrs = self._attributes(original, copy, found)
-        atime = original.atime if self._job.options.lenient else None
-        apply = partial(self._job.target.set_attributes, copy, atime=atime)
-        if await self._tolerate(apply(mode, owner, original.mtime, xattrs)):
-            return
-        mode = acl.mode_without(mode, (xattrs or {}).get(acl.ACCESS))
-        if not await self._tolerate(apply(mode, owner, original.mtime, {})):
-            await apply(mode & ~SET_ID, copy.owner, original.mtime, {})
-        if xattrs:
-            self._notice(original, "was copied without its extended attributes and ACL")
+    async def make_directory(self, original: TreeEntry, slot: TreeSlot) -> TreeEntry:
+        """COMPAT(0.4): create a directory that is private until `copy_attributes` is called."""
+        return await self._job.target.mkdir(slot, 0o700, self.mode_and_owner(original, caller())[1])
 
     def mode_and_owner(self, original: TreeEntry, owner: Caller) -> tuple[int, Caller]:
-        """Return the mode and owner for a copy that belongs to `owner` so far."""
+        """COMPAT(0.4): return the mode and owner for a copy that belongs to `owner` so far."""
         if self._job.options.preserve:
             return preserved(original.mode, original.owner, owner)
         return original.mode & ~SET_ID, owner
 
-    async def make_directory(self, original: TreeEntry, slot: TreeSlot) -> TreeEntry:
-        """Create a directory with a mode that is safe until `copy_attributes` adds the ACL."""
-        original = await self._with_current_mode(original)
-        mode, owner = self.mode_and_owner(original, caller())
-        mode = acl.mode_without(mode, (await self._xattrs(original)).get(acl.ACCESS))
-        if mode & 0o055 != 0o055 and acl.DEFAULT in await self._job.target.xattrs(slot.directory):
-            mode &= ~0o077  # or the users of the inherited ACL could enter during the copy
-        copy = await self._job.target.mkdir(slot, mode, owner)
-        await self._drop_inherited_acl(copy, mode)
-        return copy
+    async def _wanted(self, original: TreeEntry, copy: TreeEntry) -> EntryState:
+        attributes = self._attributes
+        source, present = await attributes.of_original(original), await attributes.of_copy(copy)
+        directory = await self._job.target.resolve(os.path.dirname(copy.path))
+        return attributes.wanted(
+            copy.kind, source, present, await attributes.surroundings(directory)
+        )
 
-    async def _drop_inherited_acl(self, copy: TreeEntry, mode: int) -> None:
-        """Keep a default ACL from adding readers to a new copy whose ACL is never replaced."""
-        target = self._job.target
-        if not self._job.options.xattrs and mode & 0o044 != 0o044:
-            xattrs = await target.xattrs(copy)
-            if xattrs.pop(acl.ACCESS, None):
-                await target.set_attributes(copy, copy.mode, copy.owner, copy.mtime, xattrs)
-
-    def _attributes(
-        self, original: TreeEntry, copy: TreeEntry, xattrs: Xattrs
-    ) -> tuple[int, Caller, Xattrs | None]:
-        mode, owner = self.mode_and_owner(original, copy.owner)
-        if not self._job.options.preserve:
-            xattrs.pop(b"security.capability", None)  # a privilege, like the set-ID bits
-            if copy.is_dir:
-                mode |= copy.mode & stat.S_ISGID  # inherited from its parent
-        if self._job.options.xattrs:
-            return mode, owner, xattrs
-        return acl.mode_without(mode, xattrs.get(acl.ACCESS)), owner, None
-
-    async def _xattrs(self, original: TreeEntry) -> Xattrs:
-        with self._job.reading(original.path):
-            return await self._job.source.xattrs(original)
-
-    async def _link(self, copy: TreeEntry, slot: TreeSlot, present: TreeEntry | None) -> None:
+    async def _link(self, copy: TreeEntry, place: _Place) -> None:
+        slot, present, _ = place
         job = self._job
         if slot.path == copy.path or (present is not None and present.identity == copy.identity):
             job.totals.unchanged += 1
@@ -270,23 +235,15 @@ class FileSync:
                     return found
 
     async def _keep_or_copy(
-        self, original: TreeEntry, slot: TreeSlot, present: TreeEntry | None, reached: Reached
+        self, original: TreeEntry, place: _Place, reached: Reached
     ) -> TreeEntry:
-        job = self._job
+        job, (slot, present, surroundings) = self._job, place
         if (
             present is not None
             and job.options.existing == "update"
             and await self._same_content(original, present, reached)
-            and present.key not in self._claimed  # by another source file
+            and await self._keep(original, present, surroundings)
         ):
-            if present.nlink > 1:
-                self._claimed.add(present.key)
-            if await self.attributes_differ(original, present):
-                if not job.options.dry_run:
-                    await self.copy_attributes(original, present)
-                job.record("update", slot.path)
-            else:
-                job.totals.unchanged += 1
             return present
         if job.options.dry_run:
             copy = original._replace(device=-1)  # unlike any file of the target
@@ -294,18 +251,42 @@ class FileSync:
             with job.reading(original.path):  # It may have become private since it was listed.
                 if (newest := await job.source.refresh(original)).kind == original.kind:
                     original = newest
-            # These come first, as the original may be removed meanwhile.
-            wanted, xattrs = await self._wanted(original, slot.directory)
+            source = await self._attributes.as_listed(original)  # It may be removed meanwhile.
             async with self._draft(slot) as draft:
                 copy = await self._create(original, draft, reached)
-                mode = acl.mode_without(wanted.mode, xattrs.get(acl.ACCESS))
-                await self._drop_inherited_acl(copy, mode)
+                inherited = {} if job.options.xattrs else await job.target.xattrs(copy)
+                fresh = EntryState(copy.mode, copy.owner, inherited)
+                replaced = await self._replaced(place)
+                wanted = self._attributes.wanted(copy.kind, source, fresh, surroundings, replaced)
                 # The mtime is from before the read, so the next run notices a concurrent write.
-                await self._apply(wanted, copy, xattrs)
+                await self._attributes.apply(original, copy, wanted)
         if original.kind == stat.S_IFREG:
             job.totals.bytes += copy.size
         job.record("copy", slot.path)
         return copy._replace(path=slot.path)
+
+    async def _keep(self, original: TreeEntry, copy: TreeEntry, surroundings: Surroundings) -> bool:
+        """Update the attributes of a copy with the right content, unless it needs a new inode."""
+        job, attributes = self._job, self._attributes
+        present = await attributes.of_copy(copy)
+        source = await attributes.as_listed(original)
+        wanted = attributes.wanted(copy.kind, source, present, surroundings)
+        differs = (wanted, original.mtime) != (present, copy.mtime)
+        if differs:
+            source = await attributes.of_original(original)
+            wanted = attributes.wanted(copy.kind, source, present, surroundings)
+        if copy.nlink > 1:
+            # Its other names may be files that only the target has, or copies of other originals.
+            if copy.key in self._claimed or adds_readers(wanted.permissions, present.permissions):
+                return False
+            self._claimed.add(copy.key)
+        if not differs:
+            job.totals.unchanged += 1
+            return True
+        if not job.options.dry_run:
+            await attributes.apply(original, copy, wanted)
+        job.record("update", copy.path)
+        return True
 
     async def _create(self, original: TreeEntry, draft: FileDraft, reached: Reached) -> TreeEntry:
         if original.kind == stat.S_IFLNK:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Literal, Protocol
 
 from dfs.client.transfer.exclusions import ExcludePatterns
-from dfs.client.transfer.tree import FileTree
+from dfs.client.transfer.tree import FileTree, TreeEntry
 from dfs.errors import FsError
 
 Action = Literal["mkdir", "copy", "link", "update", "delete"]
@@ -18,7 +18,7 @@ class SyncOptions:
 
     existing: Literal["update", "replace", "refuse"] = "update"
     """What happens to a file that the target has. "update" also changes existing directories."""
-    preserve: bool = True  # owner, group and set-ID bits
+    preserve: bool = True  # owner, group, mode and ACL; otherwise, those of a new or replaced file
     xattrs: bool = True
     delete: bool = False
     checksum: bool = False
@@ -27,6 +27,13 @@ class SyncOptions:
     exclude: ExcludePatterns = field(default_factory=ExcludePatterns)
     lenient: bool = False
     """Prefer an inexact copy to an error, as `put` and `get` do. README.md lists the cases."""
+    delete_before: bool = False  # with `delete`
+    max_delete: int | None = None  # If more names are to be deleted, none is.
+    keep_newer: bool = False
+
+    def skips(self, original: TreeEntry, present: TreeEntry) -> bool:
+        """Whether `keep_newer` protects a file of the target."""
+        return self.keep_newer and not present.is_dir and present.mtime > original.mtime
 
 
 @dataclass(slots=True)
@@ -76,6 +83,7 @@ class SyncJob:
     options: SyncOptions
     observer: SyncObserver
     totals: SyncTotals = field(default_factory=SyncTotals)
+    error_codes: set[int | None] = field(default_factory=set)  # those that the target has returned
 
     @contextlib.contextmanager
     def attempt(self, path: bytes) -> Iterator[None]:
@@ -87,6 +95,7 @@ class SyncJob:
             self.observer.failed(e.path, e.error)
         except (FsError, OSError) as e:
             self.totals.errors += 1
+            self.error_codes.add(e.errno)
             self.observer.failed(self.target.describe(path), e)
 
     @contextlib.contextmanager

@@ -12,6 +12,7 @@ import trio
 
 from dfs.base.codec import Buffer
 from dfs.client.posix import acl
+from dfs.client.posix.attributes import fs_error
 from dfs.client.posix.namespace import Caller
 from dfs.client.transfer.preserve import keeps_xattr
 from dfs.client.transfer.staging import staged_locally
@@ -46,7 +47,7 @@ class LocalTree:
         self._tops = [os.path.join(os.path.realpath(top), b"")]
         self._new_links = ScratchSet[bytes](Scratch())  # the symbolic links made here
         self._mounts = {  # the names of volumes by device number
-            os.makedev(*map(int, mount.device.split(":"))): mount.source.removeprefix("dfs:")
+            os.makedev(*map(int, mount.device.split(":"))): _volume_name(mount.source)
             for mount in mounts()
             if mount.kind == KIND
         }
@@ -129,7 +130,10 @@ class LocalTree:
 
     @contextlib.asynccontextmanager
     async def draft(self, slot: TreeSlot, *, replace: bool) -> AsyncIterator["_Draft"]:
-        with self._changing(slot) as path, staged_locally(path, self._temporary) as temporary:
+        with (
+            self._changing(slot) as path,
+            staged_locally(path, self._temporary, slot.path) as temporary,
+        ):
             yield _Draft(temporary, slot._replace(name=os.path.basename(temporary)).path)
             if not replace and os.path.lexists(path):
                 raise target_exists()
@@ -139,6 +143,20 @@ class LocalTree:
     async def mkdir(self, slot: TreeSlot, mode: int, owner: Caller) -> TreeEntry:
         with self._changing(slot) as path:
             os.mkdir(path, stat.S_IRWXU)
+            return _entry(slot.path, os.lstat(path))
+
+    async def make_directory(
+        self, slot: TreeSlot, mode: int, owner: Caller | None, xattrs: Xattrs
+    ) -> TreeEntry:
+        """See `make_directory_with`."""
+        with self._changing(slot) as path:
+            with staged_locally(path, self._temporary, slot.path) as temporary:
+                os.mkdir(temporary, stat.S_IRWXU)
+                staged = slot._replace(name=os.path.basename(temporary))
+                made = _entry(staged.path, os.lstat(temporary))
+                await self.set_attributes(made, mode, owner or made.owner, made.mtime, xattrs)
+                if os.path.lexists(path):
+                    raise fs_error(errno.EEXIST)
             return _entry(slot.path, os.lstat(path))
 
     async def remove(self, slot: TreeSlot, entry: TreeEntry) -> None:
@@ -157,7 +175,7 @@ class LocalTree:
         has_mode = entry.kind != stat.S_IFLNK
         with _pinned(entry.path) as path:
             if owner != entry.owner:  # first, because it clears set-ID bits and capabilities
-                os.chown(path, *owner)
+                _change_owner(path, entry, owner)
             if xattrs is not None and xattrs != (present := await self.xattrs(entry)):
                 # The mode may grant too much until the ACL is in place.
                 safe = mode if xattrs.get(acl.ACCESS) == present.get(acl.ACCESS) else mode & ~0o77
@@ -168,7 +186,7 @@ class LocalTree:
                 finally:
                     if has_mode:
                         os.chmod(path, safe)
-            if has_mode:
+            if has_mode and stat.S_IMODE(os.stat(path).st_mode) != mode:
                 os.chmod(path, mode)
             os.utime(path, ns=(os.stat(path).st_atime_ns if atime is None else atime, mtime))
 
@@ -300,6 +318,10 @@ def _pinned(path: bytes) -> Iterator[bytes]:
         yield b"/proc/self/fd/%d" % descriptor
 
 
+def _volume_name(source: str) -> str:
+    return source.removeprefix("dfs:").partition(":")[0]
+
+
 def _list(path: bytes) -> TreeListing:
     names, entries = ScratchSorter[bytes](Scratch()), TreeListing(Scratch())
     with _opened(path, os.O_RDONLY | os.O_DIRECTORY) as directory, os.scandir(directory) as found:
@@ -312,6 +334,19 @@ def _list(path: bytes) -> TreeListing:
                 status = os.lstat(name, dir_fd=directory)
                 entries.add((name, _entry(os.path.join(path, name), status)))
     return entries
+
+
+def _change_owner(path: bytes, entry: TreeEntry, owner: Caller) -> None:
+    """Close a file to its group first, because the old mode is not meant for the new group."""
+    closes = entry.kind != stat.S_IFLNK and owner.gid != entry.owner.gid and entry.mode & 0o077
+    if closes:
+        os.chmod(path, entry.mode & ~0o077)
+    try:
+        os.chown(path, *owner)
+    except OSError:
+        if closes:
+            os.chmod(path, entry.mode)
+        raise
 
 
 def _replace_xattrs(path: bytes, present: Xattrs, wanted: Xattrs) -> None:

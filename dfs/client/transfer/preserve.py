@@ -4,12 +4,9 @@ import errno
 import os
 import stat
 
-from dfs.client.filesystem import FileSystem
 from dfs.client.posix import acl
 from dfs.client.posix.namespace import Caller
-from dfs.client.posix.permissions import get_permissions, set_permissions
-from dfs.volume.items import REG
-from dfs.volume.view import Txn
+from dfs.client.posix.permissions import FilePermissions
 
 SET_ID = stat.S_ISUID | stat.S_ISGID
 
@@ -32,18 +29,6 @@ def preserved(mode: int, original: Caller, fallback: Caller) -> tuple[int, Calle
     return mode if owner == original else mode & ~SET_ID, owner
 
 
-def inherited(mode: int, default: bytes) -> tuple[int, dict[bytes, bytes]]:
-    """Return the mode and the ACL attribute of a copy in a directory with a default ACL.
-
-    Unless every user may read the original, the default ACL can only take permissions away.
-    """
-    entries = acl.apply_mode(acl.decode(default), mode, keep=True)
-    limited, access = mode & ~0o777 | acl.mode_bits(entries), acl.encode(entries)
-    if mode & 0o044 == 0o044 and any(tag == acl.MASK for tag, _, _ in entries):
-        return limited, {acl.ACCESS: access}
-    return acl.mode_without(limited, access), {}
-
-
 def local_acl(file: os.PathLike[str] | str | int, name: bytes = acl.ACCESS) -> bytes | None:
     """Return an ACL of a local file, if it has one."""
     try:
@@ -54,9 +39,10 @@ def local_acl(file: os.PathLike[str] | str | int, name: bytes = acl.ACCESS) -> b
         return None
 
 
-def local_mode(file: str | int) -> int:
-    """Return the widest mode that a copy of a local file may have if it gets no ACL."""
-    return acl.mode_without(os.stat(file).st_mode & 0o777, local_acl(file))
+def local_permissions(file: os.PathLike[str] | str | int) -> FilePermissions:
+    """Return the permissions of a local file."""
+    found = os.stat(file)
+    return FilePermissions(found.st_uid, found.st_gid, found.st_mode & 0o777, local_acl(file))
 
 
 def keeps_xattr(name: bytes) -> bool:
@@ -64,19 +50,3 @@ def keeps_xattr(name: bytes) -> bool:
     if name.startswith((b"trusted.", b"security.")):
         return os.geteuid() == 0 and name != b"security.selinux"
     return name.startswith(b"user.") or name in (acl.ACCESS, acl.DEFAULT)
-
-
-async def inherit_permissions(
-    fs: FileSystem, ino: int, parent: int, name: bytes, limit: int = 0o777
-) -> bool:
-    """Give a new file the permissions of the file that it will replace, if there is one."""
-
-    def op(txn: Txn) -> bool:
-        entry = fs.namespace.find(txn, parent, name)
-        if entry is None or entry[2] != REG:
-            return False
-        wanted = get_permissions(txn, entry[1]).limited(limit)
-        set_permissions(txn, ino, wanted, fs.session.cluster.clock.time_ns())
-        return True
-
-    return await fs.session.transact(op)

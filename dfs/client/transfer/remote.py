@@ -4,7 +4,9 @@ import contextlib
 import errno
 import logging
 import os
+import stat
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import NoReturn
 
 from dfs.base.codec import Buffer
@@ -13,8 +15,15 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.history.restore import LiveCopy, RestoreProgress
 from dfs.client.paths import real_path, resolve, visit_directory
 from dfs.client.posix import acl
-from dfs.client.posix.attributes import Attr, fs_error
+from dfs.client.posix.attributes import Attr, fs_error, get_inode, set_attr
 from dfs.client.posix.namespace import Caller
+from dfs.client.posix.permissions import (
+    FilePermissions,
+    change_permissions,
+    change_xattr,
+    get_default_acl,
+    get_permissions,
+)
 from dfs.client.transfer.preserve import caller, keeps_xattr
 from dfs.client.transfer.staging import create_staged, staged_in_volume
 from dfs.client.transfer.tree import (
@@ -29,20 +38,35 @@ from dfs.client.transfer.tree import (
 )
 from dfs.errors import FsError
 from dfs.system.scratch import Scratch
+from dfs.volume.items import DIR
+from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
 
 BLOCK = 4096  # bytes up to which a file is not searched for holes
+ACLS = {acl.ACCESS, acl.DEFAULT}
+XATTR_BYTES = 256 << 10  # that a directory gets in the transaction that creates it
 
 
 class VolumeTree:
     """See `FileTree` for the methods. They address inodes, so no link can redirect them."""
 
     def __init__(
-        self, name: str, fs: FileSystem, chunks: ChunkClient | None, temporary: bytes = TEMPORARY
+        self,
+        name: str,
+        fs: FileSystem,
+        chunks: ChunkClient | None,
+        temporary: bytes = TEMPORARY,
+        *,
+        resumable: bool = False,
     ) -> None:
-        """Only a target needs `chunks`. `temporary` is the prefix of incomplete files."""
+        """Only a target needs `chunks`. `temporary` is the prefix of incomplete files.
+
+        A `resumable` tree removes the incomplete files of killed runs. Its temporary names depend
+        on the machine, and otherwise only on the session's random numbers.
+        """
         self._temporary = temporary
+        self._resumable = resumable
         self._name = name
         self.fs = fs
         self.chunks = chunks
@@ -104,6 +128,7 @@ class VolumeTree:
             self._temporary,
             replace=replace,
             warn=log.warning,
+            place=self.fs.session.volume + slot.path if self._resumable else None,
         )
         try:
             async with contextlib.AsyncExitStack() as stack, staged as temporary:
@@ -123,6 +148,22 @@ class VolumeTree:
     async def mkdir(self, slot: TreeSlot, mode: int, owner: Caller) -> TreeEntry:
         return _entry(slot.path, await self.fs.mkdir(slot.directory.ino, slot.name, mode, owner))
 
+    async def make_directory(
+        self, slot: TreeSlot, mode: int, owner: Caller | None, xattrs: Xattrs
+    ) -> TreeEntry:
+        """See `make_directory_with`."""
+
+        def prepare(txn: Txn, ino: int) -> None:
+            made = get_permissions(txn, ino)
+            self._set_access(txn, ino, mode, owner or Caller(made.uid, made.gid), xattrs)
+            room = XATTR_BYTES  # Any further attributes follow at the end of the copy.
+            for name in sorted(xattrs.keys() - ACLS, key=lambda name: len(xattrs[name])):
+                if (room := room - len(name) - len(xattrs[name])) >= 0:
+                    change_xattr(self.fs.namespace, txn, ino, name, xattrs[name], self._now())
+
+        place = slot.directory.ino, slot.name
+        return _entry(slot.path, await self.fs.create_prepared(*place, DIR, caller(), prepare))
+
     async def remove(self, slot: TreeSlot, entry: TreeEntry) -> None:
         await (self.fs.rmdir if entry.is_dir else self.fs.unlink)(slot.directory.ino, slot.name)
 
@@ -137,15 +178,35 @@ class VolumeTree:
     ) -> None:
         uid, gid = (None, None) if owner == entry.owner else owner
         if xattrs is not None and xattrs != (present := await self.xattrs(entry)):
-            # The mode may grant too much until the ACL is in place.
-            safe = mode if xattrs.get(acl.ACCESS) == present.get(acl.ACCESS) else mode & ~0o77
-            await self.fs.setattr(entry.ino, mode=safe, uid=uid, gid=gid)
+            if any(xattrs.get(name) != present.get(name) for name in ACLS):
+                # In one step, so that an interruption leaves the old permissions or the new ones.
+                change = partial(
+                    self._set_access, ino=entry.ino, mode=mode, owner=owner, xattrs=xattrs
+                )
+                await self.fs.files.orphans.retry_on_quota(
+                    partial(self.fs.session.transact, change)
+                )
+            elif uid is not None:  # first, because it clears capabilities
+                await self.fs.setattr(entry.ino, mode=mode, uid=uid, gid=gid)
             uid = gid = None
-            for name in sorted(present.keys() - xattrs.keys()):
+            for name in sorted(present.keys() - xattrs.keys() - ACLS):
                 await self.fs.removexattr(entry.ino, name)
             for name, value in sorted(xattrs.items() - present.items()):
-                await self.fs.setxattr(entry.ino, name, value)
+                if name not in ACLS:
+                    await self.fs.setxattr(entry.ino, name, value)
         await self.fs.setattr(entry.ino, mode=mode, uid=uid, gid=gid, atime=atime, mtime=mtime)
+
+    def _set_access(self, txn: Txn, ino: int, mode: int, owner: Caller, xattrs: Xattrs) -> None:
+        namespace, default = self.fs.namespace, xattrs.get(acl.DEFAULT)
+        if get_default_acl(txn, ino) != default:
+            change_xattr(namespace, txn, ino, acl.DEFAULT, default, self._now())
+        wanted = FilePermissions(*owner, mode, xattrs.get(acl.ACCESS))
+        change_permissions(namespace, txn, ino, wanted, self._now())
+        if get_inode(txn, ino).mode != mode:
+            set_attr(txn, ino, self._now(), mode=mode)
+
+    def _now(self) -> int:
+        return self.fs.session.cluster.clock.time_ns()
 
 
 class _Content:
@@ -184,6 +245,7 @@ class _Draft:
         self._tree = tree
         self._fs = tree.fs
         self._path = slot.path
+        self._directory = slot.directory
         self._place = slot.directory.ino, slot.name
         self._stack = stack
 
@@ -230,11 +292,14 @@ class _Draft:
         def fail(_path: bytes, error: FsError) -> NoReturn:
             raise error
 
-        copy = LiveCopy(source, self._fs, chunks, RestoreProgress(), unreadable=fail)
+        above = await self._fs.getattr(self._directory.ino)
+        group = above.gid if above.mode & stat.S_ISGID else os.getegid()
+        private = FilePermissions(os.geteuid(), group, 0o600, None)
+        copy = LiveCopy(
+            source, self._fs, chunks, RestoreProgress(), unreadable=fail, rule=lambda _: private
+        )
         await copy.copy_into(original.ino, *self._place)
         attr = await self._fs.lookup(*self._place)
-        # The mode comes first, because it may grant too much without the ACL.
-        attr = await self._fs.setattr(attr.ino, uid=os.geteuid(), gid=os.getegid(), mode=0o600)
         for name in await self._fs.listxattr(attr.ino):  # the caller decides which ones to keep
             await self._fs.removexattr(attr.ino, name)
         return attr

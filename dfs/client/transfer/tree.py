@@ -9,6 +9,7 @@ from typing import NamedTuple, Protocol
 
 from dfs.base.codec import Buffer
 from dfs.client.posix.namespace import Caller
+from dfs.client.transfer.preserve import caller
 from dfs.errors import AlreadyExists, FsError
 from dfs.system.scratch import Scratch, ScratchSorter
 
@@ -159,7 +160,7 @@ class FileTree(Protocol):
         """Begin a file that gets its name when the block succeeds."""
 
     async def mkdir(self, slot: TreeSlot, mode: int, owner: Caller) -> TreeEntry:
-        """Create a directory. It may be private until `set_attributes` is called."""
+        """Create a directory, which may be private at first. Prefer `make_directory_with`."""
 
     async def remove(self, slot: TreeSlot, entry: TreeEntry) -> None:
         """Remove a file or an empty directory."""
@@ -185,3 +186,18 @@ async def listing_of(tree: FileTree, directory: TreeEntry) -> TreeListing:
         for entry in (await tree.list(directory)).items():
             entries.add(entry)
     return entries
+
+
+async def make_directory_with(
+    tree: FileTree, slot: TreeSlot, mode: int, owner: Caller | None, xattrs: Xattrs
+) -> TreeEntry:
+    """Create a directory that has these attributes as soon as it has its name.
+
+    Without `owner`, it belongs to the caller. A tree's `make_directory` method does that.
+    """
+    if hasattr(tree, "make_directory"):
+        made: TreeEntry = await tree.make_directory(slot, mode, owner, xattrs)
+        return made
+    made = await tree.mkdir(slot, 0o700, owner or caller())  # COMPAT(0.4): a program's own tree
+    await tree.set_attributes(made, mode, owner or made.owner, made.mtime, xattrs)
+    return await tree.refresh(made)

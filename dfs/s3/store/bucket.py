@@ -14,9 +14,9 @@ from dfs.s3.store.multipart import MultipartUploads
 from dfs.s3.store.name_index import NameIndexes
 from dfs.s3.store.objects import ALWAYS, Body, Condition, ObjectInfo
 from dfs.s3.store.reading import OpenObject, find_object, open_object
-from dfs.s3.store.records import ObjectRecord, check_headers
+from dfs.s3.store.records import ObjectRecord, check_headers, version_of
 from dfs.s3.store.tree import UMASK, IsOpen, ObjectTree
-from dfs.s3.store.writing import open_draft
+from dfs.s3.store.writing import open_draft, replace_record
 from dfs.volume.view import Txn
 
 DELETE_BATCH = 25  # keys per transaction; each can remove 511 directories
@@ -61,12 +61,20 @@ class Bucket:
         headers: dict[str, str] | None = None,
         condition: Condition = ALWAYS,
     ) -> ObjectInfo:
-        """Copy an object of any bucket. Without `headers`, the copy has those of the source."""
+        """Copy an object of any bucket. Without `headers`, the copy has those of the source.
+
+        A copy onto itself changes only the headers.
+        """
         info = source.info
         headers = info.headers if headers is None else headers
         check_headers(headers)
         record = ObjectRecord(info.etag, headers, info.checksums, info.part_runs)
-        async with open_draft(self._tree, parse_key(key), condition) as draft:
+        path = parse_key(key)
+        if self._tree.is_at(source.fs, info.key, key) and not path.is_dir:
+            version = version_of(source.attr)
+            if changed := await replace_record(self._tree, path, version, record, condition):
+                return changed
+        async with open_draft(self._tree, path, condition) as draft:
             restrictions = await source.restrictions(self._tree.default_permissions)
             await draft.copy(source, 0, info.size)
             return await draft.publish(record, permissions=restrictions)

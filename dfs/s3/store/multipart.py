@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import groupby, pairwise
+from itertools import accumulate, groupby, pairwise
 from typing import NamedTuple, TypeVar
 
 import trio
@@ -39,7 +39,7 @@ from dfs.s3.store.reading import OpenObject, require_unchanged
 from dfs.s3.store.records import MAX_PARTS, ObjectRecord, UploadInfo
 from dfs.s3.store.sharing import SourceRange
 from dfs.s3.store.tree import IsOpen, ObjectTree
-from dfs.s3.store.writing import open_draft
+from dfs.s3.store.writing import open_draft, replace_record
 from dfs.volume.view import Txn
 
 __all__ = ["MAX_PARTS", "ChosenPart", "MultipartUploads", "PartInfo", "UploadInfo", "UploadPage"]
@@ -48,6 +48,7 @@ log = logging.getLogger(__name__)
 A = TypeVar("A")
 T = TypeVar("T")
 
+ORIGIN = "origin"  # the header of a part that was copied from the object that it will replace
 RESTRICTED = 0o1000  # in the mode of a part whose permissions the object must take over
 MIN_PART = 5 << 20  # bytes of each part except the last
 EXPIRY = 7 * 86400 * 10**9  # nanoseconds after the last part
@@ -179,7 +180,9 @@ class MultipartUploads:
             if kept := await source.restrictions(self._tree.default_permissions):
                 kept = kept._replace(mode=kept.mode | RESTRICTED)
             await draft.copy(source, start, end)
-            record = ObjectRecord("", {}, {})
+            is_own = self._tree.is_at(source.fs, source.info.key, key)
+            origin = {ORIGIN: _origin(records.version_of(source.attr), start)} if is_own else {}
+            record = ObjectRecord("", origin, {})
             info = await draft.publish(record, partial(self._require, key, upload_id), kept)
         return _part_info(number, info)
 
@@ -217,10 +220,17 @@ class MultipartUploads:
             upload, found = await self._check_parts(key, upload_id, chosen)
             parts = [part for _, part in found]
             record = _joined_record(upload, parts, checksums(upload, parts) if checksums else {})
-            async with open_draft(tree, path, condition) as draft:
-                await draft.join(tree.fs, [SourceRange(key, a, 0, a.size) for a, _ in found])
-                kept = await self._restrictions(key, [attr for attr, _ in found])
-                info = await draft.publish(record, partial(self._end, key, upload_id), kept)
+            files, end = [attr for attr, _ in found], partial(self._end, key, upload_id)
+            version = await self._copied_version(path, files)
+            info = (
+                await replace_record(tree, path, version, record, condition, end)
+                if version
+                else None
+            )
+            if info is None:
+                async with open_draft(tree, path, condition) as draft:
+                    await draft.join(tree.fs, [SourceRange(key, a, 0, a.size) for a in files])
+                    info = await draft.publish(record, end, await self._restrictions(key, files))
         except S3Error:
             current = await tree.read(lambda txn: tree.info(txn, key, tree.find(txn, path)))
             if current is None or not upload_id or current.upload_id != upload_id:
@@ -228,6 +238,23 @@ class MultipartUploads:
             info = current
         await self._remove(upload_id)
         return info
+
+    async def _copied_version(self, path: KeyPath, parts: Sequence[Attr]) -> tuple[int, ...] | None:
+        """Return the version of the object if the parts are a copy of all of it.
+
+        Clients change the metadata of a large object in this way.
+        """
+        attr = await self._session.read(partial(self._tree.find, path=path))
+        if attr is None or not attr.is_file or attr.size != sum(part.size for part in parts):
+            return None
+
+        def origin(txn: Txn, part: Attr) -> str | None:
+            return records.describe(txn, b"", part).headers.get(ORIGIN)
+
+        version = records.version_of(attr)
+        starts = accumulate((part.size for part in parts[:-1]), initial=0)
+        expected = [_origin(version, start) for start in starts]
+        return version if await self._read_all(origin, parts) == expected else None
 
     async def _restrictions(self, key: bytes, parts: Sequence[Attr]) -> FilePermissions | None:
         """Return the permissions of the copied parts.
@@ -387,6 +414,10 @@ def _part_path(upload_id: str, number: int) -> KeyPath:
     if not 1 <= number <= MAX_PARTS:
         raise S3Error("InvalidArgument", f"A part number must be between 1 and {MAX_PARTS}.")
     return KeyPath((*_directory(upload_id).names, b"%05d" % number))
+
+
+def _origin(version: tuple[int, ...], start: int) -> str:
+    return " ".join(map(str, (*version, start)))
 
 
 def _part_info(number: int, info: ObjectInfo) -> PartInfo:

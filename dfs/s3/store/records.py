@@ -4,7 +4,7 @@
     user.dfs.s3.content see `dfs.client.posix.object_marks`
     user.dfs.s3.upload  "S3U" 1 | msgpack (key, initiated, headers, checksum algorithm and type)
     user.dfs.s3.parent  "S3P" 1 | msgpack (uid, gid, mode[, hash of the ACLs]) of a directory that a
-                        gateway created
+                        gateway created, or msgpack () if it has outlived the deletion of its key
 
 `version` is the file's (inode, dataver, size, mtime) when the record was written. README.md says
 when a record applies. Users of a mount can set any value, so a malformed record counts as absent.
@@ -106,8 +106,22 @@ def mark_parent(txn: Txn, ino: int, now: int) -> None:
 
 def is_implicit(txn: Txn, ino: int) -> bool:
     """Whether a directory exists only for its keys. New permissions make it permanent."""
-    marked = _read(txn, ino, PARENT_XATTR, PARENT_MAGIC)
-    return marked == _ownership(txn, ino) and not has_record(txn, ino)
+    return is_as_created(txn, ino) and not has_record(txn, ino)
+
+
+def is_as_created(txn: Txn, ino: int) -> bool:
+    """Whether a gateway has created a directory, and its permissions have not changed since."""
+    return bool(_read(txn, ino, PARENT_XATTR, PARENT_MAGIC) == _ownership(txn, ino))
+
+
+def mark_deleted_key(txn: Txn, ino: int, now: int) -> None:
+    """Record that a directory is no object, even while it is empty."""
+    set_xattr(txn, ino, PARENT_XATTR, PARENT_MAGIC + pack(()), now)
+
+
+def is_deleted_key(txn: Txn, ino: int) -> bool:
+    """Whether `mark_deleted_key` has marked a directory."""
+    return bool(_read(txn, ino, PARENT_XATTR, PARENT_MAGIC) == ())
 
 
 def _ownership(txn: Txn, ino: int) -> tuple[int | bytes, ...]:

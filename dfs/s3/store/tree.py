@@ -1,22 +1,27 @@
 """Objects in the directory tree: transactions, and the pure operations that run in them."""
 
+import stat
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import chain
 from typing import TypeVar
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.filesystem import FileSystem
 from dfs.client.lookups import read_current
-from dfs.client.posix.attributes import Attr, get_attr
+from dfs.client.posix import acl
+from dfs.client.posix.attributes import Attr, get_attr, get_inode, list_xattrs
 from dfs.client.posix.namespace import Caller
 from dfs.client.posix.object_marks import OBJECT_XATTR
-from dfs.client.posix.permissions import FilePermissions
+from dfs.client.posix.permission_rule import Inheritance, created
+from dfs.client.posix.permissions import FilePermissions, get_default_acl, get_permissions
 from dfs.errors import DfsError
 from dfs.s3.deadline import answer_within
 from dfs.s3.errors import S3Error
 from dfs.s3.store import records
 from dfs.s3.store.keys import KeyPath, shown
 from dfs.s3.store.objects import ALWAYS, Condition, ObjectInfo
+from dfs.s3.store.records import ObjectRecord
 from dfs.volume import items
 from dfs.volume.items import DIR, REG
 from dfs.volume.view import Txn
@@ -25,6 +30,7 @@ T = TypeVar("T")
 IsOpen = Callable[[int], bool]  # see `Namespace.unlink`
 
 UMASK = 0o022  # applies unless the directory has a default ACL
+GATEWAY_XATTRS = OBJECT_XATTR, acl.ACCESS, acl.DEFAULT  # the prefixes of those that it can set
 
 
 class _Refusal(DfsError):
@@ -107,9 +113,15 @@ class ObjectTree:
             return None
         if attr.is_file:  # a write in place need not conflict with a read of the inode
             txn.reads(items.group(attr.ino, items.EXTENT))
-        elif not records.has_record(txn, attr.ino) and _has_entries(txn, attr.ino):
+        elif not records.has_record(txn, attr.ino) and (
+            _has_entries(txn, attr.ino) or records.is_deleted_key(txn, attr.ino)
+        ):
             return None
         return records.describe(txn, key, attr)
+
+    def is_at(self, source: FileSystem, source_key: bytes, key: bytes) -> bool:
+        """Whether a key of any bucket is this key of this bucket."""
+        return source_key == key and source.session.volume == self.fs.session.volume
 
     def check_writable(self, txn: Txn, path: KeyPath, condition: Condition) -> int:
         """Return the deepest existing directory of a path. Raises if no object may be put there."""
@@ -152,6 +164,16 @@ class ObjectTree:
             records.mark_parent(txn, found[-1], self.now())
         return found[-1]
 
+    def set_record(self, txn: Txn, key: bytes, attr: Attr, record: ObjectRecord) -> ObjectInfo:
+        """Store the record of an object. An empty ETag is replaced by an opaque one."""
+        if not self.fs.stores_inline:
+            # Digests would let the servers of an encrypted volume confirm a guess of the content.
+            record = record._replace(etag="", checksums={})
+        record = record._replace(etag=record.etag or records.opaque_etag(attr))
+        write = partial(records.write_object, txn, attr, record, self.now())
+        self._namespace.change_xattrs(txn, attr.ino, records.OBJECT_XATTRS, write)
+        return records.describe(txn, key, attr)
+
     def vacate(self, txn: Txn, path: KeyPath, is_open: IsOpen) -> int:
         """Create the parents of a checked path and remove its file. Returns the parent."""
         parent = self.make_directories(txn, path.names[:-1])
@@ -177,9 +199,28 @@ class ObjectTree:
             ino, named = found[depth], depth == len(names)
             if _has_entries(txn, ino, cookie) or not (named or records.is_implicit(txn, ino)):
                 break
-            if not named and self._namespace.quota.has_quota(txn, ino):
-                break  # The next key would create a directory without the quota.
+            if not self._can_be_recreated(txn, found[depth - 1], ino):
+                hide = partial(records.mark_deleted_key, txn, ino, now)
+                self._namespace.change_xattrs(txn, ino, [records.PARENT_XATTR], hide)
+                break
             self._namespace.rmdir(txn, found[depth - 1], names[depth - 1], now)
+
+    def _can_be_recreated(self, txn: Txn, parent: int, ino: int) -> bool:
+        """Whether the next key would create a directory with the same permissions and quota."""
+        if self._namespace.quota.has_quota(txn, ino):
+            return False
+        if any(not name.startswith(GATEWAY_XATTRS) for name in list_xattrs(txn, ino)):
+            return False
+        if records.is_as_created(txn, ino):
+            return True
+        above = get_inode(txn, parent)
+        passed_on = Inheritance.of(above.mode, above.gid, get_default_acl(txn, parent))
+        special = 0 if passed_on.group is None else stat.S_ISGID
+        return (
+            get_permissions(txn, ino) == created(0o777, self.owner, self.umask, passed_on)
+            and get_default_acl(txn, ino) == passed_on.default_acl
+            and get_inode(txn, ino).mode & ~0o777 == special
+        )
 
 
 def _has_entries(txn: Txn, ino: int, cookie: int = 0) -> bool:

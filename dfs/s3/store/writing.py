@@ -10,7 +10,8 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.data.contents import INLINE
 from dfs.client.filesystem import FileSystem
 from dfs.client.posix.attributes import get_attr, get_inode, set_attr
-from dfs.client.posix.permissions import FilePermissions, get_permissions, set_permissions
+from dfs.client.posix.permission_rule import replacing
+from dfs.client.posix.permissions import FilePermissions, change_permissions, get_permissions
 from dfs.errors import FsError
 from dfs.s3.deadline import answer_within
 from dfs.s3.errors import S3Error
@@ -135,12 +136,10 @@ class ObjectDraft:
     ) -> ObjectInfo:
         """Make the content visible and durable. An empty ETag is replaced by an opaque one.
 
-        `first` runs at the start of the transaction, and may raise `S3Error`. Without
-        `permissions`, a file keeps those of the file that it replaces.
+        `first` runs at the start of the transaction, and may raise `S3Error`. `permissions` are
+        those of a private original. A new file gets them, and a replaced file keeps its own.
         """
         tree, path = self._tree, self._path
-        # Digests would let the servers of an encrypted volume confirm a guess of the content.
-        stored = record if self._fs.stores_inline else record._replace(etag="", checksums={})
 
         def op(txn: Txn, is_open: IsOpen) -> ObjectInfo:
             first(txn)
@@ -149,15 +148,15 @@ class ObjectDraft:
                 ino = tree.make_directories(txn, path.names)
             else:
                 replaced = tree.find(txn, path)
-                kept = permissions or (get_permissions(txn, replaced.ino) if replaced else None)
+                kept = (
+                    replacing(get_permissions(txn, replaced.ino), permissions)
+                    if replaced
+                    else permissions
+                )
                 ino = self._link(txn, tree.vacate(txn, path, is_open))
                 if kept:
-                    set_permissions(txn, ino, kept, tree.now())
-            attr = get_attr(txn, ino)
-            etag = stored.etag or records.opaque_etag(attr)
-            write = partial(records.write_object, txn, attr, stored._replace(etag=etag), tree.now())
-            self._fs.namespace.change_xattrs(txn, ino, records.OBJECT_XATTRS, write)
-            return records.describe(txn, path.key, attr)
+                    change_permissions(self._fs.namespace, txn, ino, kept, tree.now())
+            return tree.set_record(txn, path.key, get_attr(txn, ino), record)
 
         if self._condition.if_match is not None:
             await tree.refresh()  # an ETag depends on times, which never conflict
@@ -183,6 +182,32 @@ class ObjectDraft:
         """Delete the content unless it was published."""
         if self._handle is not None:
             await release(self._fs, self._handle)
+
+
+async def replace_record(
+    tree: ObjectTree,
+    path: KeyPath,
+    version: tuple[int, ...],
+    record: ObjectRecord,
+    condition: Condition,
+    first: Callable[[Txn], object] = lambda _: None,
+) -> ObjectInfo | None:
+    """Change only the record of a file. Returns None unless the key has this `version_of`.
+
+    See `ObjectDraft.publish` for `first`.
+    """
+
+    def op(txn: Txn, _is_open: IsOpen) -> ObjectInfo | None:
+        attr = tree.find(txn, path)
+        if attr is None or records.version_of(attr) != version:
+            return None
+        condition.check(path.key, tree.info(txn, path.key, attr))
+        first(txn)
+        return tree.set_record(txn, path.key, attr, record)
+
+    await tree.refresh()  # a version depends on times, which never conflict
+    info = await tree.change(op)
+    return info and info._replace(checksums=record.checksums)
 
 
 @contextlib.asynccontextmanager
