@@ -6,6 +6,7 @@ README.md has the rules, under "Existing directories".
 import contextlib
 import enum
 import os
+import re
 import stat
 from typing import NamedTuple
 
@@ -24,6 +25,8 @@ from dfs.client.transfer.workers import for_each
 from dfs.errors import FsError
 from dfs.system.scratch import Scratch, ScratchSet
 from dfs.system.scratch_list import ScratchList
+
+_STAGED = re.compile(rb"\.dfs-(?:sync|put|get)-[0-9a-f]{16}")  # an incomplete copy
 
 
 class _Plan(enum.Enum):
@@ -179,7 +182,7 @@ class DirectorySync:
 
     def _is_own(self, name: NameMatch, *, is_final: bool) -> bool:
         options, original, present = self._options, name.original, name.present
-        if present is None or name.role in (NameRole.RESERVED, NameRole.TEMPORARY):
+        if present is None or name.role is NameRole.RESERVED or _STAGED.fullmatch(name.slot.name):
             return False
         if name.role is NameRole.EXCLUDED:
             return True

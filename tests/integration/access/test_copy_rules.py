@@ -4,6 +4,7 @@ import contextlib
 import io
 import itertools
 import os
+import subprocess
 from pathlib import PurePath
 from types import SimpleNamespace
 
@@ -14,6 +15,7 @@ import trio
 import dfs.blocking
 from dfs.cli.runner import run
 from dfs.client.posix import acl, namespace
+from dfs.client.transfer import overlap
 from dfs.fsspec import pool
 from dfs.s3.store.bucket import Bucket
 from dfs.s3.store.multipart import ChosenPart
@@ -209,6 +211,73 @@ def test_delete_refuses_target_below_which_source_is_mounted(fs, shared_cluster,
     assert len(fs.find("rules/tree")) == len(FILES)
 
 
+@pytest.mark.mount
+@pytest.mark.parametrize("release", ["today", "0.4"])
+def test_delete_refuses_overlap_through_any_mount(
+    fs, shared_cluster, tmp_path, monkeypatch, release
+):
+    top = f"teams-{release}"
+    fs.pipe({f"rules/{top}/red/{name}": b"kept" for name in ("export/report", "raw/data")})
+    red, bound = tmp_path / "red", tmp_path / "bound"
+    for point in red, bound:
+        point.mkdir()
+    if release == "0.4":  # whose mounts do not know the attribute
+        monkeypatch.setattr(overlap, "LOCATION_XATTR", b"system.unknown")
+    with contextlib.ExitStack() as mounts:
+        shared_cluster.dfs("mount", f"rules:/{top}/red", red)
+        mounts.callback(shared_cluster.dfs, "umount", red)
+        subprocess.run(["mount", "--bind", red / "export", bound], check=True)
+        mounts.callback(subprocess.run, ["umount", bound], check=True)
+        if release == "today":
+            fs.mv(f"rules/{top}", f"rules/{(top := 'renamed')}")
+        team = f"rules:/{top}/red"
+        for pair in (f"{team}/export", red), (team, red), (team, bound), ("rules:/", red / "raw"):
+            for source, target in pair, reversed(pair):
+                assert run(["sync", "--delete", str(source), str(target)]) == 1, (source, target)
+        assert fs.find(f"rules/{top}") == [
+            f"rules/{top}/red/{n}" for n in ("export/report", "raw/data")
+        ]
+        command("sync", "--delete", f"{team}/raw", bound)  # These are side by side.
+        command("sync", "--delete", red, f"rules-far:/{top}")
+        assert os.listdir(bound) == ["data"]
+
+
+def test_new_files_get_what_open_would_give(fs, tmp_path, monkeypatch):
+    (tmp_path / "file").write_text("public")
+    team = acl.apply_mode(acl.decode(access_list(7, 5, 0)), 0o770, keep=False)
+    previous = os.umask(0o077)
+    try:
+        with dfs.blocking.open_volume(None, "rules") as volume:
+            for top, file, directory in ("umask", 0o600, 0o700), ("team", 0o660, 0o770):
+                volume.mkdir(top)
+                if top == "team":
+                    volume.setxattr(top, acl.DEFAULT, acl.encode(team))
+                monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"x")))
+                command("put", "-", f"rules:/{top}/stream")
+                command("mkdir", f"rules:/{top}/one")
+                command("mkdir", "-p", f"rules:/{top}/two/three")
+                volume.write_text(f"{top}/python", "x")
+                fs.pipe(f"rules/{top}/parent/fsspec", b"x")
+                fs.put(str(tmp_path / "file"), f"rules/{top}/uploaded")
+                modes = {(attr.is_dir, attr.mode) for path, attr in volume.walk(top) if path != top}
+                assert modes == {(False, file), (True, directory)}
+                command("put", tmp_path / "file", f"rules:/{top}")
+                assert volume.stat(f"{top}/file").mode == file & 0o644
+    finally:
+        os.umask(previous)
+
+
+def test_restore_gives_access_back_only_with_preserve(fs, capfd):
+    fs.pipe({"rules/revoked/key": b"old", "rules/revoked/public": b"old"})
+    command("snapshot", "create", "rules", "open")
+    fs.chmod("rules/revoked/key", 0o600)
+    fs.chmod("rules/revoked/public", 0o666)
+    for flags, mode in ("-f", 0o600), ("-fp", 0o644):
+        command("restore", flags, "--at", "open", "rules:/revoked")
+        assert [entry["mode"] & 0o777 for entry in fs.ls("rules/revoked")] == [mode, 0o644]
+        assert ("1 path kept today's owner" in capfd.readouterr().err) == (flags == "-f")
+
+
 def test_fsspec_put_through_dangling_links_stays_private(source, fs):
     with dfs.blocking.open_volume(None, "rules") as volume:
         volume.symlink("first", "second")
@@ -241,11 +310,13 @@ def test_default_acl_adds_no_readers_to_an_fsspec_transfer(fs, tmp_path, verb):
 
 
 @pytest.mark.parametrize("verb", ["put", "transaction", "get"])
-def test_acl_of_replaced_file_adds_no_readers_to_an_fsspec_transfer(fs, tmp_path, verb):
-    new, old, top = tmp_path / "new", tmp_path / "old", f"replaced-{verb}"
+@pytest.mark.parametrize("others", [0, 4])
+def test_fsspec_keeps_the_acl_of_a_replaced_file_unless_it_is_public(fs, tmp_path, verb, others):
+    new, old, top = tmp_path / "new", tmp_path / "old", f"replaced-{verb}-{others}"
     new.touch(0o640)
     old.touch()
-    os.setxattr(old, acl.ACCESS, access_list(4, 4, 0))
+    os.setxattr(old, acl.ACCESS, access_list(4, 4, others))
+    expected = permitted(new if others else old, 4)
     command("sync", tmp_path, f"rules:/{top}")
     if verb == "get":
         fs.get(f"rules/{top}/new", str(old))
@@ -253,7 +324,7 @@ def test_acl_of_replaced_file_adds_no_readers_to_an_fsspec_transfer(fs, tmp_path
         with fs.transaction if verb == "transaction" else contextlib.nullcontext():
             fs.put(str(new), f"rules/{top}/old")
         command("sync", f"rules:/{top}", tmp_path)
-    assert permitted(old, 4) == permitted(new, 4)
+    assert permitted(old, 4) == expected
 
 
 @pytest.mark.parametrize("name", ["put", "sync", "fsspec-put"])

@@ -1,7 +1,9 @@
 """`dfs sync --delete` removes nothing that is in the source or excluded."""
 
+import errno
 import os
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -95,3 +97,105 @@ def test_comment_in_a_code_page_is_ignored(tmp_path):
     (tmp_path / "list").write_bytes("# Verträge\rkept\r# Ü\n".encode("cp1252"))
     assert run(["sync", "--delete", "--exclude-from=list", "source", "target"]) == 0
     assert sorted(os.listdir("target")) == ["a", "kept"]
+
+
+def names_in(top):
+    return sorted(str(path.relative_to(top)) for path in Path(top).rglob("*"))
+
+
+@pytest.mark.parametrize(
+    ("line", "name"),
+    [
+        ("uploads/\t", "uploads"),
+        ("uploads/\N{NO-BREAK SPACE}", "uploads"),
+        ("  uploads/", "uploads"),
+        ("\N{LEFT-TO-RIGHT EMBEDDING}uploads\N{ZERO WIDTH SPACE}", "uploads"),
+        ("my\N{NO-BREAK SPACE}files", "my files"),
+        ("Vertra\N{COMBINING DIAERESIS}ge/", "Verträge"),
+        ("Verträge/", "Vertra\N{COMBINING DIAERESIS}ge"),
+        ("  indented", "  indented"),
+        ("space\\ ", "space "),
+        ("\\#recycle", "#recycle"),
+        ("a[\\\\]b", "a\\b"),
+        ("* 2.*", "photo 2.jpg"),
+    ],
+)
+def test_line_protects_what_it_looks_like(line, name):
+    create("source/a", f"target/{name}/file", "target/extra")
+    Path("list").write_text(f"  # a comment\n{line}\n")
+    assert run(["sync", "--delete", "--exclude-from=list", "source", "target"]) == 0
+    assert names_in("target") == sorted(["a", name, f"{name}/file"])
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        *("uploads\\scans", "uploads\\*.pdf", "uploads\\\\scans", "uploads\\", "C:/data/uploads"),
+        *(
+            '"uploads"',
+            "uploads # keep",
+            "uploads;;",
+            "uploads,",
+            "uploads\tscans",
+            "{uploads,tmp}",
+        ),
+        *(
+            "uploads//scans",
+            "~/uploads",
+            "uploads/***",
+            "--exclude=uploads",
+            " !uploads",
+            "HERE/uploads",
+        ),
+    ],
+)
+def test_line_with_a_mistake_is_refused_with_its_number(tmp_path, capsys, line):
+    create("source/a", "target/uploads/scans/a.pdf")
+    Path("list").write_text(f"# a comment\n\n{line.replace('HERE', f'{tmp_path}/source')}\n")
+    assert run(["sync", "--delete", "--exclude-from=list", "source", "target"]) == 2
+    assert "list, line 3: " in capsys.readouterr().err
+    assert os.listdir("target") == ["uploads"]
+
+
+@pytest.mark.parametrize("when", ["--delete", "--delete-before"])
+@pytest.mark.parametrize(("limit", "status"), [(0, 1), (3, 1), (4, 0)])
+def test_max_delete_deletes_all_or_nothing(capsys, when, limit, status):
+    create("source/new", "target/a", "target/d/b", "target/kept/c", "target/kept/x.o")
+    before = names_in("target")
+    assert (
+        run(["sync", when, f"--max-delete={limit}", "--exclude=*.o", "source", "target"]) == status
+    )
+    assert names_in("target") == ([*before, "new"] if status else ["kept", "kept/x.o", "new"])
+    assert ("target: nothing was deleted" in capsys.readouterr().err) == bool(status)
+
+
+@pytest.mark.parametrize("flags", [[], ["--dry-run"]])
+def test_delete_before_deletes_first(capsys, flags):
+    create("source/d/new", "source/turns", "target/d/old", "target/turns/inside")
+    assert run(["sync", "-v", "--delete-before", *flags, "source", "target"]) == 0
+    actions = [line.split()[0] for line in capsys.readouterr().out.splitlines()[:-1]]
+    assert [action for action in actions if action != "update"] == ["delete"] * 3 + ["copy"] * 2
+    assert flags or names_in("target") == ["d", "d/new", "turns"]
+
+
+def test_delete_before_deletes_nothing_unless_the_whole_source_is_readable(monkeypatch):
+    create("source/a/file", "source/z/file", "target/a/old", "target/z/file", "target/old")
+    listing = LocalTree.listing
+
+    async def fail_for_one(self, directory):
+        if directory.path.endswith(b"source/z"):
+            raise OSError(errno.EIO, "unreadable")
+        return await listing(self, directory)
+
+    monkeypatch.setattr(LocalTree, "listing", fail_for_one)
+    assert run(["sync", "--delete-before", "source", "target"]) == 1
+    assert names_in("target") == ["a", "a/file", "a/old", "old", "z", "z/file"]
+
+
+def test_update_skips_newer_files():
+    create("source/older", "source/newer", "target/older", "target/newer")
+    for name, time in ("older", 0), ("newer", 2):
+        Path("target", name).write_text("the target's")
+        os.utime(f"target/{name}", (time, time))
+    assert run(["sync", "--update", "--delete", "source", "target"]) == 0
+    assert [Path("target", name).read_text() for name in ("older", "newer")] == ["", "the target's"]

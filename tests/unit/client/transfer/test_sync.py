@@ -151,7 +151,7 @@ async def test_a_read_error_in_a_volume_keeps_the_old_copy(tmp_path, monkeypatch
         monkeypatch.setattr(fs, "read", read)
         make(tmp_path, "extra", "f")
         seen = await sync(fs, b"/", tmp_path, delete=True, errors=[("v:/f", errno.EIO)])
-    assert seen.notices == ["deletion was skipped because of 1 error"]
+    assert seen.notices[0] == "deletion was skipped because of 1 error"
     assert files_in(tmp_path) == ["extra", "f"]
     assert (tmp_path / "f").read_text() == "f"
 
@@ -390,9 +390,9 @@ def test_an_error_names_a_target_that_is_a_prefix_of_the_source(tmp_path, capsys
 async def test_an_extra_directory_that_is_moved_away_during_the_copy_keeps_its_files(monkeypatch):
     delete_extras = TreeSync._delete_extras
 
-    async def move_and_delete(self):
+    async def move_and_delete(self, extras):
         await fs.rename((await resolve(fs, b"/target")).ino, b"old", ROOT_INO, b"saved")
-        await delete_extras(self)
+        return await delete_extras(self, extras)
 
     monkeypatch.setattr(TreeSync, "_delete_extras", move_and_delete)
     async with filesystem(new_leader()) as fs:
@@ -414,10 +414,11 @@ async def test_a_mask_does_not_outlive_an_acl_that_is_removed_during_the_copy(tm
     target, modes = tmp_path / "target", set()
 
     def remove_acls():
-        modes.update(stat.S_IMODE(path.stat().st_mode) for path in target.iterdir())
-        for name in "ab" if modes else "":
+        copies = list(target.iterdir())
+        modes.update(stat.S_IMODE(p.stat().st_mode) for p in copies if not os.listxattr(p))
+        for name in "ab" if copies else "":
             os.setxattr(source / name, acl.ACCESS, acl.encode(acl.from_mode(0o700)))
 
     await sync(None, source, target, on_change=remove_acls)
     remove_acls()
-    assert modes == {0o700}
+    assert (modes, [os.listxattr(path) for path in target.iterdir()]) == ({0o700}, [[], []])

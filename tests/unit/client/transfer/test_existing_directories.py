@@ -1,0 +1,113 @@
+"""Copies into directories that exist, whether a user or an interrupted run has created them."""
+
+import os
+from pathlib import Path
+
+import pytest
+import trio
+
+from dfs.cli.common.location import VolumeLocation
+from dfs.cli.display.problems import ErrorReporter
+from dfs.cli.files.put_get import GetTransfer, PutTransfer
+from dfs.cli.runner import run
+from dfs.client.paths import resolve
+from dfs.client.posix import acl
+from dfs.client.transfer.temporary_names import reserved_name
+from tests.property.access_model import NO_ID, look_locally
+from tests.unit.client.support import filesystem, names, new_leader
+
+RIGHTS = {acl.USER_OBJ: 7, acl.GROUP_OBJ: 0, acl.GROUP: 7, acl.MASK: 7, acl.OTHER: 0}
+TEAM = acl.encode([(tag, bits, 21 if tag == acl.GROUP else NO_ID) for tag, bits in RIGHTS.items()])
+
+
+@pytest.fixture(autouse=True)
+def working_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write(*files):
+    for name in files:
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(name)
+
+
+def mode(path):
+    return Path(path).stat().st_mode & 0o7777
+
+
+@pytest.mark.parametrize("older", [[], ["red/salaries"]])
+@pytest.mark.parametrize("source_mode", [0o755, 0o700])
+def test_team_directory_keeps_its_permissions(capsys, older, source_mode):
+    Path("red").mkdir()
+    write("results/run", *older)
+    Path("results").chmod(source_mode)
+    os.setxattr("red", acl.ACCESS, TEAM)
+    for unchanged in 0, 1:
+        assert run(["sync", "results", "red"]) == 0
+        assert (os.getxattr("red", acl.ACCESS), mode("red/run")) == (TEAM, source_mode & 0o644)
+        output = capsys.readouterr()
+        assert f"{unchanged} unchanged" in output.out
+        assert "red keeps its owner, mode and ACL" in output.err
+
+
+@pytest.mark.parametrize(("flags", "expected"), [([], 0o700), (["--delete"], 0o755)])
+def test_inner_directory_is_opened_only_without_files_of_its_own(flags, expected):
+    write("source/d/e/new", "target/d/e/old")
+    Path("target/d").chmod(0o700)
+    assert run(["sync", *flags, "source", "target"]) == 0
+    assert mode("target/d") == expected
+
+
+def test_inner_directory_is_closed_despite_files_of_its_own():
+    write("source/d/new", "target/d/old")
+    Path("source/d").chmod(0o700)
+    assert run(["sync", "source", "target"]) == 0
+    assert (mode("target/d"), mode("target/d/new")) == (0o700, 0o644)
+
+
+def test_other_name_of_an_updated_file_gains_no_reader():
+    write("source/file")
+    assert run(["sync", "source", "target"]) == 0
+    Path("target/file").chmod(0o600)
+    os.link("target/file", "target/own")
+    assert run(["sync", "source", "target"]) == 0
+    assert (mode("target/file"), mode("target/own")) == (0o644, 0o600)
+
+
+@pytest.mark.parametrize("verb", ["put", "get"])
+async def test_repeated_copy_continues_in_the_directory_that_it_has_created(monkeypatch, verb):
+    write("project/data/notes")
+    os.setxattr("project/data", acl.ACCESS, TEAM)
+    os.setxattr("project/data", "user.retention", b"10y")
+
+    async def put(target):
+        transfer = PutTransfer(fs, fs._chunks, ErrorReporter(), recursive=True, force=True)
+        await transfer.run([b"project"], VolumeLocation("v", target, directory=False))
+
+    async def get(source):
+        transfer = GetTransfer(fs, ErrorReporter(), recursive=True, force=True)
+        await transfer.run([VolumeLocation("v", source, directory=False)], b"copy")
+
+    async def interrupt(*_):
+        scope.cancel()
+        await trio.sleep_forever()
+
+    async with filesystem(new_leader()) as fs:
+        for name, step in ("put", put), ("get", get):
+            if name == verb:
+                with trio.CancelScope() as scope, monkeypatch.context() as patch:
+                    patch.setattr(fs, "write" if verb == "put" else "read", interrupt)
+                    await step(b"/new")
+                assert scope.cancelled_caught
+            await step(b"/new")
+        assert look_locally(Path("copy")) == look_locally(Path("project"))
+        assert await fs.listxattr((await resolve(fs, b"/new")).ino) == []
+        await put(b"/new")  # Now it is an ordinary directory.
+        assert await names(fs, (await resolve(fs, b"/new")).ino) == [b"data", b"project"]
+
+
+def test_temporary_name_is_the_same_in_each_run_but_never_in_two_at_once():
+    with reserved_name(b".t-", b"/place") as first, reserved_name(b".t-", b"/place") as second:
+        assert (len(first), second) == (19, None)
+    with reserved_name(b".t-", b"/place") as later, reserved_name(b".t-", b"/other") as other:
+        assert later == first != other
