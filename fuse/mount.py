@@ -264,6 +264,7 @@ async def mounted(
         invalidator.stop()
         raise
     invalidator.device = transport.device
+    operations.history_access.device = where
     conflicts = ConflictReporter(fs, options.mountpoint, where)
     if not options.exclusive:  # An exclusive mount ends instead.
         fs.crashes.listeners.append(partial(_drop_revoked_pages, cache))

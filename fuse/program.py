@@ -179,7 +179,7 @@ async def mount(
     await current_poller().enable()
     if handoff is None or handoff.device < 0:
         check_mountpoint(options.mountpoint)
-    make = FileSystem if arguments.at else BrowsingFileSystem
+    make = FileSystem if arguments.at or arguments.hide_snapshots else BrowsingFileSystem
     where = os.fsencode(options.mountpoint).decode(errors="replace")  # names are any bytes
     name = f"fuse {os.uname().nodename}:{where}"
     mode = "ro" if read_only else "rwx" if arguments.exclusive else "rw"

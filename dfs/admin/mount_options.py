@@ -174,6 +174,7 @@ MOUNT_OPTIONS = (
         " become root on this machine.",
         negative="nosuid",
     ),
+    _switch("hide-snapshots", "Do not provide the directory .snapshots, not even to root."),
     _switch("require-encryption", "Refuse to mount a volume that is not encrypted."),
     _switch("root-squash", "Treat requests from root as requests from an anonymous user."),
     MountOptionSpec(

@@ -145,7 +145,9 @@ class CacheValidity:
 
     def caches_entries(self, directory: int) -> bool:
         """Return whether the kernel could keep the attributes that a listing gives it."""
-        return directory >= HISTORY_INO or self._seconds(directory) > 0
+        if directory >= HISTORY_INO:  # Each lookup within a restore point is checked.
+            return directory == HISTORY_INO
+        return self._seconds(directory) > 0
 
     def for_listing(self, parent: int, entries: Entries) -> float:
         """Return the seconds of validity for a page of entries; call it inside `filling`."""

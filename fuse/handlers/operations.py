@@ -21,9 +21,12 @@ import trio
 from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Attr, Caller, FileSystem
-from dfs.client.posix.acl import ACCESS, from_mode, grants
+from dfs.client.history.access import REACH, READ, SEARCH
+from dfs.client.history.browsing import TOP
+from dfs.client.posix.acl import ACCESS, DEFAULT, from_mode, grants
 from dfs.client.posix.attributes import fs_error, get_attr
 from dfs.client.posix.namespace import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT
+from dfs.client.posix.permissions import FilePermissions
 from dfs.client.posix.privileges import CAPABILITY
 from dfs.errors import DfsError, FsError
 from dfs.fuse import binding
@@ -33,9 +36,11 @@ from dfs.fuse.cache.failed_lookups import LOOKUP_FAILURES
 from dfs.fuse.cache.inodes import Name
 from dfs.fuse.cache.validity import SHORT, ListingCache
 from dfs.fuse.callers import Requester, groups_of
+from dfs.fuse.credentials import CallerCredentials, credentials_of
 from dfs.fuse.forms import ReplyForms
 from dfs.fuse.handlers.blocks import extra_blocks, fetch_extra_blocks
 from dfs.fuse.handlers.file_handles import DOTS, find_by_handle
+from dfs.fuse.handlers.history_access import HistoryAccess
 from dfs.fuse.handlers.idle_commits import IdleCommits
 from dfs.fuse.handlers.overdraft import OverdraftLimit
 from dfs.fuse.handlers.privileges import CAP_FSETID, PrivilegeDropper, has_capability
@@ -53,6 +58,7 @@ NO_LIMIT = 1 << 60  # bytes that statfs shows if no limit is known
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16  # of fallocate(2)
 SEEK_WAIT = 1.0  # seconds that a search for data or holes waits for the kernel's dirty pages
 SYNC_WAIT = 30.0  # seconds that SYNCFS may take, because a `sync` of the machine waits for it
+EXEC = 0o40  # in the flags of an open(2) that the kernel does to run a program (__FMODE_EXEC)
 KEEP_SET_GID = 1 << 16  # in the flags of `setxattr`: the kernel lets the caller keep that bit
 
 _ENOSYS = FUSEError(errno.ENOSYS)
@@ -126,6 +132,7 @@ class Operations(binding.Operations):
         )
         self._overdraft = OverdraftLimit(fs, cache.invalidator, cache.is_mappable)
         self._time_ns = fs.session.cluster.clock.time_ns
+        self.history_access = HistoryAccess(fs, cache.inodes, self._credentials, self._shown)
 
     def after_reply(self) -> None:
         """Start or schedule commits; the transport calls this after each reply."""
@@ -151,7 +158,15 @@ class Operations(binding.Operations):
         """Whether every request that removes a name first calls `on_target`."""
         return self._on_target is not None
 
+    def _credentials(self, ctx: Any) -> CallerCredentials:
+        """Return the credentials with which a request is checked."""
+        return credentials_of(ctx)
+
     # ------------------------------------------------------------------ encoding
+
+    def _shown(self, permissions: FilePermissions) -> FilePermissions:
+        """Return stored permissions as `_fill` and `getxattr` show them to the kernel."""
+        return permissions
 
     def _blank(self) -> EntryAttributes:
         """Return a new attribute object with the fields that are the same for all inodes."""
@@ -213,7 +228,7 @@ class Operations(binding.Operations):
         key = items.entry_key(parent, self._fs.namespace.cookie(name))
         self.cache.inodes.looked_up(attr.ino, key, name)
         entry = self._with_validity(parent, name, attr)
-        if self._sizes.names_uncached and attr.is_file:
+        if parent > TOP or (self._sizes.names_uncached and attr.is_file):  # see `HistoryAccess`
             entry.entry_timeout = 0.0
         return entry
 
@@ -235,7 +250,7 @@ class Operations(binding.Operations):
     def _absent(self, parent: int, name: bytes) -> EntryAttributes:
         """Return the reply for a name that does not exist, which is inode 0."""
         entry = EntryAttributes()
-        valid = self.cache.validity.for_entry(parent, name, 0)
+        valid = 0.0 if parent > TOP else self.cache.validity.for_entry(parent, name, 0)
         entry.entry_timeout = valid if valid > SHORT else 0.0  # new names appear at once
         entry.attr_timeout = 0.0
         return entry
@@ -257,6 +272,8 @@ class Operations(binding.Operations):
         change = self._sizes.last_change if pin else 0
         may_race = ctx is not None and self._races.are_possible(parent)
         try:
+            if parent > TOP:
+                await self.history_access.require(parent, SEARCH, ctx)
             with self.cache.walks.through(parent):
                 attr = await self._inside(find(parent, name), parent)
             session = self._fs.session
@@ -360,6 +377,8 @@ class Operations(binding.Operations):
     async def readlink(self, ino: int, ctx: Any) -> bytes:
         """READLINK."""
         try:
+            if ino > TOP:
+                await self.history_access.require(ino, REACH, ctx)
             if self._atimes is not None:
                 self._atimes.record_access(await self._fs.getattr(ino))
             return await self._fs.readlink(ino)
@@ -603,15 +622,22 @@ class Operations(binding.Operations):
         if name == CAPABILITY:
             self._overdraft.note_capability_check(ino)
         try:
-            return await self._xattrs.show(ino, name)
+            value = await self._xattrs.show(ino, name)
+            if ino > TOP and name not in (ACCESS, DEFAULT):  # The kernel caches ACLs for all users.
+                wanted = READ if name.startswith(b"user.") else REACH
+                await self.history_access.require(ino, wanted, ctx)
         except FsError as e:
             self._note_estale(e, ctx)
             raise
+        return value
 
     @fuse_handler
-    async def listxattr(self, ino: int, _ctx: Any) -> Sequence[bytes]:
-        """LISTXATTR."""
-        return await self._xattrs.names(ino)
+    async def listxattr(self, ino: int, ctx: Any) -> Sequence[bytes]:
+        """LISTXATTR. It hides names instead of failing, because `ls -l` would report an error."""
+        names = await self._xattrs.names(ino)
+        if ino > TOP and names and not await self.history_access.allows(ino, REACH, ctx):
+            return [name for name in names if name in (ACCESS, DEFAULT)]
+        return names
 
     async def _admit_acl(self, ino: int, name: bytes, value: bytes) -> None:
         """Called before a mount that cannot set new ACLs stores one."""
@@ -652,6 +678,8 @@ class Operations(binding.Operations):
             refreshed = self._sizes.has_looked_up(ctx.pid, ino)  # the first attempt has refreshed
             is_retry = self._sizes.take_retry(ctx.pid, ino)
         try:
+            if ino > TOP:
+                await self.history_access.require(ino, SEARCH if flags & EXEC else READ, ctx)
             if flags & os.O_TRUNC:
                 if not refreshed:  # another mount may just have set set-ID bits
                     await self._fs.session.refresh(ino)
@@ -919,6 +947,8 @@ class Operations(binding.Operations):
     async def opendir(self, ino: int, ctx: Any) -> int:
         """OPENDIR."""
         try:
+            if ino > TOP:
+                await self.history_access.require(ino, READ, ctx)
             with self.cache.walks.through(ino):
                 handle = await self._inside(self._fs.opendir(ino), ino)
         except FsError as e:

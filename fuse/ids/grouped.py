@@ -15,6 +15,7 @@ from typing import Any
 from dfs.client.filesystem import Attr, Caller
 from dfs.client.posix import acl
 from dfs.client.posix.attributes import without_privileges
+from dfs.client.posix.permissions import FilePermissions
 from dfs.fuse.binding import EntryAttributes, FileInfo
 from dfs.fuse.callers import Requester
 from dfs.fuse.handlers.wrapper import fuse_handler
@@ -41,6 +42,17 @@ def _independent(entries: list[acl.Entry], gid: int) -> list[acl.Entry]:
         (tag, bits if tag in (acl.USER_OBJ, acl.OTHER) else bits & mask, who & 0xFFFFFFFF)
         for (tag, who), bits in sorted(found.items())
     ]
+
+
+def _shared_acl(value: bytes, mode: int, gid: int) -> bytes:
+    """Return the ACL that is shown for a file of another group, `gid`."""
+    owner = (mode & OWNER) >> 6
+    return acl.encode(
+        [
+            (tag, bits | owner if tag in (acl.GROUP_OBJ, acl.MASK) else bits, who)
+            for tag, bits, who in _independent(acl.decode(value), gid)
+        ]
+    )
 
 
 def _with_group(entries: list[acl.Entry], gid: int, bits: int) -> list[acl.Entry]:
@@ -78,6 +90,14 @@ class GroupedOperations(MappedOperations):
             entry.st_mode = shared(entry.st_mode)
         return entry
 
+    def _shown(self, permissions: FilePermissions) -> FilePermissions:
+        uid, gid, mode, listed = shown = super()._shown(permissions)
+        if gid == self.group:
+            return shown
+        return FilePermissions(
+            uid, self.group, shared(mode), listed and _shared_acl(listed, mode, gid)
+        )
+
     def _member(self, ctx: Any, umask: int = 0) -> Requester:
         return Requester(ctx.uid, self.group, ctx.pid, umask)
 
@@ -102,13 +122,7 @@ class GroupedOperations(MappedOperations):
         attr = await self.cache.replaced.attributes(ino)
         if attr.gid == self.group:
             return value
-        owner = (attr.mode & OWNER) >> 6
-        shown = acl.encode(
-            [
-                (tag, bits | owner if tag in (acl.GROUP_OBJ, acl.MASK) else bits, who)
-                for tag, bits, who in _independent(acl.decode(value), attr.gid)
-            ]
-        )
+        shown = _shared_acl(value, attr.mode, attr.gid)
         self._note_shown(shown)
         return shown
 

@@ -11,8 +11,10 @@ from typing import Any
 from dfs.base.idmap import IDENTITY, IdMap
 from dfs.client.filesystem import Attr, Caller
 from dfs.client.posix import acl
+from dfs.client.posix.permissions import FilePermissions
 from dfs.fuse.binding import EntryAttributes, FileInfo
 from dfs.fuse.callers import Requester
+from dfs.fuse.credentials import translated
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.handlers.wrapper import fuse_handler
 
@@ -50,14 +52,8 @@ class MappedOperations(Operations):
         entry.st_gid = self.gids.outward(attr.gid)
         return entry
 
-    def _map_acl(self, value: bytes, uid: Callable[[int], int], gid: Callable[[int], int]) -> bytes:
-        numbers = {acl.USER: uid, acl.GROUP: gid}
-        return acl.encode(
-            [
-                (tag, permissions, numbers[tag](who) if tag in numbers else who)
-                for tag, permissions, who in acl.decode(value)
-            ]
-        )
+    def _shown(self, permissions: FilePermissions) -> FilePermissions:
+        return translated(permissions, self.uids.outward, self.gids.outward)
 
     def _groups_of(self, ctx: Any) -> Container[int]:
         return _Members(super()._groups_of(ctx), self.gids.outward)
@@ -109,18 +105,18 @@ class MappedOperations(Operations):
         """GETXATTR."""
         value = await super().getxattr(ino, name, ctx)
         if name in (acl.ACCESS, acl.DEFAULT):
-            value = self._map_acl(value, self.uids.outward, self.gids.outward)
+            value = acl.with_ids(value, self.uids.outward, self.gids.outward)
             self._note_shown(value)
         return value
 
     def _note_shown(self, value: bytes) -> None:
         """Let programs copy an ACL with the machine's IDs, which may map back to other IDs."""
         if not self._xattrs.sets_acls:
-            self.cache.shown_acls.add(self._map_acl(value, self.uids.inward, self.gids.inward))
+            self.cache.shown_acls.add(acl.with_ids(value, self.uids.inward, self.gids.inward))
 
     @fuse_handler
     async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:
         """SETXATTR."""
         if self.enable_acl and name in (acl.ACCESS, acl.DEFAULT):
-            value = self._map_acl(value, self.uids.inward, self.gids.inward)
+            value = acl.with_ids(value, self.uids.inward, self.gids.inward)
         await super().setxattr(ino, name, value, ctx, flags)

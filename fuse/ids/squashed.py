@@ -20,14 +20,14 @@ from dfs.errors import FsError
 from dfs.fuse.binding import EntryAttributes, FileInfo
 from dfs.fuse.cache.failed_lookups import LOOKUP_FAILURES, errno_of
 from dfs.fuse.callers import Requester
+from dfs.fuse.credentials import CallerCredentials
 from dfs.fuse.handlers.file_handles import DOTS
-from dfs.fuse.handlers.operations import KEEP_SET_GID
+from dfs.fuse.handlers.operations import EXEC, KEEP_SET_GID
 from dfs.fuse.handlers.wrapper import fuse_handler
 from dfs.fuse.ids.mapped import MappedOperations
 from dfs.fuse.processes.visitor import is_visitor
 
 R, W, X = 4, 2, 1
-EXEC = 0o40  # in the flags of an open(2) that the kernel does to run a program (__FMODE_EXEC)
 MAX_REFUSED = 1000  # threads whose next GETATTR is to fail
 NOW = 1_000_000_000  # ns; a time this close to the present counts as "now"
 
@@ -56,6 +56,11 @@ class SquashedOperations(MappedOperations):
 
     def _capable(self, ctx: Any, capability: int) -> bool:
         return ctx.uid != 0 and super()._capable(ctx, capability)
+
+    def _credentials(self, ctx: Any) -> CallerCredentials:
+        if ctx.uid and (ctx.uid, ctx.gid) != self.anonymous:  # Some handlers have squashed `ctx`.
+            return super()._credentials(ctx)
+        return CallerCredentials(self.anonymous.uid, frozenset({self.anonymous.gid}))
 
     async def _grants(self, attr: Attr, wanted: int) -> bool:
         stored = await self._xattrs.access_list(attr.ino)

@@ -8,6 +8,7 @@ ACL of their directory.
 
 import errno
 import struct
+from collections.abc import Callable
 
 from dfs.errors import FsError
 
@@ -37,6 +38,17 @@ def decode(value: bytes) -> list[Entry]:
 def encode(entries: list[Entry]) -> bytes:
     """Return the value of the extended attribute."""
     return VERSION + b"".join(_entry.pack(*e) for e in entries)
+
+
+def with_ids(value: bytes, uid: Callable[[int], int], gid: Callable[[int], int]) -> bytes:
+    """Return an ACL with the IDs of its named users and groups translated."""
+    numbers = {USER: uid, GROUP: gid}
+    return encode(
+        [
+            (tag, permissions, numbers[tag](who) if tag in numbers else who)
+            for tag, permissions, who in decode(value)
+        ]
+    )
 
 
 def is_minimal(entries: list[Entry]) -> bool:
