@@ -1,9 +1,7 @@
 """What container runtimes do with a mount: bind one file, map user IDs, use a PID namespace."""
 
 import contextlib
-import ctypes
 import os
-import struct
 import subprocess
 import sys
 import threading
@@ -12,13 +10,10 @@ from collections import Counter
 import pytest
 
 from dfs.system.mountinfo import mounts_at
+from tests.mount.idmapping import KERNEL, SHIFT, shifted_tree
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
-
-KERNEL = tuple(map(int, os.uname().release.split(".")[:2]))
-OPEN_TREE, MOUNT_SETATTR, AT_EMPTY_PATH, MOUNT_ATTR_IDMAP = 428, 442, 0x1000, 0x100000
-SHIFT = 100_000
 
 
 @contextlib.contextmanager
@@ -84,27 +79,12 @@ def test_the_space_of_a_removed_file_is_free_at_once(sides):
 @pytest.mark.kernel_transport("libfuse 3.14 does not know FUSE_ALLOW_IDMAP")
 @pytest.mark.skipif(KERNEL < (6, 12), reason="FUSE has idmapped mounts from Linux 6.12 on")
 def test_an_idmapped_mount_shifts_owners(mnt):
-    libc = ctypes.CDLL(None, use_errno=True)
     (mnt / "roots").touch()
-    with subprocess.Popen(["unshare", "--user", "cat"], stdin=subprocess.PIPE) as pod:
-        namespace = f"/proc/{pod.pid}/ns/user"
-        wait_until(lambda: os.readlink(namespace) != os.readlink("/proc/self/ns/user"))
-        for name in ("uid_map", "gid_map"):
-            with open(f"/proc/{pod.pid}/{name}", "w") as file:
-                file.write(f"0 {SHIFT} 65536")
-        users = os.open(namespace, os.O_RDONLY)
-    tree = libc.syscall(OPEN_TREE, -100, bytes(mnt), 1 | os.O_CLOEXEC)  # attached nowhere
-    try:
-        wanted = struct.pack("4Q", MOUNT_ATTR_IDMAP, 0, 0, users)
-        size = ctypes.c_size_t(len(wanted))
-        assert libc.syscall(MOUNT_SETATTR, tree, b"", AT_EMPTY_PATH, wanted, size) == 0
+    with shifted_tree(mnt) as tree:
         assert os.stat("roots", dir_fd=tree).st_uid == SHIFT
         work = f"import os; os.fchdir({tree}); open('made', 'w').write('x'); os.mkdir('directory')"
         python = ["/usr/bin/python3", "-c", work]
         subprocess.run(python, user=SHIFT + 7, group=SHIFT + 8, pass_fds=[tree], check=True)
-    finally:
-        os.close(tree)
-        os.close(users)
     for name in ("made", "directory"):
         assert ((mnt / name).stat().st_uid, (mnt / name).stat().st_gid) == (7, 8)
 

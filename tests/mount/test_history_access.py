@@ -1,11 +1,9 @@
 """Other users below `.snapshots` on a real mount, with the kernel's verdict on today's files."""
 
 import contextlib
-import ctypes
 import itertools
 import os
 import shutil
-import struct
 import subprocess
 import sys
 from pathlib import Path
@@ -17,14 +15,7 @@ from dfs.client.history.pool import LIST_TTL
 from dfs.client.posix.acl import ACCESS, GROUP, USER
 from dfs.system.mountinfo import mounts_at
 from tests.mount.acls import listed
-from tests.mount.test_containers import (
-    AT_EMPTY_PATH,
-    KERNEL,
-    MOUNT_ATTR_IDMAP,
-    MOUNT_SETATTR,
-    OPEN_TREE,
-    SHIFT,
-)
+from tests.mount.idmapping import KERNEL, SHIFT, shifted_mount
 from tests.support.waiting import wait_until
 from tests.unit.client.history.support import ONLY_OURS, keep
 
@@ -32,7 +23,6 @@ pytestmark = pytest.mark.mount
 
 ALICE, BOB, OUTSIDER, TEAM = 5001, 5002, 5003, 6000
 GROUPS = {ALICE: [TEAM], BOB: [TEAM], OUTSIDER: [], 0: []}
-MOVE_MOUNT, MOVE_MOUNT_F_EMPTY_PATH = 429, 4
 _names = itertools.count()
 
 
@@ -141,39 +131,13 @@ def test_the_group_of_a_mount_with_gid_restores_the_files_of_other_groups(sides)
     assert readers(sides.mount("grouped", f"--gid={TEAM}"), f"{then}/a/d/f") == [0, ALICE, BOB]
 
 
-@contextlib.contextmanager
-def idmapped(where, target):
-    libc = ctypes.CDLL(None, use_errno=True)
-    with subprocess.Popen(["unshare", "--user", "cat"], stdin=subprocess.PIPE) as pod:
-        namespace = Path(f"/proc/{pod.pid}/ns/user")
-        wait_until(lambda: namespace.readlink() != Path("/proc/self/ns/user").readlink())
-        for name in ("uid_map", "gid_map"):
-            Path(f"/proc/{pod.pid}/{name}").write_text(f"0 {SHIFT} 65536")
-        users = os.open(namespace, os.O_RDONLY)
-    tree = libc.syscall(OPEN_TREE, -100, bytes(where), 1 | os.O_CLOEXEC)
-    try:
-        wanted = struct.pack("4Q", MOUNT_ATTR_IDMAP, 0, 0, users)
-        size = ctypes.c_size_t(len(wanted))
-        assert libc.syscall(MOUNT_SETATTR, tree, b"", AT_EMPTY_PATH, wanted, size) == 0
-        assert (
-            libc.syscall(MOVE_MOUNT, tree, b"", -100, bytes(target), MOVE_MOUNT_F_EMPTY_PATH) == 0
-        )
-    finally:
-        os.close(tree)
-        os.close(users)
-    try:
-        yield target
-    finally:
-        subprocess.run(["umount", target], check=True)
-
-
 @pytest.mark.kernel_transport("libfuse 3.14 does not know FUSE_ALLOW_IDMAP")
 @pytest.mark.skipif(KERNEL < (6, 15), reason="statmount has the mappings from Linux 6.15 on")
 def test_the_owner_restores_through_an_idmapped_mount(sides, tmp_path):
     where, then = home(sides, "idmapped")
     (where / "a/d/f").unlink()
     path = f"{then}/a/d/f"
-    with idmapped(where, tmp_path) as pod:
+    with shifted_mount(where, tmp_path) as pod:
         assert readable(SHIFT + ALICE, pod, [path])
         assert not readable(SHIFT + BOB, pod, [path])
         assert readers(where, path) == [0, ALICE]
