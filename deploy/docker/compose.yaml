@@ -112,6 +112,8 @@ services:
     <<: *client
     profiles: [mount]
     user: "0:0"
+    pid: host  # lets the mount identify its callers, as `.snapshots` needs
+    environment: {DFS_CLUSTER: /cluster/cluster.json, TINI_SUBREAPER: "1"}  # tini is not PID 1
     stop_grace_period: 140s  # dirty data gets up to two minutes to reach the cluster
     devices: [/dev/fuse]
     cap_drop: []

@@ -16,6 +16,7 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: mount-default}
     spec:
+      hostPID: true  # lets the mount identify its callers, as `.snapshots` needs
       terminationGracePeriodSeconds: 140  # dirty data gets up to two minutes to reach the cluster
       priorityClassName: system-node-critical
       automountServiceAccountToken: false
@@ -41,6 +42,7 @@ spec:
           env:
             - name: NODE_NAME  # lets a "volume is in use" error name the machine
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - {name: TINI_SUBREAPER, value: "1"}  # with hostPID, tini is not PID 1
             - {name: DFS_OWN_CGROUP, value: "1"}  # an OOM kill must not end the whole container
             - {name: DFS_MEMORY_LEDGER, value: /dev/shm/dfs.memory}  # fit the caches to the limit and the node
             - {name: DFS_CLIENT_NOTE, value: /dev/shm/dfs.client}  # a restarted container escapes no fence

@@ -13,10 +13,12 @@ spec:
   updateStrategy: {type: OnDelete}  # a restart interrupts open files: let the operator choose when
   {{- include "dfs.pods" (list . "mount-default" .Values.mountDefault) | nindent 2 }}
       {{- include "dfs.constrainedAccount" (list . "node") | indent 6 }}
+      hostPID: true  # lets the mount identify its callers, as `.snapshots` needs
       terminationGracePeriodSeconds: 140  # dirty data gets up to two minutes to reach the cluster
       containers:
         - name: mount
           {{- include "dfs.container" (list . .Values.mountDefault) | nindent 10 }}
+            - {name: TINI_SUBREAPER, value: "1"}  # with hostPID, tini is not PID 1
             - {name: DFS_OWN_CGROUP, value: "1"}  # an OOM kill must not end the whole container
             - {name: DFS_MEMORY_LEDGER, value: /dev/shm/dfs.memory}  # fit the caches to the limit and the node
             - {name: DFS_CLIENT_NOTE, value: /dev/shm/dfs.client}  # a restarted container escapes no fence
