@@ -180,6 +180,7 @@ class MetadataNode:
         self.homes = homes = VolumeDispatcher(
             env, self._number, self._get_map, journals, client, store,
             builder=builder, is_up=self.is_up,
+            is_short_of_space=lambda: self._disk_watch.level() >= DiskLevel.BACKFILL,
         )  # fmt: skip
         self.witness = witness = Witness(
             env, self._number, self._get_map, journals, homes, self._ring

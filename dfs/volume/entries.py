@@ -14,6 +14,7 @@ acceptors, the log files and the clients. It is a tuple that starts with
     FLUSH       (..., (), -1)                      sessions must commit their buffered changes
     EVICTION    (..., (), -3, (client, (sid, ...)))   a client is evicted (`dfs.volume.evictions`)
     SURVEY      (..., (), -4)                      sessions must describe their locks
+    WATCH       (..., (), -6)                      sets the parameter "watched"
     GENESIS     (..., params, version, members)    entry 1 of every journal; params: str -> value
     CHECKPOINT  (..., covered_seq, root, control)  the tree `root` holds all up to covered_seq;
                 control: the leader's control state, so that a failover reads no tree. If its
@@ -23,9 +24,9 @@ acceptors, the log files and the clients. It is a tuple that starts with
                 (..., epoch, 0, closed or 0, (sid, step, roots))   subtree leases of sid change
                 (`dfs.volume.leases`); closed: the predecessor whose leases sid inherits
 
-MARK, FLUSH, EVICTION, SURVEY and succession are encoded as CLOSE, so that older releases can read
-them. The lease epoch grows with each grant, return, revocation and close of a holder. `stamp_ns` is
-the leader's wall clock, adjusted to increase strictly along the journal.
+MARK, FLUSH, EVICTION, SURVEY, WATCH and succession are encoded as CLOSE, so that older releases can
+read them. The lease epoch grows with each grant, return, revocation and close of a holder.
+`stamp_ns` is the leader's wall clock, adjusted to increase strictly along the journal.
 """
 
 from typing import Any, NamedTuple
@@ -52,6 +53,7 @@ SUCCEEDED = -2  # marks a succession, in the position of a MARK's GC cycle
 EVICTED = -3  # likewise marks an eviction
 SURVEY_BODY = ((), -4)
 HOST_FENCED = -5  # likewise marks that the fence of a host is set or lifted
+WATCH_BODY = ((), -6)
 # Placeholders for a GC cycle in a request: the current cycle, the next cycle, and the current cycle
 # with a new entry in any case.
 SAME, NEXT, BARRIER = 0, -1, -2

@@ -846,8 +846,17 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "(seq, ((seq, entry), ...) or None, base, (covered, root), salt, owner)",
             "A long poll for complete entries that needs no session and recalls no lease. The entries are None if "
             "`have` is negative, if they are trimmed, or if entry `have` lacks the timestamp `stamp`, unless that is 0. "
-            "The journal holds the entries after `base`, and the newest checkpoint those up to `covered`.",
+            "The journal holds the entries after `base`, and the newest checkpoint those up to `covered`. The first "
+            "request for a volume writes an entry that sets its parameter `watched`.",
             needed=4,
+        ),
+        "vol.watched": RpcMethod(
+            NODE,
+            (),
+            "(watched,)",
+            "Whether a watched volume with a replica on this node has had a checkpoint so recently that a cursor may "
+            "need the tree before it. The collector then keeps unreferenced tree nodes for that time. Older nodes "
+            "reply with UnknownMethod.",
         ),
         "vol.history": RpcMethod(
             ANYBODY,

@@ -7,11 +7,13 @@ nodes check each deletion themselves.
 import logging
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
 import trio
 
+from dfs.base.disk_limits import DiskLevel
 from dfs.base.gc_epochs import gc_cycle_of, gc_epoch_of
 from dfs.base.hashing import partition_of
 from dfs.base.ids import SYSTEM_VOLUME, scheme_of, stored_ids, whole_id
@@ -49,6 +51,7 @@ from dfs.metadata.leader.exclusion import COLLECTOR_SESSION
 from dfs.volume.dates import TOLERANCE, next_date
 from dfs.volume.entries import BARRIER, NEXT
 from dfs.volume.retention import policy_of, surplus
+from dfs.volume.watching import KEPT_FOR_WATCHES
 
 log = logging.getLogger(__name__)
 
@@ -129,6 +132,8 @@ class GcCycle:
         self._asked: set[bytes] = set()  # volumes that were to be marked
         self._waits = False  # this cycle deletes nothing
         self._short: set[GcDisk] = set()  # disks that have passed their first level
+        self._may_keep_trees = True  # No metadata disk has passed its second level.
+        self._kept_for_watches = 0  # tree nodes
         self._protected: dict[bytes, bytes] = {}  # root -> family, for each minimum of history
 
     async def run(self) -> GcReport:
@@ -197,6 +202,7 @@ class GcCycle:
         if report.swept and not behind:  # Otherwise older garbage awaits its turn.
             await self._expire_early(roots, stays, held)
         report.totals = self._counts.totals()
+        report.totals["waiting"] -= self._kept_for_watches  # No writer should wait for these.
         report.took = clock.monotonic() - started
         return report
 
@@ -236,6 +242,8 @@ class GcCycle:
                 if level:
                     self.report.need = True
                     self._short.add(GcDisk(kind, node.number))
+                if kind == table.NODE and level >= DiskLevel.BACKFILL:
+                    self._may_keep_trees = False
                 self.report.level = max(self.report.level, level)
                 if before >= number - self.KNOWN:
                     ready.add(GcServer(kind, node.number))
@@ -581,6 +589,8 @@ class GcCycle:
             return Garbage(kind, name, AT_REPLICAS, b"", now, size)
 
         self._counts.add_garbage(garbage(name, n) for name, n in found if name not in named)
+        if kind == table.NODE:  # A new tree may have used such a node again.
+            self._counts.date_released_nodes((name for name, _ in found if name not in named), 0)
         self.report.judged += len(found)
 
     async def _sweep(self, ready: set[GcServer], number: int) -> None:
@@ -593,6 +603,7 @@ class GcCycle:
         first, name, place = self._counts.sweep_position()
         for kind in kinds[kinds.index(first) :]:
             after = (name, place) if kind == first else (b"", AT_REPLICAS)
+            watched = kind == table.NODE and await self._is_watched(ready)
             while page := self._counts.garbage(kind, after, most):
                 if budget.spent and (not rate or self._clock.monotonic() > until):
                     self._counts.put_sweep_position((kind, *after))
@@ -602,6 +613,7 @@ class GcCycle:
                 after = page[-1].id, page[-1].place
                 named = self._counts.referenced(kind, [row.id for row in page])
                 due = [row for row in page if row.id not in named and self._due(row)]
+                due = self._unneeded_by_watches(due) if watched else due
                 stayed = await self._delete(kind, due, ready, number)
                 gone = [row for row in due if row.id not in stayed]
                 with self._counts.transaction():
@@ -621,7 +633,29 @@ class GcCycle:
         ):
             return False
         hurry = self._urgent or self.report.need
-        return not row.since or hurry or self._expiry_time() - row.since > DAY
+        released = not row.since or (row.kind == table.NODE and bool(row.family))
+        return released or hurry or self._expiry_time() - row.since > DAY
+
+    async def _is_watched(self, ready: set[GcServer]) -> bool:
+        """Whether the cursor of a watch may need tree nodes that are garbage."""
+        if not self._may_keep_trees or not self._counts.garbage(table.NODE, (b"", AT_REPLICAS), 1):
+            return False
+        # The other replicas of a volume answer for a node that is down or of an older release.
+        for server in sorted(server for server in ready if server.kind == table.NODE):
+            with suppress(DfsError):
+                (watched,), _ = await self._call(*server, "vol.watched", (), ANNOUNCE_TIMEOUT)
+                if watched:
+                    return True
+        return False
+
+    def _unneeded_by_watches(self, nodes: Sequence[Garbage]) -> list[Garbage]:
+        """Return the tree nodes that have been garbage for longer than a cursor can need them."""
+        now = self._expiry_time()
+        with self._counts.transaction():
+            self._counts.date_released_nodes((row.id for row in nodes if not row.since), now)
+        old = [row for row in nodes if 0 < row.since < now - KEPT_FOR_WATCHES * 10**9]
+        self._kept_for_watches += len(nodes) - len(old)
+        return old
 
     async def _delete(
         self, kind: int, rows: Sequence[Garbage], ready: set[GcServer], number: int

@@ -79,7 +79,9 @@ class Garbage(NamedTuple):
     id: bytes
     place: int  # the node with a misplaced copy, or AT_REPLICAS
     family: bytes  # of the volume that last referenced it; b"" if none is known
-    since: int  # when it was found on a server, in ns; 0 if it was once referenced
+    # When it was found on a server, in ns; 0 if it was once referenced. A tree node that was once
+    # referenced gets the time at which it was first kept for watches.
+    since: int
     size: int
 
 
@@ -338,6 +340,13 @@ class RefCounts:
         """End the grace period of objects that were never referenced."""
         self._db.executemany(
             "UPDATE waiting SET since = 0 WHERE kind = ? AND id = ?", [(kind, i) for i in names]
+        )
+
+    def date_released_nodes(self, names: Iterable[bytes], since: int) -> None:
+        """Set `since` for those of these tree nodes that are garbage and were once referenced."""
+        self._db.executemany(
+            "UPDATE waiting SET since = ? WHERE kind = ? AND id = ? AND length(family)",
+            [(since, NODE, name) for name in names],
         )
 
     def remove_garbage(self, rows: Iterable[Garbage]) -> None:

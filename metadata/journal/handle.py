@@ -111,6 +111,11 @@ class JournalHandle:
         return self.replica.state.base.seq
 
     @property
+    def stored_bytes(self) -> int:
+        """The size on disk of the entries above the base."""
+        return self._host.log.stored_bytes(self.volume)
+
+    @property
     def genesis(self) -> bytes:
         """The genesis entry; it stays readable when it is trimmed."""
         return self.replica.state.base.genesis

@@ -25,10 +25,13 @@ class JournalSegment:
 class JournalIndex:
     """The locations of one journal's entries from seq `first` on, last promise and last base."""
 
-    __slots__ = ("base", "base_at", "ends", "first", "promise_at", "promised", "segments", "starts")
+    __slots__ = (
+        "base", "base_at", "ends", "first", "live", "promise_at", "promised", "segments", "starts",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.first = 1
+        self.live = 0  # bytes of the entries
         self.segments = array("Q")  # number of the segment, 0 = not known yet
         self.starts = array("Q")
         self.ends = array("Q")
@@ -70,6 +73,7 @@ class JournalIndex:
                 self._release(at, segments)
                 self.segments[at], self.starts[at], self.ends[at] = segment.number, start, end
             segment.live += end - start
+            self.live += end - start
         elif kind == PROMISED:
             if record[1] >= self.promised:
                 self.promised, self.promise_at = record[1], segment.number
@@ -91,6 +95,7 @@ class JournalIndex:
             self._release(at, segments)
 
     def _release(self, at: int, segments: Mapping[int, JournalSegment]) -> None:
+        self.live -= self.ends[at] - self.starts[at]
         old = segments.get(self.segments[at])
         if old is not None:
             old.live -= self.ends[at] - self.starts[at]

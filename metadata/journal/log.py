@@ -12,6 +12,7 @@ extends the file itself, and so detects a full disk.
 """
 
 from collections.abc import Callable
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
@@ -44,6 +45,7 @@ OFFSET_BITS = 32  # of a position, below the number of the segment
 RETRY_FULL = 0.5  # seconds between attempts to write to a full disk
 IDLE_MARK = 0.2  # seconds of idleness before the last sync is marked
 CARRY_SHARE = 4  # a sealed segment with less than 1/4 live bytes is emptied
+RECOVERY_BYTES = 64 << 20  # of entries that recovery holds in memory; it reads the others twice
 CARRY_ENDS = 2000  # `ENDED` records that are copied without yielding to other tasks
 
 Later = Callable[[Callable[[], None]], bool]  # see `dfs.env.Rpc.later`
@@ -125,7 +127,7 @@ class JournalLog:
             disk.unlink(f"{prefix}/{names[-1]}")  # made just before a crash, never used
             del numbers[-1], names[-1]
         records: dict[bytes, list[Record]] = {}
-        segments = self._segments
+        segments, size_of_entries = self._segments, 0
         for number, name in zip(numbers, names, strict=True):
             path = f"{prefix}/{name}"
             last = number == numbers[-1]
@@ -145,7 +147,10 @@ class JournalLog:
                 if record == ENDED:
                     self._note_end(volume, segment, stop - start)
                     continue
-                records.setdefault(volume, []).append(record)
+                size_of_entries += stop - start
+                postponed = record[0] == ENTRY and size_of_entries > RECOVERY_BYTES
+                kept = (*record[:4], None, record[5]) if postponed else record
+                records.setdefault(volume, []).append(kept)
                 self._indexed(volume).enter(record, segment, start, stop, segments, loose=True)
             if end < size:
                 if data.count(0, end) < size - end:
@@ -160,7 +165,7 @@ class JournalLog:
         states = {}
         for volume, mine in records.items():
             try:
-                states[volume] = replay(mine)
+                states[volume] = replay(mine, partial(self.read, volume))
             except Corrupt as e:
                 raise self._fail(prefix, f"volume {volume.hex()}: {e}") from e
         made = f"{prefix}.made"
@@ -206,6 +211,11 @@ class JournalLog:
         if index is None:
             index = self._index[volume] = JournalIndex()
         return index
+
+    def stored_bytes(self, volume: bytes) -> int:
+        """The size of the written entries above a journal's base."""
+        index = self._index.get(volume)
+        return 0 if index is None else index.live
 
     def read(self, volume: bytes, seq: int) -> tuple[bytes, bytes]:
         """(prev_hash, payload) of an entry; raises `StoreFailed` when it is damaged."""

@@ -16,7 +16,7 @@ An ENTRY that is not marked as chosen also promises its ballot. For each seq the
 be copied to the end of the log.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from blake3 import blake3
@@ -87,7 +87,7 @@ def config_of(payload: bytes) -> tuple[int, int, tuple[int, ...]] | None:
 
 
 class RecoveredState:
-    """The durable state from which a `PaxosReplica` starts; `log` holds the entries above base."""
+    """The durable state from which a `PaxosReplica` starts; `log` holds the newest entries."""
 
     __slots__ = ("base", "chosen", "configs", "head", "log", "pending", "promised")
 
@@ -98,7 +98,7 @@ class RecoveredState:
         self.head = NO_HASH  # chain hash of `chosen`
         self.pending: AcceptedEntry | None = None  # accepted at chosen + 1
         self.configs: list[tuple[int, int, tuple[int, ...]]] = []  # (seq, version, members)
-        self.log: list[tuple[bytes, bytes]] = []  # (prev_hash, payload) of base.seq+1 .. chosen
+        self.log: list[tuple[bytes, bytes]] = []  # (prev_hash, payload) up to chosen
 
 
 def apply_config(
@@ -120,8 +120,13 @@ def apply_config(
     return members
 
 
-def replay(records: Iterable[Record]) -> RecoveredState:
+def replay(
+    records: Iterable[Record], read: Callable[[int], tuple[bytes, bytes]] | None = None
+) -> RecoveredState:
     """Rebuild the state from records in the order of writing.
+
+    With `read`, which returns (prev_hash, payload) of a seq, an entry's payload may be None. The
+    state's `log` then begins at the last such entry, and otherwise right above the base.
 
     Raises `Corrupt` for a gap or a broken hash chain, which mean that durable records are missing.
     """
@@ -150,6 +155,9 @@ def replay(records: Iterable[Record]) -> RecoveredState:
             raise Corrupt(f"entries {position} to {seq - 1} are missing")
         if prev_hash != state.head:
             raise Corrupt(f"entry {seq} does not continue the hash chain")
+        if payload is None and read is not None:
+            payload = read(seq)[1]
+            state.log.clear()
         entry_hash = chain(prev_hash, seq, payload)
         if seq == live[-1] and not chosen:
             state.pending = AcceptedEntry(ballot, payload, entry_hash)

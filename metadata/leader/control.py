@@ -27,6 +27,7 @@ from dfs.metadata.leader.requests import (
     GrantSubtree,
     LeaseChange,
     Mark,
+    NoteWatch,
     Open,
     Replay,
     Request,
@@ -39,6 +40,7 @@ from dfs.metadata.leader.sessions import DELETED, EXCLUSIVE
 from dfs.metadata.leader.write_lease import lease_busy, lease_entry
 from dfs.volume import entries
 from dfs.volume.evictions import refusal_of_open
+from dfs.volume.watching import WATCHED
 
 MAX_SESSIONS = 4096
 
@@ -90,6 +92,10 @@ def plan(core: CoreView, request: Request) -> ControlPlan | None:
         return ControlPlan((), entries.CHECKPOINT, (request.covered, request.root, control))
     if isinstance(request, Flush):
         return ControlPlan(core.seq + 1, entries.FLUSH, entries.FLUSH_BODY)
+    if isinstance(request, NoteWatch):
+        return ControlPlan(
+            (), entries.CLOSE, None if WATCHED in core.params else entries.WATCH_BODY
+        )
     if isinstance(request, Survey):
         return ControlPlan(core.seq + 1, entries.CLOSE, entries.SURVEY_BODY)
     if isinstance(request, Evict):

@@ -67,6 +67,7 @@ from dfs.volume.effects import settle
 from dfs.volume.leases import LeaseTable
 from dfs.volume.sharing import DirectorySums
 from dfs.volume.validation import sets_limits
+from dfs.volume.watching import WATCHED
 
 BATCH_BYTES = 1 << 20  # of effects in one entry; a larger request has an entry to itself
 MAX_CHUNK_AGE = 12 * 3600 * 10**9  # ns; half of the time that unreferenced chunks are kept
@@ -191,6 +192,8 @@ class LeaderCore:
         elif kind == entries.CLOSE and body[1:2] == (entries.HOST_FENCED,):
             self.params = host_fences.with_host_fence(self.params, host_fences.HostFence(*body[2]))
             self.evicted = evictions.evicted_sessions(self.params)
+        elif kind == entries.CLOSE and body == entries.WATCH_BODY:
+            self.params = {**self.params, WATCHED: True}
         elif kind == entries.CLOSE:
             self._close_sessions(body[0], *body[2:])
         elif kind == entries.DELEGATION:

@@ -21,6 +21,7 @@ from dfs.metadata.leader.support import SHARED_LEASES, ReplicaSupport
 from dfs.metadata.leader.tail import ANSWER_BYTES, JournalTail, Numbered, kind_of
 from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
 from dfs.metadata.leader.thin_feed import ThinFeed
+from dfs.metadata.leader.trimming import JournalRetention
 from dfs.rpc.latency import Latency
 from dfs.system.future import ResultWaiter
 from dfs.volume import entries
@@ -72,6 +73,7 @@ class VolumeReplica:
         self.tail = JournalTail()  # of this term
         self.checkpoint_at = 0.0  # when the newest checkpoint was chosen, or the term began
         self.control_entry_at = 0.0  # when the last control entry was chosen, or the term began
+        self.retention = JournalRetention(journal, clock)
         self._feed: ThinFeed | None = None  # of this term, once a session has needed it
         self._clock = clock
         self._nursery = nursery
@@ -83,6 +85,7 @@ class VolumeReplica:
         self._taking: _Attempt | None = None
         self._covered = 0  # by the newest checkpoint seen here
         self._configuring = False
+        self._searching = False  # The search of `trim` has begun; it runs only once.
         self._stopped = False
         journal.subscribe(self._on_chosen, self._reset)
 
@@ -110,7 +113,7 @@ class VolumeReplica:
                 own = term.apply_entry(seq, entry)
             kind = kind_of(entry)
             if kind == entries.CHECKPOINT:
-                self._checkpointed(entries.decode(entry).body[0])
+                self._checkpointed(entries.decode(entry))
             elif kind != entries.DATA:  # such as an open or a close
                 self.control_entry_at = self._clock.monotonic()
         except DfsError as e:
@@ -128,20 +131,32 @@ class VolumeReplica:
         self.tail = JournalTail()
         self._wake_watchers()
 
-    def _checkpointed(self, covered: int) -> None:
-        """Trim the entries that the *previous* checkpoint covers.
-
-        The extra interval lets lagging clients catch up from entries instead of comparing trees.
-        """
-        if covered <= self._covered:
+    def _checkpointed(self, checkpoint: entries.JournalEntry) -> None:
+        if (covered := checkpoint.body[0]) <= self._covered:
             return
-        before, self._covered = self._covered, covered
+        self._covered = covered
+        self.retention.note(checkpoint)
         self.tail.cover(covered)
         if self._feed is not None:
             self._feed.trim(covered)
         self.checkpoint_at = self._clock.monotonic()
-        if before and not self._stopped:
-            self._nursery.start_soon(self._trim, before + 1)
+        self.trim()
+
+    def trim(self, *, short_of_space: bool = False) -> None:
+        """Start to drop the entries that are no longer needed. Call it from time to time."""
+        if self._stopped:
+            return
+        if not self._searching and self.retention.needs_search(short_of_space=short_of_space):
+            self._searching = True
+            self._nursery.start_soon(self._search)
+        if last := self.retention.advance(short_of_space=short_of_space):
+            self._nursery.start_soon(self._trim, last + 1)
+
+    async def _search(self) -> None:
+        try:
+            await self.retention.search()
+        except DfsError as e:
+            log.warning("volume %s: cannot read the journal: %s", self.volume.hex(), e)
 
     async def _trim(self, below: int) -> None:
         try:
@@ -150,12 +165,21 @@ class VolumeReplica:
             log.warning("volume %s: cannot trim the journal: %s", self.volume.hex(), e)
 
     def entries_after(self, after: int, upto: int) -> tuple[Numbered, ...] | None:
+        """`stored_entries`, without those that are kept only for watches.
+
+        A session that is so far behind catches up faster with the newest tree.
+        """
+        if self.retention.watched and after < self.retention.previous:
+            return self.tail.between(after, upto)
+        return self.stored_entries(after, upto)
+
+    def stored_entries(self, after: int, upto: int) -> tuple[Numbered, ...] | None:
         """The entries in (after, upto], or the oldest of them; None if some are trimmed."""
         found = self.tail.between(after, upto)
         if found is not None:
             return found
         try:
-            held = self.journal.entries(after, ANSWER_BYTES)
+            held = self.journal.entries(after, 1 if upto == after + 1 else ANSWER_BYTES)
         except Trimmed:
             return None
         return tuple(item for item in held if item[0] <= upto)
@@ -286,7 +310,9 @@ class VolumeReplica:
     ) -> tuple[LeaderCore, JournalTail]:
         """Apply the local journal, up to its last chosen entry, to a new core or to `begun`."""
         journal = self.journal
-        core, tail = begun or (self.core_class(max(journal.base, self._covered)), JournalTail())
+        await self.retention.search()
+        start = max(journal.base, self._covered, self.retention.previous)
+        core, tail = begun or (self.core_class(start), JournalTail())
         while core.seq < journal.chosen:
             for seq, entry in journal.entries(core.seq, READ_BYTES):
                 core.apply_entry(seq, entry)

@@ -170,6 +170,12 @@ class Flush(Request):
     __slots__ = ()
 
 
+class NoteWatch(Request):
+    """Records that the volume is watched, so that its replicas keep entries for cursors."""
+
+    __slots__ = ()
+
+
 class Survey(Request):
     """Asks all sessions to describe their locks: `vol.locks`."""
 

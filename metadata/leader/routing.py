@@ -135,8 +135,12 @@ class VolumeDispatcher:
         *,
         builder: TreeBuilder | None = None,
         is_up: Callable[[NodeNumber], bool] = lambda number: True,
+        is_short_of_space: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`builder` builds checkpoints, by default in this process; `is_up` is gossip's view."""
+        """`builder` builds checkpoints, by default in this process; `is_up` is gossip's view.
+
+        While `is_short_of_space` returns True, the journals keep no entries for watches.
+        """
         self._env = env
         self._number = number
         self._get_map = get_map
@@ -144,6 +148,7 @@ class VolumeDispatcher:
         self._builder = builder or inline_builder(blobs)
         self._turns = trio.Semaphore(TURNS)
         self._is_up = is_up
+        self._is_short_of_space = is_short_of_space
         self._seal = rpc_sealer(env.rpc, get_map)
         self._support = ReplicaSupport(env.rpc, number, get_map)
         self._silence = unresponsive_nodes_of(env.rpc, env.clock)
@@ -174,11 +179,14 @@ class VolumeDispatcher:
 
     async def _tick_forever(self) -> None:
         while True:
-            for volume in self._ticks.take_due(self._env.clock.monotonic()):
+            due = self._ticks.take_due(self._env.clock.monotonic())
+            short_of_space = bool(due) and self._is_short_of_space()
+            for volume in due:
                 # Every replica needs its service, which trims the journal after checkpoints.
                 service = self._find(volume)
                 if service is not None:
                     self._excuse_sessions(service, frozen=False)
+                    service.replica.trim(short_of_space=short_of_space)
                     service.tick(self._env.clock.monotonic())
                     self._ticks.visit_at(volume, service.next_tick())
             asleep_at = self._env.clock.monotonic()
@@ -205,6 +213,7 @@ class VolumeDispatcher:
             "vol.follow": self._follow,
             "vol.tail": self._tail,
             "vol.changes": self._changes,
+            "vol.watched": lambda _ctx, _args, _data: ((self._keeps_old_trees(),), b""),
             "vol.look": self._look,
             "vol.claim": self._claim,
             "vol.omit": self._omit,
@@ -245,6 +254,9 @@ class VolumeDispatcher:
             **VolumeInspector(self.find, self._usage_reader, self._env.clock).handlers(),
         }
         return handlers | {"vol.relay": partial(_relayed, handlers)}
+
+    def _keeps_old_trees(self) -> bool:
+        return any(s.replica.retention.keeps_old_trees for s in self._services.values())
 
     def status(self) -> list[tuple[bytes, int, int]]:
         """Return (volume, last chosen seq, leader's node number or -1) for each local journal."""

@@ -3,6 +3,7 @@
 import contextlib
 from collections import Counter
 from random import Random
+from unittest import mock
 
 import pytest
 import trio
@@ -14,7 +15,9 @@ from dfs.client.snapshots import create_snapshot
 from dfs.client.watch import commit_changes
 from dfs.cluster.map import METADATA
 from dfs.errors import FsError
-from dfs.metadata.leader import tail
+from dfs.metadata.gc.cycle import GcCycle
+from dfs.metadata.gc.refcounts import RefCounts
+from dfs.metadata.leader import tail, trimming
 from tests.unit.client.history.support import past
 from tests.unit.client.watch.support import Replica, tree_of
 
@@ -123,11 +126,29 @@ async def play(seed):
         await leader.start()
         assert whole.count("rescan") == 1, "only the first listing"
 
-        async with awake:
-            for _ in range(3):
-                await work(15)
+        counts = RefCounts(":memory:")
+
+        async def churn():
+            for _ in range(4):
+                await work(10)
                 await force_checkpoint(p.cluster, volume)
+                await GcCycle(p.cluster, counts, urgent=True).run()
                 await trio.sleep(1)
+
+        async with awake:  # Nothing that the cluster does in this time ends the slow one's cursor.
+            await churn()
+            for machine in random.sample(p.world.machines, 3):
+                machine.crash()
+                await work(5)
+                await machine.start()
+                await trio.sleep(3)
+            await churn()
+        await compare()
+        assert [replica.count("rescan") for replica in replicas] == [1] * 5
+
+        async with awake:
+            with mock.patch.object(trimming, "KEPT_FOR_WATCHES", 1.0):
+                await churn()
         await compare()
         assert (whole.count("rescan"), slow.count("rescan")) == (1, 2)
 

@@ -65,6 +65,7 @@ def watch(
 
     from dfs.client.diagnosis import reached
     from dfs.client.opening import find_volume
+    from dfs.client.watch.events import READY
     from dfs.client.watch.stream import watch_path
 
     async def work() -> None:
@@ -79,8 +80,13 @@ def watch(
                 list_files=list_files,
                 deadline=quorum_timeout(),
             )
+            is_ready = False
             async with aclosing(events):
                 async for event in events:
+                    if event.attr is None:
+                        was_ready, is_ready = is_ready, event.what == READY
+                        if was_ready and is_ready and not as_json:
+                            continue  # It only renews the cursor, which a line does not show.
                     with writing_stdout():
                         click.echo(json.dumps(_as_dict(event)) if as_json else _line(event))
 

@@ -43,6 +43,7 @@ class WatchedChange(NamedTuple):
     ino: int
     inode: Inode
     before: Names | None = None
+    replaces: bool = False  # whether a rename has replaced a file
 
 
 class _Name(NamedTuple):
@@ -123,12 +124,12 @@ class _CommitComparison:
             else:
                 yield WatchedChange(REMOVED, path, *lost[path][1:])
         for path, source in early.items():
-            yield WatchedChange(RENAMED, path, *gained[path][1:], source)
+            yield WatchedChange(RENAMED, path, *gained[path][1:], source, path in replaced)
         created = gained.keys() - early.keys() - late.keys()
         for path in sorted(created | late.keys()):
             _, ino, inode = gained[path]
             what = RENAMED if path in late else CHANGED if path in replaced else CREATED
-            yield WatchedChange(what, path, ino, inode, late.get(path))
+            yield WatchedChange(what, path, ino, inode, late.get(path), path in replaced)
             if what == CREATED and inode.kind == DIR:  # It may have been moved here.
                 async with aclosing(self._new.below(ino, path, new_links)) as found:
                     async for described in found:

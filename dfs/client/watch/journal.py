@@ -22,6 +22,8 @@ NODE_BYTES = 32 << 20
 FETCH_TIMEOUT = 10.0  # seconds for one attempt to fetch tree nodes
 MAX_FETCH = 256  # tree nodes in one request
 RETRY_PAUSE = 1.0  # seconds
+OLD_TREE_WAIT = 60.0  # seconds of failures after which a replaced tree counts as collected
+FIRST_SEARCH = 1024  # entries before a cursor in which a resumed watch first looks for a checkpoint
 
 
 class JournalGap(Exception):
@@ -69,8 +71,25 @@ class JournalReader:
             raise JournalGap
         if (reply := await self._ask(cursor.seq, cursor.stamp)).entries is None:
             raise JournalGap
-        start, seq = None, reply.base
-        while seq < reply.seq:
+        span = FIRST_SEARCH
+        while True:  # The journal may hold far more entries than the watch needs.
+            after = max(reply.base, target - span)
+            if (start := await self._find_checkpoint(reply, after, target)) is not None:
+                return await self._replay(start, reply.salt, target)
+            if after == reply.base:
+                raise JournalGap
+            span *= 4
+
+    async def _find_checkpoint(
+        self, reply: _ChangesReply, after: int, target: int
+    ) -> tuple[int, bytes] | None:
+        """The newest tree from which `target` can be reached, among the entries after `after`.
+
+        A checkpoint's entry follows the entries that it covers. Only at the very beginning of the
+        journal does the search therefore have to go beyond `target`.
+        """
+        start, seq = None, after
+        while seq < (reply.seq if start is None and after == reply.base else target):
             if not (received := (await self._ask(seq)).entries):
                 raise JournalGap
             for _, data in received:
@@ -81,9 +100,7 @@ class JournalReader:
                 elif entry.kind == entries.CHECKPOINT and reply.base <= entry.body[0] <= target:
                     start = entry.body[:2]
             seq = received[-1][0]
-        if start is None:
-            raise JournalGap
-        await self._replay(start, reply.salt, target)
+        return start
 
     async def _replay(self, checkpoint: tuple[int, bytes], salt: bytes, upto: int) -> None:
         self.view, self.stamp = View(self._nodes, checkpoint[1], checkpoint[0], salt), 0
@@ -137,17 +154,24 @@ class JournalReader:
                 await self._fetch([*dict.fromkeys((*e.hashes, *ahead))][:MAX_FETCH])
 
     async def _fetch(self, hashes: list[bytes]) -> None:
-        give_up = trio.current_time() + self.deadline
+        give_up, waited = trio.current_time() + self.deadline, 0.0
         while True:
+            began = trio.current_time()
             try:
                 self._nodes.add(await self._cluster.blobs.get_many(hashes, timeout=FETCH_TIMEOUT))
             except Forbidden:
                 raise
             except DfsError as e:
-                # While a node is down, a collected tree looks like an unreachable one.
-                if (await self._ask(-1)).checkpoint[1] != self.view.root:
+                # While a node is down, a collected tree looks like an unreachable one. An outage
+                # that also stops the leader is waited out in `_ask`, and does not count.
+                waited += trio.current_time() - began + RETRY_PAUSE
+                reply = await self._ask(-1)
+                is_replaced = reply.checkpoint[1] != self.view.root
+                expired = reply.base > self.view.root_seq or waited > OLD_TREE_WAIT
+                if is_replaced and (expired or isinstance(e, NotFound)):
                     raise JournalGap from e
-                if isinstance(e, NotFound) or trio.current_time() > give_up:
+                late = not is_replaced and trio.current_time() > give_up
+                if isinstance(e, NotFound) or late:
                     raise FsError(f"tree of volume {self._volume.hex()}: {e}", errno.EIO) from e
                 await trio.sleep(RETRY_PAUSE)
             else:

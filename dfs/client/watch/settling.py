@@ -1,110 +1,268 @@
-"""`--settle`: holds back the events of a file until it has stopped changing."""
+"""Holds back the events of a file until it has stopped changing and has its final name."""
 
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from itertools import islice
-from typing import NamedTuple
+from math import inf
 
-from dfs.client.history.versions import ATTRIBUTES, CREATED, REMOVED, RENAMED
+from dfs.client.history.versions import ATTRIBUTES, CHANGED, CREATED, REMOVED, RENAMED
 from dfs.client.watch.cursor import WatchCursor
 from dfs.client.watch.events import READY, RESCAN, WatchEvent
+from dfs.client.watch.temporary_names import looks_temporary
+from dfs.volume.watching import MAX_CURSOR_LAG
 
 MAX_HELD = 10_000  # files; beyond that the oldest is reported early
-JOINER = "_"  # between the two positions in a cursor
+JOINER = "_"  # between the positions in a cursor
+# Seconds without a change after which a file with a temporary name is reported after all. With
+# `MAX_PINNED`, it takes one half of `MAX_CURSOR_LAG`. The pause between two cursors is the other.
+LINGER = MAX_CURSOR_LAG / 4
+MAX_PINNED = MAX_CURSOR_LAG / 4  # seconds for which the changes of such a file hold the cursor back
+PLACEHOLDER_SUFFIX = ".part"
+
+_START = WatchCursor(0, 0)  # before all events
 
 
-class _HeldEvent(NamedTuple):
+@dataclass(slots=True, eq=False)
+class _HeldEvent:
     event: WatchEvent
-    due: float
-    resume: str  # the cursor before the file's first held event
+    resume: WatchCursor  # the position before the file's first held event
+    since: float  # when `resume` was set
+    last: WatchCursor = _START  # the position of the event that set `due`
+    due: float = inf
     repeated: bool = False  # the consumer may have got it before the watch was restarted
 
 
 class EventSettler:
     """Merges and delays events, so that applying its output still reproduces the tree.
 
-    While events are held, a cursor has two positions: before the oldest held event, and after the
-    last event that was taken in. A restarted watch reads the events between them again, but only to
-    rebuild the held ones. It thereby loses none, and repeats no rename or removal.
+    A file is held for `seconds`, which may be 0, or for `LINGER` if its name looks temporary. A
+    new file that is renamed meanwhile is reported only under its new name.
+
+    While events are held, a cursor has up to three positions: `resume`, before the oldest held
+    event; `seen`, after the last event that was taken in; and `released`, the last change of the
+    last file that has settled. A restarted watch reads the events from `resume` to `seen` again,
+    but only to rebuild the held ones, and drops the files that had settled by `released`. It
+    thereby loses none, and repeats no rename or removal.
     """
 
-    def __init__(self, seconds: float, seen: WatchCursor | None = None) -> None:
-        """`seen` is the second position in the cursor of a restarted watch."""
+    def __init__(
+        self, seconds: float, seen: WatchCursor | None = None, released: WatchCursor | None = None
+    ) -> None:
+        """`seen` and `released` are the further positions in the cursor of a restarted watch."""
         self._seen = seen  # until the watch is past it
+        self._released = released or _START
         self._seconds = seconds
-        self._held: dict[str, _HeldEvent] = {}  # by path, in the order of `resume`
-        self._cursor = ""  # of the last event that was taken in completely
+        self._held: dict[str, _HeldEvent] = {}  # by path
+        self._queue: dict[_HeldEvent, None] = {}  # the same, in the order of `resume`
+        self._position = _START  # of the last event that was taken in completely
         self._listing = False
+        self._has_rebuilt = False  # whether events from before a restart may be held
 
     def __len__(self) -> int:
         return len(self._held)
 
-    def add(self, event: WatchEvent, now: float) -> Iterator[WatchEvent]:
-        """Take in an event, and yield the events that must not wait."""
-        seen = self._seen
-        if seen is not None and event.what == READY:
-            self._cursor = event.cursor
-            yield event._replace(cursor=f"{event.cursor}{JOINER}{seen}")
-            return
-        if seen is not None and event.what != RESCAN:
-            order = WatchCursor.parse(event.cursor).order
-            if order <= seen.order:
-                list(self._take_in(event, now, repeated=True))  # The consumer has these already.
-                self._seen = None if order == seen.order else seen
-                return
-        self._seen = None
-        yield from self._take_in(event, now, repeated=False)
-        yield from self._release([*islice(self._held, max(0, len(self._held) - MAX_HELD))])
+    @property
+    def cursor(self) -> str:
+        """The cursor from which a restarted watch yields all that this one has not yielded."""
+        oldest = next(iter(self._queue), None)
+        if oldest is None and self._seen is None:
+            return str(self._position)
+        resume = self._position if oldest is None else oldest.resume
+        positions = [resume, self._seen or self._position]
+        if self._released.order > resume.order:
+            positions.append(self._released)
+        return JOINER.join(map(str, positions))
 
-    def _take_in(self, event: WatchEvent, now: float, *, repeated: bool) -> Iterator[WatchEvent]:
-        what, attr, held = event.what, event.attr, self._held
-        passes = True
-        if attr is None:
-            self._listing = what == RESCAN
-            held.clear()
-        elif what == RENAMED and attr.is_dir:
-            self._move_held(event.old_path or "", event.path)
-        elif what == RENAMED:
-            yield from self._release([p for p in (event.old_path, event.path) if p and p in held])
-        elif what == REMOVED:
-            last = held.get(event.path)
-            passes = last is None or last.repeated or last.event.what != CREATED
-            for path in self._at(event.path, attr.is_dir):
-                del held[path]
-        elif not self._listing and (attr.is_file or event.path in held):
-            passes = False
-            first = held.get(event.path) or _HeldEvent(event, now, self._cursor, repeated)
-            what = what if first.event.what == ATTRIBUTES else first.event.what
-            held[event.path] = first._replace(
-                event=event._replace(what=what), due=now + self._seconds
-            )
-        self._cursor = event.cursor
-        if passes:
-            yield self._with_safe_cursor(event)
+    def add(self, event: WatchEvent, now: float, *, replaces: bool = False) -> Iterator[WatchEvent]:
+        """Take in an event, and yield the events that must not wait.
+
+        `replaces` says that the new path of a rename was in use.
+        """
+        position = WatchCursor.parse(event.cursor)
+        if event.attr is None:
+            self._listing, self._position = event.what == RESCAN, position
+            if event.what != READY:
+                self._seen, self._released = None, _START
+                self._held.clear()
+                self._queue.clear()
+            yield event._replace(cursor=self.cursor)
+        elif self._listing:
+            yield event
+        elif self._seen is not None and position.order <= self._seen.order:
+            self._take_in(event, position, now, replaces)  # The consumer has the result already.
+            self.advance(position)
+        else:
+            self._end_replay()
+            yield from self._add_new(event, position, now, replaces)
+
+    def _add_new(
+        self, event: WatchEvent, position: WatchCursor, now: float, replaces: bool
+    ) -> Iterator[WatchEvent]:
+        if self._has_rebuilt and not self._seconds:  # The watch before the restart had `--settle`.
+            self._has_rebuilt = False
+            yield from self._settle([h for h in self._queue if not looks_temporary(h.event.path)])
+        passing = self._take_in(event, position, now, replaces)
+        self._position = position
+        held = None if looks_temporary(event.path) else self._held.get(event.path)
+        if not self._seconds and held is None:
+            self._released = position
+        if passing is not None:
+            yield passing._replace(cursor=self.cursor)
+        if not self._seconds and held is not None:
+            yield from self._settle([held])
+        for oldest in [*islice(self._queue, max(0, len(self._held) - MAX_HELD))]:
+            self._drop(oldest)
+            yield oldest.event._replace(cursor=self.cursor)
+
+    def advance(self, position: WatchCursor) -> None:
+        """Record that all events up to `position` were added."""
+        if position.order > self._position.order:
+            self._position = position
+        if self._seen is not None and position.order >= self._seen.order:
+            self._end_replay()
 
     def due(self, now: float) -> Iterator[WatchEvent]:
         """Yield the events that have settled. All changes up to `now` must have been added."""
-        return self._release([path for path, held in self._held.items() if held.due <= now])
+        due = [held for held in self._queue if held.due <= now]
+        return self._settle(due if self._seen is None else [])
 
-    def _at(self, path: str, is_dir: bool) -> list[str]:
-        """The held paths that are `path` or below it."""
-        if is_dir:
-            return [other for other in self._held if other.startswith(f"{path}/")]
-        return [path] if path in self._held else []
+    def _settle(self, due: list[_HeldEvent]) -> Iterator[WatchEvent]:
+        """Yield held events in the order of their last changes, which `released` relies on."""
+        waiting, in_turn = self._placeholders(due), True
+        for held in sorted(due, key=lambda held: held.last.order):
+            if held in waiting:
+                in_turn = False
+                continue
+            self._drop(held)
+            if in_turn and not looks_temporary(held.event.path):
+                self._released = max(self._released, held.last, key=lambda cursor: cursor.order)
+            yield held.event._replace(cursor=self.cursor)
 
-    def _move_held(self, old: str, new: str) -> None:
-        """Give the held files in a renamed directory their new paths, and keep their order."""
-        moved = {path: new + path.removeprefix(old) for path in self._at(old, is_dir=True)}
-        if moved:
-            before, self._held = self._held, {}
-            for path, held in before.items():
-                event = held.event._replace(path=moved.get(path, path))
-                self._held[event.path] = held._replace(event=event)
+    def _end_replay(self) -> None:
+        """Drop the rebuilt events that the consumer got before the restart."""
+        if self._seen is None:
+            return
+        self._seen, self._has_rebuilt = None, True
+        for held in [*self._queue]:
+            if held.last.order <= self._released.order and not looks_temporary(held.event.path):
+                self._drop(held)
 
-    def _release(self, paths: Iterable[str]) -> Iterator[WatchEvent]:
-        for path in paths:
-            yield self._with_safe_cursor(self._held.pop(path).event)
+    def _take_in(
+        self, event: WatchEvent, position: WatchCursor, now: float, replaces: bool
+    ) -> WatchEvent | None:
+        """Update the held events, and return the event that the consumer must get at once."""
+        is_dir = event.attr is not None and event.attr.is_dir
+        held = self._held.get(event.path)
+        if event.what == RENAMED and is_dir:
+            for below in self._below(event.old_path or ""):
+                self._move(below, event.path + below.event.path.removeprefix(event.old_path or ""))
+        elif event.what == RENAMED:
+            return self._rename(event, position, now, replaces)
+        elif event.what == REMOVED:
+            for gone in self._below(event.path) if is_dir else [held] if held else []:
+                self._drop(gone)
+            if held is not None and _is_unknown(held):
+                return None
+        elif held is not None or (event.attr is not None and event.attr.is_file):
+            held = held or self._hold(event, position, now)
+            what = event.what if held.event.what == ATTRIBUTES else held.event.what
+            self._touch(held, event._replace(what=what), position, now)
+            return None
+        return event
 
-    def _with_safe_cursor(self, event: WatchEvent) -> WatchEvent:
-        oldest = next(iter(self._held.values()), None)
-        before = "" if oldest is None else oldest.resume + JOINER
-        return event._replace(cursor=before + self._cursor)
+    def _rename(
+        self, event: WatchEvent, position: WatchCursor, now: float, replaces: bool
+    ) -> WatchEvent | None:
+        """Take in the rename of a file.
+
+        It is an *arrival* if it ends an upload: the consumer does not know the file yet, or knows
+        it by a temporary name. The new path is then held as created, or as changed if the consumer
+        knows a file there.
+        """
+        old_path = event.old_path or ""
+        source, target = self._held.get(old_path), self._held.get(event.path)
+        is_new = source is not None and source.event.what == CREATED
+        is_file = event.attr is not None and event.attr.is_file
+        was_temporary = is_file and looks_temporary(old_path)
+        if not is_new and not (was_temporary and not looks_temporary(event.path)):
+            if target is not None:
+                self._drop(target)
+            if source is not None:
+                self._move(source, event.path)
+            return event
+        # Of the two, the event that was held first stays, because it has the earlier `resume`.
+        both = [held for held in (source, target) if held is not None]
+        both.sort(key=lambda held: held.resume.order)
+        is_known = replaces and (target is None or target.event.what != CREATED)
+        arrival = event._replace(what=CHANGED if is_known else CREATED, old_path=None)
+        removal = event._replace(what=REMOVED, path=old_path, old_path=None)
+        is_silent = source is not None and _is_unknown(source)
+        for later in both[1:]:
+            self._drop(later)
+        held = both[0] if both else self._hold(arrival, position, now)
+        self._move(held, event.path)
+        held.repeated = self._seen is not None or (target is not None and target.repeated)
+        if is_new and target is None and not (was_temporary or looks_temporary(event.path)):
+            held.event = arrival  # Its wait goes on, so `released` still tells if it had settled.
+        else:
+            self._touch(held, arrival, position, now)
+        return None if is_silent else removal
+
+    def _hold(self, event: WatchEvent, position: WatchCursor, now: float) -> _HeldEvent:
+        held = _HeldEvent(event, self._position, now, repeated=self._seen is not None)
+        self._held[event.path] = held
+        self._queue[held] = None
+        return held
+
+    def _touch(
+        self, held: _HeldEvent, event: WatchEvent, position: WatchCursor, now: float
+    ) -> None:
+        """Record a change of a held file, which begins its wait anew."""
+        temporary = looks_temporary(event.path)
+        held.event, held.last = event, position
+        held.due = now + max(self._seconds, LINGER * temporary)
+        # A long upload must not outlast the cursor. Its rename needs no earlier event.
+        if temporary and now - held.since > MAX_PINNED:
+            del self._queue[held]
+            self._queue[held] = None
+            held.resume, held.since = self._position, now
+
+    def _below(self, path: str) -> list[_HeldEvent]:
+        return [held for other, held in self._held.items() if other.startswith(f"{path}/")]
+
+    def _move(self, held: _HeldEvent, path: str) -> None:
+        del self._held[held.event.path]
+        held.event = held.event._replace(path=path)
+        self._held[path] = held
+
+    def _drop(self, held: _HeldEvent) -> None:
+        del self._held[held.event.path], self._queue[held]
+
+    def _placeholders(self, candidates: Iterable[_HeldEvent]) -> set[_HeldEvent]:
+        """The new, empty files that a held download will replace.
+
+        Firefox reserves the name `a.pdf`, and writes to `a.pdf.part` or `a.RANDOM.pdf.part`.
+        """
+        empty = [
+            held
+            for held in candidates
+            if held.event.what == CREATED and held.event.attr and not held.event.attr.size
+        ]
+        if not empty or not self._seconds:
+            return set()
+        downloads = {_stem(path) for path in self._held if path.endswith(PLACEHOLDER_SUFFIX)}
+        return {
+            held
+            for held in empty
+            if _stem(held.event.path) in downloads and not looks_temporary(held.event.path)
+        }
+
+
+def _is_unknown(held: _HeldEvent) -> bool:
+    """Whether the consumer has certainly never heard of the file."""
+    return held.event.what == CREATED and not held.repeated
+
+
+def _stem(path: str) -> tuple[str, str]:
+    directory, _, name = path.rpartition("/")
+    return directory, name.partition(".")[0]

@@ -1,7 +1,7 @@
 """The stream of events of a watch: its start, the journal's entries, and rescans.
 
-Nothing runs between two events, and the servers keep nothing for a watch. A consumer may therefore
-pause for any time. If the journal has moved on by then, the consumer gets a rescan.
+Nothing runs between two events, and the servers keep nothing for a particular watch. A consumer may
+therefore pause for any time. If its cursor has expired by then, the consumer gets a rescan.
 """
 
 import errno
@@ -9,6 +9,7 @@ import os
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from math import inf
+from typing import NamedTuple
 
 import trio
 
@@ -27,14 +28,24 @@ from dfs.client.watch.tree_state import NameHints, WatchedTree
 from dfs.errors import InvalidArgument
 from dfs.volume import entries
 from dfs.volume.overlay import Overlay
+from dfs.volume.watching import MAX_CURSOR_LAG
 from dfs.wire.geo_report import SESSION_NAME
 
 POLL_WAIT = 2.0  # seconds that the leader may hold a request
 SETTLE_WAIT = 0.25  # the same while events are held back
 PAUSE = 0.05  # seconds between requests, in which entries accumulate
 MAX_SETTLE = 3600.0  # seconds
+CURSOR_PAUSE = MAX_CURSOR_LAG / 2  # seconds without an event after which `ready` renews the cursor
 
-_Events = AsyncGenerator[WatchEvent, None]
+
+class _Observed(NamedTuple):
+    """An event as the journal has it, before it is settled."""
+
+    event: WatchEvent
+    replaces: bool = False  # see `WatchedChange`
+
+
+_Events = AsyncGenerator[_Observed, None]
 
 
 async def watch_path(
@@ -46,32 +57,39 @@ async def watch_path(
     settle: float = 0.0,
     list_files: bool = False,
     deadline: float,
-) -> _Events:
+) -> AsyncGenerator[WatchEvent, None]:
     """Yield events without end; see `Volume.watch`. `deadline` limits only the start."""
     names = tuple(name for name in split(path) if name != b".")
     if b".." in names:
         raise InvalidArgument("a watched path cannot contain `..`: give the path without it")
     if not 0 <= settle <= MAX_SETTLE:
         raise InvalidArgument(f"the time to settle must be from 0 to 1 hour, not {settle:g} s")
-    positions = [] if since is None else [*map(WatchCursor.parse, since.split(JOINER, 1))]
-    cursor, seen = [*positions, None, None][:2]
-    reader, settler = JournalReader(cluster, volume, deadline), EventSettler(settle, seen)
-    settles = settle > 0 or seen is not None
+    positions = [] if since is None else [*map(WatchCursor.parse, since.split(JOINER, 2))]
+    cursor, seen, released = [*positions, None, None, None][:3]
+    reader, settler = JournalReader(cluster, volume, deadline), EventSettler(settle, seen, released)
     watch = _PathWatch(reader, cluster.clock, names, list_files=list_files)
     events, read_until = watch.start(cursor), -inf
+    given, given_at = "", 0.0  # the consumer's last cursor, and when it got that cursor
     while True:
         try:
             async with aclosing(events):
-                async for event in events:
-                    for ready in settler.add(event, trio.current_time()) if settles else (event,):
+                async for event, replaces in events:
+                    for ready in settler.add(event, trio.current_time(), replaces=replaces):
+                        given, given_at = ready.cursor, trio.current_time()
                         yield ready
             reader.deadline = inf
+            settler.advance(WatchCursor(reader.view.seq, reader.stamp))
             for ready in settler.due(read_until):
+                given, given_at = ready.cursor, trio.current_time()
                 yield ready
+            # Changes elsewhere in the volume would otherwise let the consumer's cursor expire.
+            if settler.cursor != given and trio.current_time() - given_at >= CURSOR_PAUSE:
+                given, given_at = settler.cursor, trio.current_time()
+                yield watch.notice(READY, given)
             if not reader.backlog:
                 await trio.sleep(PAUSE)
                 asked_at = trio.current_time()
-                if await reader.receive(SETTLE_WAIT if settler else POLL_WAIT):
+                if await reader.receive(SETTLE_WAIT if settler and settle else POLL_WAIT):
                     read_until = asked_at
             events = watch.follow()
         except JournalGap:
@@ -97,7 +115,7 @@ class _PathWatch:
             self._known_until = cursor.stamp
             await self._reader.seek(cursor)
             self._resumed = cursor
-            yield self._notice(READY, cursor)
+            yield _Observed(self.notice(READY, str(cursor)))
             return
         await self._reader.seek_end()
         if not (await self._tree()).top:
@@ -118,13 +136,13 @@ class _PathWatch:
     async def _begin_anew(self, *, notify: bool) -> _Events:
         reader, unfinished = self._reader, WatchCursor(0, self._known_until)
         if notify:
-            yield self._notice(RESCAN, unfinished)
+            yield _Observed(self.notice(RESCAN, str(unfinished))._replace(time_ns=unfinished.stamp))
         if self._list_files:
             async with aclosing(listing(await self._tree())) as changes:
                 async for change in changes:
                     yield self._event(change, str(unfinished), reader.stamp, None)
         self._known_until = reader.stamp
-        yield self._notice(READY, WatchCursor(reader.view.seq, reader.stamp))
+        yield _Observed(self.notice(READY, str(WatchCursor(reader.view.seq, reader.stamp))))
 
     async def follow(self) -> _Events:
         """Yield the events of the reader's backlog."""
@@ -152,15 +170,15 @@ class _PathWatch:
         await tree.resolve(self._path)
         return tree
 
-    def _notice(self, what: str, cursor: WatchCursor) -> WatchEvent:
-        time_ns = cursor.stamp if what == RESCAN else self._clock.time_ns()
-        return WatchEvent(what, self._text(()), str(cursor), time_ns)
+    def notice(self, what: str, cursor: str) -> WatchEvent:
+        """An event about the watch itself."""
+        return WatchEvent(what, self._text(()), cursor, self._clock.time_ns())
 
     def _event(
         self, change: WatchedChange, cursor: str, stamp: int, label: str | None
-    ) -> WatchEvent:
+    ) -> _Observed:
         client, has_owner, owner = (label or "").partition(entries.OWNER_SEPARATOR)
-        return WatchEvent(
+        event = WatchEvent(
             change.what,
             self._text(change.path),
             cursor,
@@ -171,6 +189,7 @@ class _PathWatch:
             parse_session_name(client).host,
             client or None,
         )
+        return _Observed(event, change.replaces)
 
     def _text(self, below: Names) -> str:
         return os.fsdecode(b"/" + b"/".join((*self._path, *below)))

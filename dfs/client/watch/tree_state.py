@@ -8,6 +8,7 @@ from typing import NamedTuple
 from dfs.base.ids import ROOT_INO
 from dfs.client.history.tree_paths import Names
 from dfs.client.watch.journal import JournalReader
+from dfs.client.watch.temporary_names import is_internal
 from dfs.system.pacing import Paced
 from dfs.system.scratch import Scratch, ScratchMap
 from dfs.volume import items
@@ -52,7 +53,11 @@ class WatchedPlace(NamedTuple):
 
 
 class WatchedTree:
-    """The reader's view with the changes of `overlay`. It is valid until the view advances."""
+    """The reader's view with the changes of `overlay`. It is valid until the view advances.
+
+    The temporary names of dfs, and all below them, count as outside the watched path. The rename
+    that ends an upload thus moves a complete file in.
+    """
 
     def __init__(self, reader: JournalReader, hints: NameHints, overlay: Overlay) -> None:
         self.top = 0  # the inode of the watched path, or 0; see `resolve`
@@ -95,13 +100,16 @@ class WatchedTree:
 
     async def place(self, parent: int, name: bytes) -> WatchedPlace | None:
         """Locate an entry; None if it is not below the watched path."""
+        if is_internal(parent, name):
+            return None
         places, chain, at = self._places, {}, parent
         places[self.top] = WatchedPlace((), stable=True)
         while at not in places and at not in chain and (inode := await self.inode(at)) is not None:
             chain[at], at = inode, inode.parent
         above = places.get(at)
         for ino, inode in reversed(chain.items()):  # Nothing is searched outside the watched path.
-            if above is not None and (names := await self._names(ino, inode, ())):
+            names = [] if above is None else await self._names(ino, inode, ())
+            if above is not None and names and not is_internal(inode.parent, names[0]):
                 stable = above.stable and ino not in self._own_names
                 above = WatchedPlace((*above.path, names[0]), stable)
             else:
@@ -152,7 +160,11 @@ class WatchedTree:
             page = await self._page(items.group(parent, items.ENTRY), after)
             if len(page) == PAGE:
                 todo.append((parent, path, page[-1][0]))
-            records = [record for record in _records_of(page) if (parent, record[0]) not in omit]
+            records = [
+                record
+                for record in _records_of(page)
+                if (parent, record[0]) not in omit and not is_internal(parent, record[0])
+            ]
             values = await self.values([items.inode_key(child) for _, child, _ in records])
             async for (name, child, kind), value in Paced(zip(records, values, strict=True)):
                 if value is not None:

@@ -9,6 +9,7 @@ import trio
 
 from dfs.errors import Corrupt, StoreFailed
 from dfs.metadata.journal import format as journalformat
+from dfs.metadata.journal import log as log_module
 from dfs.metadata.journal.format import MARK_SIZE, encode, header, mark, parse
 from dfs.metadata.journal.log import JournalLog
 from dfs.metadata.journal.records import BASE, ENTRY, NO_HASH, PROMISED, replay
@@ -54,6 +55,18 @@ def test_the_log_format_is_unchanged():
     assert b"".join(data[start:stop] for _, _, start, stop in found) in data.replace(
         mark(7, len(header(7)), 0), b""
     )
+
+
+async def test_recovery_of_a_long_journal_keeps_only_its_end_in_memory(monkeypatch):
+    disk = SimDisk(random.Random(1))
+    before = await written(disk, history(100), segment_bytes=3000)
+    _, states = await running(disk)
+    monkeypatch.setattr(log_module, "RECOVERY_BYTES", 1000)
+    log, bounded = await running(disk)
+    for field in ("base", "chosen", "configs", "head", "pending", "promised"):
+        assert getattr(bounded[V], field) == getattr(states[V], field)
+    assert len(bounded[V].log) <= 1
+    assert log.stored_bytes(V) == before.stored_bytes(V) == log.statistics()["live"]
 
 
 async def test_synced_records_are_recovered():
