@@ -1,9 +1,29 @@
 """A consumer that rebuilds a tree from the events of a watch, and rejects impossible events."""
 
 import posixpath
-from contextlib import aclosing
+from contextlib import aclosing, asynccontextmanager
+
+import trio
 
 from dfs.client.watch.stream import watch_path
+
+
+@asynccontextmanager
+async def watching(volume, path="/", **options):
+    async with aclosing(volume.watch(path, **options)) as events:
+        assert (await anext(events)).what == "ready"
+        yield events
+
+
+async def take(events, count):
+    with trio.fail_after(60):
+        return [await anext(events) for _ in range(count)]
+
+
+def summary(events):
+    return [
+        (e.what, e.path) if e.old_path is None else (e.what, e.old_path, e.path) for e in events
+    ]
 
 
 def describe(attr):

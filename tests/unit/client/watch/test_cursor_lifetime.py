@@ -15,8 +15,7 @@ from dfs.metadata.journal import schedule
 from dfs.metadata.leader import tail, trimming
 from dfs.metadata.leader.core import LeaderCore
 from tests.unit.client.history.support import past
-from tests.unit.client.watch.support import Replica
-from tests.unit.client.watch.test_stream import summary, take, watching
+from tests.unit.client.watch.support import Replica, summary, take, watching
 
 KEPT = 150  # seconds; the real time would make these simulations slow
 

@@ -11,7 +11,7 @@ from dfs.client.watch.events import WatchEvent
 from dfs.client.watch.settling import JOINER, LINGER, EventSettler
 from dfs.volume.watching import MAX_CURSOR_LAG
 from tests.unit.client.history.support import past
-from tests.unit.client.watch.test_stream import summary, take, watching
+from tests.unit.client.watch.support import summary, take, watching
 
 OWN = [f".dfs-{way}-0123456789abcdef" for way in ("put", "get", "sync", "fsspec", "restore")]
 FOREIGN = [".scan.pdf.Xa3f9Q", "Unconfirmed 1.crdownload", "scan.pdf.part"]

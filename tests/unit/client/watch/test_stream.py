@@ -1,6 +1,5 @@
 """The events of a watch, their authors, and what a watch costs itself and the volume."""
 
-import contextlib
 from contextlib import aclosing
 
 import pytest
@@ -18,25 +17,7 @@ from dfs.errors import Forbidden, InvalidArgument, VolumeDeleted
 from dfs.volume import items
 from dfs.wire.geo_report import SESSION_NAME
 from tests.unit.client.history.support import past
-from tests.unit.client.watch.support import Replica
-
-
-@contextlib.asynccontextmanager
-async def watching(volume, path="/", **options):
-    async with aclosing(volume.watch(path, **options)) as events:
-        assert (await anext(events)).what == "ready"
-        yield events
-
-
-async def take(events, count):
-    with trio.fail_after(60):
-        return [await anext(events) for _ in range(count)]
-
-
-def summary(events):
-    return [
-        (e.what, e.path) if e.old_path is None else (e.what, e.old_path, e.path) for e in events
-    ]
+from tests.unit.client.watch.support import Replica, summary, take, watching
 
 
 async def test_each_kind_of_change_below_the_path_is_reported():
