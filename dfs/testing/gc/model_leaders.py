@@ -315,6 +315,9 @@ class SweepLeaders:
         async def wrote(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Any:
             return ((), (), -1), b""
 
+        async def watched(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Any:
+            return (False,), b""
+
         return {
             "jrnl.genesis": genesis,
             "vol.commit": commit,
@@ -322,6 +325,7 @@ class SweepLeaders:
             "vol.rollback": rollback,
             "vol.delete": delete,
             "vol.wrote": wrote,
+            "vol.watched": watched,
         }
 
     @asynccontextmanager
