@@ -110,19 +110,18 @@ class Observer:
     def _readers_of_original(self, now, path, final):
         if not self.way.has_original:
             return model.USERS
-        source = {}
-        for depth in range(len(final) + 1):
-            seen, copy = self.source[final[:depth]], now.get(path[:depth])
-            is_file = depth == len(final)
+        users = set(model.USERS)
+        for depth in range(0 if self.way.copies_directories else len(final), len(final) + 1):
+            permissions, is_file = self.source[final[:depth]].permissions, depth == len(final)
+            groups = {permissions.gid}
             # As with cp(1), the rights of the original's group go to the group of the copy.
-            is_as_cp = not self.way.keeps_group or (not is_file and self.way is WAYS["fsspec-copy"])
-            permissions = seen.permissions
-            if is_as_cp and copy is not None:
-                permissions = permissions._replace(gid=copy.permissions.gid)
-            if not (is_file or self.way.copies_directories):
-                permissions = permissions._replace(mode=0o777, acl=None)
-            source[final[:depth]] = seen._replace(permissions=permissions)
-        return model.readers(source, final) | model.readers(self.source, final)
+            if not self.way.keeps_group or (not is_file and self.way is WAYS["fsspec-copy"]):
+                groups.add(now[path[:depth]].permissions.gid)
+            right = 4 if is_file else 1
+            users &= set().union(
+                *(model.who_may(permissions._replace(gid=g), right) for g in groups)
+            )
+        return users
 
 
 @contextlib.contextmanager
