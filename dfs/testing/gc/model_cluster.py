@@ -97,6 +97,12 @@ class SweepServer:
             )
             self.handlers = self.blobs.handlers()
         self.handlers |= self.rounds.handlers()
+        self.handlers["node.space"] = self._space
+
+    @staticmethod
+    def _space(_ctx: object, _args: object, _data: object) -> tuple[tuple[Any, ...], bytes]:
+        """Report that the shortage is over, because the model has no history that could expire."""
+        return ({"disk_total": 1 << 40, "disk_free": 1 << 40, "disk_level": "ok"},), b""
 
     def crash(self) -> None:
         self.up = False
