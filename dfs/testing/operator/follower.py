@@ -9,7 +9,7 @@ from dfs.admin import garbage_collection
 from dfs.client.membership import Membership
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import delete_snapshot
-from dfs.cluster.edits import NewNode, Replace, declare_lost
+from dfs.cluster.edits import NewNode, Replace, SetWeight, declare_lost
 from dfs.errors import DfsError
 from dfs.monitor.report import Advice, ClusterReport
 from dfs.testing.operator.machines import MachineRoom
@@ -87,6 +87,9 @@ class AdviceFollower:
                 newest = await Membership(cluster).newest()
                 lost = declare_lost(self._room.daemons[name].member)
                 await Membership(cluster).change(newest, [lost])
+            case ["cluster", "node", "weight", "--role", role, name, weight]:
+                newest = await Membership(cluster).newest()
+                await Membership(cluster).change(newest, [SetWeight(name, role, float(weight))])
             case ["cluster", "cancel"]:
                 await Membership(cluster).cancel()
             case ["node", "workers", name, "--run", worker]:

@@ -44,3 +44,12 @@ def test_only_a_provisional_weight_changes_the_form_of_a_staged_edit(by_size):
     add, weigh = Add(node), SetWeight("n", CHUNK, 2.0, by_size)
     assert [edit_from_fields(edit_fields(edit)) for edit in (add, weigh)] == [add, weigh]
     assert (len(edit_fields(add)[1]), len(edit_fields(weigh))) == (9 + by_size, 4 + by_size)
+
+
+def test_a_tiny_disk_gets_a_weight_that_keeps_it_in():
+    m = cluster((1, 1, 1, 1, 1))
+    sizes = dict.fromkeys(range(1, 5), 1 << 43) | {5: 1 << 24}
+    weight = even_weights(m, sizes)[5]
+    assert weight == pytest.approx(weight_by_size(m.nodes[:4], sizes, sizes[5]))
+    assert 0 < weight < 0.01
+    assert cluster((1, 1, 1, 1, weight)).out(CHUNK) == ()
