@@ -184,7 +184,8 @@ class RenameRaces:
             if len(self._uncached) >= MAX_THREADS:
                 del self._uncached[next(iter(self._uncached))]
             self._uncached[directory] = self._now()
-            self._invalidator.expire_attributes(directory)
+        # A lease may have just ended, so that the kernel still has attributes from under it.
+        self._invalidator.expire_attributes(directory)
 
     def forbids_caching(self, directory: int) -> bool:
         """Return whether the kernel must ask for a directory's attributes despite a lease."""
