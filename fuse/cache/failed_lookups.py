@@ -15,7 +15,6 @@ any other, and fails by itself while the fault lasts.
 
 import errno
 import logging
-import stat
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -39,6 +38,8 @@ _ABOUT_THE_NAME = (errno.ENOENT, errno.ESTALE, errno.ENOTDIR, errno.ENAMETOOLONG
 
 class _DeferredError(NamedTuple):
     inos: tuple[int, int]  # the directory, and the inode that was confirmed in it
+    name: bytes
+    is_refused: bool  # The lookup itself has failed.
     number: int
     until: float
 
@@ -80,13 +81,17 @@ class FailedLookups:
             raise FUSEError(errno.ENOMEM) from None
         if attr is None or not self._is_cached(attr.ino):
             raise error
-        if stat.S_ISLNK(attr.mode):  # The kernel would follow it without a GETATTR.
+        now = trio.current_time()
+        self.deferred = {key: each for key, each in self.deferred.items() if each.until > now}
+        self.deferred[thread] = _DeferredError(
+            (parent, attr.ino), name, attr.is_symlink, number, now + DEFERRAL
+        )
+        if attr.is_symlink:
+            # The kernel would follow it without a GETATTR. After an error, it drops the name and
+            # looks it up again, and that request gets the deferred error.
             raise error
         if number == errno.EIO:
             log.warning("lookup: %s", error)
-        now = trio.current_time()
-        self.deferred = {key: each for key, each in self.deferred.items() if each.until > now}
-        self.deferred[thread] = _DeferredError((parent, attr.ino), number, now + DEFERRAL)
         return fs.files.overlay(attr)
 
     def raise_deferred(self, thread: int, ino: int) -> None:
@@ -94,3 +99,9 @@ class FailedLookups:
         error = self.deferred.pop(thread, None)
         if error is not None and ino in error.inos and trio.current_time() < error.until:
             raise FUSEError(error.number)
+
+    def raise_repeated(self, thread: int, parent: int, name: bytes) -> None:
+        """Raise the error of a lookup that has just failed, if the kernel repeats that lookup."""
+        error = self.deferred.get(thread)
+        if error is not None and error.is_refused and (error.inos[0], error.name) == (parent, name):
+            self.raise_deferred(thread, parent)

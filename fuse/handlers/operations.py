@@ -251,6 +251,8 @@ class Operations(binding.Operations):
         """LOOKUP."""
         if name in DOTS:
             return await self._by_handle(parent, name)
+        if self._failed_lookups.deferred and ctx:
+            self._failed_lookups.raise_repeated(ctx.pid, parent, name)
         # Pin the file for a retry, which would get a second ESTALE if it were removed before OPEN.
         pin = self.cache.pins.active or (self._sizes and self._sizes.expects(ctx.pid))
         find = self.cache.pins.look_up if pin else self._fs.find
