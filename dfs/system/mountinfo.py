@@ -48,6 +48,16 @@ def mounts_at(path: str | os.PathLike[str]) -> list[MountEntry]:
     return [mount for mount in candidates if mount.point == wanted]
 
 
+def overlay_layers(mount: MountEntry) -> list[str]:
+    """The directories that an overlay mount combines, as they were named when it was mounted."""
+    if mount.kind != "overlay":
+        return []
+    lines = Path("/proc/self/mountinfo").read_bytes().split(b"\n")
+    own = [line for line in lines if line.startswith(b"%d " % mount.number)]
+    values = re.findall(rb"[ ,](?:upperdir|lowerdir\+?)=([^, ]+)", b" ".join(own))
+    return [_text(layer) for value in values for layer in value.split(b":") if layer]
+
+
 def canonical(path: Path) -> Path:
     """Resolve the symbolic links in a path without accessing a file system mounted there.
 

@@ -282,7 +282,7 @@ def restore(
     def rule(entry: RestoredEntry) -> "FilePermissions":
         nonlocal closed
         wanted = entry.original if preserve else without_new_readers(entry)
-        closed += wanted != entry.original
+        closed += entry.original != wanted == entry.replaced
         return wanted
 
     def restored() -> str:

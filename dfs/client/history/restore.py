@@ -32,7 +32,7 @@ from dfs.client.posix import acl
 from dfs.client.posix.attributes import FLAG_XATTRS, Attr, fs_error, get_inode, patch_inode
 from dfs.client.posix.held_bytes import extra_of
 from dfs.client.posix.namespace import RENAME_EXCHANGE, RENAME_NOREPLACE
-from dfs.client.posix.permission_rule import adds_readers, replacing
+from dfs.client.posix.permission_rule import adds_readers, behind, gate_of, replacing
 from dfs.client.posix.permissions import FilePermissions, get_default_acl, get_permissions
 from dfs.client.session.fixed import FixedSession
 from dfs.client.treeremoval import remove_tree
@@ -73,12 +73,14 @@ class RestoreProgress:
 
 
 class RestoredEntry(NamedTuple):
-    """A file or directory that replaces one of its kind, or that is the restored path itself."""
+    """A file or directory that is the restored path, replaces one of its kind, or has `gates`."""
 
     path: bytes  # relative to the restored path
     is_dir: bool
     original: FilePermissions
     replaced: FilePermissions | None
+    gates: tuple[FilePermissions, ...] = ()
+    """Old directories above it that kept out users whom today's let in."""
 
 
 RestoreRule = Callable[[RestoredEntry], FilePermissions]  # decides about the entry's permissions
@@ -86,7 +88,7 @@ RestoreRule = Callable[[RestoredEntry], FilePermissions]  # decides about the en
 
 def without_new_readers(entry: RestoredEntry) -> FilePermissions:
     """Restore the old permissions, unless they would give access back to a user who has lost it."""
-    original, replaced = entry.original, entry.replaced
+    original, replaced = behind(entry.original, entry.gates, is_dir=entry.is_dir), entry.replaced
     if replaced is None or not adds_readers(original, replaced, is_dir=entry.is_dir):
         return original
     return replacing(replaced, original, is_dir=entry.is_dir)
@@ -147,6 +149,7 @@ class Restore:
         # The new numbers of hard links, by the old number and any change of their permissions.
         self._linked = ScratchMap[bytes, int](Scratch())
         self._counterparts = ScratchMap[int, int](Scratch())  # new directory -> the one it replaces
+        self._gates = ScratchMap[int, tuple[FilePermissions, ...]](Scratch())  # by new directory
         self._replaced_top: Attr | None = None
         self._directories = ScratchList[tuple[int, int]]()  # with the mtimes to set in the end
         self._batch = _Batch()
@@ -287,7 +290,8 @@ class Restore:
         """Queue an inode, or another link to it. Return its old and its new number."""
         inode, below = await self._past.session.read(lambda txn: _inode(txn, old))
         replaced = await self._counterpart(parent, name, inode, path)
-        acls = await self._apply_rule(old, inode, replaced, path)
+        around = self._gates.get(parent) or ()
+        acls, gates = await self._apply_rule(old, inode, replaced, path, around)
         link = repr((old, acls and (inode.uid, inode.gid, inode.mode, acls))).encode()
         batch, ino = self._batch, self._linked.get(link)
         if ino is not None and (why := self._lost.get(ino)):
@@ -300,6 +304,8 @@ class Restore:
                 self._linked[link] = ino
             if replaced is not None and replaced.is_dir:
                 self._counterparts[ino] = replaced.ino
+            if gates:
+                self._gates[ino] = gates
             if inode.kind == DIR:  # it is made empty, and a file with a single name
                 inode.nlink, inode.size = 2, 0
                 self._directories.append((ino, inode.mtime))
@@ -334,23 +340,33 @@ class Restore:
         return there if there and there.kind == inode.kind and inode.kind in (REG, DIR) else None
 
     async def _apply_rule(
-        self, old: int, inode: Inode, replaced: Attr | None, path: bytes
-    ) -> dict[bytes, bytes | None]:
-        """Give `inode` the owner and mode that the rule says, and return the ACLs that change."""
-        if replaced is None and (path or inode.kind not in (REG, DIR)):
-            return {}
+        self,
+        old: int,
+        inode: Inode,
+        replaced: Attr | None,
+        path: bytes,
+        gates: tuple[FilePermissions, ...],
+    ) -> tuple[dict[bytes, bytes | None], tuple[FilePermissions, ...]]:
+        """Give `inode` the owner and mode that the rule says.
+
+        Returns the ACLs that change, and the gates for the entries of a directory.
+        """
+        if inode.kind not in (REG, DIR) or (path and replaced is None and not gates):
+            return {}, ()
         original = await self._past.session.read(lambda txn: get_permissions(txn, old))
         today = default = None
         if replaced is not None:
             today, default = await self._fs.session.read(partial(_access_of, ino=replaced.ino))
-        wanted = self._rule(RestoredEntry(path, inode.kind == DIR, original, today))
+        wanted = self._rule(RestoredEntry(path, inode.kind == DIR, original, today, gates))
         if wanted == original:
-            return {}
-        inode.uid, inode.gid, inode.mode = wanted.uid, wanted.gid, wanted.mode
-        if replaced is None or not replaced.is_dir:
-            return {acl.ACCESS: wanted.acl}
-        inode.mode |= replaced.mode & ~0o777
-        return {acl.ACCESS: wanted.acl, acl.DEFAULT: default}
+            return {}, ()
+        special = inode.mode & ~0o777 if inode.kind == DIR else 0
+        inode.uid, inode.gid, inode.mode = wanted.uid, wanted.gid, wanted.mode | special
+        if replaced is None or wanted != today or not replaced.is_dir:
+            return {acl.ACCESS: wanted.acl}, ()
+        inode.mode = replaced.mode
+        inside = tuple(filter(None, (gate_of(limit, wanted) for limit in (original, *gates))))
+        return {acl.ACCESS: wanted.acl, acl.DEFAULT: default}, inside
 
     def _count(self, inode: Inode, sign: int = 1) -> None:
         """Add an inode to the totals, or subtract it."""

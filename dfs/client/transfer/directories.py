@@ -13,7 +13,6 @@ from typing import NamedTuple
 import trio
 
 from dfs.client.posix import acl, permission_rule
-from dfs.client.posix.permissions import FilePermissions
 from dfs.client.transfer.attributes import SPECIAL, AttributeSync, EntryState, Surroundings
 from dfs.client.transfer.job import SyncJob
 from dfs.client.transfer.local import LocalTree
@@ -70,7 +69,7 @@ class DirectorySync:
         wanted = self._attributes.wanted(stat.S_IFDIR, source, fresh, surroundings)
         copy = original._replace(path=slot.path, ino=0)
         if self._options.dry_run:
-            return copy, self._inside(source, wanted, ())
+            return copy, Surroundings(wanted.inheritance)
         is_marked = not relative and self._options.existing != "update"
         marks = {UNFINISHED: mark_of(original)} if is_marked else {}
 
@@ -87,7 +86,7 @@ class DirectorySync:
         self._entered.append(_Entered(_Plan.NEW, pair, surroundings))
         if UNFINISHED in accepted.xattrs:
             self._marked.append(pair)
-        return copy, self._inside(source, accepted, ())
+        return copy, Surroundings(accepted.inheritance)
 
     async def enter(
         self, pair: DirectoryPair, surroundings: Surroundings
@@ -107,7 +106,7 @@ class DirectorySync:
             job.record("update", pair.copy.path)
         if plan is not _Plan.KEEP and await self._narrow(pair.copy, present, wanted):
             copy = await job.target.refresh(pair.copy) if is_changed else pair.copy
-            return copy, self._inside(source, wanted, ())
+            return copy, Surroundings(wanted.inheritance)
         # The directory stays as it is, so its entries must keep out whom the original keeps out.
         original = source.permissions._replace(uid=wanted.owner.uid, gid=wanted.owner.gid)
         limits = original, *surroundings.gates
@@ -115,16 +114,7 @@ class DirectorySync:
         if found.uid == wanted.owner.uid:  # The owner of a copy is no additional reader.
             found = found._replace(uid=0)
         gates = [permission_rule.gate_of(limit, found) for limit in limits]
-        return pair.copy, self._inside(source, present, tuple(filter(None, gates)))
-
-    @staticmethod
-    def _inside(
-        source: EntryState, copy: EntryState, gates: tuple[FilePermissions, ...]
-    ) -> Surroundings:
-        inheritance = copy.inheritance
-        if inheritance.default_acl == source.inheritance.default_acl:
-            inheritance = inheritance._replace(default_acl=None)  # The originals have had it.
-        return Surroundings(inheritance, gates)
+        return pair.copy, Surroundings(present.inheritance, tuple(filter(None, gates)))
 
     async def _plan(self, pair: DirectoryPair, present: EntryState, wanted: EntryState) -> _Plan:
         options = self._options
@@ -133,11 +123,13 @@ class DirectorySync:
             return _Plan.NEW if present.mode == working_mode != wanted.mode else _Plan.KEEP
         if _access(present) == _access(wanted):
             return _Plan.ADOPT
-        is_top = not pair.relative
-        if is_top and options.existing == "update" and not options.delete and _is_chosen(present):
+        is_guarded = not pair.relative and _is_chosen(present)
+        if is_guarded and options.existing == "update" and not options.delete:
             self._notice(pair, "which only a run with --delete replaces")
             return _Plan.KEEP
-        if (is_top or _opens(present, wanted)) and await self._has_own_files(pair, is_final=False):
+        if (is_guarded or _opens(present, wanted)) and await self._has_own_files(
+            pair, is_final=False
+        ):
             self._notice(pair, "because it holds files that only the target has")
             return _Plan.KEEP
         return _Plan.ADOPT
@@ -201,6 +193,12 @@ class DirectorySync:
         original = entered.pair.original
         with self._job.attempt(entered.pair.copy.path):
             copy = await self._job.target.refresh(entered.pair.copy)
+            if (
+                entered.plan is _Plan.KEEP
+                and self._working_rights
+                and copy.owner.uid != caller().uid
+            ):
+                return  # Only its owner may set the times of a local directory.
             present = await self._attributes.of_copy(copy)
             wanted = await self._final_state(entered, present)
             if self._options.lenient or (wanted, original.mtime) != (present, copy.mtime):

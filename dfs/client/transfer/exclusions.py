@@ -20,6 +20,7 @@ _END = "\0"
 # which no file name can contain.
 _PLACEHOLDER = "\ud800"
 _BRACKETS = re.compile(r"\\.|\[([!^]?+)(\]?+(?:\[:\w*:\]|\\.|[^]])*+)\]", re.DOTALL)
+_HASH_NAME = r"#[a-z]+/?"  # a comment, or a directory such as Synology's #recycle
 _MEMBER = re.compile(r"\[:(\w*):\]|\\?(.)(?:-\\?(.))?", re.DOTALL)
 _CLASSES = {
     "alnum": "0-9A-Za-z", "alpha": "A-Za-z", "blank": r" \t", "cntrl": r"\x01-\x1f\x7f",
@@ -58,10 +59,10 @@ class ExcludePatterns:
     def add(self, lines: Iterable[str], file: str | None = None) -> None:
         """Raises `InvalidArgument` for a pattern that would not protect what its author meant."""
         for number, line in enumerate(lines, start=1):
-            if not _trimmed(_as_seen(line)) or line.startswith("#"):
+            if not _trimmed(_as_seen(line)):
                 continue
             try:
-                self._rules.append(_rule(line, self._operands))
+                self._rules += [_rule(each, self._operands) for each in _readings(line)]
             except InvalidArgument as e:
                 if file is None:
                     raise
@@ -83,7 +84,7 @@ class ExcludePatterns:
 def pattern_lines(content: bytes, name: str) -> list[str]:
     """Split the content of the pattern file `name`. Raises `InvalidArgument` unless it is text."""
     if b"\0" not in content:  # COMPAT(0.3): A comment can be in any code page.
-        content = re.sub(rb"(?<![^\r\n])#[^\r\n]*", b"#", content)
+        content = re.sub(rb"(?<![^\r\n])#[^\r\n]*[\x80-\xff][^\r\n]*", b"#", content)
     try:
         text = usertext.decode(content, name)
     except ConfigError as e:
@@ -94,6 +95,15 @@ def pattern_lines(content: bytes, name: str) -> list[str]:
         )
     # Concatenated files have byte order marks on later lines too.
     return [os.fsdecode(line.removeprefix(codecs.BOM_UTF8)) for line in text.encode().splitlines()]
+
+
+def _readings(line: str) -> list[str]:
+    """Return the patterns for a line, whose author may have pasted a name without escaping it."""
+    if line.startswith("#"):
+        return ["\\" + line] if re.fullmatch(_HASH_NAME, line) else []
+    if "[" in line and "\\" not in line and not line.startswith("!"):  # as in "Photos [2020]"
+        return [line, line.replace("[", "[[]")]
+    return [line]
 
 
 def _rule(line: str, operands: Sequence[str]) -> _Rule:

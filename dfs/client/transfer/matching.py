@@ -78,18 +78,30 @@ class NameMatcher:
         return self._classify(pair, await self._join_spellings(pair, originals, copies))
 
     async def walk(
-        self, top: DirectoryPair, enters: Callable[[DirectoryPair], bool] = lambda _: True
+        self,
+        top: DirectoryPair,
+        enters: Callable[[DirectoryPair], bool] = lambda _: True,
+        *,
+        whole_source: bool = False,
     ) -> AsyncGenerator[NameMatch, None]:
-        """Yield the names in all directories at and below `top` that both sides have."""
-        pending = ScratchList([top])
+        """Yield the names at and below `top`, in the directories that both sides have.
+
+        With `whole_source`, also yield those in the directories that only the source has.
+        """
+        pending = ScratchList([(top, False)])
         while pending:
-            if not enters(pair := pending.pop()):
+            pair, is_new = pending.pop()
+            if not enters(pair):
                 continue
-            async for name in Paced(await self.match(pair, await self.originals(pair.original))):
+            originals = await self.originals(pair.original)
+            async for name in Paced(await self.match(pair, originals, is_new=is_new)):
                 original, present = name.original, name.present
-                is_shared = original and present and original.is_dir and present.is_dir
-                if name.role is NameRole.COPIED and is_shared and original and present:
-                    pending.append(DirectoryPair(original, present, name.relative))
+                if name.role is NameRole.COPIED and original and original.is_dir:
+                    if present and present.is_dir:
+                        pending.append((DirectoryPair(original, present, name.relative), False))
+                    elif whole_source:
+                        absent = original._replace(path=name.slot.path, ino=0)
+                        pending.append((DirectoryPair(original, absent, name.relative), True))
                 yield name
 
     def excludes(self, relative: bytes, entry: TreeEntry | None) -> bool:

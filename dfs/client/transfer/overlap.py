@@ -14,7 +14,7 @@ from dfs.client.transfer.local import LocalTree, reachable
 from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.tree import FileTree, TreeEntry, TreeSlot, listing_of
 from dfs.errors import FsError
-from dfs.system.mountinfo import KIND, MountEntry, mounts
+from dfs.system.mountinfo import KIND, MountEntry, mounts, overlay_layers
 
 SAMPLE = 1000  # entries by which a directory is recognized
 
@@ -63,7 +63,8 @@ async def refuse_overlap(
             )
         if not one.system.startswith("dfs:"):
             raise FsError(
-                f"{overlaps} through a bind mount: neither may contain the other", errno.EINVAL
+                f"{overlaps} through a bind or overlay mount: neither may contain the other",
+                errno.EINVAL,
             )
         if (one.volume_id and other.volume_id) or await _show_same_files(
             source, one, target, other
@@ -131,6 +132,11 @@ def _regions_of(mount: MountEntry, below: PurePath) -> Iterator[_Region]:
             if location := MountLocation.decode(answer):
                 yield _Region(f"dfs:{name}", os.fsdecode(location.path) / below, location.volume_id)
     yield _Region(mount.device, mount.root / below)
+    for layer in overlay_layers(mount):
+        path = PurePath(layer, mount.root.lstrip("/"), below)
+        holders = [other for other in mounts() if path.is_relative_to(other.point)]
+        if holder := max(reversed(holders), key=lambda other: len(other.point), default=None):
+            yield _Region(holder.device, holder.root / path.relative_to(holder.point))
 
 
 async def _show_same_files(

@@ -7,7 +7,7 @@ _ESCAPE = re.compile(r"\[[^]]+\]|\\(.)", re.DOTALL)  # Brackets have escapes of 
 _LITERAL = "or put the character in brackets if it is part of the name"
 _FORMS = [
     (
-        r"^[-+] |^[-+][/!sr]+ |^(?:exclude|include|protect) [*/]|^P [*/]",
+        r"^[-+] |^[-+][/!sr]+ |^(?:exclude|include|protect) [*/]|^P \S",
         "is an rsync filter rule: write NAME to exclude, !NAME to include, or a leading backslash"
         " if the sign is part of the name",
     ),
@@ -15,10 +15,13 @@ _FORMS = [
     (r"/\*\*\*$", "is rsync's form for a tree: write NAME/"),
     (r"^\.\.?/", "never matches: /NAME is a name at the top"),
     (r"//|/\.\.?(?:/|$)", "never matches: leave out empty names, . and .."),
-    (r"^(?:[A-Za-z]:[/\\]|~/|\$\{?\w+\}?/)", "is a path: /NAME is a name at the top of the source"),
+    (
+        r"^(?:[A-Za-z]:[/\\]|~/|\$\{?[A-Z_]+\}?/)",
+        "is a path: /NAME is a name at the top of the source",
+    ),
     (r"""^["'“„‘].*["'”“’]/?$""", f"is in quotes: remove them, {_LITERAL}"),  # noqa: RUF001
-    (r"[^\\][ \t]#(?:\s|$)|/\s+#", f"ends with a comment: give it a line of its own, {_LITERAL}"),
-    (r"[,;]$|\t|/[,;]", f"has several columns: write one pattern per line, {_LITERAL}"),
+    (r"[^\\][ \t]#(?![0-9])", f"ends with a comment: give it a line of its own, {_LITERAL}"),
+    (r"[,;]$|\t|/[,;]|\w[,;][ *]", f"has several columns: write one pattern per line, {_LITERAL}"),
     (r"(?<!\\)\{[^}]*,[^}]*\}", f"has alternatives in braces: write one per line, {_LITERAL}"),
     (r"^[•◦] \S", f"starts with a bullet: remove it, {_LITERAL}"),
 ]
@@ -35,8 +38,8 @@ def find_mistake(line: str, operands: Sequence[str] = ()) -> str | None:
         if form.search(pattern):
             return text
     for escape in _ESCAPE.finditer(pattern):
-        # At the start, a backslash can also protect a sign with a meaning of its own.
-        special = "[]?{} " if escape.start() else "[]?{} *#!+-"
+        follows_name = re.search(r"\w$", pattern[: escape.start()])
+        special = "[]?{} " if follows_name else "[]?{} *#!+-$~"
         if escape[1] is not None and escape[1] not in special:
             return f"has a backslash: separate directories with /, {_LITERAL}"
     for operand in operands:

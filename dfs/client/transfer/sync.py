@@ -3,6 +3,7 @@
 import contextlib
 import errno
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import trio
@@ -78,7 +79,8 @@ class TreeSync:
 
     async def _run(self, tops: ScratchList[_Pair]) -> None:
         options = self._options
-        has_deleted = options.delete and options.delete_before and await self._delete_first(tops)
+        looks_ahead = options.delete_before or options.max_delete is not None
+        has_deleted = options.delete and looks_ahead and await self._prepare_deletion(tops)
         await self._copy_files(tops)
         if self._extras and self._job.totals.errors:
             if not has_deleted:
@@ -221,8 +223,8 @@ class TreeSync:
 
     # ------------------------------------------------------------------ deleting
 
-    async def _delete_first(self, tops: Iterable[_Pair]) -> bool:
-        """Delete before the copy. Returns False, and deletes nothing, unless all is readable."""
+    async def _prepare_deletion(self, tops: Iterable[_Pair]) -> bool:
+        """Apply `max_delete` and `delete_before`. Returns whether that settles the deletion."""
         extras = ScratchList[ExtraEntry]()
         try:
             for top in tops:
@@ -230,11 +232,17 @@ class TreeSync:
                     await self._find_extras(DirectoryPair(top.original, top.present, b""), extras)
         except (SourceError, FsError, OSError):  # The copy meets the error again, and reports it.
             return False
-        await self._delete_extras(extras)
-        return True
+        if not await self._is_within_limit(extras):
+            # The extras stay, so their directories must be treated as without `delete`.
+            keeping = replace(self._job, options=replace(self._options, delete=False))
+            self._directories = DirectorySync(keeping, self._matcher, self._scratch)
+            return True
+        if self._options.delete_before:
+            await self._remover.remove_trees(extras)
+        return self._options.delete_before
 
     async def _find_extras(self, top: DirectoryPair, extras: ScratchList[ExtraEntry]) -> None:
-        async with contextlib.aclosing(self._matcher.walk(top)) as names:
+        async with contextlib.aclosing(self._matcher.walk(top, whole_source=True)) as names:
             async for role, original, slot, present, relative in names:
                 if present is None or role not in (NameRole.EXTRA, NameRole.COPIED):
                     continue
@@ -243,12 +251,16 @@ class TreeSync:
 
     async def _delete_extras(self, extras: ScratchList[ExtraEntry]) -> bool:
         """Delete the extras unless they are too many, and return whether that was tried."""
+        if is_allowed := await self._is_within_limit(extras):
+            await self._remover.remove_trees(extras)
+        return is_allowed
+
+    async def _is_within_limit(self, extras: ScratchList[ExtraEntry]) -> bool:
         if not extras:
             return True
-        first = next(iter(extras))
-        with self._job.attempt(first.slot.path.removesuffix(first.relative).rstrip(b"/") or b"/"):
+        top = extras[0].slot.path.removesuffix(extras[0].relative).rstrip(b"/") or b"/"
+        with self._job.attempt(top):
             await self._remover.require_within_limit(extras)
-            await self._remover.remove_trees(extras)
             return True
         return False  # type: ignore[unreachable]  # `attempt` has reported an error
 

@@ -278,6 +278,19 @@ def test_restore_gives_access_back_only_with_preserve(fs, capfd):
         assert ("1 path kept today's owner" in capfd.readouterr().err) == (flags == "-f")
 
 
+def test_restore_into_a_kept_directory_keeps_out_whom_the_old_one_kept_out(fs):
+    fs.pipe("rules/handed-over/d/secret", b"old")
+    with dfs.blocking.open_volume(None, "rules") as volume:
+        volume.chown("handed-over", 7, 7)
+        volume.chmod("handed-over", 0o700)
+        command("snapshot", "create", "rules", "private")
+        volume.remove("handed-over/d", recursive=True)
+        volume.chown("handed-over", 8, 9)
+        volume.chmod("handed-over", 0o2770)
+        command("restore", "-f", "--at", "private", "rules:/handed-over")
+        assert [attr.mode for _, attr in volume.walk("handed-over")] == [0o2770, 0o700, 0o644]
+
+
 def test_fsspec_put_through_dangling_links_stays_private(source, fs):
     with dfs.blocking.open_volume(None, "rules") as volume:
         volume.symlink("first", "second")

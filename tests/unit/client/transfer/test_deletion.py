@@ -117,6 +117,10 @@ def names_in(top):
         ("space\\ ", "space "),
         ("\\#recycle", "#recycle"),
         ("a[\\\\]b", "a\\b"),
+        ("Photos [2020]/", "Photos [2020]"),
+        ("#recycle", "#recycle"),
+        ("\\#*\\#", "#draft#"),
+        ("$tf/", "$tf"),
         ("* 2.*", "photo 2.jpg"),
     ],
 )
@@ -133,7 +137,10 @@ def test_line_protects_what_it_looks_like(line, name):
         *("uploads\\scans", "uploads\\*.pdf", "uploads\\\\scans", "uploads\\", "C:/data/uploads"),
         *(
             '"uploads"',
-            "uploads # keep",
+            "uploads #keep",
+            "*.log,*.db",
+            "uploads, cache",
+            "P uploads",
             "uploads;;",
             "uploads,",
             "uploads\tscans",
@@ -179,7 +186,7 @@ def test_delete_before_deletes_first(capsys, flags):
 
 
 def test_delete_before_deletes_nothing_unless_the_whole_source_is_readable(monkeypatch):
-    create("source/a/file", "source/z/file", "target/a/old", "target/z/file", "target/old")
+    create("source/a/file", "source/z/file", "target/a/old", "target/renamed/file", "target/old")
     listing = LocalTree.listing
 
     async def fail_for_one(self, directory):
@@ -189,7 +196,7 @@ def test_delete_before_deletes_nothing_unless_the_whole_source_is_readable(monke
 
     monkeypatch.setattr(LocalTree, "listing", fail_for_one)
     assert run(["sync", "--delete-before", "source", "target"]) == 1
-    assert names_in("target") == ["a", "a/file", "a/old", "old", "z", "z/file"]
+    assert names_in("target") == ["a", "a/file", "a/old", "old", "renamed", "renamed/file"]
 
 
 def test_update_skips_newer_files():
@@ -199,3 +206,27 @@ def test_update_skips_newer_files():
         os.utime(f"target/{name}", (time, time))
     assert run(["sync", "--update", "--delete", "source", "target"]) == 0
     assert [Path("target", name).read_text() for name in ("older", "newer")] == ["", "the target's"]
+
+
+def test_refused_deletion_leaves_the_permissions_of_the_target():
+    create("source/new", "target/old")
+    Path("source").chmod(0o700)
+    Path("target").chmod(0o2770)
+    assert run(["sync", "--delete", "--max-delete=0", "source", "target"]) == 1
+    assert Path("target").stat().st_mode & 0o7777 == 0o2770
+
+
+@pytest.mark.mount
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounts")
+def test_source_in_a_layer_of_the_target_is_refused(tmp_path):
+    create("lower/a", "upper/export/report", "work/.keep", "merged/.keep")
+    layers = ",".join(f"{name}dir={tmp_path}/{name}" for name in ("lower", "upper", "work"))
+    if subprocess.run(
+        ["mount", "-t", "overlay", "-o", layers, "none", "merged"], check=False
+    ).returncode:
+        pytest.skip("this machine cannot mount an overlay here")
+    try:
+        assert run(["sync", "--delete", "upper/export", "merged"]) == 1
+    finally:
+        subprocess.run(["umount", "merged"], check=True)
+    assert names_in("upper") == ["export", "export/report"]

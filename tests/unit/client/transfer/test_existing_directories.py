@@ -1,19 +1,26 @@
 """Copies into directories that exist, whether a user or an interrupted run has created them."""
 
+# ruff: noqa: ASYNC240 - the local files are tiny
+
 import os
 from pathlib import Path
 
 import pytest
 import trio
 
+from dfs.base.clock import SystemClock
 from dfs.cli.common.location import VolumeLocation
 from dfs.cli.display.problems import ErrorReporter
 from dfs.cli.files.put_get import GetTransfer, PutTransfer
 from dfs.cli.runner import run
 from dfs.client.paths import resolve
 from dfs.client.posix import acl
+from dfs.client.transfer.job import SyncJob, SyncOptions
+from dfs.client.transfer.local import LocalTree
+from dfs.client.transfer.sync import TreeSync
 from dfs.client.transfer.temporary_names import reserved_name
 from tests.property.access_model import NO_ID, look_locally
+from tests.property.ways_to_write import Silent
 from tests.unit.client.support import filesystem, names, new_leader
 
 RIGHTS = {acl.USER_OBJ: 7, acl.GROUP_OBJ: 0, acl.GROUP: 7, acl.MASK: 7, acl.OTHER: 0}
@@ -63,6 +70,28 @@ def test_inner_directory_is_closed_despite_files_of_its_own():
     Path("source/d").chmod(0o700)
     assert run(["sync", "source", "target"]) == 0
     assert (mode("target/d"), mode("target/d/new")) == (0o700, 0o644)
+
+
+def test_mirror_is_closed_with_its_source_despite_a_stale_file():
+    write("source/new", "target/stale")
+    Path("source").chmod(0o700)
+    assert run(["sync", "source", "target"]) == 0
+    assert mode("target") == 0o700
+
+
+async def test_default_acl_replaces_the_umask_throughout_a_copy_within_its_directory():
+    Path("team").mkdir()
+    os.setxattr("team", acl.DEFAULT, TEAM)
+    write("team/one/d/file")
+    previous = os.umask(0o077)
+    try:
+        tree, options = LocalTree(b"team"), SyncOptions("refuse", preserve=False)
+        await TreeSync(SyncJob(tree, tree, options, Silent()), SystemClock()).run(
+            [b"team/one"], b"team/two"
+        )
+    finally:
+        os.umask(previous)
+    assert look_locally(Path("team/two")) == look_locally(Path("team/one"))
 
 
 def test_other_name_of_an_updated_file_gains_no_reader():
