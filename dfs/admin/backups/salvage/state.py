@@ -7,6 +7,7 @@ from itertools import count, groupby
 from operator import itemgetter
 from typing import NamedTuple
 
+from dfs.admin.backups.salvage.permissions import LastPermissions, private_to_root
 from dfs.admin.backups.salvage.reading import ChainRemains
 from dfs.admin.backups.salvage.verdicts import (
     InodeEvidence,
@@ -35,10 +36,12 @@ _TEXTS = {
     Verdict.MISSING: "is not restored",
     Verdict.DAMAGED: "is not restored; what is left of it, with zeros for the rest, is {found}",
     Verdict.NAMELESS: "has lost its name",
-    Verdict.RESTRICTED: "has lost its permissions or attributes, so only its owner can use it",
+    Verdict.RESTRICTED: "has lost its permissions or attributes",
     Verdict.INCOMPLETE: "may lack entries, or have those of an earlier backup",
     Verdict.OUTDATED: "is from an earlier backup, and may lack later changes",
+    Verdict.MISPLACED: "may have been moved or renamed",
 }
+_REOPEN = "check its place and owner, and then run in the volume's root: {command}"
 _SETTINGS_LOST = (
     "may have lost its quota, redundancy or passphrase, or have earlier ones; without the"
     " passphrase's record, encrypted files cannot be read"
@@ -51,9 +54,11 @@ class FileLoss(NamedTuple):
     path: str
     kind: str  # "settings", or the name of a `Verdict` in lower case
     what: str
+    reopen: str = ""  # the shell command that gives a private file its last known owner and mode
 
     def __str__(self) -> str:
-        return f"{self.path} {self.what}"
+        advice = f"; {_REOPEN.format(command=self.reopen)}" if self.reopen else ""
+        return f"{self.path} {self.what}{advice}"
 
 
 class SalvagedState:
@@ -74,7 +79,7 @@ class SalvagedState:
             remains.gaps.clear()
             self._lost = LostRanges(())
         self._verdicts: dict[int, Verdict] = {}
-        self._private: set[int] = set()  # inodes that only their owners may use
+        self._private: set[int] = set()  # inodes that only root may use; see `permissions.py`
         self._only_certain: set[int] = set()  # files whose uncertain extents are stale
         self._last_ino = 1 << 16
         self._repairs: dict[bytes, bytes | None] = {}
@@ -130,8 +135,7 @@ class SalvagedState:
                 continue  # Nothing refers to it.
             if verdict:
                 self._verdicts[ino] = verdict
-            in_doubt = evidence.may_lack_attributes or evidence.may_have_old_permissions
-            if verdict is Verdict.DAMAGED or in_doubt:
+            if not evidence.has_proven_permissions:
                 self._private.add(ino)
             if evidence.has_all_certain_data and self._lost.has_group(ino, items.EXTENT):
                 self._only_certain.add(ino)
@@ -155,12 +159,17 @@ class SalvagedState:
                 self._last_ino = max(self._last_ino, ino)
                 if ino not in linked:
                     self._verdicts.setdefault(ino, Verdict.MISSING)
+                if not item.certain:
+                    self._verdicts.setdefault(ino, Verdict.MISPLACED)
+                    self._private.add(ino)
                 if ino in self._verdicts:
                     links[ino].append((ino_of(item), name))
                 if kind == items.DIR:
                     directories[ino] = ino_of(item), name
         if ROOT_INO not in linked:
             self._verdicts[ROOT_INO] = Verdict.INCOMPLETE
+        # The rest of a damaged file moves to lost+found, where its directory does not protect it.
+        self._private.update(i for i, found in self._verdicts.items() if found is Verdict.DAMAGED)
         for ino in linked:
             if ino != ROOT_INO and ino not in named:
                 if self._verdicts.get(ino) not in _UNLINKED:
@@ -172,19 +181,30 @@ class SalvagedState:
     def _describe(
         self, links: dict[int, list[Link]], directories: InodeNames
     ) -> Iterator[FileLoss]:
+        permissions = self._last_permissions()
         for ino, verdict in self._verdicts.items():
             if verdict is Verdict.DELETED:
                 continue
             what = _TEXTS[verdict].format(found=f"/{LOST_FOUND.decode()}/#{ino:x}")
-            if ino in self._private and verdict in (Verdict.INCOMPLETE, Verdict.OUTDATED):
-                what += "; only its owner can use it"
+            last = None
+            if ino in self._private and verdict not in _UNLINKED:
+                what += "; it is private to root"
+                last = permissions.get(ino)
             paths = [
                 f"{directories.path(parent).rstrip('/')}/{name.decode(errors='surrogateescape')}"
                 for parent, name in links.get(ino, ())
             ]
             if not paths:
                 paths = [f"inode {ino}" if verdict in _UNLINKED else directories.path(ino)]
-            yield from (FileLoss(path, verdict.name.lower(), what) for path in paths)
+            for path in paths:
+                yield FileLoss(path, verdict.name.lower(), what, last.command(path) if last else "")
+
+    def _last_permissions(self) -> dict[int, LastPermissions | None]:
+        return {
+            ino: InodeEvidence(ino, own, self._lost, self._has_chunk).last_permissions()
+            for ino, own in groupby(self._newest(), ino_of)
+            if ino in self._private
+        }
 
     def _repair(self, now: int, mint: Callable[[], int]) -> bool:
         """Apply the rules of `dfs fsck --repair` once, and return whether they changed anything."""
@@ -224,12 +244,8 @@ class SalvagedState:
         for key, value, _, certain in own:
             if value is None:
                 continue
-            if key[8] == items.INODE and ino in self._private:
-                inode = items.Inode.decode(value)
-                inode.mode &= 0o700
-                yield key, inode.encode()
-            elif key[8] == items.XATTR and ino in self._private and _is_acl(key):
-                continue
+            if key[8] in (items.INODE, items.XATTR) and ino in self._private:
+                yield key, private_to_root(key, value)
             elif key[8] == items.ENTRY and ino not in _NO_FILES:
                 entries = items.decode_entries(value)
                 left = tuple(e for e in entries if self._verdicts.get(e[1]) not in _UNLINKED)
@@ -242,7 +258,3 @@ class SalvagedState:
                     yield key, value
             else:
                 yield key, value
-
-
-def _is_acl(key: bytes) -> bool:
-    return key[items.GROUP_SIZE :] == b"system.posix_acl_access"

@@ -12,6 +12,7 @@ from math import inf
 from operator import itemgetter
 from typing import NamedTuple
 
+from dfs.admin.backups.salvage.permissions import LastPermissions, is_acl
 from dfs.admin.backups.salvage.reading import ChainRemains, LostKeys
 from dfs.client.backup.sending import chunk_of
 from dfs.volume import items
@@ -29,6 +30,7 @@ class Verdict(Enum):
     RESTRICTED = auto()  # its permissions or extended attributes are lost
     INCOMPLETE = auto()  # a directory whose entries may be missing or outdated
     OUTDATED = auto()  # it is whole, but from an older backup of the chain
+    MISPLACED = auto()  # it is whole and current, but one of its names is uncertain
 
 
 class SalvagedItem(NamedTuple):
@@ -94,7 +96,7 @@ class InodeEvidence:
         self._covered = 0  # the offset up to which certain extents follow each other
         self._entries = self._readable = 0
         self._lacks_data = self._lacks_certain_data = False
-        self._has_target = self._has_uncertain_entry = False
+        self._has_target = self._has_uncertain_entry = self._has_acl = False
         for item in own:
             self._add(item, has_chunk)
 
@@ -106,6 +108,8 @@ class InodeEvidence:
             self.inode = None if value is None else Inode.decode(value)
         elif value is None:
             return
+        elif is_acl(item.key):
+            self._has_acl = True
         elif kind == items.SYMLINK:
             self._has_target = True
         elif kind == items.ENTRY:
@@ -126,16 +130,21 @@ class InodeEvidence:
         return certain and self.inode is not None and self._covered == self.inode.size
 
     @property
-    def may_lack_attributes(self) -> bool:
-        """Whether it may have had an ACL, without which its mode would grant too much."""
-        if self.inode is None or not self.inode.flags & XATTRS or self._is_older_version():
-            return False
-        return self._lost.has_group(self._ino, items.XATTR)
+    def has_proven_permissions(self) -> bool:
+        """Whether its owner, mode and ACLs are those of the newest backup."""
+        return self._record is not None and self._record.certain and not self._may_lack_attributes()
 
-    @property
-    def may_have_old_permissions(self) -> bool:
-        """Whether a lost backup may have closed it to some users."""
-        return self.inode is not None and self._record is not None and not self._record.certain
+    def last_permissions(self) -> LastPermissions | None:
+        """None for a symbolic link, and for an inode without a record."""
+        if (inode := self.inode) is None or inode.kind == LNK:
+            return None
+        # Without its ACL, the mode could admit users whom the ACL has kept out.
+        needs_acl = self._has_acl or self._may_lack_attributes()
+        return LastPermissions(inode.uid, inode.gid, inode.mode & (0o7700 if needs_acl else 0o7777))
+
+    def _may_lack_attributes(self) -> bool:
+        has_some = self._has_acl or (self.inode is not None and bool(self.inode.flags & XATTRS))
+        return has_some and self._lost.has_group(self._ino, items.XATTR)
 
     def verdict(self) -> Verdict | None:
         """None if the inode is intact. Whether it has a name is for the caller to say."""
@@ -150,7 +159,7 @@ class InodeEvidence:
             return Verdict.MISSING
         if inode.kind == REG and not self._has_whole_data():
             return Verdict.DAMAGED if self._readable else Verdict.MISSING
-        if self.may_lack_attributes:
+        if self._may_lack_attributes() and not self._is_older_version():
             return Verdict.RESTRICTED
         has_all_entries = self._entries == inode.size and not self._has_uncertain_entry
         exposed = inode.kind == DIR and self._lost.has_group(self._ino, items.ENTRY)
