@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 import trio
 
+from dfs.client.backup.decayed import DecayedObject, ObjectRange
 from dfs.client.backup.stores import PAGE, TIMEOUT, StoreListing, VisitPage, run_blocking
 from dfs.errors import (
     AlreadyExists,
@@ -61,17 +62,22 @@ class BucketStore:
         except ImportError as e:
             raise ConfigError(f"{self.location} needs obstore: {extra_advice('s3')}") from e
         self._errors = (BaseError, OSError, ValueError)
-        try:
-            self._bucket = S3Store(
+
+        def client(retries: int) -> S3Store:
+            return S3Store(
                 bucket,
                 prefix=prefix or None,
                 client_options={
                     "allow_http": self._server.startswith("http://"),
                     "timeout": timedelta(seconds=TIMEOUT),
                 },
-                retry_config={"max_retries": RETRIES},
+                retry_config={"max_retries": retries},
                 **config,
             )
+
+        self._client = client
+        try:
+            self._bucket = client(RETRIES)
         except self._errors as e:
             raise ConfigError(f"{self.location}: {_summary(e)}; check the AWS_* variables") from e
 
@@ -105,7 +111,28 @@ class BucketStore:
 
     async def get(self, name: str) -> bytes:
         """See `ObjectStore`."""
-        return await self._run(name, lambda: bytes(self._bucket.get(name).bytes()))
+        try:
+            return await self._run(name, lambda: bytes(self._bucket.get(name).bytes()))
+        except (StoreFailed, Unreachable) as e:
+            failure = e
+        once = await self._run(name, lambda: self._client(0))
+        try:
+            size = await self._run(name, lambda: once.head(name)["size"])
+        except DfsError:
+            size = 0
+        if not size:
+            raise failure
+
+        async def fetch(wanted: ObjectRange) -> bytes:
+            get = partial(once.get_range, wanted.name, start=wanted.start, end=wanted.end)
+            return bytes(await self._run(wanted.name, get))
+
+        whole = ObjectRange(name, 0, size)
+        return await DecayedObject(self.location, whole, fetch, self._some_objects).read()
+
+    async def _some_objects(self) -> dict[str, int]:
+        page = await self._run("", lambda: [*next(self._bucket.list(chunk_size=PAGE), ())])
+        return {entry["path"]: entry["size"] for entry in page}
 
     async def list(self, folder: str) -> StoreListing:
         """See `ObjectStore`."""

@@ -51,7 +51,7 @@ class ObjectStore(Protocol):
         ...
 
     async def get(self, name: str) -> bytes:
-        """Read an object. Raises `NotFound`."""
+        """Read an object, with zeros where the storage has lost a part. Raises `NotFound`."""
         ...
 
     async def list(self, folder: str) -> StoreListing:
