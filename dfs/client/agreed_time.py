@@ -30,6 +30,24 @@ class MedianOffsets(NamedTuple):
     low: int
     high: int
 
+    @property
+    def is_disputed(self) -> bool:
+        """Whether the two are far apart, as when a third voter is down and one clock is wrong."""
+        return self.high - self.low > retention_clock.STEP
+
+    def advance(self, earlier: Reading, local: int) -> Reading:
+        """Return the reading of the retention clock at the local time `local`.
+
+        It follows the earlier of the two clocks, unless that one has gone back while the other has
+        kept running. Neither clock alone can make it believe a jump.
+        """
+        low, high = local + self.low, local + self.high
+        went_back = low < earlier.retention - TOLERANCE
+        continues = 0 <= high - earlier.retention <= retention_clock.STEP
+        follows_high = went_back and continues and earlier.retention == earlier.wall
+        reading = earlier.advanced(high if follows_high else low)
+        return reading._replace(doubted=0) if self.is_disputed else reading
+
 
 class AgreedTime(NamedTuple):
     """The cluster's time, as offsets in ns from the local wall clock."""
@@ -44,8 +62,11 @@ class AgreedTime(NamedTuple):
             return cls(reading.retention - local, reading.retention - local + MARGIN)
         # Between two clocks that disagree, as while a third voter is down, the retention clock
         # decides: it has seen the time pass, and follows neither of them over such a distance.
-        disagree = median.high - median.low > retention_clock.STEP
-        if reading and disagree and abs(local + median.low - reading.retention) <= TOLERANCE:
+        if (
+            reading
+            and median.is_disputed
+            and abs(local + median.low - reading.retention) <= TOLERANCE
+        ):
             median = MedianOffsets(median.low, median.low)
         if abs(median.high) <= TOLERANCE:
             return cls(0, max(0, median.high))
@@ -99,7 +120,7 @@ async def read_time(cluster: Cluster) -> AgreedTime:
     else:
         reading = retention_clock.stored_reading(entry.values)
     median, local = await median_offsets(cluster), cluster.clock.time_ns()
-    return AgreedTime.of(median, reading and reading.advanced(local + median.low), local)
+    return AgreedTime.of(median, reading and median.advance(reading, local), local)
 
 
 async def cluster_now(cluster: Cluster) -> int:

@@ -26,7 +26,7 @@ async def advance(cluster: Cluster) -> CycleTime:
     entry = await registers.get_or_stale(KEY)  # An older reading only delays expiry.
     median, local = await median_offsets(cluster), cluster.clock.time_ns()
     wall, earlier = local + median.low, stored_reading(entry.values)
-    reading = Reading(wall, wall) if earlier is None else earlier.advanced(wall)
+    reading = Reading(wall, wall) if earlier is None else median.advance(earlier, local)
     if reading.may_catch_up:
         reading = reading.caught_up()
     try:

@@ -5,6 +5,7 @@ import contextlib
 import pytest
 import trio
 
+from dfs.client import agreed_time
 from dfs.client.agreed_time import AgreedTime, MedianOffsets, cluster_now
 from dfs.client.history.restore_points import RestorePoints, reference
 from dfs.client.opening import find_history, find_volume
@@ -12,6 +13,7 @@ from dfs.client.pins import pin
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import create_snapshot, list_snapshots
 from dfs.client.states import State
+from dfs.cluster.map import METADATA
 from dfs.cluster.retention_clock import Reading
 from dfs.errors import InvalidArgument
 from dfs.metadata.gc.job import run_cycle
@@ -21,6 +23,7 @@ from tests.support.clusters.decay import DAY, HOUR, SECOND, WrongClock, set_all_
 from tests.unit.metadata.gc.gc_cluster import gc_cluster
 
 full = pytest.mark.full
+MINUTE = 60 * SECOND
 
 
 class Diary:
@@ -135,5 +138,43 @@ def test_the_retention_clock_decides_between_two_voters(wrong, is_local):
     now = 1000 * DAY
     local = now + wrong * is_local
     median = MedianOffsets(*sorted((now - local, now + wrong - local)))
-    reading = Reading(now - 60 * SECOND, now - 60 * SECOND).advanced(local + median.low)
+    reading = median.advance(Reading(now - 60 * SECOND, now - 60 * SECOND), local)
     assert [local + offset for offset in AgreedTime.of(median, reading, local)] == [now, now]
+
+
+@pytest.mark.parametrize("slow", [5 * MINUTE, 11 * MINUTE, 15 * MINUTE, 2 * HOUR, 3 * DAY])
+@pytest.mark.parametrize("pause", [MINUTE, 10 * MINUTE, 4 * HOUR])
+@pytest.mark.parametrize("is_local", [False, True])
+def test_a_slow_clock_of_two_never_dates_a_state(slow, pause, is_local):
+    start = 1000 * DAY
+    reading = Reading(start, start)
+    for now in range(start + pause, start + 2 * DAY, 3 * MINUTE):
+        local = now - slow * is_local
+        median = MedianOffsets(now - slow - local, now - local)
+        reading = median.advance(reading, local)
+        if reading.may_catch_up:
+            reading = reading.caught_up()
+        assert local + AgreedTime.of(median, reading, local).bound == now
+        assert reading.now <= now
+
+
+async def test_history_goes_on_with_one_voter_down_and_one_slow_clock(monkeypatch):
+    monkeypatch.setattr("dfs.cluster.retention_clock.STEP", MINUTE)  # It shortens the test.
+    clock_of, behind = agreed_time._clock_of, 90 * SECOND
+    async with diary() as d:
+        known = d.gc.cluster.get_map()
+        slow = known.address(METADATA, sorted(known.voters)[1])
+
+        async def reported(cluster, address):
+            return await clock_of(cluster, address) - behind * (address == slow)
+
+        monkeypatch.setattr(agreed_time, "_clock_of", reported)
+        d.gc.world.machines[2].crash()
+        await trio.sleep(15)
+        for _ in range(7):
+            await d.record()
+        assert await d.selections() == [*range(8)]
+        behind = 0
+        await d.gc.world.machines[2].start()
+        await d.record()
+        assert await d.selections() == [*range(9)]
