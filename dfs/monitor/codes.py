@@ -544,8 +544,9 @@ _TYPES = (
         "BACKUP_DAMAGED",
         WARNING,
         "Stored backups have decayed",
-        "A check has found damage in the target. A restore from these backups may lack files. No"
-        " run builds on them, and the check ends when they have expired or pass a check.",
+        "A run or a check has found damage in the target, or a scheduled check cannot read the"
+        " target. A restore from damaged backups may lack files, and no run builds on them. The"
+        " warning ends when they have expired, or pass `dfs backup check POLICY`.",
         "Check the target's storage. `dfs backup list POLICY` shows the damaged backups.",
         "backup.md#checking-stored-backups",
     ),

@@ -153,7 +153,7 @@ async def only_the_newest_chain(store, chains, keep):
     return chains[-1:]
 
 
-async def sweep_before_commit(writer, catalog, real=CatalogWriter.commit_and_sweep):
+async def sweep_before_commit(writer, catalog, _warn, real=CatalogWriter.commit_and_sweep):
     writer.commit = AsyncMock()
     await real(writer, catalog)
     del writer.commit

@@ -14,6 +14,7 @@ The ID of a backup is the generation that began it. README.md explains why the p
 """
 
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from random import Random
@@ -275,8 +276,13 @@ class CatalogWriter:
         self._check_newest(names)
         await self.store.delete(CATALOG, [name for name in names if name < version])
 
-    async def commit_and_sweep(self, catalog: BackupCatalog) -> None:
-        """Commit a catalog, and then delete the data that it does not list."""
+    async def commit_and_sweep(
+        self, catalog: BackupCatalog, warn: Callable[[str], None] = lambda _: None
+    ) -> None:
+        """Commit a catalog, and then delete the data that it does not list.
+
+        A folder that cannot be swept causes only a warning, and each later sweep tries it again.
+        """
         await self.commit(catalog)
         listed = {backup.id: backup for backup in (*catalog.backups, catalog.pending) if backup}
         # Stray parts come from interrupted or superseded attempts, so skip the other backups.
@@ -284,7 +290,11 @@ class CatalogWriter:
         for backup_id in (await self.store.list(DATA)).folders:
             if backup_id not in clean and self._may_delete(backup_id):
                 folder = f"{DATA}/{backup_id}"
-                await self.store.scan(folder, partial(self._sweep, folder, listed.get(backup_id)))
+                sweep = partial(self._sweep, folder, listed.get(backup_id))
+                try:
+                    await self.store.scan(folder, sweep)
+                except StoreFailed as e:
+                    warn(f"expired data cannot be deleted: {e}")
 
     async def _sweep(self, folder: str, kept: StoredBackup | None, page: dict[str, int]) -> None:
         names = [*filter(self._may_delete, page)]

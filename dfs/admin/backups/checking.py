@@ -3,11 +3,12 @@
 from collections.abc import Callable, Sequence
 
 from dfs.admin.backups.age import AgeIdentities
-from dfs.admin.backups.catalog import BackupCatalog, Chain, read_catalog
+from dfs.admin.backups.catalog import BackupCatalog, Chain, StoredBackup, read_catalog
 from dfs.admin.backups.cluster.inspection import check_cluster_backups, list_cluster_backups
 from dfs.admin.backups.contents import ByteProgress
-from dfs.admin.backups.inspection import BackupVerdict, check_backups, list_backups, record_verdicts
+from dfs.admin.backups.inspection import BackupVerdict, check_backups, list_backups, record_verified
 from dfs.admin.backups.job import MAX_ERROR
+from dfs.admin.backups.rebuilding import load_catalog
 from dfs.base.formatting import count, printable
 from dfs.client.backup.stores import ObjectStore
 
@@ -26,13 +27,24 @@ async def check_and_mark(
     identities: AgeIdentities,
     warn: Callable[[str], None],
     progress: ByteProgress,
+    unverified: Callable[[StoredBackup], None] = lambda _: None,
 ) -> list[BackupVerdict]:
-    """Read these chains, and mark their damaged backups in the target."""
+    """Read these chains, and mark their damaged backups in the target.
+
+    `unverified` receives each backup that only its secret key can verify. Its mark stays as it is.
+    """
     if catalog.whole_cluster:
-        return await check_cluster_backups(store, chains, identities, warn, progress)
+        return await check_cluster_backups(store, chains, identities, warn, progress, unverified)
     verdicts = await check_backups(store, chains, identities, progress)
-    await record_verdicts(store, verdicts, warn)
+    await record_verified(store, verdicts, identities, warn, unverified)
     return verdicts
+
+
+async def stored_damage(store: ObjectStore, checked: Sequence[BackupVerdict] = ()) -> str:
+    """Summarize the known damage of all backups. `checked` overrides the marks in the target."""
+    fresh = {verdict.backup.id: verdict for verdict in checked}
+    listed = await list_all(store, await load_catalog(store))
+    return describe_damage([fresh.get(verdict.backup.id, verdict) for verdict in listed])
 
 
 def describe_damage(verdicts: Sequence[BackupVerdict]) -> str:

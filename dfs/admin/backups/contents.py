@@ -11,6 +11,7 @@ from blake3 import blake3
 from dfs.admin.backups import age, spares
 from dfs.admin.backups.catalog import (
     CATALOG,
+    DATA,
     UNKNOWN_ROOT,
     CatalogWriter,
     Chain,
@@ -18,7 +19,7 @@ from dfs.admin.backups.catalog import (
     StoredBackup,
 )
 from dfs.client.backup.checking import check
-from dfs.client.backup.format import StreamReader
+from dfs.client.backup.format import StreamHead, StreamReader
 from dfs.client.backup.parts import read_parts
 from dfs.client.backup.stores import ObjectStore
 from dfs.errors import Corrupt, NotFound, StoreFailed
@@ -124,7 +125,11 @@ async def _survey(store: ObjectStore, backup: StoredBackup) -> tuple[bool, str]:
                 present[number] = True
                 size += length
 
-    await store.scan(backup.folder, visit)
+    try:
+        await store.scan(backup.folder, visit)
+    except StoreFailed as e:
+        await store.list(DATA)  # The failure of the whole store is no damage.
+        return marked, f"its folder is unreadable: {e}"
     where = f"{store.location}/{backup.folder}"
     if (absent := present.find(0, 1)) > 0:
         return marked, f"{where}/{backup.name_of_part(absent)} is missing"
@@ -167,10 +172,11 @@ class BackupReader:
                 stored = await read_object(self._store, f"{backup.folder}/{name}")
                 spares.payload_of(stored, f"the spare {name} of {self._what}")
 
-    async def verify_stream(self, identities: age.AgeIdentities) -> None:
-        """Verify the checksum, the encryption, and each frame and chunk of the stream."""
+    async def verify_stream(self, identities: age.AgeIdentities) -> StreamHead:
+        """Verify the checksum, the encryption, and each frame and chunk. Return the header."""
         head, _ = await check(self.stream(identities))
         self.check_root(head.root)
+        return head
 
     def check_root(self, root: bytes) -> None:
         """Verify that the stream has produced the tree that the catalog names."""

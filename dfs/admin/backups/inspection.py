@@ -1,6 +1,7 @@
 """Lists, selects and checks stored backups. This needs no cluster."""
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from dfs.admin.backups.age import AgeIdentities
@@ -91,22 +92,46 @@ async def check_backups(
     identities: AgeIdentities,
     progress: ByteProgress = SILENT,
 ) -> list[BackupVerdict]:
-    """Judge backups by all their data. Without keys, encrypted ones are judged by checksum."""
+    """Judge backups by all their data. Without keys, encrypted ones are judged by checksum.
+
+    A backup that `needs_key` is judged as in `list_backups`.
+    """
     backups = [backup for chain in chains for backup in chain]
     progress.expect(sum(backup.size for backup in backups))
     verdicts = []
     for backup in backups:
         reader, problem = BackupReader(store, backup, progress), ""
         try:
-            if backup.lacks_items or (backup.recipients and not identities):
+            if needs_key(backup, identities):
+                problem = await known_damage(store, backup)
+            elif backup.lacks_items or (backup.recipients and not identities):
                 await reader.verify_checksum()
-            else:
-                await reader.verify_stream(identities)
+            elif (await reader.verify_stream(identities)).base is None:
+                backup = replace(backup, base="")  # A rebuilt catalog may have guessed a base.
             await reader.verify_spares()
         except Corrupt as e:
             problem = str(e)
         verdicts.append(BackupVerdict(backup, problem))
     return _with_dependents(verdicts)
+
+
+def needs_key(backup: StoredBackup, identities: AgeIdentities) -> bool:
+    """Whether a backup cannot be verified: it is encrypted, and has lost its checksum."""
+    return bool(backup.recipients and not backup.checksum and not identities)
+
+
+async def record_verified(
+    store: ObjectStore,
+    verdicts: Sequence[BackupVerdict],
+    identities: AgeIdentities,
+    warn: Callable[[str], None],
+    unverified: Callable[[StoredBackup], None],
+) -> None:
+    """Record the verdicts of a check, and pass each backup that `needs_key` to `unverified`."""
+    for backup, _ in verdicts:
+        if needs_key(backup, identities):
+            unverified(backup)
+    await record_verdicts(store, [v for v in verdicts if not needs_key(v.backup, identities)], warn)
 
 
 async def record_verdicts(

@@ -103,6 +103,11 @@ class RunOutcome:
     error: str = ""
     unreadable: list[str] = field(default_factory=list)  # the files that a partial backup lacks
 
+    def warn(self, text: str) -> None:
+        """Add a warning, unless the run has already given it."""
+        if text not in self.warnings:
+            self.warnings.append(text)
+
 
 def describe_error(error: Exception) -> str:
     """Return the text under which a failure is recorded."""
@@ -363,7 +368,7 @@ class _Job:
             kept = await retained(self.writer.store, chains, self.policy.keep)
         kept = tuple(c for c in chains if c in kept or any(b.id in self.pinned for b in c))
         self.catalog = replace(self.catalog, chains=kept, pending=pending)
-        await self.writer.commit_and_sweep(self.catalog)
+        await self.writer.commit_and_sweep(self.catalog, self.outcome.warn)
         self.outcome.expired += [b.name for chain in chains if chain not in kept for b in chain]
         await self.source.keep_only({b.name for b in (*self.catalog.backups[-1:], pending) if b})
 

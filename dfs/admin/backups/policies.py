@@ -47,11 +47,16 @@ class RunRecord:
     """What the runs of a policy have achieved. Times are in ns, and 0 means never."""
 
     attempted: int = 0  # when the last run began
-    started: int = 0  # when the last successful backup began
+    started: int = 0  # when the last successful backup began; until then, an incomplete one
     finished: int = 0  # when that backup was complete
     error: str = ""  # why the last run failed, or which files its backup lacks
     checked: int = 0  # when the stored backups were last read
-    damage: str = ""  # which of them are damaged
+    damage: str = ""  # which of them are damaged, or why they could not be checked
+
+    @property
+    def has_stored(self) -> bool:
+        """Whether a run has stored a backup, which proves that the folder is the policy's own."""
+        return bool(self.started or self.finished)
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +113,7 @@ class BackupPolicy:
 
     def is_check_due(self, record: RunRecord, now: int) -> bool:
         """Whether a runner should read the stored backups now."""
-        if not (self.target and self.check_every and record.finished):
+        if not (self.target and self.check_every and record.has_stored):
             return False
         return abs(now - (record.checked or self.created)) >= self.check_every * SECOND
 

@@ -33,7 +33,7 @@ from dfs.admin.backups.cluster.folders import VOLUMES, VolumeFolder
 from dfs.admin.backups.salvage.reading import DamagedParts
 from dfs.client.backup.format import StreamHead
 from dfs.client.backup.stores import ObjectStore
-from dfs.errors import Corrupt, NotFound
+from dfs.errors import Corrupt, NotFound, StoreFailed
 
 _PART = re.compile(rf"(\d{{8}})\.({GENERATION.pattern})\.(dfs|dfs\.age|spare)")
 _UNKNOWN = "(unknown)"
@@ -48,7 +48,7 @@ async def load_catalog(
     """Read the catalog, or else rebuild it in memory. Raises as `read_catalog` without backups."""
     try:
         return await read_catalog(store)
-    except (Corrupt, NotFound):
+    except (Corrupt, NotFound, StoreFailed):
         rebuilt = await _rebuild(store, identities or AgeIdentities(), None)
         if not rebuilt.chains:
             raise
@@ -124,14 +124,28 @@ async def _chains(
 ) -> tuple[Chain, ...]:
     chains: list[Chain] = []
     for found in listed:
-        backup, head = found, await _head(DamagedParts(store, identities), found, identities)
-        if head is not None:
-            backup = replace(found, name=head.snapshot, time=head.time, root=head.root.hex())
+        head = await _head(DamagedParts(store, identities), found, identities)
+        backup = _described(found, head)
         if chains and (head is None or head.base is not None):
             chains[-1] += (replace(backup, base=chains[-1][-1].id),)
         else:
             chains.append((backup,))
     return tuple(chains)
+
+
+async def identify(
+    store: ObjectStore, backup: StoredBackup, identities: AgeIdentities
+) -> StoredBackup:
+    """Add the name, time and root that a catalog lacks because it was rebuilt without the key."""
+    if backup.root != UNKNOWN_ROOT:
+        return backup
+    return _described(backup, await _head(DamagedParts(store, identities), backup, identities))
+
+
+def _described(backup: StoredBackup, head: StreamHead | None) -> StoredBackup:
+    if head is None:
+        return backup
+    return replace(backup, name=head.snapshot, time=head.time, root=head.root.hex())
 
 
 async def _head(
@@ -149,15 +163,22 @@ async def _head(
 async def _cluster_chains(
     store: ObjectStore, listed: list[StoredBackup], folders: list[str], identities: AgeIdentities
 ) -> tuple[Chain, ...]:
-    """The newest backup of the cluster gets the newest one of each volume."""
+    """The newest backup of the cluster gets the newest one of each volume.
+
+    A restore prefers the list of volumes in the records, which may need the key.
+    """
     newest, time = [], 0
     for folder in folders:
+        name, _, volume_id = folder.rpartition(".")
         try:
             backups = (await load_catalog(VolumeFolder(store, folder), identities)).backups
         except (Corrupt, NotFound):  # It has no backups.
             continue
+        except StoreFailed:
+            await store.list(VOLUMES)  # The failure of the whole store is no damage.
+            newest.append(IncludedVolume(name, volume_id, error="its folder is unreadable"))
+            continue
         if backups:
-            name, _, volume_id = folder.rpartition(".")
             newest.append(IncludedVolume(name, volume_id, backups[-1].id))
             time = max(time, backups[-1].time)
     unknown = tuple(replace(volume, backup="", error=_NOT_LISTED) for volume in newest)

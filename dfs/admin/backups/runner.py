@@ -16,9 +16,10 @@ from dfs.admin.backups.catalog import (
     StoredBackup,
     read_catalog,
 )
-from dfs.admin.backups.checking import check_and_mark, describe_damage, list_all
-from dfs.admin.backups.cluster.job import ClusterBackupJob
+from dfs.admin.backups.checking import check_and_mark, describe_damage, stored_damage
+from dfs.admin.backups.cluster.job import BackupIncomplete, ClusterBackupJob
 from dfs.admin.backups.contents import SILENT, ByteProgress
+from dfs.admin.backups.inspection import BackupVerdict
 from dfs.admin.backups.job import (
     BEHIND,
     RunOutcome,
@@ -144,23 +145,29 @@ class BackupRunner:
         elif policy.target:
             await delete_own_snapshots(self._volumes, policy)
 
-    async def report_damage(self, name: str, backup: StoredBackup) -> None:
-        """If `backup` is in the newest chain, fail the policy until it has made a full backup.
+    async def report_check(self, name: str, verdicts: Sequence[BackupVerdict]) -> None:
+        """Record the result of a check of some or all backups, which health then shows.
 
-        Raises `InUse` while the policy is running.
+        Damage in the newest chain also fails the policy until it has made a full backup. Raises
+        `InUse` if there is something to record while the policy is running.
         """
+        if not (describe_damage(verdicts) or (await self._table.find(name)).record.damage):
+            return
         async with locked(self._volumes, f"policy {name}"):
             status = await self._table.find(name)
-            if status.readable().target:
-                record = await self._end_chain(status.readable(), status.record, backup)
-                if record != status.record:
-                    await self._table.record(name, record)
+            if (policy := status.readable()).target:
+                damage = await stored_damage(self._open_store(policy.target, name), verdicts)
+                record = replace(status.record, damage=damage)
+                await self._table.record(name, await self._end_chain(policy, record, verdicts))
 
     async def _end_chain(
-        self, policy: BackupPolicy, record: RunRecord, damaged: StoredBackup
+        self, policy: BackupPolicy, record: RunRecord, verdicts: Sequence[BackupVerdict]
     ) -> RunRecord:
+        """Make the next run begin a new chain if a check has found damage in the newest one."""
         catalog = await load_catalog(self._open_store(policy.target, policy.name))
-        if not (catalog.chains and any(b.id == damaged.id for b in catalog.chains[-1])):
+        newest = {backup.id for chain in catalog.chains[-1:] for backup in chain}
+        damaged = next((b for b, problem in verdicts if problem and b.id in newest), None)
+        if damaged is None:
             return record
         if not policy.whole_cluster:
             # The chain ends without its base, even if the target has refused the marker.
@@ -246,21 +253,26 @@ class BackupRunner:
         scheduled = how.force or policy.is_due(replace(record, error=""), now)
         await self._table.record(policy.name, record := replace(record, attempted=now))
         try:
-            if policy.target and record.finished:  # Otherwise the folder may be another cluster's.
+            if policy.target and record.has_stored:
                 await self._replace_damaged_catalog(policy, outcome)
             execute = self._back_up_cluster if policy.whole_cluster else self._execute
             await execute(policy, outcome, how._replace(only_to_repair=not scheduled))
-            if record.damage and policy.target:  # The damaged backups may have expired.
-                store = self._open_store(policy.target, policy.name)
-                record = replace(record, damage=describe_damage(await list_all(store)))
         except InUse:  # The runner that has taken over records its own result.
             raise
         except Exception as e:  # Even a bug must show as a failure, and not stop other policies.
             log.exception("backup policy %s failed", policy.name)
             outcome.result, outcome.error = "failed", describe_error(e)
+            if isinstance(e, BackupIncomplete) and not record.finished:
+                record = replace(record, started=now)
         else:
             finished = await cluster_now(self._cluster)
             record = replace(record, started=min(outcome.time, now), finished=finished)
+        if policy.target and (outcome.name or record.damage):
+            try:  # The run may have found damage, or expired the damaged backups.
+                damage = await stored_damage(self._open_store(policy.target, policy.name))
+                record = replace(record, damage=damage)
+            except DfsError as e:
+                outcome.warn(f"the stored backups cannot be listed: {e}")
         await self._table.record(policy.name, replace(record, error=outcome.error))
         return True
 
@@ -272,19 +284,33 @@ class BackupRunner:
         if not policy.is_check_due(record, now):
             return False
         store = self._open_store(policy.target, policy.name)
-        catalog = await read_catalog(store)
-        warn = outcome.warnings.append
-        # An encrypted backup from a rebuilt catalog can be checked only with its key.
-        chains = [c for c in catalog.chains if all(b.checksum or not b.recipients for b in c)]
-        verdicts = await check_and_mark(
-            store, catalog, chains, AgeIdentities(), warn, self._progress
-        )
+
+        def unverified(_: StoredBackup) -> None:
+            outcome.warn(
+                "encrypted backups whose catalog was lost are not verified: run `dfs backup check"
+                f" {policy.name} --identity FILE`"
+            )
+
+        try:
+            catalog = await read_catalog(store)
+            verdicts = await check_and_mark(
+                store,
+                catalog,
+                catalog.chains,
+                AgeIdentities(),
+                outcome.warn,
+                self._progress,
+                unverified,
+            )
+        except DfsError as e:
+            # The check stays due. `record.error` would not do, because it makes a backup due too.
+            damage = record.damage or f"the backups cannot be checked: {describe_error(e)}"
+            await self._table.record(policy.name, replace(record, damage=damage))
+            raise
         outcome.result, outcome.error = "check", describe_damage(verdicts)
         outcome.bytes_stored = sum(verdict.backup.size for verdict in verdicts)
         record = replace(record, checked=now, damage=outcome.error)
-        if damaged := [verdict.backup for verdict in verdicts if verdict.problem]:
-            record = await self._end_chain(policy, record, damaged[-1])
-        await self._table.record(policy.name, record)
+        await self._table.record(policy.name, await self._end_chain(policy, record, verdicts))
         return True
 
     async def _replace_damaged_catalog(self, policy: BackupPolicy, outcome: RunOutcome) -> None:

@@ -30,7 +30,7 @@ from dfs.cli.replication.backup_sources import (
     policy_store,
     warn_printable,
 )
-from dfs.errors import Corrupt, InUse, NotFound, WrongVersion
+from dfs.errors import Corrupt, Forbidden, InUse, NotFound, WrongVersion
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -415,10 +415,12 @@ def check(
 
     Encrypted backups are verified by their checksums, and with --identity they are decrypted
     too. With --from, the command needs no cluster. The exit status is 1 if a backup is
-    damaged, if there is none, or if the newest backup is partial or incomplete.
+    damaged or cannot be verified, if there is none, or if the newest backup is partial or
+    incomplete.
 
     Damaged backups are marked in the target, so that no run continues their chain. Without
-    --from, damage in the newest chain also fails the policy until its next run.
+    --from, the result also raises or ends BACKUP_DAMAGED, and damage in the newest chain fails
+    the policy until its next run.
     """
     from dfs.admin.backups.age import AgeIdentities
     from dfs.admin.backups.checking import check_and_mark
@@ -429,6 +431,7 @@ def check(
     from dfs.cli.display.progress import ProgressMeter
 
     identities, lost_catalogs = AgeIdentities(identity_files), list[str]()
+    unverified: list[StoredBackup] = []
 
     async def work() -> "tuple[list[BackupVerdict], Chain]":
         store = await policy_store(cluster_path, target, policy)
@@ -438,15 +441,24 @@ def check(
         with ProgressMeter("check") as meter:
             progress = ByteProgress(meter.expect, meter.done)
             verdicts = await check_and_mark(
-                store, catalog, chains, identities, warn_printable, progress
+                store, catalog, chains, identities, warn_printable, progress, unverified.append
             )
         return verdicts, catalog.chains[-1]
 
     verdicts, newest = run_async(work)
-    output.print_backups({policy: verdicts}, "verified", as_json=as_json)
+    output.print_backups(
+        {policy: verdicts}, "complete" if unverified else "verified", as_json=as_json
+    )
+    if target is None:
+        _with_runner(cluster_path, lambda runner, _: _report_check(runner, policy, verdicts))
     if not (damaged := [verdict.backup.id for verdict in verdicts if verdict.problem]):
         if lost_catalogs:
             raise Corrupt(f"{lost_catalogs[0]}: the next `dfs backup run` of {policy} rebuilds it")
+        if unverified:
+            raise Forbidden(
+                f"backup {unverified[0].name} is not verified, because it is encrypted and has lost"
+                " its checksum with the catalog: give --identity FILE"
+            )
         if verdicts[-1].backup.failed_volumes or verdicts[-1].backup.lost:
             raise NotFound(
                 f"backup {verdicts[-1].backup.name} is incomplete: remove the cause that"
@@ -454,26 +466,26 @@ def check(
             )
         return
     advice = "; the newest chain does not depend on the damaged data"
-    if first := next((stored for stored in newest if stored.id in damaged), None):
+    if any(stored.id in damaged for stored in newest):
         advice = f", and begin a new chain with `dfs backup run --full {policy}`"
-        if target is None:
-            _with_runner(cluster_path, lambda runner, _: _report_damage(runner, policy, first))
     raise Corrupt(
         f"{count(len(damaged), 'backup')} of policy {policy} cannot be restored in full: check the"
         f" target's storage{advice}"
     )
 
 
-async def _report_damage(runner: "BackupRunner", policy: str, damaged: "StoredBackup") -> None:
-    """Wait for a run in progress, whose success would hide the damage, and fail the policy."""
+async def _report_check(
+    runner: "BackupRunner", policy: str, verdicts: "list[BackupVerdict]"
+) -> None:
+    """Wait for a run in progress, which would overwrite the result, and record the result."""
     import trio
 
     for attempt in itertools.count():
         try:
-            await runner.report_damage(policy, damaged)
+            await runner.report_check(policy, verdicts)
         except InUse:
             if not attempt:
-                warn(f"waiting for the current run of policy {policy}, to record the damage")
+                warn(f"waiting for the current run of policy {policy}, to record the result")
             await trio.sleep(1)
         else:
             return

@@ -44,7 +44,8 @@ def print_outcome(outcome: "RunOutcome", *, quiet: bool) -> None:
     if quiet or outcome.error:
         return
     if outcome.result == "check":
-        click.echo(f"{outcome.policy}: verified all backups, {human_size(outcome.bytes_stored)}")
+        verb = "checked" if outcome.warnings else "verified"  # Some may need their key.
+        click.echo(f"{outcome.policy}: {verb} all backups, {human_size(outcome.bytes_stored)}")
         return
     if outcome.result == "snapshot":
         noun, text = "snapshot", f"made snapshot {outcome.name}"

@@ -1,9 +1,11 @@
 """Decides what a backup of the cluster contains, and reads those records from the cluster."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import astuple
 
 from dfs.admin.access_keys import AccessKeyStore
 from dfs.admin.backups import documents
+from dfs.admin.backups.catalog import IncludedVolume
 from dfs.admin.backups.cluster import key_data, records
 from dfs.admin.backups.locking import locked
 from dfs.admin.backups.policies import POLICY, BackupPolicy, PolicyTable
@@ -47,11 +49,15 @@ def is_covered(info: VolumeInfo) -> bool:
 
 
 async def capture(
-    volumes: Registry, policy: BackupPolicy, out: records.RecordWriter, warn: Callable[[str], None]
+    volumes: Registry,
+    policy: BackupPolicy,
+    out: records.RecordWriter,
+    warn: Callable[[str], None],
+    included: Sequence[IncludedVolume],
 ) -> None:
     """Write all records. Access rights come last, so that they include the latest revocations."""
     cluster, timeout = volumes.cluster, volumes.session.deadline
-    await out.add(records.ORIGIN, bytes.fromhex(policy.volume_id))
+    await out.add(records.ORIGIN, bytes.fromhex(policy.volume_id), pack([*map(astuple, included)]))
     for info in filter(is_covered, await volumes.list()):
         params = {key: value for key, value in info.params.items() if key not in _OMITTED}
         await out.add(records.VOLUME, info.volume_id, info.name.encode(), pack(params))

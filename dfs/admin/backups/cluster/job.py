@@ -20,7 +20,13 @@ from dfs.admin.backups.cluster.capture import capture, is_covered
 from dfs.admin.backups.cluster.folders import VOLUMES, VolumeFolder
 from dfs.admin.backups.cluster.inspection import list_cluster_backups
 from dfs.admin.backups.cluster.records import RecordWriter
-from dfs.admin.backups.contents import SILENT, BackupReader, ByteProgress, usable_length
+from dfs.admin.backups.contents import (
+    SILENT,
+    BackupReader,
+    ByteProgress,
+    known_damage,
+    usable_length,
+)
 from dfs.admin.backups.job import (
     RunOutcome,
     back_up,
@@ -74,7 +80,8 @@ class ClusterBackupJob:
         wanted = {f: v for f, v in (existing | before).items() if amends or f in existing}
         included = await self._back_up_volumes(wanted.values(), jobs)
         failed = [volume for volume in included if volume.error]
-        if not (amends and failed and _results(included) == _results(before.values())):
+        unchanged = amends and failed and _results(included) == _results(before.values())
+        if not unchanged or await known_damage(self.writer.store, self.catalog.backups[-1]):
             backup = await self._store_records(included)
             chains = *self.catalog.chains[: -1 if amends else None], (backup,)
             await self._settle(with_ascending_times(chains))
@@ -189,7 +196,7 @@ class ClusterBackupJob:
             self.writer.generation, name, now, "", recipients=policy.recipients, volumes=included
         )
         out = RecordWriter(self.writer, backup)
-        await capture(self.volumes, policy, out, outcome.warnings.append)
+        await capture(self.volumes, policy, out, outcome.warnings.append, included)
         backup = await out.finish()
         await BackupReader(self.writer.store, backup, SILENT).verify_checksum()
         outcome.name, outcome.time = name, now
@@ -204,18 +211,28 @@ class ClusterBackupJob:
         deleted = folders - (await self._existing()).keys()
         kept = await retained(store, chains, self.policy.keep)
         if kept != chains:
-            verdicts = await list_cluster_backups(store, chains)
-            damaged = {verdict.backup.id for verdict in verdicts if verdict.problem}
-            kept = await retained(store, chains, self.policy.keep, damaged)
+            kept = await retained(store, chains, self.policy.keep, await self._doubtful(chains))
         needed = _last_backups_of_predecessors(chains)
         kept = tuple(chain for chain in chains if chain in kept or chain[0].id in needed)
         self.catalog = replace(self.catalog, chains=kept)
-        await self.writer.commit_and_sweep(self.catalog)
+        await self.writer.commit_and_sweep(self.catalog, self.outcome.warn)
         self.outcome.expired += [chain[0].name for chain in chains if chain not in kept]
         for folder in sorted(deleted - {v.folder for b in self.catalog.backups for v in b.volumes}):
             name, _, volume_id = folder.rpartition(".")
-            await delete_own_snapshots(self.volumes, self.policy.for_volume(name, volume_id))
-            await VolumeFolder(store, folder).erase()
+            try:
+                await delete_own_snapshots(self.volumes, self.policy.for_volume(name, volume_id))
+                await VolumeFolder(store, folder).erase()
+            except DfsError as e:  # Each later run tries again.
+                self.outcome.warn(f"the backups of the deleted volume {name} cannot be erased: {e}")
+
+    async def _doubtful(self, chains: tuple[Chain, ...]) -> set[str]:
+        """Return the IDs of the backups that may be damaged, and thus must expire no others."""
+        try:
+            verdicts = await list_cluster_backups(self.writer.store, chains)
+        except DfsError as e:  # The folder of one volume may hang, or refuse access.
+            self.outcome.warn(f"no backup expires, because not all can be listed: {e}")
+            return {chain[0].id for chain in chains}
+        return {verdict.backup.id for verdict in verdicts if verdict.problem}
 
 
 def _last_backups_of_predecessors(chains: tuple[Chain, ...]) -> set[str]:

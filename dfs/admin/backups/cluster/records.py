@@ -4,7 +4,7 @@ Each part is the magic `DFSRECS`, a version byte, the 32-byte BLAKE3 hash of the
 The body is the `dfs.base.codec` tuple (backup ID, part number, is last part, records). A record is
 (kind, key, values), where the key and all values are bytes:
 
-    origin       the cluster's origin ID    no value
+    origin       the cluster's origin ID    a codec tuple with each `IncludedVolume` of the backup
     data         a key of the KV store      its siblings, newest first
     keyspace     its prefix                 the codec tuple of its `Keyspace`
     typed        a key of a keyspace        its type, the codec tuple of its expiries, its values
@@ -13,6 +13,8 @@ The body is the `dfs.base.codec` tuple (backup ID, part number, is last part, re
     policy       the policy's name          the document of the `BackupPolicy`
     user         the user's name            the encoded `Grants`
     access-key   the key's ID               the encoded `AccessKey`; no value without encryption
+
+The value of `origin` repeats the catalog, which may get lost. Release 0.4 omits and ignores it.
 """
 
 from collections.abc import AsyncIterator, Sequence
@@ -20,14 +22,16 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
+import trio
 from blake3 import blake3
 
 from dfs.admin.backups.age import AgeIdentities
-from dfs.admin.backups.catalog import CatalogWriter, StoredBackup
-from dfs.admin.backups.contents import append_part, read_spare
+from dfs.admin.backups.catalog import CatalogWriter, IncludedVolume, StoredBackup
+from dfs.admin.backups.contents import append_part, read_object, read_spare
+from dfs.admin.backups.salvage.decrypting import decrypt_damaged
 from dfs.base.codec import pack, unpack
 from dfs.client.backup.stores import ObjectStore
-from dfs.errors import Corrupt, NotFound, RemoteProtocolError, WrongVersion
+from dfs.errors import Corrupt, InvalidArgument, NotFound, RemoteProtocolError, WrongVersion
 
 MAGIC, VERSION = b"DFSRECS", 1
 PART_SIZE = 4 << 20  # a part ends with the first record after this many bytes
@@ -123,20 +127,32 @@ class RecordReader(AsyncIterator[list[ClusterRecord]]):
         position = (backup.id, self.number, self.number == backup.part_count)
         what = f"part {self.number} of backup {backup.name}"
         try:
-            return decode_part(position, await self._read_part(what), what)
+            return await self._read_part(position, what)
         except (Corrupt, WrongVersion):
             with suppress(Corrupt, NotFound):  # The error of the part says more.
                 spare = await read_spare(self._store, backup, self.number, self._identities)
                 return decode_part(position, spare, what)
             raise
 
-    async def _read_part(self, what: str) -> bytes:
+    async def _read_part(self, position: tuple[str, int, bool], what: str) -> list[ClusterRecord]:
         backup = self._backup
         try:
-            part = await self._store.get(f"{backup.folder}/{backup.name_of_part(self.number)}")
+            part = await read_object(
+                self._store, f"{backup.folder}/{backup.name_of_part(self.number)}"
+            )
         except NotFound as e:
             raise Corrupt(f"{what} is damaged: it is missing") from e
-        return await self._identities.decrypt(part, what) if backup.recipients else part
+        if not backup.recipients:
+            return decode_part(position, part, what)
+        try:
+            plain = await self._identities.decrypt(part, what)
+        except Corrupt:  # If the damage is outside the plaintext, the part's own hash proves that.
+            keys = self._identities.secret_keys()
+            for plain in await trio.to_thread.run_sync(decrypt_damaged, part, keys):
+                with suppress(Corrupt, WrongVersion):
+                    return decode_part(position, plain, what)
+            raise
+        return decode_part(position, plain, what)
 
 
 async def read_index(
@@ -151,3 +167,13 @@ async def read_index(
     if len(index[ORIGIN]) != 1:
         raise Corrupt(f"backup {backup.name} is damaged: it does not name its cluster")
     return index
+
+
+def included_volumes(index: RecordIndex) -> tuple[IncludedVolume, ...] | None:
+    """Return the volumes of a backup, or None if its records do not list them. Raises `Corrupt`."""
+    for values in filter(None, index[ORIGIN].values()):
+        try:
+            return tuple(IncludedVolume(*row) for row in unpack(values[0]))
+        except (RemoteProtocolError, TypeError, InvalidArgument) as e:
+            raise Corrupt(f"the backup has an invalid list of volumes: {e}") from e
+    return None

@@ -1,7 +1,7 @@
 """Restores a backup of a whole cluster. Every step can be repeated, and none replaces anything."""
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from dfs.admin import restore_marks
@@ -13,16 +13,22 @@ from dfs.admin.backups.cluster import records
 from dfs.admin.backups.cluster.capture import origin_id
 from dfs.admin.backups.cluster.inspection import volume_chain
 from dfs.admin.backups.cluster.key_data import KeyDataRestore
-from dfs.admin.backups.cluster.records import RecordIndex, RecordReader, read_index
+from dfs.admin.backups.cluster.records import (
+    RecordIndex,
+    RecordReader,
+    included_volumes,
+    read_index,
+)
 from dfs.admin.backups.cluster.report import ClusterRestoreReport
 from dfs.admin.backups.contents import SILENT, ByteProgress
 from dfs.admin.backups.job import BEHIND, describe_error
 from dfs.admin.backups.locking import locked
 from dfs.admin.backups.policies import POLICY, BackupPolicy, PolicyTable
+from dfs.admin.backups.rebuilding import identify, load_catalog
 from dfs.admin.backups.restoring import BackupDamaged, restore_chain
 from dfs.admin.users import UserAdmin
 from dfs.auth import access_keys, grants
-from dfs.base.codec import unpack
+from dfs.base.codec import pack, unpack
 from dfs.base.formatting import count, local_time
 from dfs.base.hashing import digest
 from dfs.base.ids import CLUSTER_SPACE
@@ -36,8 +42,13 @@ from dfs.client.kv import KV
 from dfs.client.registry import Registry, VolumeInfo
 from dfs.client.states import CLUSTER_BACKUP
 from dfs.cluster import settings
-from dfs.errors import AlreadyExists, Corrupt, DfsError, WrongCluster
+from dfs.errors import AlreadyExists, Corrupt, DfsError, Forbidden, WrongCluster
 from dfs.volume.lineage import VolumeLineage
+
+_USE_OLDER_RECORDS = (
+    "restore an older backup with --at and --old-access, and then revoke the access that has ended"
+    " since"
+)
 
 
 class ClusterRestore:
@@ -69,22 +80,22 @@ class ClusterRestore:
         failure of one item does not stop the others, and is part of the report.
         """
         try:
-            rights = await read_index(self._store, access, self._identities)
+            index = rights = await read_index(self._store, backup, self._identities)
         except Corrupt as e:
-            raise Corrupt(
-                f"{e}; restore an older backup with --at and --old-access, and then revoke the"
-                " access that has ended since; --volume restores a volume without these records"
-            ) from e
-        index = rights
+            await self._restore_without_records(backup)
+            self._report.errors.append(
+                f"the key-value data, users, settings and policies: {e}; for these,"
+                f" {_USE_OLDER_RECORDS}"
+            )
+            return self._report
         if backup != access:
-            index = await read_index(self._store, backup, self._identities)
+            try:
+                rights = await read_index(self._store, access, self._identities)
+            except Corrupt as e:
+                raise Corrupt(f"{e}; {_USE_OLDER_RECORDS}") from e
         async with locked(self._volumes, "the restore of this cluster"):
-            origin = await origin_id(self._volumes)
-            if bytes.fromhex(origin) in index[records.ORIGIN] | rights[records.ORIGIN]:
-                raise WrongCluster(
-                    "this cluster has made the backups, so a restore would bring back deleted users"
-                    " and keys: restore on a new cluster, or restore one volume with --volume"
-                )
+            makers = index[records.ORIGIN] | rights[records.ORIGIN]
+            origin = await self._own_origin(maker.hex() for maker in makers)
             await self._restore_volumes(backup, index)
             with self._item("the key-value data"):
                 await self._restore_data(backup, index)
@@ -98,6 +109,36 @@ class ClusterRestore:
                     policy = documents.decode(POLICY, BackupPolicy, document, what)
                     await self._restore_policy(policy, origin, new_ids)
         return self._report
+
+    async def _own_origin(self, makers: Iterable[str]) -> str:
+        """Return this cluster's origin ID. Raises `WrongCluster` if that is among `makers`."""
+        if (origin := await origin_id(self._volumes)) in makers:
+            raise WrongCluster(
+                "this cluster has made the backups, so a restore would bring back deleted users"
+                " and keys: restore on a new cluster, or restore one volume with --volume"
+            )
+        return origin
+
+    async def _restore_without_records(self, backup: StoredBackup) -> None:
+        """Restore the volumes that the catalog names, with the parameters of another backup."""
+        catalog = await load_catalog(self._store, self._identities)
+        index: RecordIndex = {records.ORIGIN: {}, records.VOLUME: {}}
+        others = (other for other in catalog.backups if other.id != backup.id)
+        for other in sorted(others, key=lambda other: abs(other.time - backup.time)):
+            with contextlib.suppress(Corrupt, Forbidden):
+                index = await read_index(self._store, other, self._identities)
+                break
+        known, wanted = index[records.VOLUME], {}
+        for volume in backup.volumes:
+            old_id = bytes.fromhex(volume.volume_id)
+            wanted[old_id] = known.get(old_id, (volume.name.encode(), pack({})))
+            if old_id not in known:
+                self._report.warnings.append(
+                    f"volume {volume.name} has lost any links and Kubernetes claim that it had"
+                )
+        async with locked(self._volumes, "the restore of this cluster"):
+            await self._own_origin([catalog.volume_id, *(o.hex() for o in index[records.ORIGIN])])
+            await self._restore_volumes(backup, {records.ORIGIN: {}, records.VOLUME: wanted})
 
     @contextlib.contextmanager
     def _item(self, what: str) -> Iterator[None]:
@@ -121,59 +162,65 @@ class ClusterRestore:
         return found
 
     async def _restore_volumes(self, backup: StoredBackup, index: RecordIndex) -> None:
-        included = {bytes.fromhex(volume.volume_id): volume for volume in backup.volumes}
+        guessed = not backup.checksum and included_volumes(index) is None
+        included = {bytes.fromhex(v.volume_id): v for v in _volumes_of(backup, index)}
         done = await self._new_ids(index)
         present = {info.volume_id: info for info in await self._volumes.list()}
+        cause = (
+            "was deleted before the backup ended" if backup.checksum else "is not in the records"
+        )
         for old_id in sorted(included.keys() - index[records.VOLUME].keys()):
             self._report.warnings.append(
-                f"volume {included[old_id].name} with the ID {old_id.hex()} is not restored: it was"
-                " deleted before the backup ended; restore it with --volume if you need it"
+                f"volume {included[old_id].name} with the ID {old_id.hex()} is not restored: it"
+                f" {cause}; restore it with --volume if you need it"
             )
         for old_id, (name, params) in index[records.VOLUME].items():
             if (volume := included.get(old_id)) is None:
-                self._report.warnings.append(
-                    f"volume {name.decode()} is not restored: it was created after the backup began"
-                )
+                missing = f"volume {name.decode()} is not restored"
+                if guessed:
+                    self._report.errors.append(f"{missing}: no backup of it is found")
+                else:
+                    self._report.warnings.append(
+                        f"{missing}: it was created after the backup began"
+                    )
                 continue
             with self._item(f"volume {volume.name}"):
                 if (info := present.get(done.get(old_id, b""))) is None:
-                    await self._restore_volume(volume, params)
+                    await self._restore_volume(volume, params, guessed=guessed)
                 elif volume.backup:
                     await self._check_restored(volume, info)
                 self._report.volumes.append(volume.name)
 
     async def _check_restored(self, volume: IncludedVolume, info: VolumeInfo) -> None:
-        """Raise `AlreadyExists` if an earlier restore took the volume from an older backup."""
-        _, chain = await volume_chain(self._store, volume)
+        """Raise `AlreadyExists` if an earlier restore took an older or a damaged state."""
+        folder, chain = await volume_chain(self._store, volume, self._identities)
+        wanted = await identify(folder, chain[-1], self._identities)
         received = ReceiveRecord.of(info.params)
-        if received.root.hex() == chain[-1].root:
+        if received.root.hex() == wanted.root:
             return
-        if received.snapshot == chain[-1].name and chain[-1].root != UNKNOWN_ROOT:
+        if received.snapshot == wanted.name or wanted.root == UNKNOWN_ROOT:
             raise AlreadyExists(
                 "it keeps what an earlier restore took from a damaged backup; to replace it, delete"
                 " the volume and repeat the command"
             )
-        if not chain[-1].checksum:
-            self._report.warnings.append(
-                f"volume {volume.name} keeps what an earlier restore took from a damaged backup"
-            )
-            return
         state = (
             f"state of {local_time(received.time)} from an earlier restore; to replace it, delete"
             " the volume and repeat the command"
         )
-        if received.time < chain[-1].time:
+        if received.time < wanted.time:
             raise AlreadyExists(f"it keeps the older {state}")
         self._report.warnings.append(f"volume {volume.name} keeps the newer {state}")
 
-    async def _restore_volume(self, volume: IncludedVolume, packed: bytes) -> None:
+    async def _restore_volume(
+        self, volume: IncludedVolume, packed: bytes, *, guessed: bool
+    ) -> None:
         name, old_id, params = volume.name, bytes.fromhex(volume.volume_id), unpack(packed)
         if any(info.name == name for info in await self._volumes.list()):
             raise AlreadyExists(
                 "a different volume has this name: delete it, or restore the backup under another"
                 " name with --volume"
             )
-        folder, chain = await volume_chain(self._store, volume)
+        folder, chain = await volume_chain(self._store, volume, self._identities)
         kept = {k: v for k, v in params.items() if k not in ("created", links.PARAMETER)}
         try:
             await restore_chain(
@@ -190,11 +237,18 @@ class ClusterRestore:
             )
         except BackupDamaged as e:
             self._report.errors += [f"{name}:{loss}" for loss in e.losses]
-        if volume.error and not volume.is_partial:
+        restored = await identify(folder, chain[-1], self._identities)
+        time = local_time(restored.time) if restored.time else "an unknown time"
+        if guessed:
             self._report.warnings.append(
-                f"volume {name} has the older state of {local_time(chain[-1].time)}: {volume.error}"
+                f"volume {name} may have an older state than the rest, because the catalog is lost:"
+                f" the newest backup that is found is of {time}"
             )
-        if chain[-1].name.endswith(BEHIND):
+        elif volume.error and not volume.is_partial:
+            self._report.warnings.append(
+                f"volume {name} has the older state of {time}: {volume.error}"
+            )
+        if restored.name.endswith(BEHIND):
             self._report.warnings.append(f"volume {name} may lack changes from other clusters")
         if linked := links.VolumeLinks.of(old_id, params):
             peers = [f"{role} {peer}" for peer, (role, _) in linked.peers.items()]
@@ -327,6 +381,21 @@ class ClusterRestore:
         else:
             cause = "its name is taken" if policy.volume_id else "its volume is missing"
             self._report.warnings.append(f"policy {policy.name} is not restored: {cause}")
+
+
+def _volumes_of(backup: StoredBackup, index: RecordIndex) -> Iterable[IncludedVolume]:
+    """Return the volumes of a backup.
+
+    A rebuilt catalog has only the newest backup that is left of each volume. The records tell what
+    is missing or outdated, but the catalog wins with a later backup, whose records may be lost.
+    """
+    if backup.checksum or (recorded := included_volumes(index)) is None:
+        return backup.volumes
+    found = {volume.folder: volume for volume in recorded}
+    for volume in (v for v in backup.volumes if v.backup):
+        if volume.folder not in found or volume.backup > found[volume.folder].backup:
+            found[volume.folder] = volume
+    return found.values()
 
 
 def _source_key(index: RecordIndex, key: bytes) -> bytes:

@@ -7,6 +7,7 @@ import trio
 from dfs.admin.backups.age import AgeIdentities
 from dfs.admin.backups.catalog import read_catalog
 from dfs.admin.backups.contents import known_damage, record_check
+from dfs.admin.backups.inspection import BackupVerdict
 from dfs.admin.backups.policies import PolicyTable, RunRecord
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.backup import parts, sending
@@ -226,10 +227,10 @@ async def test_damage_in_the_newest_chain_fails_the_policy_until_a_full_backup()
     async with make_site() as site:
         await site.back_up()
         (damaged,) = await site.stored()
-        await site.runner.report_damage("p", damaged)
+        await site.runner.report_check("p", [BackupVerdict(damaged, "why")])
         assert damaged.name in (await site.statuses())["p"].error
         assert [run.result for run in await site.runner.run()] == ["full"]
-        await site.runner.report_damage("p", damaged)
+        await site.runner.report_check("p", [BackupVerdict(damaged, "why")])
         assert (await site.statuses())["p"].error == ""
 
 
