@@ -53,7 +53,7 @@ def test_a_check_that_finds_damage_fails_the_policy_and_ends_the_chain(busan, tm
     busan.dfs("volume", "create", "decayed")
     busan.dfs("backup", "add", "decayed", "--to", tmp_path)
     busan.dfs("backup", "run", "decayed")
-    (part,) = tmp_path.glob("decayed/data/*/*")
+    (part,) = tmp_path.glob("decayed/data/*/*.dfs")
     part.write_bytes(part.read_bytes()[::-1])
     assert "begin a new chain" in busan.refused("backup", "check", "decayed")
     assert "BACKUP_FAILED" in busan.dfs("health", check=False).stdout
@@ -100,7 +100,9 @@ def test_a_backup_that_is_killed_at_any_step_restores_after_the_next_run(seoul, 
         assert root_of(busan, name) == root
     assert busan.read(names[0]) == files | new
     listed = busan.json("backup", "list", "--from", tmp_path)
-    on_disk = sum(path.stat().st_size for path in tmp_path.glob("*/data/*/*"))
+    stored = set(tmp_path.glob("*/data/*/*"))
+    spares = {path.with_suffix(".spare") for path in stored if path.suffix == ".dfs"}
+    on_disk = sum(path.stat().st_size for path in stored - spares)
     assert on_disk == sum(backup["bytes_stored"] for backup in listed)
     assert len(seoul.json("snapshot", "list", "killed")) == 24
 
