@@ -20,7 +20,7 @@ from dfs.client.transfer.files import FileSync
 from dfs.client.transfer.job import Action, SyncJob, SyncOptions
 from dfs.client.transfer.matching import NameMatcher
 from dfs.client.transfer.remote import VolumeTree
-from dfs.client.transfer.single_files import NewContent, create_in_volume, settle_permissions
+from dfs.client.transfer.single_files import StreamedContent, create_in_volume, settle_permissions
 from dfs.client.transfer.tree import TreeSlot
 from dfs.client.volume import Volume, copied_permissions
 from dfs.errors import FsError
@@ -140,7 +140,7 @@ async def permissions_of(volume: Volume, path: str) -> FilePermissions:
     return await volume.fs.session.read(lambda txn: get_permissions(txn, ino))
 
 
-async def prepare_file(volume: Volume, path: str, final: str, content: NewContent) -> None:
+async def prepare_file(volume: Volume, path: str, final: str, content: StreamedContent) -> None:
     """Create or narrow the file `path` for content that will be at `final`."""
     fs = volume.fs
     last = await _last_name(volume, final)
@@ -159,7 +159,7 @@ async def publish_file(volume: Volume, staged: str, final: str) -> None:
     fs, last = volume.fs, await _last_name(volume, final)
     file, replaced = await volume.stat(staged, follow=False), await fs.find(*last)
     if file.is_file and replaced is not None and replaced.is_file:
-        content = NewContent(original=await permissions_of(volume, staged))
+        content = StreamedContent(original=await permissions_of(volume, staged))
         await settle_permissions(fs, file.ino, *last, content)
     await volume.rename(staged, final)
 

@@ -34,7 +34,7 @@ from dfs.client.paths import resolve_parent
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.permissions import FilePermissions
 from dfs.client.transfer.preserve import local_permissions
-from dfs.client.transfer.single_files import NewContent, create_in_volume, prepare_locally
+from dfs.client.transfer.single_files import StreamedContent, create_in_volume, prepare_locally
 from dfs.client.transfer.tree import source_changed
 from dfs.client.volume import File, Volume
 from dfs.errors import Forbidden, FsError, VolumeNotFound
@@ -370,9 +370,14 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         with self._errors(source, target):
             if self._split(source)[1] == "/":
                 raise FsError("a volume cannot be moved: move its entries", errno.EPERM)
-        if self.isdir(source) and self.isdir(target) and self.ls(target):
-            with self._errors(source, target):
-                raise fs_error(errno.ENOTEMPTY)
+        if self.isdir(source) and self.isdir(target):
+            if self.ls(target):
+                with self._errors(source, target):
+                    raise fs_error(errno.ENOTEMPTY)
+            if (
+                self._split(target)[1] != "/"
+            ):  # As in a rename, the moved directory takes its place.
+                self.rmdir(target)
         for copied in list(self._copy_tree(self.info(source), target)):
             if copied["type"] == "file" and not copied["islink"]:
                 self._require_unchanged(copied)
@@ -577,7 +582,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         path: str,
         mode: str = "rb",
         autocommit: bool = True,
-        content: NewContent | None = None,
+        content: StreamedContent | None = None,
         **_: Any,
     ) -> DfsFile:
         mode = mode.replace("b", "") + "b"
@@ -594,7 +599,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
                 if staged or (content and content.is_restricted()):
                     await _make_parents(loan.volume, inside)
                     final = self._split(path)[1]
-                    await prepare_file(loan.volume, inside, final, content or NewContent())
+                    await prepare_file(loan.volume, inside, final, content or StreamedContent())
                 return loan, await _open_file(loan.volume, inside, mode)
             except BaseException:
                 loan.release()
@@ -662,8 +667,8 @@ def _stays_link(info: Info, entered: Container[str] | None) -> bool:
     return kind == "link" or (kind == "directory" and info["name"] not in entered)
 
 
-def _content_of(original: FilePermissions | None, gates: Gates, *, is_dir: bool) -> NewContent:
-    return NewContent(0o777 if is_dir else 0o666, original, gates, is_dir)
+def _content_of(original: FilePermissions | None, gates: Gates, *, is_dir: bool) -> StreamedContent:
+    return StreamedContent(0o777 if is_dir else 0o666, original, gates, is_dir)
 
 
 def _raise_unless_missing(error: OSError) -> None:

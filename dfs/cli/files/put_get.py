@@ -25,7 +25,7 @@ from dfs.client.transfer.operands import resolve_if_present
 from dfs.client.transfer.preserve import local_permissions
 from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.resumption import is_unfinished_copy
-from dfs.client.transfer.single_files import NewContent, settle_permissions
+from dfs.client.transfer.single_files import StreamedContent, settle_permissions
 from dfs.client.transfer.sync import TreeSync
 from dfs.client.transfer.tree import FileTree, TreeEntry, TreeSlot, target_exists
 from dfs.errors import InvalidArgument
@@ -163,7 +163,7 @@ class PutTransfer(_Transfer):
             copy = await draft.write(0, content)
             mode = original.mode if original else 0o666
             place = slot.directory.ino, slot.name
-            await settle_permissions(self._fs, copy.ino, *place, NewContent(mode, original))
+            await settle_permissions(self._fs, copy.ino, *place, StreamedContent(mode, original))
         if descriptor is not None:
             os.close(descriptor)  # not after an error: a thread may be about to read from it
         job.totals.bytes += size
@@ -212,7 +212,7 @@ class GetTransfer(_Transfer):
                 is_resumed = (
                     present
                     and len(sources) == 1
-                    and await is_unfinished_copy(local, present, original)
+                    and await is_unfinished_copy(local, present, volume, original)
                 )
                 if present and into and not is_resumed:
                     slot = TreeSlot(present, b"" if source.name == b".." else source.name)
@@ -243,7 +243,7 @@ class LocalSource:
 async def _is_resumed(volume: FileTree, target: TreeEntry, local: FileTree, source: bytes) -> bool:
     if source == b"-" or not os.path.isdir(source):
         return False
-    return await is_unfinished_copy(volume, target, await local.resolve(source))
+    return await is_unfinished_copy(volume, target, local, await local.resolve(source))
 
 
 async def _open_stream(path: bytes) -> tuple[LocalSource, int | None]:

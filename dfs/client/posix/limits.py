@@ -129,7 +129,7 @@ class VolumeLimits:
         """Hook for `Quota`: add to the usage of a directory and its ancestors."""
 
     def has_quota(self, txn: Txn, directory: int) -> bool:
-        """Hook for `Quota`: whether the directory itself has a quota."""
+        """COMPAT(0.4): whether the directory itself has a quota, as far as the client knows."""
         return False
 
     def require_same_quotas(self, txn: Txn, directory: int, other: int) -> None:

@@ -71,7 +71,7 @@ class DirectorySync:
         if self._options.dry_run:
             return copy, Surroundings(wanted.inheritance)
         is_marked = not relative and self._options.existing != "update"
-        marks = {UNFINISHED: mark_of(original)} if is_marked else {}
+        marks = {UNFINISHED: mark_of(self._job.source, original)} if is_marked else {}
 
         async def make(state: EntryState) -> None:
             nonlocal copy
@@ -98,7 +98,9 @@ class DirectorySync:
         wanted = self._attributes.wanted(stat.S_IFDIR, source, present, surroundings)
         plan = await self._plan(pair, present, wanted)
         self._entered.append(_Entered(plan, pair, surroundings))
-        if not pair.relative and await is_unfinished_copy(job.target, pair.copy, pair.original):
+        if not pair.relative and await is_unfinished_copy(
+            job.target, pair.copy, job.source, pair.original
+        ):
             self._marked.append(pair)
         is_changed = plan is not _Plan.KEEP and wanted != present
         is_reported = options.existing == "update" or options.lenient
@@ -114,13 +116,23 @@ class DirectorySync:
         if found.uid == wanted.owner.uid:  # The owner of a copy is no additional reader.
             found = found._replace(uid=0)
         gates = [permission_rule.gate_of(limit, found) for limit in limits]
+        if gates[0] is not None:
+            path = job.target.describe(pair.copy.path)
+            job.observer.notice(
+                f"{path} lets in more users than its original, so the copies in it get narrower"
+                " modes: change the mode of either directory to avoid that"
+            )
         return pair.copy, Surroundings(present.inheritance, tuple(filter(None, gates)))
 
     async def _plan(self, pair: DirectoryPair, present: EntryState, wanted: EntryState) -> _Plan:
         options = self._options
         if options.existing != "update" and not (options.lenient and options.preserve):
-            working_mode = wanted.mode | self._working_rights
-            return _Plan.NEW if present.mode == working_mode != wanted.mode else _Plan.KEEP
+            # A killed run leaves a directory that differs only in the rights of its owner.
+            working = permission_rule.with_mode(
+                wanted.permissions, wanted.mode | self._working_rights
+            )
+            is_left_over = present.permissions == working != wanted.permissions
+            return _Plan.NEW if is_left_over else _Plan.KEEP
         if _access(present) == _access(wanted):
             return _Plan.ADOPT
         is_guarded = not pair.relative and _is_chosen(present)

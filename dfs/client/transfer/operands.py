@@ -22,7 +22,7 @@ async def resolve_operands(
         original = await job.source.resolve(source)
     present = await resolve_if_present(job.target, target)
     name = os.path.basename(source.rstrip(b"/"))
-    if into and present and await is_unfinished_copy(job.target, present, original):
+    if into and present and await is_unfinished_copy(job.target, present, job.source, original):
         into = False
     if present and present.is_dir and (into or not original.is_dir) and name not in (b"", b".."):
         slot = TreeSlot(present, name)

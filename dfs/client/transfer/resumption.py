@@ -11,13 +11,16 @@ from dfs.client.transfer.tree import FileTree, TreeEntry
 UNFINISHED = b"user.dfs.unfinished"  # the extended attribute, which no copy takes along
 
 
-def mark_of(original: TreeEntry) -> bytes:
+def mark_of(source: FileTree, original: TreeEntry) -> bytes:
     """Return the value of the attribute for the copy of a directory."""
-    return digest(original.path)[:16].hex().encode()
+    volume = source.volume_of(original) or ""
+    return digest(volume.encode() + b":" + original.path)[:16].hex().encode()
 
 
-async def is_unfinished_copy(target: FileTree, directory: TreeEntry, original: TreeEntry) -> bool:
+async def is_unfinished_copy(
+    target: FileTree, directory: TreeEntry, source: FileTree, original: TreeEntry
+) -> bool:
     """Whether an earlier copy of `original` has created this directory, and has not finished."""
     if not (original.is_dir and directory.is_dir):
         return False
-    return (await target.xattrs(directory)).get(UNFINISHED) == mark_of(original)
+    return (await target.xattrs(directory)).get(UNFINISHED) == mark_of(source, original)

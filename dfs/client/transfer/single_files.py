@@ -21,7 +21,7 @@ from dfs.volume.items import DIR, REG
 from dfs.volume.view import Txn
 
 
-class NewContent(NamedTuple):
+class StreamedContent(NamedTuple):
     """What is written to a path. It carries no ACL along."""
 
     mode: int = 0o666  # for open(2)
@@ -47,7 +47,7 @@ class NewContent(NamedTuple):
 
 
 async def settle_permissions(
-    fs: FileSystem, ino: int, parent: int, name: bytes, content: NewContent
+    fs: FileSystem, ino: int, parent: int, name: bytes, content: StreamedContent
 ) -> None:
     """Give a file the permissions for a name that it has, or that it is about to take."""
     umask = current_umask()
@@ -58,7 +58,7 @@ async def create_in_volume(
     fs: FileSystem,
     parent: int,
     name: bytes,
-    content: NewContent,
+    content: StreamedContent,
     final: tuple[int, bytes] | None = None,
 ) -> None:
     """Create an empty file or directory. Raises EEXIST.
@@ -78,7 +78,7 @@ def _settle(
     txn: Txn,
     ino: int,
     place: tuple[int, bytes | None],
-    content: NewContent,
+    content: StreamedContent,
     umask: int,
 ) -> None:
     parent, name = place
@@ -95,7 +95,7 @@ def _settle(
         set_attr(txn, ino, now, mode=wanted.mode | stat.S_ISGID)
 
 
-def prepare_locally(path: Path, content: NewContent) -> None:
+def prepare_locally(path: Path, content: StreamedContent) -> None:
     """Create an empty local file or directory, or narrow the file that will be overwritten."""
     path = Path(os.path.realpath(path))
     if path.exists() and (content.is_dir or not path.is_file()):

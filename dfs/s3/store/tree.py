@@ -23,6 +23,7 @@ from dfs.s3.store.keys import KeyPath, shown
 from dfs.s3.store.objects import ALWAYS, Condition, ObjectInfo
 from dfs.s3.store.records import ObjectRecord
 from dfs.volume import items
+from dfs.volume.directory_quotas import decode_quotas
 from dfs.volume.items import DIR, REG
 from dfs.volume.view import Txn
 
@@ -207,7 +208,7 @@ class ObjectTree:
 
     def _can_be_recreated(self, txn: Txn, parent: int, ino: int) -> bool:
         """Whether the next key would create a directory with the same permissions and quota."""
-        if self._namespace.quota.has_quota(txn, ino):
+        if ino in decode_quotas(txn.get(items.DIRECTORY_QUOTAS_KEY)):
             return False
         if any(not name.startswith(GATEWAY_XATTRS) for name in list_xattrs(txn, ino)):
             return False

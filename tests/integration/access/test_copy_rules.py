@@ -291,6 +291,14 @@ def test_restore_into_a_kept_directory_keeps_out_whom_the_old_one_kept_out(fs):
         assert [attr.mode for _, attr in volume.walk("handed-over")] == [0o2770, 0o700, 0o644]
 
 
+def test_fsspec_move_onto_an_empty_directory_stays_private(fs):
+    fs.pipe("rules/hr/pay", b"private")
+    fs.chmod("rules/hr", 0o700)
+    fs.mkdir("rules-far/archive/hr")
+    fs.mv("rules/hr", "rules-far/archive/")
+    assert fs.info("rules-far/archive/hr")["mode"] & 0o777 == 0o700
+
+
 def test_fsspec_put_through_dangling_links_stays_private(source, fs):
     with dfs.blocking.open_volume(None, "rules") as volume:
         volume.symlink("first", "second")

@@ -2,8 +2,11 @@
 
 # ruff: noqa: ASYNC240 - the local files are tiny
 
+import contextlib
 import os
+import tempfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -17,6 +20,8 @@ from dfs.client.paths import resolve
 from dfs.client.posix import acl
 from dfs.client.transfer.job import SyncJob, SyncOptions
 from dfs.client.transfer.local import LocalTree
+from dfs.client.transfer.remote import VolumeTree
+from dfs.client.transfer.resumption import mark_of
 from dfs.client.transfer.sync import TreeSync
 from dfs.client.transfer.temporary_names import reserved_name
 from tests.property.access_model import NO_ID, look_locally
@@ -133,6 +138,30 @@ async def test_repeated_copy_continues_in_the_directory_that_it_has_created(monk
         assert await fs.listxattr((await resolve(fs, b"/new")).ino) == []
         await put(b"/new")  # Now it is an ordinary directory.
         assert await names(fs, (await resolve(fs, b"/new")).ino) == [b"data", b"project"]
+
+
+def test_mark_of_an_unfinished_copy_names_the_volume_of_its_source():
+    original = SimpleNamespace(path=b"/data")
+    assert mark_of(VolumeTree("a", None, None), original) != mark_of(
+        VolumeTree("b", None, None), original
+    )
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change its user")
+async def test_read_only_source_leaves_the_acl_of_a_directory_with_a_similar_mode():
+    with tempfile.TemporaryDirectory(dir="/tmp") as name, contextlib.ExitStack() as stack:
+        os.chown(home := Path(name), 7, 0)
+        os.seteuid(7)
+        stack.callback(os.seteuid, 0)
+        write(f"{home}/source/new", f"{home}/target/own")
+        os.setxattr(home / "target", acl.ACCESS, TEAM)
+        (home / "target").chmod(0o750)
+        (home / "source").chmod(0o550)
+        before = os.getxattr(home / "target", acl.ACCESS)
+        tree, options = LocalTree(bytes(home)), SyncOptions("replace", preserve=False)
+        copy = TreeSync(SyncJob(tree, tree, options, Silent()), SystemClock())
+        await copy.run([bytes(home / "source")], bytes(home / "target"))
+        assert os.getxattr(home / "target", acl.ACCESS) == before
 
 
 def test_temporary_name_is_the_same_in_each_run_but_never_in_two_at_once():
