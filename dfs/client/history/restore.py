@@ -290,6 +290,7 @@ class Restore:
         """Queue an inode, or another link to it. Return its old and its new number."""
         inode, below = await self._past.session.read(lambda txn: _inode(txn, old))
         replaced = await self._counterpart(parent, name, inode, path)
+        replaced = replaced or await self._survivor(old, inode)
         around = self._gates.get(parent) or ()
         acls, gates = await self._apply_rule(old, inode, replaced, path, around)
         link = repr((old, acls and (inode.uid, inode.gid, inode.mode, acls))).encode()
@@ -338,6 +339,14 @@ class Restore:
             directory = self._counterparts.get(parent)
             there = None if directory is None else await self._fs.find(directory, name)
         return there if there and there.kind == inode.kind and inode.kind in (REG, DIR) else None
+
+    async def _survivor(self, old: int, inode: Inode) -> Attr | None:
+        """Return a file of a replaced tree as it is today, if it now has another name."""
+        if self._replaced_top is None or inode.kind != REG:
+            return None
+        value = await self._fs.session.read(lambda txn: txn.get(items.inode_key(old)))
+        today = None if value is None else Attr.decode(old, value)
+        return today if today and today.is_file and today.btime == inode.btime else None
 
     async def _apply_rule(
         self,

@@ -299,6 +299,22 @@ def test_fsspec_move_onto_an_empty_directory_stays_private(fs):
     assert fs.info("rules-far/archive/hr")["mode"] & 0o777 == 0o700
 
 
+def test_restore_does_not_reopen_a_closed_file_under_an_old_name(fs):
+    fs.pipe({"rules/aliases/key": b"secret", "rules/aliases/draft": b"secret"})
+    with dfs.blocking.open_volume(None, "rules") as volume:
+        volume.link("aliases/key.bak", "aliases/key")
+        command("snapshot", "create", "rules", "aliased")
+        volume.remove("aliases/key.bak")
+        volume.rename("aliases/draft", "aliases/final")
+        for name in "key", "final":
+            volume.chmod(f"aliases/{name}", 0o600)
+        command("restore", "-f", "--at", "aliased", "rules:/aliases")
+        found = {
+            entry.name: (entry.attr.mode, entry.attr.nlink) for entry in volume.scandir("aliases")
+        }
+    assert found == {"key": (0o600, 2), "key.bak": (0o600, 2), "draft": (0o600, 1)}
+
+
 def test_fsspec_put_through_dangling_links_stays_private(source, fs):
     with dfs.blocking.open_volume(None, "rules") as volume:
         volume.symlink("first", "second")
