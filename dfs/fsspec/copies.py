@@ -2,9 +2,12 @@
 
 import errno
 import logging
+import math
 import os
 import posixpath
+import re
 import stat
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
@@ -48,24 +51,48 @@ class StagedCopy(NamedTuple):
 
 
 Gates = tuple[FilePermissions, ...]
+_OPEN = FilePermissions(0, 0, 0o777, None)
 
 
 class TreeGates:
     """Remembers, for one recursive copy, whom the directories of its source keep out.
 
-    A directory that the target already has stays as it is, so its entries must keep them out.
+    A directory that the target already has stays as it is, so its entries must keep them out. So
+    must the matches of a pattern, for the directories that the pattern has passed through.
     """
 
-    def __init__(self) -> None:
+    def __init__(
+        self, source: object = None, permissions: Callable[[str], FilePermissions] | None = None
+    ) -> None:
+        """`source` is the operand of the copy. `permissions` reads a directory of the source."""
         self._inside: dict[str, Gates] = {}
+        self._passed: dict[str, Gates] = {}  # by directory of the source
+        self._permissions = permissions
+        wildcard = re.search(r"[*?[]", source) if isinstance(source, str) else None
+        self._depth = wildcard.string[: wildcard.start()].count("/") if wildcard else math.inf
 
-    def around(self, target: str) -> Gates:
-        """Return the limits for a path of the target."""
-        return self._inside.get(posixpath.dirname(target.rstrip("/")), ())
+    def limits(self, source: str, target: str, *, is_dir: bool) -> Gates:
+        """Return all limits for a copy. Call it for a directory before its entries."""
+        source = source.rstrip("/")
+        if is_dir and self._depth < math.inf:
+            self._passed[source] = ()  # Its copy keeps the same users out.
+        existing = self._inside.get(posixpath.dirname(target.rstrip("/")), ())
+        return *existing, *self._passed_through(posixpath.dirname(source))
 
-    def enter(self, target: str, original: FilePermissions, present: FilePermissions) -> None:
-        """Note a directory that exists in the target."""
-        limits = original._replace(gid=present.gid), *self.around(target)
+    def _passed_through(self, directory: str) -> Gates:
+        if self._permissions is None or directory.count("/") < self._depth or "/" not in directory:
+            return ()
+        if directory not in self._passed:
+            gate = gate_of(self._permissions(directory), _OPEN)
+            above = self._passed_through(posixpath.dirname(directory)) if directory != "/" else ()
+            self._passed[directory] = (*above, gate) if gate else above
+        return self._passed[directory]
+
+    def enter(
+        self, target: str, original: FilePermissions, present: FilePermissions, limits: Gates
+    ) -> None:
+        """Note a directory that exists in the target, with its own `limits`."""
+        limits = original._replace(gid=present.gid), *limits
         gates = [gate_of(limit, present._replace(uid=0)) for limit in limits]
         if any(gates):
             self._inside[target.rstrip("/")] = tuple(filter(None, gates))

@@ -15,6 +15,7 @@ import posixpath
 import secrets
 from collections.abc import Awaitable, Callable, Container, Iterator
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -411,7 +412,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         for volume in {self._split(target)[0] for target in targets}:
             self.info(volume)  # a recursive copy would ignore this error as a vanished source
         options["entered"] = self._operands(path1, path2) if recursive else None
-        options["gates"] = TreeGates()
+        options["gates"] = self._gates_for(path1)
         if self._only_looks_like_pattern(path1) and not isinstance(path2, list):
             path1, path2 = self._pair_up(path1, str(path2), self.isdir, recursive, maxdepth)
         super().copy(path1, path2, recursive, maxdepth, on_error, **options)
@@ -429,7 +430,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         if isinstance(lpath, os.PathLike):  # fsspec would take it for a list
             rpath, lpath = stringify_path(rpath), os.fspath(lpath)
         options["entered"] = self._operands(rpath, lpath) if recursive else None
-        options["gates"] = TreeGates()
+        options["gates"] = self._gates_for(rpath)
         if self._only_looks_like_pattern(rpath) and not isinstance(lpath, list):
             local = make_path_posix(lpath)
             rpath, lpath = self._pair_up(rpath, local, os.path.isdir, recursive, maxdepth)
@@ -437,7 +438,13 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
 
     def put(self, lpath: Any, rpath: Any, *args: Any, **options: Any) -> None:
         """Upload files, trees or the matches of a pattern."""
-        super().put(lpath, rpath, *args, **options, gates=TreeGates())
+        source = make_path_posix(lpath) if isinstance(lpath, str) else None
+        super().put(lpath, rpath, *args, **options, gates=TreeGates(source, local_permissions))
+
+    def _gates_for(self, source: Any) -> TreeGates:
+        is_pattern = isinstance(source, str) and not self._only_looks_like_pattern(source)
+        pattern = self._strip_protocol(source) if is_pattern else None
+        return TreeGates(pattern, partial(self._call, permissions_of))
 
     def _pair_up(
         self,
@@ -474,12 +481,11 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         follow = not _stays_link(original, entered)
         is_dir = follow and original["type"] == "directory"
         staged = self._temporary(path2) if self._intrans and not is_dir else None
+        around = gates.limits(original["name"], target, is_dir=is_dir)
         if is_dir and original["name"] and self.isdir(target):
-            gates.enter(
-                target, self._call(permissions_of, path1), self._call(permissions_of, target)
-            )
+            both = self._call(permissions_of, path1), self._call(permissions_of, target)
+            gates.enter(target, *both, around)
             return
-        around = gates.around(target)
         self._copy_entry(path1, staged or path2, follow=follow, is_dir=is_dir, gates=around)
         if staged:
             self.transaction.files.append(StagedCopy(self, staged, path2))
@@ -547,16 +553,20 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
                 return
             is_dir, target = original["type"] == "directory", os.fspath(local)
             source = self._call(permissions_of, rpath) if original["name"] else None
+            around = gates.limits(original["name"], target, is_dir=is_dir)
             if source and is_dir and local.is_dir():
-                gates.enter(target, source, local_permissions(local))
-            prepare_locally(local, _content_of(source, gates.around(target), is_dir=is_dir))
+                gates.enter(target, source, local_permissions(local), around)
+            prepare_locally(local, _content_of(source, around, is_dir=is_dir))
         super().get_file(rpath, lpath, callback, outfile, **options)
 
     def put_file(self, lpath: str, rpath: str, *args: Any, **options: Any) -> None:
         """Upload a file. A new one is readable by no more users than the original."""
         gates, target = options.pop("gates", None) or TreeGates(), self._strip_protocol(rpath)
         source = local_permissions(lpath)
-        content = _content_of(source, gates.around(target), is_dir=Path(lpath).is_dir())
+        is_dir = Path(lpath).is_dir()
+        content = _content_of(
+            source, gates.limits(os.fspath(lpath), target, is_dir=is_dir), is_dir=is_dir
+        )
 
         async def make(volume: Volume, inside: str) -> None:
             await _make_parents(volume, inside)
@@ -569,7 +579,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
                 self._call(make, rpath, write=True)
                 return
         if content.is_dir:
-            gates.enter(target, source, self._call(permissions_of, rpath))
+            gates.enter(target, source, self._call(permissions_of, rpath), content.gates)
         super().put_file(lpath, rpath, *args, **options, content=content)
 
     def _temporary(self, path: str) -> str:

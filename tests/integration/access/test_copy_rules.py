@@ -315,6 +315,23 @@ def test_restore_does_not_reopen_a_closed_file_under_an_old_name(fs):
     assert found == {"key": (0o600, 2), "key.bak": (0o600, 2), "draft": (0o600, 1)}
 
 
+@pytest.mark.parametrize("verb", ["put", "get", "copy"])
+@pytest.mark.parametrize("pattern", ["**/*.csv", "*/*.csv"])
+def test_fsspec_pattern_keeps_the_files_of_a_private_directory_private(fs, tmp_path, verb, pattern):
+    top, tree, copy = f"pattern-{verb}-{len(pattern)}", tmp_path / "tree", tmp_path / "copy"
+    for name, mode in ("hr", 0o700), ("news", 0o755):
+        (tree / name).mkdir(parents=True)
+        (tree / name).chmod(mode)
+        (tree / name / f"{name}.csv").write_text(name)
+    command("sync", tmp_path, f"rules:/{top}")
+    source = tree if verb == "put" else f"rules/{top}/tree"
+    getattr(fs, verb)(f"{source}/{pattern}", f"{copy}/" if verb == "get" else f"rules/{top}/copy/")
+    if verb != "get":
+        command("sync", f"rules:/{top}/copy", copy)
+    found = {path.name: readers(path) for path in copy.rglob("*.csv")}
+    assert found == {"hr.csv": set(), "news.csv": set(USERS)}
+
+
 def test_fsspec_put_through_dangling_links_stays_private(source, fs):
     with dfs.blocking.open_volume(None, "rules") as volume:
         volume.symlink("first", "second")
