@@ -158,7 +158,12 @@ async def test_new_directories_get_their_modes_and_existing_ones_keep_theirs(tmp
         for _ in range(2):  # the second copy writes into the read-only directories of the first
             assert await download(fs, b"/", tmp_path, force=True) == (4, 0)
             found = {path: (tmp_path / path).stat().st_mode & 0o7777 for path in (*modes, ".")}
-            assert found == {**modes, "existing": 0o550, ".": 0o1770}
+            assert found == {
+                **modes,
+                "shared": 0o1755,
+                "existing": 0o550,
+                ".": 0o1770,
+            }  # The umask is 022.
 
 
 async def test_a_file_that_changes_is_copied_with_a_warning(tmp_path, monkeypatch, capsys):

@@ -31,7 +31,7 @@ UNITLESS = {
     *("--base-port", "--copies", "--count", "--disks", "--epoch", "--files", "--full-every"),
     *("--gid", "--jobs", "--keep", "--limit", "--max-depth", "--max-requests", "--max-volumes"),
     *("--n", "--nightly", "--nodes", "--pr", "--pw", "--r", "--rows", "--sites", "--w"),
-    *("--by", "--weight", "--workers", "--zones"),
+    *("--by", "--max-delete", "--weight", "--workers", "--zones"),
 }
 
 
