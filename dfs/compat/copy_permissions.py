@@ -28,7 +28,7 @@ def inherited(mode: int, default: bytes) -> tuple[int, dict[bytes, bytes]]:
 
 def local_mode(file: str | int) -> int:
     """Return the widest mode that a copy of a local file may have if it gets no ACL."""
-    return acl.mode_without(os.stat(file).st_mode & 0o777, local_acl(file))  # noqa: PTH116
+    return acl.mode_without(os.stat(file).st_mode & 0o777, local_acl(file))  # noqa: PTH116 - it may be a descriptor
 
 
 async def inherit_permissions(

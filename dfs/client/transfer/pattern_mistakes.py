@@ -19,7 +19,7 @@ _FORMS = [
         r"^(?:[A-Za-z]:[/\\]|~/|\$\{?[A-Z_]+\}?/)",
         "is a path: /NAME is a name at the top of the source",
     ),
-    (r"""^["'“„‘].*["'”“’]/?$""", f"is in quotes: remove them, {_LITERAL}"),  # noqa: RUF001
+    (r"""^["'“„‘].*["'”“’]/?$""", f"is in quotes: remove them, {_LITERAL}"),  # noqa: RUF001 - real quotes
     (r"[^\\][ \t]#(?![0-9])", f"ends with a comment: give it a line of its own, {_LITERAL}"),
     (r"[,;]$|\t|/[,;]|\w[,;][ *]", f"has several columns: write one pattern per line, {_LITERAL}"),
     (r"(?<!\\)\{[^}]*,[^}]*\}", f"has alternatives in braces: write one per line, {_LITERAL}"),
