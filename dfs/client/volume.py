@@ -20,7 +20,6 @@ import operator
 import os
 import posixpath
 from collections.abc import AsyncGenerator, AsyncIterator
-from functools import partial
 from typing import BinaryIO, NamedTuple
 
 from dfs.base.buffers import byte_view
@@ -28,7 +27,8 @@ from dfs.base.codec import Buffer
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.data.filelocks import LockClaim
 from dfs.client.filesystem import FileSystem
-from dfs.client.history.restore import LiveCopy, RestoredEntry, RestoreProgress, RestoreRule
+from dfs.client.history.restore import LiveCopy, RestoreProgress
+from dfs.client.history.restored_permissions import RestoreRule, like_replaced
 from dfs.client.oserrors import as_os_error, os_errors
 from dfs.client.paths import (
     MAX_LINKS,
@@ -41,8 +41,6 @@ from dfs.client.paths import (
 )
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.namespace import Caller
-from dfs.client.posix.permission_rule import behind, replacing
-from dfs.client.posix.permissions import FilePermissions
 from dfs.client.session.fixed import FixedSession
 from dfs.client.treeremoval import remove_tree
 from dfs.client.watch.events import WatchEvent
@@ -531,11 +529,11 @@ class Volume:
         `follow=False` copies a symbolic link at `source` itself. A file that changes at the moment
         when it is copied raises `FsError` with EBUSY.
         """
-        rule = partial(copied_permissions, preserve=preserve)
+        rule = None if preserve else like_replaced
         await self._copy(source, target, rule, replace=replace, follow=follow)
 
     async def _copy(
-        self, source: Path, target: Path, rule: RestoreRule, *, replace: bool, follow: bool
+        self, source: Path, target: Path, rule: RestoreRule | None, *, replace: bool, follow: bool
     ) -> None:
         with os_errors(source, target):
             fs, place = self.fs, os.fsencode(target)
@@ -611,15 +609,6 @@ class Volume:
 
     async def _resolve(self, path: Path, *, follow: bool = True) -> Attr:
         return await resolve(self.fs, os.fsencode(path), follow=follow)
-
-
-def copied_permissions(
-    entry: RestoredEntry, *, preserve: bool, gates: tuple[FilePermissions, ...] = ()
-) -> FilePermissions:
-    """Return the permissions of the copy that `Volume.copy` makes."""
-    if preserve or entry.replaced is None:
-        return behind(entry.original, gates)
-    return replacing(entry.replaced, entry.original, gates)
 
 
 def _fail_copy(path: bytes, error: FsError) -> None:

@@ -29,28 +29,25 @@ from fsspec.utils import isfilelike, other_paths, stringify_path, tokenize
 from dfs.base.buffers import byte_view
 from dfs.client.diagnosis import reached
 from dfs.client.history.restore_points import When
+from dfs.client.history.restored_permissions import Gates
 from dfs.client.opening import TIMEOUT, list_volumes
 from dfs.client.oserrors import as_os_error
 from dfs.client.paths import resolve_parent
 from dfs.client.posix.attributes import Attr, fs_error
-from dfs.client.posix.permissions import FilePermissions
 from dfs.client.transfer.preserve import local_permissions
-from dfs.client.transfer.single_files import StreamedContent, create_in_volume, prepare_locally
+from dfs.client.transfer.single_files import StreamedContent, prepare_locally
 from dfs.client.transfer.tree import source_changed
 from dfs.client.volume import File, Volume
 from dfs.errors import Forbidden, FsError, VolumeNotFound
-from dfs.fsspec.copies import (
-    TEMPORARY,
-    Gates,
-    StagedCopy,
+from dfs.fsspec.copies import TEMPORARY, StagedCopy, copy_entry, copy_within
+from dfs.fsspec.file import DfsFile
+from dfs.fsspec.permissions import (
     TreeGates,
-    copy_entry,
-    copy_within,
+    create_directory,
     permissions_of,
     prepare_file,
     publish_file,
 )
-from dfs.fsspec.file import DfsFile
 from dfs.fsspec.pool import VolumeChoice, VolumeLoan, pool_thread
 from dfs.system.contexts import ClusterChoice, find_cluster
 
@@ -551,35 +548,32 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
                     "dfs://%s is a symbolic link and was skipped: `dfs get -r` copies links", rpath
                 )
                 return
-            is_dir, target = original["type"] == "directory", os.fspath(local)
+            is_dir = original["type"] == "directory"
             source = self._call(permissions_of, rpath) if original["name"] else None
-            around = gates.limits(original["name"], target, is_dir=is_dir)
-            if source and is_dir and local.is_dir():
-                gates.enter(target, source, local_permissions(local), around)
-            prepare_locally(local, _content_of(source, around, is_dir=is_dir))
+            present = local_permissions(local) if is_dir and local.is_dir() else None
+            content = gates.content(original["name"], str(local), source, present, is_dir=is_dir)
+            prepare_locally(local, content)
         super().get_file(rpath, lpath, callback, outfile, **options)
 
     def put_file(self, lpath: str, rpath: str, *args: Any, **options: Any) -> None:
         """Upload a file. A new one is readable by no more users than the original."""
         gates, target = options.pop("gates", None) or TreeGates(), self._strip_protocol(rpath)
-        source = local_permissions(lpath)
         is_dir = Path(lpath).is_dir()
-        content = _content_of(
-            source, gates.limits(os.fspath(lpath), target, is_dir=is_dir), is_dir=is_dir
-        )
+        present = self._call(permissions_of, rpath) if is_dir and self.exists(rpath) else None
+        source = local_permissions(lpath)
+        content = gates.content(os.fspath(lpath), target, source, present, is_dir=is_dir)
 
         async def make(volume: Volume, inside: str) -> None:
             await _make_parents(volume, inside)
-            place = await resolve_parent(volume.fs, os.fsencode(inside))
-            async with volume._committed():
-                await create_in_volume(volume.fs, *place, content)
+            await create_directory(volume, inside, content)
 
-        if content.is_dir and not self.exists(rpath):
-            with contextlib.suppress(FileExistsError):  # Another upload may have created it.
+        if is_dir and present is None:
+            try:
                 self._call(make, rpath, write=True)
+            except FileExistsError:  # Another upload has just created it.
+                gates.enter(target, source, self._call(permissions_of, rpath), content.gates)
+            else:
                 return
-        if content.is_dir:
-            gates.enter(target, source, self._call(permissions_of, rpath), content.gates)
         super().put_file(lpath, rpath, *args, **options, content=content)
 
     def _temporary(self, path: str) -> str:
@@ -675,10 +669,6 @@ def _stays_link(info: Info, entered: Container[str] | None) -> bool:
         return False
     kind: str = info["type"]
     return kind == "link" or (kind == "directory" and info["name"] not in entered)
-
-
-def _content_of(original: FilePermissions | None, gates: Gates, *, is_dir: bool) -> StreamedContent:
-    return StreamedContent(0o777 if is_dir else 0o666, original, gates, is_dir)
 
 
 def _raise_unless_missing(error: OSError) -> None:

@@ -238,3 +238,29 @@ async def test_the_observer_finds_a_broken_rule(tmp_path, monkeypatch, mutant):
     with pytest.raises((AssertionError, BaseExceptionGroup)) as raised:
         await search()
     assert "has gained" in repr(raised.value)
+
+
+@pytest.mark.parametrize("name", [name for name, way in WAYS.items() if not way.copies_permissions])
+async def test_replaced_file_keeps_the_acl_of_samba(tmp_path, name):
+    for side, content in ("from", b"new"), ("to", b"older"):
+        (tmp_path / side / "tree").mkdir(parents=True)
+        (tmp_path / side / "tree/f").write_bytes(content)
+    local = tmp_path / "to/tree/f"
+    os.setxattr(local, acl.WINDOWS, b"only the team")
+    async with filesystem(new_leader()) as fs:
+        volume = Volume(fs, fs._chunks)
+        job = SyncJob(LocalTree(b"/"), VolumeTree("v", fs, fs._chunks), SyncOptions(), Silent())
+        sides = [bytes(tmp_path / "from"), bytes(tmp_path / "to")]
+        await TreeSync(job, SystemClock()).run(sides, b"/", into=True)
+        with pytest.MonkeyPatch.context() as patch:
+            await WAYS[name].run(
+                SimpleNamespace(volume=volume, home=tmp_path, files=["f"], patch=patch)
+            )
+        if WAYS[name].is_download:
+            found = local.read_bytes(), os.getxattr(local, acl.WINDOWS)
+        else:
+            found = (
+                await volume.read_bytes("to/tree/f"),
+                await volume.getxattr("to/tree/f", acl.WINDOWS),
+            )
+    assert found == (b"new", b"only the team")

@@ -233,7 +233,7 @@ def _change_as_dict(change: "PathChange") -> dict[str, Any]:
     "-p",
     "--preserve",
     is_flag=True,
-    help="With -f, also restore permissions that let more users read than today's.",
+    help="Restore the old permissions exactly, even if more users can then read.",
 )
 @click.argument("place", type=LOCATION, metavar="VOLUME:/PATH")
 def restore(
@@ -262,12 +262,8 @@ def restore(
     from dfs.cli.common.client import volume
     from dfs.cli.common.lookup import final_target, prefix_errors, stat_location, time_of
     from dfs.cli.display.problems import ErrorReporter
-    from dfs.client.history.restore import (
-        Restore,
-        RestoredEntry,
-        RestoreProgress,
-        without_new_readers,
-    )
+    from dfs.client.history.restore import Restore, RestoreProgress
+    from dfs.client.history.restored_permissions import RestoredEntry, without_new_readers
     from dfs.client.paths import real_path
 
     if not place.name and (target is None or not target.name):
@@ -278,12 +274,16 @@ def restore(
     file = cluster_file(cluster_path)
     done, problems, seen = RestoreProgress(), ErrorReporter(), 0
     closed = 0  # paths that keep today's permissions
+    narrowed = 0  # paths that get neither those nor their old ones
 
-    def rule(entry: RestoredEntry) -> "FilePermissions":
-        nonlocal closed
-        wanted = entry.original if preserve else without_new_readers(entry)
+    def counting_rule(entry: RestoredEntry) -> "FilePermissions":
+        nonlocal closed, narrowed
+        wanted = without_new_readers(entry)
         closed += entry.original != wanted == entry.replaced
+        narrowed += wanted not in (entry.original, entry.replaced)
         return wanted
+
+    rule = None if preserve else counting_rule
 
     def restored() -> str:
         return f"{count(done.files, 'file')}, {human_size(done.bytes)}"
@@ -325,6 +325,11 @@ def restore(
         warn(
             f"{count(closed, 'path')} kept today's owner, mode and ACL, because the old ones let"
             " more users read: -p restores them too"
+        )
+    if narrowed:
+        warn(
+            f"{count(narrowed, 'path')} got narrower permissions, because a directory above lets"
+            " in more users than it did then: -p restores the old ones exactly"
         )
     if as_json:
         echo_json(

@@ -27,13 +27,15 @@ from dfs.client.chunks.renewal import renew_chunks
 from dfs.client.data.quota import read_limits
 from dfs.client.data.replication import read_copies
 from dfs.client.filesystem import FileSystem
+from dfs.client.history.restored_permissions import (
+    PermissionChooser,
+    RestoreRule,
+    without_new_readers,
+)
 from dfs.client.paths import resolve_parent, split, visit_directory
-from dfs.client.posix import acl
 from dfs.client.posix.attributes import FLAG_XATTRS, Attr, fs_error, get_inode, patch_inode
 from dfs.client.posix.held_bytes import extra_of
 from dfs.client.posix.namespace import RENAME_EXCHANGE, RENAME_NOREPLACE
-from dfs.client.posix.permission_rule import adds_readers, behind, gate_of, replacing
-from dfs.client.posix.permissions import FilePermissions, get_default_acl, get_permissions
 from dfs.client.session.fixed import FixedSession
 from dfs.client.treeremoval import remove_tree
 from dfs.errors import (
@@ -72,28 +74,6 @@ class RestoreProgress:
     bytes: int = 0
 
 
-class RestoredEntry(NamedTuple):
-    """A file or directory that is the restored path, replaces one of its kind, or has `gates`."""
-
-    path: bytes  # relative to the restored path
-    is_dir: bool
-    original: FilePermissions
-    replaced: FilePermissions | None
-    gates: tuple[FilePermissions, ...] = ()
-    """Old directories above it that kept out users whom today's let in."""
-
-
-RestoreRule = Callable[[RestoredEntry], FilePermissions]  # decides about the entry's permissions
-
-
-def without_new_readers(entry: RestoredEntry) -> FilePermissions:
-    """Restore the old permissions, unless they would give access back to a user who has lost it."""
-    original, replaced = behind(entry.original, entry.gates, is_dir=entry.is_dir), entry.replaced
-    if replaced is None or not adds_readers(original, replaced, is_dir=entry.is_dir):
-        return original
-    return replacing(replaced, original, is_dir=entry.is_dir)
-
-
 class _Node(NamedTuple):
     """An inode that is to be created."""
 
@@ -128,11 +108,12 @@ class Restore:
         done: RestoreProgress,
         *,
         unreadable: Callable[[bytes, FsError], None],
-        rule: RestoreRule = without_new_readers,
+        rule: RestoreRule | None = without_new_readers,
     ) -> None:
         """`chunks` is the chunk client of `fs`. `done` is updated as the restore proceeds.
 
         `unreadable(relative path, error)` is called for each skipped file, and may raise to abort.
+        Without a `rule`, all entries get exactly their old permissions.
         Raises `InvalidArgument` if the volumes cannot share chunks.
         """
         if past.session.params["salt"] != fs.session.params["salt"]:
@@ -145,12 +126,9 @@ class Restore:
         self._chunks = chunks
         self._clock = fs.session.cluster.clock
         self._done = done
-        self._rule = rule
+        self._permissions = PermissionChooser(past, fs, rule)
         # The new numbers of hard links, by the old number and any change of their permissions.
         self._linked = ScratchMap[bytes, int](Scratch())
-        self._counterparts = ScratchMap[int, int](Scratch())  # new directory -> the one it replaces
-        self._gates = ScratchMap[int, tuple[FilePermissions, ...]](Scratch())  # by new directory
-        self._replaced_top: Attr | None = None
         self._directories = ScratchList[tuple[int, int]]()  # with the mtimes to set in the end
         self._batch = _Batch()
         self._unreadable = unreadable
@@ -187,7 +165,7 @@ class Restore:
         if there is not None and not force:
             raise AlreadyExists(f"{target!r} exists already")
         self._made = self._replaced = (0, 0)
-        self._replaced_top = there
+        await self._permissions.begin(source, target, parent, there)
         if there is not None and (
             await fs.session.read(partial(_check_directory_quotas, replaced=there.ino))
             or any(await read_limits(fs.session))
@@ -289,10 +267,8 @@ class Restore:
     async def _add(self, parent: int, name: bytes, old: int, path: bytes) -> tuple[int, int]:
         """Queue an inode, or another link to it. Return its old and its new number."""
         inode, below = await self._past.session.read(lambda txn: _inode(txn, old))
-        replaced = await self._counterpart(parent, name, inode, path)
-        replaced = replaced or await self._survivor(old, inode)
-        around = self._gates.get(parent) or ()
-        acls, gates = await self._apply_rule(old, inode, replaced, path, around)
+        chosen = await self._permissions.choose(parent, name, old, inode, path)
+        acls = chosen.acls
         link = repr((old, acls and (inode.uid, inode.gid, inode.mode, acls))).encode()
         batch, ino = self._batch, self._linked.get(link)
         if ino is not None and (why := self._lost.get(ino)):
@@ -303,10 +279,7 @@ class Restore:
             ino = await self._fs.session.allocate_ino()
             if inode.nlink > 1 and inode.kind != DIR:
                 self._linked[link] = ino
-            if replaced is not None and replaced.is_dir:
-                self._counterparts[ino] = replaced.ino
-            if gates:
-                self._gates[ino] = gates
+            self._permissions.created(ino, chosen)
             if inode.kind == DIR:  # it is made empty, and a file with a single name
                 inode.nlink, inode.size = 2, 0
                 self._directories.append((ino, inode.mtime))
@@ -329,53 +302,6 @@ class Restore:
         if len(batch.nodes) + len(batch.links) >= BATCH or batch.size >= BATCH_BYTES:
             await self._commit()
         return old, ino
-
-    async def _counterpart(
-        self, parent: int, name: bytes, inode: Inode, path: bytes
-    ) -> Attr | None:
-        """Return the file or directory of the same kind that an inode is going to replace."""
-        there = self._replaced_top
-        if path and there is not None:
-            directory = self._counterparts.get(parent)
-            there = None if directory is None else await self._fs.find(directory, name)
-        return there if there and there.kind == inode.kind and inode.kind in (REG, DIR) else None
-
-    async def _survivor(self, old: int, inode: Inode) -> Attr | None:
-        """Return a file of a replaced tree as it is today, if it now has another name."""
-        if self._replaced_top is None or inode.kind != REG:
-            return None
-        value = await self._fs.session.read(lambda txn: txn.get(items.inode_key(old)))
-        today = None if value is None else Attr.decode(old, value)
-        return today if today and today.is_file and today.btime == inode.btime else None
-
-    async def _apply_rule(
-        self,
-        old: int,
-        inode: Inode,
-        replaced: Attr | None,
-        path: bytes,
-        gates: tuple[FilePermissions, ...],
-    ) -> tuple[dict[bytes, bytes | None], tuple[FilePermissions, ...]]:
-        """Give `inode` the owner and mode that the rule says.
-
-        Returns the ACLs that change, and the gates for the entries of a directory.
-        """
-        if inode.kind not in (REG, DIR) or (path and replaced is None and not gates):
-            return {}, ()
-        original = await self._past.session.read(lambda txn: get_permissions(txn, old))
-        today = default = None
-        if replaced is not None:
-            today, default = await self._fs.session.read(partial(_access_of, ino=replaced.ino))
-        wanted = self._rule(RestoredEntry(path, inode.kind == DIR, original, today, gates))
-        if wanted == original:
-            return {}, ()
-        special = inode.mode & ~0o777 if inode.kind == DIR else 0
-        inode.uid, inode.gid, inode.mode = wanted.uid, wanted.gid, wanted.mode | special
-        if replaced is None or wanted != today or not replaced.is_dir:
-            return {acl.ACCESS: wanted.acl}, ()
-        inode.mode = replaced.mode
-        inside = tuple(filter(None, (gate_of(limit, wanted) for limit in (original, *gates))))
-        return {acl.ACCESS: wanted.acl, acl.DEFAULT: default}, inside
 
     def _count(self, inode: Inode, sign: int = 1) -> None:
         """Add an inode to the totals, or subtract it."""
@@ -538,13 +464,6 @@ class LiveCopy(Restore):
                     errno.EBUSY,
                 )
         return page
-
-
-def _access_of(txn: Txn, ino: int) -> tuple[FilePermissions | None, bytes | None]:
-    """Return the permissions and the default ACL of an inode, unless it has just been removed."""
-    if txn.get(items.inode_key(ino)) is None:
-        return None, None
-    return get_permissions(txn, ino), get_default_acl(txn, ino)
 
 
 def _not_restored(why: DfsError) -> FsError:

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dfs.errors import FsError
 
 ACCESS, DEFAULT = b"system.posix_acl_access", b"system.posix_acl_default"
+WINDOWS = b"security.NTACL"  # Samba stores a Windows ACL here, and only Samba reads it.
 USER_OBJ, USER, GROUP_OBJ, GROUP, MASK, OTHER = 1, 2, 4, 8, 16, 32
 VERSION = struct.pack("<I", 2)
 _entry = struct.Struct("<HHI")

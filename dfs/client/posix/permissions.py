@@ -27,8 +27,7 @@ class FilePermissions(NamedTuple):
 
 def get_permissions(txn: Txn, ino: int) -> FilePermissions:
     """Return the permissions of an inode. Set-ID bits are left out, as a write clears them."""
-    inode, value = get_inode(txn, ino), txn.get(items.xattr_key(ino, acl.ACCESS))
-    listed = None if value is None else items.decode_xattr(value)
+    inode, listed = get_inode(txn, ino), _get_xattr(txn, ino, acl.ACCESS)
     return FilePermissions(inode.uid, inode.gid, inode.mode & 0o777, listed)
 
 
@@ -63,5 +62,22 @@ def change_xattr(
 
 def get_default_acl(txn: Txn, ino: int) -> bytes | None:
     """Return the default ACL of a directory, if it has one."""
-    value = txn.get(items.xattr_key(ino, acl.DEFAULT))
+    return _get_xattr(txn, ino, acl.DEFAULT)
+
+
+def get_windows_acl(txn: Txn, ino: int) -> bytes | None:
+    """Return the ACL that Samba has stored for a file, if it has one."""
+    return _get_xattr(txn, ino, acl.WINDOWS)
+
+
+def keep_windows_acl(
+    namespace: Namespace, txn: Txn, ino: int, kept: bytes | None, now: int
+) -> None:
+    """Give a new file the Windows ACL of the file that it replaces, if that has one."""
+    if kept is not None and kept != get_windows_acl(txn, ino):
+        change_xattr(namespace, txn, ino, acl.WINDOWS, kept, now)
+
+
+def _get_xattr(txn: Txn, ino: int, name: bytes) -> bytes | None:
+    value = txn.get(items.xattr_key(ino, name))
     return None if value is None else items.decode_xattr(value)

@@ -9,11 +9,12 @@ from typing import NamedTuple
 from dfs.client.posix import acl, permission_rule
 from dfs.client.posix.namespace import Caller
 from dfs.client.posix.permission_rule import Inheritance
-from dfs.client.posix.permissions import FilePermissions
+from dfs.client.posix.permissions import FilePermissions, get_windows_acl
 from dfs.client.posix.privileges import CAPABILITY
 from dfs.client.transfer.job import SyncJob
 from dfs.client.transfer.local import LocalTree
 from dfs.client.transfer.preserve import SET_ID, caller, preserved
+from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.resumption import UNFINISHED
 from dfs.client.transfer.tree import TreeEntry, Xattrs
 from dfs.errors import FsError
@@ -104,6 +105,15 @@ class AttributeSync:
         """Read an entry of the target."""
         return EntryState(copy.mode, copy.owner, await self._job.target.xattrs(copy))
 
+    async def of_replaced(self, file: TreeEntry) -> EntryState:
+        """Like `of_copy`. In a volume, every user can keep a Windows ACL, and not only root."""
+        state, target = await self.of_copy(file), self._job.target
+        if isinstance(target, VolumeTree) and caller().uid != 0:
+            found = await target.fs.session.read(partial(get_windows_acl, ino=file.ino))
+            if found is not None:
+                state.xattrs[acl.WINDOWS] = found
+        return state
+
     async def surroundings(self, directory: TreeEntry) -> Surroundings:
         """Describe a directory of the target that is not itself a copy."""
         return Surroundings((await self.of_copy(directory)).inheritance)
@@ -127,7 +137,10 @@ class AttributeSync:
             )
         elif replaced is not None and kind == stat.S_IFREG:
             kept = permission_rule.replacing(replaced.permissions, original.permissions, gates)
-            return _unprivileged(original, 0).having(self._as_far_as_permitted(kept, copy.owner))
+            state = _unprivileged(original, 0).having(self._as_far_as_permitted(kept, copy.owner))
+            if acl.WINDOWS in replaced.xattrs:
+                state.xattrs[acl.WINDOWS] = replaced.xattrs[acl.WINDOWS]
+            return state
         else:
             inheritance = surroundings.inheritance._replace(group=None)  # `copy` has that group.
             fresh = permission_rule.new_copy(

@@ -54,6 +54,8 @@ class DirectorySync:
         self._entered = ScratchList[_Entered]()  # parents first
         self._marked = ScratchList[DirectoryPair]()  # as unfinished
         self._covered = ScratchSet[bytes](scratch)  # directories without files of their own
+        self.awaits_deletion = False
+        """Whether a directory has kept its permissions only until its extras are deleted."""
         # The owner needs every right to fill a local directory, so it gets its own ones last.
         is_checked = isinstance(job.target, LocalTree) and os.geteuid() != 0
         self._working_rights = stat.S_IRWXU if is_checked else 0
@@ -116,7 +118,7 @@ class DirectorySync:
         if found.uid == wanted.owner.uid:  # The owner of a copy is no additional reader.
             found = found._replace(uid=0)
         gates = [permission_rule.gate_of(limit, found) for limit in limits]
-        if gates[0] is not None:
+        if gates[0] is not None and not self.awaits_deletion:
             path = job.target.describe(pair.copy.path)
             job.observer.notice(
                 f"{path} lets in more users than its original, so the copies in it get narrower"
@@ -140,9 +142,14 @@ class DirectorySync:
             self._notice(pair, "which only a run with --delete replaces")
             return _Plan.KEEP
         if (is_guarded or _opens(present, wanted)) and await self._has_own_files(
-            pair, is_final=False
+            pair, counts_extras=False
         ):
             self._notice(pair, "because it holds files that only the target has")
+            return _Plan.KEEP
+        # An error or a kill can prevent the deletion, and the extras would then have lost readers.
+        may_wait = is_guarded and options.delete and not options.dry_run
+        if may_wait and await self._has_own_files(pair, counts_extras=True):
+            self.awaits_deletion = True
             return _Plan.KEEP
         return _Plan.ADOPT
 
@@ -166,39 +173,45 @@ class DirectorySync:
             return False
         return True
 
-    async def _has_own_files(self, top: DirectoryPair, *, is_final: bool) -> bool:
-        """Whether the target has anything below a directory that is no copy, or will have it."""
+    async def _has_own_files(self, top: DirectoryPair, *, counts_extras: bool) -> bool:
+        """Whether the target has anything below a directory that is no copy.
+
+        Without `counts_extras`, the answer assumes that the run will succeed.
+        """
         visited = ScratchList[bytes]()
 
         def enters(pair: DirectoryPair) -> bool:
             tag = self._scratch.tag(
-                b"\0".join((pair.original.path, pair.copy.path, bytes(is_final)))
+                b"\0".join((pair.original.path, pair.copy.path, bytes(counts_extras)))
             )
             visited.append(tag)
             return tag not in self._covered
 
         async with contextlib.aclosing(self._matcher.walk(top, enters)) as names:
             async for name in names:
-                if self._is_own(name, is_final=is_final):
+                if self._is_own(name, counts_extras=counts_extras):
                     return True
         self._covered.update(visited)
         return False
 
-    def _is_own(self, name: NameMatch, *, is_final: bool) -> bool:
+    def _is_own(self, name: NameMatch, *, counts_extras: bool) -> bool:
         options, original, present = self._options, name.original, name.present
         if present is None or name.role is NameRole.RESERVED or _STAGED.fullmatch(name.slot.name):
             return False
         if name.role is NameRole.EXCLUDED:
             return True
         if original is None or (present.is_dir and not original.is_dir):
-            return is_final or not options.delete
+            return counts_extras or not options.delete
         if original.is_dir and present.is_dir:
             return False
-        may_be_old = options.skips(original, present) or (is_final and self._job.totals.errors > 0)
+        may_be_old = options.skips(original, present) or (
+            counts_extras and self._job.totals.errors > 0
+        )
         return may_be_old and (original.size, original.mtime) != (present.size, present.mtime)
 
     async def finish(self) -> None:
         """Set the attributes of all directories, whose times the copy has changed."""
+        self._covered = ScratchSet[bytes](self._scratch)  # The copy has outdated the answers.
         await for_each(reversed(self._entered), self._finish)
 
     async def _finish(self, entered: _Entered) -> None:
@@ -225,7 +238,7 @@ class DirectorySync:
         wanted = self._attributes.wanted(stat.S_IFDIR, source, present, surroundings)
         # A deletion may have failed, or another program may have added a file during the copy.
         may_expose = plan is _Plan.ADOPT and _opens(present, wanted)
-        if may_expose and await self._has_own_files(pair, is_final=True):
+        if may_expose and await self._has_own_files(pair, counts_extras=True):
             path = self._job.target.describe(pair.copy.path)
             self._job.observer.notice(
                 f"{path} was not opened to more users, because it holds files that only the"

@@ -152,7 +152,7 @@ class FileSync:
         if present is None or present.kind != stat.S_IFREG:
             return None
         try:
-            return await self._attributes.of_copy(present)
+            return await self._attributes.of_replaced(present)
         except (FsError, OSError) as e:
             if e.errno not in (errno.ENOENT, errno.ESTALE):
                 raise

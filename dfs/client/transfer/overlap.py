@@ -2,6 +2,7 @@
 
 import errno
 import os
+import stat
 from collections.abc import Iterator
 from itertools import islice, product
 from pathlib import Path, PurePath
@@ -70,6 +71,32 @@ async def refuse_overlap(
             source, one, target, other
         ):
             raise direct
+
+
+async def refuse_link_to_itself(
+    job: SyncJob, original: TreeEntry, slot: TreeSlot, present: TreeEntry
+) -> None:
+    """Raise EINVAL if a symbolic link would replace the file or directory that it leads into."""
+    if original.kind != stat.S_IFLNK or present.kind == stat.S_IFLNK:
+        return
+    try:
+        destination = await job.source.resolve(original.path)
+    except (FsError, OSError) as e:
+        if e.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EACCES):
+            raise
+        return
+    if destination.is_dir and not present.is_dir:
+        return
+    try:
+        await refuse_overlap(job, destination, slot, present)
+    except FsError as e:
+        if e.errno != errno.EINVAL:
+            raise
+        raise FsError(
+            f"the symbolic link {job.source.describe(original.path)} leads to it, and would replace"
+            " it: exclude the link, or remove one of the two",
+            errno.EINVAL,
+        ) from e
 
 
 async def _share_inode(source: _Operand, target: _Operand) -> bool:

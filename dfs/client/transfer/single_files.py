@@ -14,6 +14,8 @@ from dfs.client.posix.permissions import (
     change_permissions,
     get_default_acl,
     get_permissions,
+    get_windows_acl,
+    keep_windows_acl,
 )
 from dfs.client.transfer.preserve import caller, local_acl, local_permissions
 from dfs.system.umask import current_umask
@@ -83,14 +85,15 @@ def _settle(
 ) -> None:
     parent, name = place
     entry = None if name is None else fs.namespace.find(txn, parent, name)
-    replaced = get_permissions(txn, entry[1]) if entry is not None and entry[2] == REG else None
+    replaced = entry[1] if entry is not None and entry[2] == REG else None
     above = get_inode(txn, parent)
     directory = Inheritance.of(above.mode, above.gid, get_default_acl(txn, parent))
-    wanted, now = (
-        content.permissions(directory, replaced, umask),
-        fs.session.cluster.clock.time_ns(),
-    )
+    kept = None if replaced is None else get_permissions(txn, replaced)
+    wanted = content.permissions(directory, kept, umask)
+    now = fs.session.cluster.clock.time_ns()
     change_permissions(fs.namespace, txn, ino, wanted, now)
+    if replaced is not None:
+        keep_windows_acl(fs.namespace, txn, ino, get_windows_acl(txn, replaced), now)
     if content.is_dir and directory.group is not None:
         set_attr(txn, ino, now, mode=wanted.mode | stat.S_ISGID)
 

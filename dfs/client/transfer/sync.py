@@ -25,6 +25,7 @@ from dfs.client.transfer.matching import (
     is_volume_root,
 )
 from dfs.client.transfer.operands import resolve_operands, type_conflict
+from dfs.client.transfer.overlap import refuse_link_to_itself
 from dfs.client.transfer.staging import CLEANUP_TIMEOUT
 from dfs.client.transfer.tree import TreeEntry, TreeSlot
 from dfs.client.transfer.workers import LOCAL_WORKERS, WORKERS
@@ -66,6 +67,24 @@ class TreeSync:
     async def run(self, sources: Sequence[bytes], target: bytes, *, into: bool = False) -> None:
         """Copy each source to the target; see `resolve_operands` for `into`."""
         await self._run(await self._operands(sources, target, into=into))
+        if not self._directories.awaits_deletion:
+            return
+        if self._job.totals.errors:
+            path = self._job.target.describe(target)
+            self._job.observer.notice(f"{path} keeps its owner, mode and ACL until a run succeeds")
+        else:
+            await self._adopt_permissions(sources, target, into=into)
+
+    async def _adopt_permissions(
+        self, sources: Sequence[bytes], target: bytes, *, into: bool
+    ) -> None:
+        """Run again after the deletion, so that the target gets the permissions of the source."""
+        totals, unchanged = self._job.totals, self._job.totals.unchanged
+        limit = None if self._options.max_delete is None else 0
+        options = replace(self._options, checksum=False, max_delete=limit)
+        again = TreeSync(replace(self._job, options=options), self._clock)
+        await again._run(await again._operands(sources, target, into=into))
+        totals.unchanged = unchanged
 
     async def copy(self, operands: Sequence[tuple[TreeEntry, TreeSlot]]) -> None:
         """Copy each original to its slot. A slot without a name stands for its directory."""
@@ -137,15 +156,28 @@ class TreeSync:
                     slot = pair.slot
                     present = await self._job.target.find(slot) if slot.name else slot.directory
                     pair = pair._replace(present=present)
+                if pair.original.is_dir and self._yields_to_newer_file(pair):
+                    continue
                 if pair.original.is_dir:
                     await trio.lowlevel.checkpoint()
                     levels.append(iter(await self._enter(pair)))
                     continue
+                if pair.present is not None and self._options.existing != "refuse":
+                    await refuse_link_to_itself(self._job, pair.original, pair.slot, pair.present)
                 self._job.observer.progress(pair.original.size, 0)
                 if pair.present is not None and pair.present.is_dir:
                     self._replace_directory(pair, pair.present)
                 else:
                     await files.send(pair)
+
+    def _yields_to_newer_file(self, directory: _Pair) -> bool:
+        if directory.present is None or not self._options.skips(
+            directory.original, directory.present
+        ):
+            return False
+        path = self._job.source.describe(directory.original.path)
+        self._job.observer.notice(f"{path} was skipped: its place in the target has a newer file")
+        return True
 
     async def _enter(self, pair: _Pair) -> Iterable[_Pair]:
         """Find or create the copy of a directory, and match the entries of both."""
@@ -246,6 +278,8 @@ class TreeSync:
             async for role, original, slot, present, relative in names:
                 if present is None or role not in (NameRole.EXTRA, NameRole.COPIED):
                     continue
+                if original is not None:
+                    await refuse_link_to_itself(self._job, original, slot, present)
                 if original is None or (present.is_dir and not original.is_dir):
                     extras.append(ExtraEntry(slot, present, relative))
 

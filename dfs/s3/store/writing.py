@@ -11,7 +11,13 @@ from dfs.client.data.contents import INLINE
 from dfs.client.filesystem import FileSystem
 from dfs.client.posix.attributes import get_attr, get_inode, set_attr
 from dfs.client.posix.permission_rule import replacing
-from dfs.client.posix.permissions import FilePermissions, change_permissions, get_permissions
+from dfs.client.posix.permissions import (
+    FilePermissions,
+    change_permissions,
+    get_permissions,
+    get_windows_acl,
+    keep_windows_acl,
+)
 from dfs.errors import FsError
 from dfs.s3.deadline import answer_within
 from dfs.s3.errors import S3Error
@@ -153,7 +159,9 @@ class ObjectDraft:
                     if replaced
                     else permissions
                 )
+                windows_acl = get_windows_acl(txn, replaced.ino) if replaced else None
                 ino = self._link(txn, tree.vacate(txn, path, is_open))
+                keep_windows_acl(self._fs.namespace, txn, ino, windows_acl, tree.now())
                 if kept:
                     change_permissions(self._fs.namespace, txn, ino, kept, tree.now())
             return tree.set_record(txn, path.key, get_attr(txn, ino), record)

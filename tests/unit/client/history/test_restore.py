@@ -38,6 +38,38 @@ async def restore(p, v, state, source, target=None, *, force=False, unreadable=r
         return done
 
 
+@pytest.mark.parametrize(
+    ("source", "target", "expected"),
+    [
+        ("home/f", "home/f", 0o600),
+        ("home/f", "home/copy", 0o600),
+        ("home/sub", "home/sub", 0o700),
+        ("home/f", "home/closed/f", 0o644),  # Today's directory keeps the same users out.
+        ("home/f", "outside", 0o644),  # as with cp(1)
+        ("public", "home/public", 0o644),
+    ],
+)
+async def test_entry_gets_no_readers_that_its_old_directory_kept_out(source, target, expected):
+    async with past() as p, p.open() as v:
+        await v.mkdir("home/sub", parents=True)
+        await v.write_bytes("home/f", b"secret")
+        await v.write_bytes("public", b"known")
+        for path, mode in (
+            ("home", 0o700),
+            ("home/sub", 0o755),
+            ("home/f", 0o644),
+            ("public", 0o644),
+        ):
+            await v.chmod(path, mode)
+        state = await p.keep()
+        await v.remove("home", recursive=True)
+        await v.mkdir("home/closed", parents=True)
+        await v.chmod("home", 0o755)
+        await v.chmod("home/closed", 0o700)
+        await restore(p, v, state, source, target)
+        assert (await v.stat(target)).mode == expected
+
+
 @pytest.mark.full
 async def test_a_tree_is_restored_with_all_data_and_attributes():
     async with past() as p, p.open() as v:

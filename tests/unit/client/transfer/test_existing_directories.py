@@ -70,6 +70,48 @@ def test_inner_directory_is_opened_only_without_files_of_its_own(flags, expected
     assert mode("target/d") == expected
 
 
+def test_team_directory_keeps_its_permissions_until_the_deletion_has_succeeded(capsys):
+    write("results/run", "results/link-to-be", "red/salaries", "red/link-to-be")
+    Path("results").chmod(0o700)
+    os.setxattr("red", acl.ACCESS, TEAM)
+    Path("results/link-to-be").unlink()
+    Path("results/link-to-be").symlink_to("../red/link-to-be")  # an error of the copy
+    assert run(["sync", "--delete", "results", "red"]) == 1
+    assert (os.getxattr("red", acl.ACCESS), mode("red/run")) == (TEAM, 0o600)
+    assert Path("red/salaries").exists()
+    assert "red keeps its owner, mode and ACL" in capsys.readouterr().err
+    Path("results/link-to-be").unlink()
+    assert run(["sync", "--delete", "results", "red"]) == 0
+    assert look_locally(Path("red")) == look_locally(Path("results"))
+
+
+@pytest.mark.parametrize("flags", [[], ["--delete"], ["--delete", "--delete-before"]])
+@pytest.mark.parametrize(("name", "destination"), [("f", "f"), ("d", "d"), ("d", "d/g")])
+def test_link_does_not_replace_what_it_leads_to(capsys, flags, name, destination):
+    write("target/f", "target/d/g")
+    Path("source").mkdir()
+    Path("source", name).symlink_to(Path("target", destination).absolute())
+    assert run(["sync", *flags, "source", "target"]) == 1
+    assert "leads to it, and would replace it" in capsys.readouterr().err
+    assert Path("target", name).is_symlink() is False
+    assert [Path(f"target/{each}").is_file() for each in ("f", "d/g")] == [True, True]
+
+
+def test_link_replaces_a_file_if_it_leads_elsewhere_in_the_target():
+    write("target/lib.so", "source/lib.so.1", "target/lib.so.1")
+    os.utime("target/lib.so.1", (1, 1))
+    Path("source/lib.so").symlink_to(Path("target/lib.so.1").absolute())
+    assert run(["sync", "source", "target"]) == 0
+    assert Path("target/lib.so").read_text() == "source/lib.so.1"
+
+
+def test_update_keeps_a_newer_file_whose_name_is_a_directory_in_the_source():
+    write("source/notes/old", "target/notes")
+    os.utime("source/notes", (1, 1))
+    assert run(["sync", "--update", "--delete", "source", "target"]) == 0
+    assert Path("target/notes").read_text() == "target/notes"
+
+
 def test_inner_directory_is_closed_despite_files_of_its_own():
     write("source/d/new", "target/d/old")
     Path("source/d").chmod(0o700)
