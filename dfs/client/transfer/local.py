@@ -177,15 +177,8 @@ class LocalTree:
             if owner != entry.owner:  # first, because it clears set-ID bits and capabilities
                 _change_owner(path, entry, owner)
             if xattrs is not None and xattrs != (present := await self.xattrs(entry)):
-                # The mode may grant too much until the ACL is in place.
-                safe = mode if xattrs.get(acl.ACCESS) == present.get(acl.ACCESS) else mode & ~0o77
-                try:
-                    if has_mode:
-                        os.chmod(path, safe | stat.S_IWUSR)
-                    _replace_xattrs(path, present, xattrs)
-                finally:
-                    if has_mode:
-                        os.chmod(path, safe)
+                with _writable(path) if has_mode else contextlib.nullcontext():
+                    _replace_xattrs(path, present, xattrs, mode)
             if has_mode and stat.S_IMODE(os.stat(path).st_mode) != mode:
                 os.chmod(path, mode)
             os.utime(path, ns=(os.stat(path).st_atime_ns if atime is None else atime, mtime))
@@ -349,13 +342,35 @@ def _change_owner(path: bytes, entry: TreeEntry, owner: Caller) -> None:
         raise
 
 
-def _replace_xattrs(path: bytes, present: Xattrs, wanted: Xattrs) -> None:
+@contextlib.contextmanager
+def _writable(path: bytes) -> Iterator[None]:
+    """Let the owner change `user.*` attributes. The caller sets the final mode."""
+    mode = stat.S_IMODE(os.stat(path).st_mode)
+    if mode & stat.S_IWUSR or os.geteuid() == 0:
+        yield
+        return
+    os.chmod(path, mode | stat.S_IWUSR)
     try:
-        for name in present.keys() - wanted.keys():
+        yield
+    except BaseException:
+        os.chmod(path, mode)
+        raise
+
+
+def _replace_xattrs(path: bytes, present: Xattrs, wanted: Xattrs, mode: int) -> None:
+    """Set the access ACL last, because it may take away the permission to write.
+
+    Setting it also sets the mode, so a kill leaves either the old permissions or the new ones. An
+    ACL that only repeats the mode removes the present one in the same way.
+    """
+    try:
+        for name in present.keys() - wanted.keys() - {acl.ACCESS}:
             os.removexattr(path, name)
-        # `user.*` comes before the ACL, which may take away the permission to write.
-        for name, value in sorted(wanted.items() - present.items(), reverse=True):
-            os.setxattr(path, name, value)
+        for name, value in sorted(wanted.items() - present.items()):
+            if name != acl.ACCESS:
+                os.setxattr(path, name, value)
+        if wanted.get(acl.ACCESS) != present.get(acl.ACCESS):
+            os.setxattr(path, acl.ACCESS, wanted.get(acl.ACCESS) or acl.encode(acl.from_mode(mode)))
     except OSError as e:
         raise FsError(
             f"cannot set its extended attributes ({e.strerror}): --no-xattrs leaves them out",
