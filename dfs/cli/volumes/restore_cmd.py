@@ -328,8 +328,8 @@ def restore(
         )
     if narrowed:
         warn(
-            f"{count(narrowed, 'path')} got narrower permissions, because a directory above lets"
-            " in more users than it did then: -p restores the old ones exactly"
+            f"{count(narrowed, 'path')} got narrower permissions, because the old ones would"
+            " give access to users who lack it: -p restores the old ones exactly"
         )
     if as_json:
         echo_json(

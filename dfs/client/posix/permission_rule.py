@@ -20,8 +20,10 @@ from typing import NamedTuple
 from dfs.client.posix import acl
 from dfs.client.posix.permissions import FilePermissions
 
-READ, SEARCH, ALL = 4, 1, 7
+READ, WRITE, SEARCH, ALL = 4, 2, 1, 7
 NAMED = acl.USER, acl.GROUP
+
+Grantees = frozenset[tuple[int, int]]  # named users and groups of ACLs, each as its tag and its ID
 
 
 class Inheritance(NamedTuple):
@@ -108,6 +110,29 @@ def adds_readers(new: FilePermissions, old: FilePermissions, *, is_dir: bool = F
     return within(new, old, is_dir=is_dir) != new
 
 
+def adds_writers(new: FilePermissions, old: FilePermissions) -> bool:
+    """Whether a user may write with `new` but not with `old`."""
+    return adds_readers(_holders(new, WRITE), _holders(old, WRITE))
+
+
+def grantees(*lists: bytes | None) -> Grantees:
+    """Return the users and groups to which these ACLs give a right by name."""
+    entries = [entry for listed in lists if listed for entry in acl.decode(listed)]
+    return frozenset((tag, name) for tag, bits, name in entries if tag in NAMED and bits)
+
+
+def without_grantees(listed: bytes, revoked: Grantees) -> bytes:
+    """Return an ACL whose entries for these users and groups give only what every user gets."""
+    entries = acl.decode(listed)
+    common = next(bits for tag, bits, _ in entries if tag == acl.OTHER)
+    return acl.encode(
+        [
+            (tag, bits & common if (tag, name) in revoked else bits, name)
+            for tag, bits, name in entries
+        ]
+    )
+
+
 def within(
     wanted: FilePermissions, limit: FilePermissions, *, is_dir: bool = False
 ) -> FilePermissions:
@@ -155,8 +180,8 @@ def gate_of(original: FilePermissions, target: FilePermissions) -> FilePermissio
 
     The limit gives every right to the users who may enter `original`, and none to the rest.
     """
-    gate = _entrance(original)
-    return gate if adds_readers(_entrance(target), gate) else None
+    gate = _holders(original, SEARCH)
+    return gate if adds_readers(_holders(target, SEARCH), gate) else None
 
 
 def behind(
@@ -216,14 +241,14 @@ def _without(rights: dict[int, int], names: set[int]) -> list[int]:
     return [bits for name, bits in rights.items() if name not in names]
 
 
-def _entrance(directory: FilePermissions) -> FilePermissions:
-    """Turn the right to enter into every right, and its absence into none."""
-    mask = directory.mode >> 3 & ALL
+def _holders(permissions: FilePermissions, right: int) -> FilePermissions:
+    """Turn one right into every right, and its absence into none."""
+    mask = permissions.mode >> 3 & ALL
     entries = []
-    for tag, bits, name in _effective_entries(directory):
+    for tag, bits, name in _effective_entries(permissions):
         effective = bits if tag == acl.OTHER else bits & mask
-        entries.append((tag, ALL if effective & SEARCH or tag == acl.MASK else 0, name))
-    return _from_entries(directory.uid, directory.gid, entries)
+        entries.append((tag, ALL if effective & right or tag == acl.MASK else 0, name))
+    return _from_entries(permissions.uid, permissions.gid, entries)
 
 
 def _entries(permissions: FilePermissions) -> list[acl.Entry]:

@@ -28,14 +28,15 @@ class _Region(NamedTuple):
     volume_id: bytes | None = None  # if it is known
     mount: str = ""  # the mount point, if it is below the operand
 
-    def overlaps(self, other: "_Region") -> bool:
+    def contains(self, other: "_Region") -> bool:
         if self.volume_id and other.volume_id:
             is_same = self.volume_id == other.volume_id
         else:
             is_same = self.system == other.system
-        return is_same and (
-            self.top.is_relative_to(other.top) or other.top.is_relative_to(self.top)
-        )
+        return is_same and other.top.is_relative_to(self.top)
+
+    def overlaps(self, other: "_Region") -> bool:
+        return self.contains(other) or other.contains(self)
 
 
 class _Operand(NamedTuple):
@@ -79,24 +80,33 @@ async def refuse_link_to_itself(
     """Raise EINVAL if a symbolic link would replace the file or directory that it leads into."""
     if original.kind != stat.S_IFLNK or present.kind == stat.S_IFLNK:
         return
+    with job.reading(original.path):
+        text = await job.source.readlink(original)
+    # A link means one thing in the source, another in the target, and a third on a mount.
+    meanings = [(job.source, original.path), (job.target, os.path.join(slot.directory.path, text))]
+    if os.path.isabs(text):
+        meanings.append((LocalTree(b"/"), text))
+    replaced = _Operand(job.target, present.path, present)
+    for tree, path in meanings:
+        if await _leads_into(job, tree, path, replaced):
+            raise FsError(
+                f"the symbolic link {job.source.describe(original.path)} leads to it, and would"
+                " replace it: exclude the link, or remove one of the two",
+                errno.EINVAL,
+            )
+
+
+async def _leads_into(job: SyncJob, tree: FileTree, path: bytes, outer: _Operand) -> bool:
     try:
-        destination = await job.source.resolve(original.path)
+        found = await tree.resolve(path)
     except (FsError, OSError) as e:
         if e.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EACCES):
             raise
-        return
-    if destination.is_dir and not present.is_dir:
-        return
-    try:
-        await refuse_overlap(job, destination, slot, present)
-    except FsError as e:
-        if e.errno != errno.EINVAL:
-            raise
-        raise FsError(
-            f"the symbolic link {job.source.describe(original.path)} leads to it, and would replace"
-            " it: exclude the link, or remove one of the two",
-            errno.EINVAL,
-        ) from e
+        return False
+    if tree is outer.tree and (found.path + b"/").startswith(outer.path + b"/"):
+        return True
+    inner = [each for each in _regions(job, _Operand(tree, found.path, found)) if not each.mount]
+    return any(one.contains(other) for one, other in product(_regions(job, outer), inner))
 
 
 async def _share_inode(source: _Operand, target: _Operand) -> bool:

@@ -12,6 +12,7 @@ A rename that does not fit, such as an exchange of two names, becomes a removal 
 order depends only on the volume's state, so a cursor can count the changes of an entry.
 """
 
+import os
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing
 from typing import NamedTuple
@@ -27,11 +28,12 @@ from dfs.client.history.versions import (
     changes_of,
 )
 from dfs.client.watch.journal import JournalReader
+from dfs.client.watch.temporary_names import looks_temporary
 from dfs.client.watch.tree_state import Link, NameHints, WatchedTree, records_in
 from dfs.system.pacing import Paced
 from dfs.volume import effects, items
 from dfs.volume.effects import Effect
-from dfs.volume.items import DIR, Inode
+from dfs.volume.items import DIR, REG, Inode
 from dfs.volume.overlay import Overlay
 
 
@@ -134,6 +136,12 @@ class _CommitComparison:
                 async with aclosing(self._new.below(ino, path, new_links)) as found:
                     async for described in found:
                         yield WatchedChange(CREATED, *described)
+        # The settler reports these as created, with the content that they have after the commit.
+        created |= {
+            path
+            for path, source in (early | late).items()
+            if gained[path].inode.kind == REG and _ends_upload(source, path)
+        }
         async for what, ino, inode in Paced(await self._changed_inodes()):
             for path in await self._new.paths(ino, inode):
                 if path not in created:
@@ -183,6 +191,10 @@ async def _located(tree: WatchedTree, links: dict[Link, int]) -> _Side:
         for (place, ino), value in zip(places, values, strict=True)
         if value is not None
     }
+
+
+def _ends_upload(source: Names, target: Names) -> bool:
+    return looks_temporary(os.fsdecode(source[-1])) and not looks_temporary(os.fsdecode(target[-1]))
 
 
 def _is_stable_file(name: _Name) -> bool:

@@ -10,10 +10,12 @@ from dfs.client.data.quota import set_limits
 from dfs.client.history import restore as module
 from dfs.client.history.restore import Restore, RestoreProgress
 from dfs.client.history.restore_points import reference
+from dfs.client.posix import acl
 from dfs.client.quota_settings import set_quota
 from dfs.errors import AlreadyExists, FsError, InvalidArgument, NoQuorum
 from dfs.volume import commitsize, items
 from dfs.volume.items import DIR
+from tests.property.access_model import NO_ID
 from tests.unit.client.history.sample_tree import BIG, described, fill, sound
 from tests.unit.client.history.support import past
 from tests.unit.client.tiny_pages import use_tiny_pages
@@ -68,6 +70,45 @@ async def test_entry_gets_no_readers_that_its_old_directory_kept_out(source, tar
         await v.chmod("home/closed", 0o700)
         await restore(p, v, state, source, target)
         assert (await v.stat(target)).mode == expected
+
+
+@pytest.mark.parametrize("has_successor", [False, True])
+async def test_entries_that_were_moved_into_a_private_directory_stay_private(has_successor):
+    async with past() as p, p.open() as v:
+        await v.mkdir("top/data", parents=True)
+        for path in "top/data/f", "top/g", "top/untouched":
+            await v.write_bytes(path, b"secret")
+            await v.chmod(path, 0o644)
+        state = await p.keep()
+        await v.rename("top/data", "top/closed")
+        await v.rename("top/g", "top/closed/g")
+        await v.chmod("top/closed", 0o700)
+        if has_successor:
+            await v.mkdir("top/data")
+            await v.write_bytes("top/g", b"new")
+        await restore(p, v, state, "top", force=True)
+        modes = [(await v.stat(f"top/{name}")).mode for name in ("data", "g", "untouched")]
+        assert modes == [0o700, 0o600, 0o644]
+
+
+@pytest.mark.parametrize("restored", ["team", "team/deleted"])
+async def test_member_who_was_removed_from_the_acls_stays_out(restored):
+    def listed(others):
+        named = [(acl.USER_OBJ, 7, NO_ID), (acl.USER, 7, 13), (acl.GROUP_OBJ, 7, NO_ID)]
+        return acl.encode([*named, (acl.MASK, 7, NO_ID), (acl.OTHER, others, NO_ID)])
+
+    async with past() as p, p.open() as v:
+        await v.mkdir("team")
+        await v.setxattr("team", acl.ACCESS, listed(5))
+        await v.setxattr("team", acl.DEFAULT, listed(0))
+        await v.write_bytes("team/deleted", b"secret")
+        state = await p.keep()
+        await v.remove("team/deleted")
+        await v.removexattr("team", acl.ACCESS)
+        await v.removexattr("team", acl.DEFAULT)
+        await restore(p, v, state, restored, force=True)
+        assert await v.listxattr("team") == []
+        assert (acl.USER, 0, 13) in acl.decode(await v.getxattr("team/deleted", acl.ACCESS))
 
 
 @pytest.mark.full

@@ -24,6 +24,7 @@ from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.resumption import mark_of
 from dfs.client.transfer.sync import TreeSync
 from dfs.client.transfer.temporary_names import reserved_name
+from dfs.errors import FsError
 from tests.property.access_model import NO_ID, look_locally
 from tests.property.ways_to_write import Silent
 from tests.unit.client.support import filesystem, names, new_leader
@@ -95,6 +96,32 @@ def test_link_does_not_replace_what_it_leads_to(capsys, flags, name, destination
     assert "leads to it, and would replace it" in capsys.readouterr().err
     assert Path("target", name).is_symlink() is False
     assert [Path(f"target/{each}").is_file() for each in ("f", "d/g")] == [True, True]
+
+
+async def test_link_in_a_volume_does_not_replace_the_local_file_that_it_leads_to():
+    write("target/f")
+    Path("source").mkdir()
+    Path("source/f").symlink_to(Path("target/f").absolute())
+    async with filesystem(new_leader()) as fs:
+        local, volume = LocalTree(b"/"), VolumeTree("v", fs, fs._chunks)
+        await TreeSync(SyncJob(local, volume, SyncOptions(), Silent()), SystemClock()).run(
+            [b"source"], b"/links"
+        )
+        with pytest.RaisesGroup(pytest.RaisesExc(FsError, match="leads to it")):
+            await TreeSync(SyncJob(volume, local, SyncOptions(), Silent()), SystemClock()).run(
+                [b"/links"], b"target"
+            )
+    assert Path("target/f").read_text() == "target/f"
+
+
+def test_link_to_another_name_or_to_an_ancestor_is_copied():
+    write("target/twin", "target/up/old")
+    os.link("target/twin", "store")
+    Path("source").mkdir()
+    Path("source/twin").symlink_to(Path("store").absolute())
+    Path("source/up").symlink_to("..")
+    assert run(["sync", "--delete", "source", "target"]) == 0
+    assert [Path("target", name).is_symlink() for name in ("twin", "up")] == [True, True]
 
 
 def test_link_replaces_a_file_if_it_leads_elsewhere_in_the_target():

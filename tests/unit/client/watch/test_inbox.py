@@ -6,9 +6,13 @@ from random import Random
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
+from dfs.client.posix.attributes import patch_inode
 from dfs.client.watch.cursor import WatchCursor
 from dfs.client.watch.events import WatchEvent
 from dfs.client.watch.settling import JOINER, LINGER, EventSettler
+from dfs.volume.effects import LAST
+from dfs.volume.items import F_MTIME
 from dfs.volume.watching import MAX_CURSOR_LAG
 from tests.unit.client.history.support import past
 from tests.unit.client.watch.support import summary, take, watching
@@ -52,6 +56,20 @@ async def test_an_upload_that_stalls_is_created_once_under_its_final_name(settle
         found = await events_during(v, upload, settle=settle)
         assert summary(found) == [("created", f"/final{n}") for n in range(len(OWN + FOREIGN))]
         assert {event.attr.size for event in found} == {8}
+
+
+async def test_one_commit_with_the_last_data_and_the_rename_is_one_event():
+    async with past() as p, p.open() as v:
+
+        def finish(txn):
+            patch_inode(txn, (v.fs.namespace.find(txn, ROOT_INO, b"a.part"))[1], (F_MTIME, LAST, 7))
+            v.fs.namespace.rename(txn, ROOT_INO, b"a.part", ROOT_INO, b"a", 7, lambda _: False)
+
+        async def upload():
+            await step(v, v.write_bytes("a.part", b"half"), 1)
+            await step(v, v.fs.session.transact(finish))
+
+        assert summary(await events_during(v, upload)) == [("created", "/a")]
 
 
 @pytest.mark.parametrize("settle", [0, 2])
