@@ -23,8 +23,10 @@ from dfs.metadata.store.engine import Store
 log = logging.getLogger(__name__)
 
 ROW = b"nformat"
-PLAIN, RECEIPTS = 1, 2
-NEWEST = RECEIPTS
+PLAIN = 1
+RECEIPTS = 2  # Registers have receipts, and keyspaces exist.
+ORDERED = 3  # Keyspaces can be ordered, and counters record resets and request IDs.
+NEWEST = ORDERED
 TIMEOUT = 2.0  # seconds for one node's reply
 SURVEY_INTERVAL = (0.1, 60.0)  # seconds between the first surveys, and between later ones
 
@@ -48,7 +50,7 @@ class RegisterFormatSwitch:
     async def run(self) -> None:
         """Ask the other nodes until the newest format is in use."""
         pause, longest = SURVEY_INTERVAL
-        if self.in_use < NEWEST and self._created_with < NEWEST:
+        if self.in_use < RECEIPTS and self._created_with < RECEIPTS:
             log.warning(
                 "a resent write can bring back a deleted key until you upgrade all metadata nodes"
                 " and run `dfs kv upgrade`"
