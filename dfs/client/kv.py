@@ -264,7 +264,7 @@ class KV:
             listed, time = await self._call(KvCall("kv.keyspaces", (prefix,), self._deadline()))
         except UnknownMethod:  # COMPAT(0.3): no keyspace can exist beside such a node
             return [], 0
-        return [(Keyspace(*fields), usage) for fields, usage in listed], time
+        return [(Keyspace.from_record(record), usage) for record, usage in listed], time
 
     async def _page(
         self, prefix: bytes, cursor: bytes, limit: int, options: Options
@@ -337,7 +337,7 @@ class KV:
         clock = self._cluster.clock
         now = clock.monotonic()
         deadline = call.deadline
-        partition = partition_of_key(key, self._space)
+        partition = partition_of_key(self._placed_by(key), self._space)
         attempt = 0
         tried = call.skipped
         without: set[int] = set()  # nodes that lack a quorum or disk space; others may succeed
@@ -383,6 +383,10 @@ class KV:
             if attempt >= len(order):
                 await self._pause(attempt, deadline)
             now = clock.monotonic()
+
+    def _placed_by(self, key: bytes) -> bytes:
+        """See `Keyspace.placed_by`. It only selects a coordinator, because nodes place the keys."""
+        return key
 
     def _note_failure(self, node: int, error: DfsError) -> bool:
         """Try the node last for a while if it was unresponsive, and return whether it was."""

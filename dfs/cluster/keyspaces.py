@@ -11,11 +11,13 @@ is never reused and its state only advances:
 No two nodes can therefore accept writes to one key under different rules.
 
 An encoded catalog is the magic `DFSKEYS`, a version byte, the BLAKE3 hash of the body, and the
-body. That is the `dfs.base.codec` tuple (keyspaces, dropped IDs), each in ascending order.
+body. That is the `dfs.base.codec` tuple (records of keyspaces, dropped IDs), each in ascending
+order. The version is 2 if a keyspace is ordered, and otherwise 1. The layouts are the same, but a
+node that knows only version 1 must not load an ordered keyspace, since it would misplace the keys.
 """
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from dfs.base.codec import pack, unpack
@@ -23,7 +25,7 @@ from dfs.base.formatting import printable
 from dfs.base.hashing import DIGEST_SIZE, digest
 from dfs.errors import Corrupt, InvalidArgument, RemoteProtocolError, WrongVersion
 
-MAGIC, VERSION = b"DFSKEYS", 1
+MAGIC, VERSION, ORDERED_VERSION = b"DFSKEYS", 1, 2
 SIBLINGS, LWW, COUNTER, SET, STRICT = TYPES = ("siblings", "lww", "counter", "set", "strict")
 LEVELS = ("one", "quorum", "all", "local-quorum", "each-zone")
 CREATING, ACTIVE, DROPPING = range(3)
@@ -41,6 +43,7 @@ SETTINGS = ("level", "ttl", "quota")  # the fields that can change
 ID_SIZE = 8
 MAX_KEYSPACES = 1000
 MAX_PREFIX = 128  # bytes
+MAX_SEPARATOR = 16  # bytes
 MAX_SUFFIX = 1024 - ID_SIZE  # bytes of a key after the prefix
 MAX_TTL = 100 * 365 * 86400.0  # seconds
 MAX_INCREMENT = (1 << 63) - 1
@@ -58,6 +61,7 @@ class Keyspace(NamedTuple):
     - `quota`: the limit in bytes, or 0.
     - `volume`: the name of the volume that stores a strict keyspace.
     - `revisions`: when each of the `SETTINGS` last changed, in microseconds.
+    - `separator`: ends the part of a key that places it, or is b"" if the keyspace is not ordered.
     """
 
     id: bytes
@@ -69,6 +73,21 @@ class Keyspace(NamedTuple):
     quota: int = 0
     volume: str = ""
     revisions: tuple[int, ...] = (0,) * len(SETTINGS)
+    separator: bytes = b""
+
+    def record(self) -> tuple[Any, ...]:
+        """The fields for messages and files. The first is the ID followed by the separator.
+
+        Both are permanent. Clients of release 0.4 treat that field as an opaque ID, so they can use
+        an ordered keyspace, and the separator survives their changes and their backups.
+        """
+        return (self.id + self.separator, *self[1:-1])
+
+    @classmethod
+    def from_record(cls, record: Sequence[Any]) -> "Keyspace":
+        """The reverse of `record`."""
+        keyspace = cls(*record)
+        return keyspace._replace(id=keyspace.id[:ID_SIZE], separator=keyspace.id[ID_SIZE:])
 
     @property
     def name(self) -> str:
@@ -78,6 +97,18 @@ class Keyspace(NamedTuple):
     def overlaps(self, prefix: bytes) -> bool:
         """Whether some key belongs to this keyspace and begins with `prefix`."""
         return prefix.startswith(self.prefix) or self.prefix.startswith(prefix)
+
+    def group_of(self, key: bytes) -> bytes:
+        """A key up to and including the first separator after the prefix, or b"" if it has none.
+
+        All keys that begin with a group are in one partition.
+        """
+        at = key.find(self.separator, len(self.prefix)) if self.separator else -1
+        return key[: at + len(self.separator)] if at >= 0 else b""
+
+    def placed_by(self, key: bytes) -> bytes:
+        """The bytes whose hash selects a key's partition: its group, or else the whole key."""
+        return self.group_of(key) or key
 
     def changed(self, settings: Mapping[str, Any], now: int) -> "Keyspace":
         """A newer definition. The time makes it outrank an earlier change that few nodes got."""
@@ -116,6 +147,14 @@ class Keyspace(NamedTuple):
             raise InvalidArgument("a strict keyspace is always linearizable: omit the level")
         if self.volume and self.type != STRICT:
             raise InvalidArgument("only a strict keyspace is stored in a volume")
+        if self.separator and self.type == STRICT:
+            raise InvalidArgument(
+                "a strict keyspace cannot be ordered: omit the separator, or choose another type"
+            )
+        if len(self.separator) > MAX_SEPARATOR:
+            raise InvalidArgument(
+                f"a separator must have at most {MAX_SEPARATOR} bytes, not {len(self.separator)}"
+            )
         if self.ttl:
             check_ttl(self.ttl)
         if type(self.quota) is not int or not 0 <= self.quota < 1 << 63:
@@ -196,9 +235,17 @@ class KeyspaceCatalog:
         return KeyspaceCatalog(keyspaces, self.dropped | other.dropped)
 
     def encode(self) -> bytes:
-        """The canonical bytes."""
-        body = pack(([*map(tuple, self.by_id.values())], sorted(self.dropped)))
-        return MAGIC + bytes([VERSION]) + digest(body) + body
+        """The canonical bytes, for nodes."""
+        has_ordered = any(keyspace.separator for keyspace in self.by_id.values())
+        return self._encode(ORDERED_VERSION if has_ordered else VERSION)
+
+    def encode_for_clients(self) -> bytes:
+        """COMPAT(0.4): its clients decode only version 1, which is safe as they place no keys."""
+        return self._encode(VERSION)
+
+    def _encode(self, version: int) -> bytes:
+        body = pack(([k.record() for k in self.by_id.values()], sorted(self.dropped)))
+        return MAGIC + bytes([version]) + digest(body) + body
 
     @classmethod
     def decode(cls, data: bytes) -> "KeyspaceCatalog":
@@ -207,10 +254,11 @@ class KeyspaceCatalog:
         checksum, body = data[start : start + DIGEST_SIZE], data[start + DIGEST_SIZE :]
         if not data.startswith(MAGIC) or digest(body) != checksum:
             raise Corrupt("the catalog of keyspaces is damaged: its checksum does not match")
-        if (version := data[len(MAGIC)]) != VERSION:
+        if (version := data[len(MAGIC)]) not in (VERSION, ORDERED_VERSION):
             raise WrongVersion(f"the catalog of keyspaces has format {version}: upgrade dfs")
         try:
-            keyspaces, dropped = unpack(body)
-            return cls([Keyspace(*fields) for fields in keyspaces], dropped)
+            records, dropped = unpack(body)
+            # COMPAT(0.4): its clients drop a keyspace by the whole first field of its record.
+            return cls(map(Keyspace.from_record, records), (name[:ID_SIZE] for name in dropped))
         except (RemoteProtocolError, TypeError, ValueError) as e:
             raise Corrupt(f"the catalog of keyspaces is damaged: {e}") from e

@@ -29,6 +29,7 @@ from dfs.errors import (
     UnknownMethod,
 )
 from dfs.metadata.kv.cluster_time import ClusterTime
+from dfs.metadata.kv.format_switch import ORDERED, RECEIPTS
 from dfs.metadata.kv.ledger import KeyspaceLedger, RowUsage
 from dfs.metadata.kv.writer import KvWriter
 from dfs.rpc.mapkeeper import MapKeeper
@@ -57,9 +58,9 @@ class KeyspaceKeeper:
         number: int,
         get_map: Callable[[], ClusterMap],
         writer: KvWriter,
-        keeps_receipts: Callable[[], bool],
+        format_in_use: Callable[[], int],
     ) -> None:
-        self._keeps_receipts = keeps_receipts
+        self._format_in_use = format_in_use
         self._env = env
         self._number = number
         self._get_map = get_map
@@ -276,8 +277,10 @@ class KeyspaceKeeper:
                 for other in merged.overlapping(new.prefix):
                     if other.id != reserved:
                         raise AlreadyExists(f"keyspace {other.name} is in the way of {new.name}")
-                if not self._keeps_receipts():
-                    raise ConfigError("keyspaces need the newest format: run `dfs kv upgrade`")
+                if self._format_in_use() < (ORDERED if new.separator else RECEIPTS):
+                    raise ConfigError(
+                        f"keyspace {new.name} needs a newer format: run `dfs kv upgrade`"
+                    )
                 if len(merged.by_id) > MAX_KEYSPACES:
                     raise InvalidArgument(
                         f"the cluster has its limit of {MAX_KEYSPACES} keyspaces: drop one first"
@@ -285,7 +288,7 @@ class KeyspaceKeeper:
             await self._adopt(given)
         if reserved:  # The creator's scan must see the plain writes that were already accepted.
             await self._writer.write(())
-        return (self._encoded, self._get_map().epoch), b""
+        return (self.ledger.catalog.encode_for_clients(), self._get_map().epoch), b""
 
     def on_list(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         """Handle `kv.keyspaces`."""
@@ -293,5 +296,5 @@ class KeyspaceKeeper:
         readable = (b"",) if ctx.grants is None else tuple(ctx.grants.readable_keys)
         found = [k for k in found if any(map(k.overlaps, readable))]
         usages = (self.usage(k.id) if k.prefix.startswith(readable) else None for k in found)
-        listed = tuple((tuple(k), u and tuple(u)) for k, u in zip(found, usages, strict=True))
+        listed = tuple((k.record(), u and tuple(u)) for k, u in zip(found, usages, strict=True))
         return (listed, self.now() if found else 0), b""

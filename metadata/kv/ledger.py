@@ -1,8 +1,8 @@
 """What one replica knows about keyspaces: the catalog, the size of its rows, and the next expiry.
 
 The row of a keyspace's key has the space `SPACE`, the keyspace's ID, and the key without its
-prefix. Its partition is that of the whole key. A keyspace thus never shares a row with plain keys,
-or with an earlier keyspace of the same prefix.
+prefix. Its partition is that of `Keyspace.placed_by`. A keyspace thus never shares a row with plain
+keys, or with an earlier keyspace of the same prefix.
 """
 
 from collections.abc import Iterable

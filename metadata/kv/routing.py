@@ -18,7 +18,7 @@ from dfs.metadata.kv import ledger, versions
 from dfs.metadata.kv.datatypes import NEVER, STAMP_EPOCH, KeyspaceWrite
 from dfs.metadata.kv.keeper import KeyspaceKeeper
 from dfs.metadata.kv.quorum import DEFAULTS, REQUEST_SIZE, QuorumOptions, defaults_with
-from dfs.metadata.kv.replica import row_of
+from dfs.metadata.kv.replica import MAX_KEY, row_of
 
 MAX_AHEAD = 3600_000_000  # us by which the clock of a last-writer-wins client may be ahead
 _OWN_OPTIONS = ("keyspace", "write")
@@ -41,19 +41,19 @@ class KeyRouter:
 
     def route(self, space: int, key: bytes, given: Any) -> KeyRoute:
         """Raises `InvalidArgument`, `WrongKeyspace`, or `Busy` if another node may succeed."""
-        row = row_of(space, key)
         keyspace = self._keyspace(space, key, given)
         if keyspace is None:
-            return KeyRoute(row, parse_options(given), None)
+            return KeyRoute(row_of(space, key), parse_options(given), None)
         _require_active(keyspace)
         suffix = key[len(keyspace.prefix) :]
+        if len(key) > MAX_KEY:
+            raise InvalidArgument(f"a key must be 1 to {MAX_KEY} bytes, not {len(key)}")
         if len(suffix) > MAX_SUFFIX:
             raise InvalidArgument(
                 f"a key of keyspace {keyspace.name} can have {MAX_SUFFIX} bytes after the prefix,"
                 f" not {len(suffix)}"
             )
-        row = row[:3] + bytes((ledger.SPACE,)) + keyspace.id + suffix
-        return KeyRoute(row, parse_options(given, keyspace), keyspace)
+        return KeyRoute(row_in(keyspace, key), parse_options(given, keyspace), keyspace)
 
     def scanned(self, space: int, prefix: bytes, given: Any) -> Keyspace | None:
         """The keyspace that a scan covers, or None for plain keys. Raises as `route` does.
@@ -75,12 +75,13 @@ class KeyRouter:
             if named is None:
                 return None
             raise WrongKeyspace(f"the keyspace of {key!r:.60} was dropped")
-        if named != found.id or found.type == STRICT:
+        # COMPAT(0.4): its clients name a keyspace by the whole first field of its record.
+        if named not in (found.id, found.id + found.separator) or found.type == STRICT:
             _require_active(found)
             raise WrongKeyspace(
                 f"{key!r:.60} belongs to keyspace {found.name}, which needs `dfs.connect` or the"
                 " command of release 0.4 or later: upgrade this client",
-                *found,
+                *found.record(),
             )
         return found
 
@@ -105,6 +106,12 @@ class KeyRouter:
         if keyspace.quota and (usage := self._keeper.usage(keyspace.id)) is not None:
             return write._replace(room=max(0, keyspace.quota - usage.size))
         return write
+
+
+def row_in(keyspace: Keyspace, key: bytes) -> bytes:
+    """The row of a key of a keyspace. Within a group, rows have the order of their keys."""
+    partition = row_of(USER_SPACE, keyspace.placed_by(key))[:3]
+    return partition + bytes((ledger.SPACE,)) + keyspace.id + key[len(keyspace.prefix) :]
 
 
 def _operands(operation: str, value: Any) -> tuple[bytes, ...]:

@@ -109,7 +109,7 @@ class KvService:
             number, current, is_up=is_up, keeps_receipts=lambda: self.format.in_use >= RECEIPTS
         )
         self.keyspaces = KeyspaceKeeper(
-            env, number, get_map, self.replica, self.core.keeps_receipts
+            env, number, get_map, self.replica, lambda: self.format.in_use
         )
         self._router = KeyRouter(self.keyspaces, self._is_nearly_full)
         self._outbox = Outbox(

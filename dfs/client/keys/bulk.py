@@ -88,7 +88,9 @@ async def import_keys(store: TypedKeyClient, source: BinaryIO) -> ImportReport:
         raised = {k.prefix: (need, k.quota) for k, need in needs.items() if 0 < k.quota < need}
         for k in missing:
             quota = raised[k.prefix][0] if k.prefix in raised else k.quota
-            await store.create_keyspace(k.prefix, k.type, level=k.level, ttl=k.ttl, quota=quota)
+            await store.create_keyspace(
+                k.prefix, k.type, level=k.level, ttl=k.ttl, quota=quota, separator=k.separator
+            )
         await store.find_keyspaces()  # for the time by which values expire
         copy.seek(0)
         await in_parallel(write, (x for x in read_export(copy) if isinstance(x, SavedEntry)))

@@ -44,6 +44,7 @@ from dfs.errors import (
     UnknownMethod,
     Unreachable,
     VolumeNotFound,
+    WrongVersion,
 )
 from dfs.rpc.hedging import all_answers
 from dfs.volume.parameters import KEYSPACE
@@ -228,7 +229,7 @@ class KeyspaceAdmin:
                     node.metadata_addr, "kv.define", (catalog.encode(), reserved),
                     timeout=timeout,
                 )  # fmt: skip
-            except UnknownMethod:  # COMPAT(0.3)
+            except (UnknownMethod, WrongVersion):  # COMPAT(0.3), COMPAT(0.4)
                 raise ConfigError(
                     f"{node.name} runs an older release: upgrade all metadata nodes, and run `dfs"
                     " kv upgrade`"

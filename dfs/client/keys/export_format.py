@@ -7,7 +7,7 @@
 
 Bytes are text, or {"hex": ...} if they are not UTF-8. An expiry is in seconds since 1970. The last
 line has the number of keys, and the hash of all earlier lines without their line ends. A program
-that writes such a file may omit the hash.
+that writes such a file may omit the hash. The line of an ordered keyspace also has "separator".
 """
 
 import codecs
@@ -45,6 +45,8 @@ class ExportEncoder:
     def keyspace(self, keyspace: Keyspace) -> bytes:
         """The line with a keyspace's settings."""
         settings = {name: getattr(keyspace, name) for name in ("type", "level", "ttl", "quota")}
+        if keyspace.separator:
+            settings["separator"] = to_json(keyspace.separator)
         return self._line(keyspace=to_json(keyspace.prefix), **settings)
 
     def entry(self, saved: SavedEntry) -> bytes:
@@ -129,6 +131,7 @@ def _check_end(fields: dict[str, Any], count: int, checksum: str) -> None:
 def _keyspace(fields: dict[str, Any]) -> Keyspace:
     settings = fields.get("level", ""), fields.get("ttl") or 0.0, fields.get("quota", 0)
     keyspace = Keyspace(b"", ACTIVE, from_json(fields["keyspace"]), fields["type"], *settings)
+    keyspace = keyspace._replace(separator=from_json(fields.get("separator", "")))
     keyspace.check()
     return keyspace
 

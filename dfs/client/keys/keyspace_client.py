@@ -78,13 +78,17 @@ class KeyspaceClient(KV):
                 if e.outcome_unknown and not e.details:  # Its keyspace was dropped meanwhile.
                     self._learn(key, [])
                     raise
-                self._learn(key, [Keyspace(*e.details)] if e.details else [])
+                self._learn(key, [Keyspace.from_record(e.details)] if e.details else [])
             except VolumeDeleted:
                 before = self._known.find(key)
                 await self.find_keyspaces(key)
                 if self._known.find(key) == before:
                     raise
         raise Busy(f"the keyspace of {key!r:.60} keeps changing: try again")
+
+    def _placed_by(self, key: bytes) -> bytes:
+        keyspace = self._known.find(key)
+        return key if keyspace is None else keyspace.placed_by(key)
 
     def _learn(self, prefix: bytes, found: list[Keyspace]) -> None:
         """Replace what is known about the keys with a prefix."""
@@ -99,11 +103,11 @@ class KeyspaceClient(KV):
             try:  # This waits for a node that can serve the key, which names its keyspace.
                 await self._read(key, {"level": "one"}, self._deadline())
             except WrongKeyspace as e:
-                found = Keyspace(*e.details)
+                found = Keyspace.from_record(e.details)
             else:
                 found = None
         if (found and found.id) != (assumed and assumed.id):
-            raise WrongKeyspace("", *found or ())
+            raise WrongKeyspace("", *found.record() if found else ())
         where = f"keyspace {found.name} of the type {found.type}" if found else "no keyspace"
         raise InvalidArgument(f"{why}, but {key!r:.60} is in {where}: see `dfs kv create --help`")
 
@@ -178,6 +182,7 @@ class KeyspaceClient(KV):
         ttl: float = 0,
         quota: int = 0,
         volume: str = "",
+        separator: bytes = b"",
     ) -> Keyspace:
         """Create a keyspace. It needs operator access, and all metadata nodes must be running.
 
@@ -185,12 +190,16 @@ class KeyspaceClient(KV):
         the defaults of its calls, and `quota` is in bytes. A strict keyspace can take over a
         `volume` that has its keys, such as a promoted mirror.
 
+        A `separator` makes a keyspace of any other type ordered. Keys that are equal up to its
+        first occurrence after the prefix form a group, of which `scan` can read ranges.
+
         Raises `AlreadyExists` if the prefix has keys or overlaps another keyspace, `NoQuorum`,
         `ConfigError` or `InvalidArgument`.
         """
         from dfs.client.keys.definitions import KeyspaceAdmin  # slow to import
 
         wanted = Keyspace(b"", 0, as_bytes(prefix, "prefix"), type, level, ttl, quota, volume)
+        wanted = wanted._replace(separator=as_bytes(separator, "separator"))
         return await KeyspaceAdmin(self.cluster, self.timeout).create(wanted)
 
     async def change_keyspace(

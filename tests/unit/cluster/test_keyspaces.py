@@ -10,6 +10,7 @@ from dfs.errors import Corrupt, WrongVersion
 
 CARTS = Keyspace(b"1" * 8, ACTIVE, b"carts/", "set", "one", 1.5, 1000)
 LOCKS = Keyspace(b"2" * 8, CREATING, b"l", "strict", volume="kv-l-32323232")
+CHATS = Keyspace(b"4" * 8, ACTIVE, b"chats::", "lww", separator=b"::")
 CATALOG = KeyspaceCatalog([LOCKS, CARTS], [b"3" * 8])
 
 
@@ -22,7 +23,33 @@ def test_the_stored_form_of_a_catalog():
         with pytest.raises(Corrupt):
             KeyspaceCatalog.decode(damaged)
     with pytest.raises(WrongVersion):
-        KeyspaceCatalog.decode(stored.replace(b"S\x01", b"S\x02", 1))
+        KeyspaceCatalog.decode(stored.replace(b"S\x01", b"S\x03", 1))
+
+
+def test_the_stored_form_of_a_catalog_with_an_ordered_keyspace():
+    stored = (Path(__file__).parents[2] / "data" / "keyspaces-2.bin").read_bytes()
+    assert stored.startswith(b"DFSKEYS\x02")
+    assert CATALOG.merge(KeyspaceCatalog([CHATS])).encode() == stored
+    decoded = KeyspaceCatalog.decode(stored)
+    for catalog in (decoded, KeyspaceCatalog.decode(decoded.encode_for_clients())):
+        assert catalog.overlapping(b"") == [CARTS, CHATS, LOCKS]
+    assert decoded.encode_for_clients().startswith(b"DFSKEYS\x01")
+
+
+@pytest.mark.parametrize(
+    ("key", "group"),
+    [
+        (b"chats::a::1::2", b"chats::a::"),
+        (b"chats::a:::", b"chats::a::"),
+        (b"chats::::1", b"chats::::"),
+        (b"chats:::a", b""),
+        (b"chats::a:", b""),
+        (b"chats::", b""),
+    ],
+)
+def test_a_group_ends_with_the_first_separator_after_the_prefix(key, group):
+    assert (CHATS.group_of(key), CHATS.placed_by(key)) == (group, group or key)
+    assert CHATS._replace(separator=b"").placed_by(key) == key
 
 
 def test_a_key_belongs_to_the_keyspace_of_its_prefix():

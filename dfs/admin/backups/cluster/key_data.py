@@ -4,6 +4,7 @@ The keys of a strict keyspace are not among these records, because its volume ha
 """
 
 from contextlib import aclosing
+from operator import attrgetter
 
 from dfs.admin import restore_marks
 from dfs.admin.backups.catalog import StoredBackup
@@ -30,7 +31,7 @@ async def capture(cluster: Cluster, timeout: float, out: RecordWriter) -> None:
     async with open_store(cluster, timeout=timeout) as store:
         for keyspace in await store.find_keyspaces():
             if keyspace.state == ACTIVE:
-                await out.add(records.KEYSPACE, keyspace.prefix, pack(tuple(keyspace)))
+                await out.add(records.KEYSPACE, keyspace.prefix, pack(keyspace.record()))
                 if keyspace.type != STRICT:
                     await _capture_keys(store, keyspace, out)
 
@@ -63,7 +64,9 @@ class KeyDataRestore:
         self._report = report
         (origin,) = index[records.ORIGIN]
         self._whole = f"data/{origin.hex()}".encode()
-        self._keyspaces = [Keyspace(*unpack(data)) for (data,) in index[records.KEYSPACE].values()]
+        self._keyspaces = [
+            Keyspace.from_record(unpack(data)) for (data,) in index[records.KEYSPACE].values()
+        ]
         self._skipped: tuple[bytes, ...] = ()  # the prefixes of keyspaces that are not restored
         self._different = 0
 
@@ -130,8 +133,8 @@ class KeyDataRestore:
 
     async def _existing(self, keyspace: Keyspace) -> Keyspace | None:
         found = await self._data.keyspace_of(keyspace.prefix)
-        same = (ACTIVE, keyspace.prefix, keyspace.type, keyspace.volume)
-        if found is not None and (found.state, found.prefix, found.type, found.volume) == same:
+        permanent = attrgetter("prefix", "type", "volume", "separator")
+        if found is not None and found.state == ACTIVE and permanent(found) == permanent(keyspace):
             return found
         return None
 

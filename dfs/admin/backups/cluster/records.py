@@ -6,7 +6,7 @@ The body is the `dfs.base.codec` tuple (backup ID, part number, is last part, re
 
     origin       the cluster's origin ID    a codec tuple with each `IncludedVolume` of the backup
     data         a key of the KV store      its siblings, newest first
-    keyspace     its prefix                 the codec tuple of its `Keyspace`
+    keyspace     its prefix                 the codec tuple `Keyspace.record`
     typed        a key of a keyspace        its type, the codec tuple of its expiries, its values
     volume       the volume's ID            its name, and a codec map of registry parameters
     settings     empty                      the encoded `ClusterSettings`
