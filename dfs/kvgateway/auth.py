@@ -17,8 +17,9 @@ from dfs.auth.grants import Grants
 from dfs.client.connect import Cluster
 from dfs.cluster.keyspaces import Keyspace
 from dfs.errors import DfsError
-from dfs.gateway.key_cache import UNREADABLE, GatewayKeyCache
+from dfs.gateway.key_cache import UNREADABLE
 from dfs.kvgateway.errors import KvHttpError
+from dfs.kvgateway.known_keys import KnownAccessKeys
 
 LOOKUP_TIMEOUT = 6.0  # seconds for each record, of which a quorum gets a quarter
 _WRONG_KEY = "The access key does not exist, or its secret is wrong."
@@ -61,10 +62,9 @@ class BasicAuthenticator:
     def __init__(self, cluster: Cluster, timeout: float, audit: AuditLog | None = None) -> None:
         """`cluster` must be connected with operator access."""
         self._clock = cluster.clock
-        # Keyspaces stay writable on the minority side of a partition, so their users must be known
-        # there. As on the nodes of that side, a revocation takes effect when the partition ends.
+        # Keyspaces stay writable on the smaller side of a partition, so one replica must suffice.
         store = AccessKeyStore(cluster, min(timeout, LOOKUP_TIMEOUT), without_quorum=True)
-        self._keys = GatewayKeyCache(store, cluster.clock)
+        self.keys = KnownAccessKeys(store, cluster.clock)
         self._audit = audit
 
     async def authenticate(self, headers: Mapping[str, str], peer: str) -> KvCaller:
@@ -74,7 +74,7 @@ class BasicAuthenticator:
         """
         key_id, secret = _credentials(headers.get("authorization", ""))
         try:
-            found = await self._keys.lookup(key_id)
+            found = await self.keys.lookup(key_id)
         except DfsError as e:
             raise KvHttpError("unavailable", UNREADABLE) from e
         if found is None:

@@ -37,7 +37,7 @@ class _Outcome:
 
 
 class KvGateway:
-    """Answers the requests of the HTTP API. All state that outlives a request is in the cluster."""
+    """Answers the requests of the HTTP API. It keeps nothing but access keys in memory."""
 
     def __init__(
         self, store: KeyStore, connections: KvConnectionTable, audit: AuditLog | None = None
@@ -49,6 +49,10 @@ class KvGateway:
         self._memory = BodyMemory()
         self._description = json_response(description())
         self.metrics = KvGatewayMetrics(connections, self._memory)
+
+    async def refresh_keys(self) -> None:
+        """Keep the known access keys current, until cancelled."""
+        await self._authenticator.keys.run()
 
     async def handle(self, connection: KvConnection, http: h11.Request) -> None:
         """Answer one request."""

@@ -19,6 +19,7 @@ from dfs.kvgateway import routes
 from dfs.kvgateway.errors import STATUS
 from dfs.kvgateway.http import MAX_BODY
 from dfs.kvgateway.operations import EXPIRES, TYPE
+from dfs.kvgateway.read_conditions import ENTITY_TAGS
 from dfs.kvgateway.request import (
     BLIND_TEXT,
     CONTEXT,
@@ -56,6 +57,11 @@ def _response(text: str, content: _Json | None = None, headers: tuple[str, ...] 
     if headers:
         response["headers"] = {name: _ref(name, "headers") for name in headers}
     return response
+
+
+def _error_content(status: int) -> _Json:
+    codes = [code for code, own in STATUS.items() if own == status]
+    return {JSON: _object(code={**_TEXT, "enum": codes}, message=_TEXT)}
 
 
 _TEXT, _INTEGER, _BYTES = {"type": "string"}, {"type": "integer"}, _ref("Bytes")
@@ -125,6 +131,11 @@ _PARAMETERS: dict[str, tuple[str, _Json]] = {
     ),
     IF_NONE_MATCH: ("Require an absent key. Only for strict keyspaces.", {**_TEXT, "enum": ["*"]}),
 }
+_ETAGS = {**_TEXT, "pattern": rf"^(\*|{ENTITY_TAGS.pattern})$"}
+_READ_CONDITIONS = {
+    IF_MATCH: ("Answer 412 unless the key has one of these ETags. Only for strict keys.", _ETAGS),
+    IF_NONE_MATCH: ("Answer 304 if the key has one of these ETags. Only for strict keys.", _ETAGS),
+}
 _HEADERS = {
     CONTEXT: "Send it with the write that replaces these values.",
     TYPE: "The type of the key's keyspace. A plain key has none.",
@@ -162,6 +173,8 @@ _OPERATIONS: dict[routes.KvRoute, tuple[str, dict[int, _Json]]] = {
                 {JSON: _array(_BYTES)},
                 (*_HEADERS,),
             ),
+            304: _response(f"The key has an ETag of {IF_NONE_MATCH}.", None, (*_HEADERS,)),
+            412: _response(f"The key has no ETag of {IF_MATCH}.", _error_content(412), ("ETag",)),
         },
     ),
     routes.PUT: ("Write a value.", {204: _WRITTEN}),
@@ -240,13 +253,14 @@ def _operation(path: str, method: str, route: routes.KvRoute) -> _Json:
     if method == "HEAD":
         bare = successes | {status: _error(status) for status in errors}
         responses = {s: {k: v for k, v in r.items() if k != "content"} for s, r in bare.items()}
+    described = _READ_CONDITIONS if route is routes.GET else _PARAMETERS
     operation: _Json = {
         "operationId": "head" if method == "HEAD" else route.name,
         "summary": summary,
         "parameters": [
             *([_parameter("key", "path")] if path == routes.KEY_TEMPLATE else []),
             *(_parameter(name, "query") for name in route.parameters),
-            *(_parameter(name, "header") for name in route.headers),
+            *(_parameter(name, "header", described) for name in route.headers),
         ],
         "responses": {str(status): response for status, response in responses.items()},
     }
@@ -257,13 +271,13 @@ def _operation(path: str, method: str, route: routes.KvRoute) -> _Json:
     return operation
 
 
-def _parameter(name: str, place: str) -> _Json:
-    text, schema = _PARAMETERS[name]
+def _parameter(
+    name: str, place: str, described: dict[str, tuple[str, _Json]] = _PARAMETERS
+) -> _Json:
+    text, schema = described[name]
     required = place == "path"
     return {"name": name, "in": place, "required": required, "description": text, "schema": schema}
 
 
 def _error(status: int) -> _Json:
-    codes = [code for code, own in STATUS.items() if own == status]
-    content = {JSON: _object(code={**_TEXT, "enum": codes}, message=_TEXT)}
-    return _response(_ERRORS[status], content, (CONTEXT,) if status == 404 else ())
+    return _response(_ERRORS[status], _error_content(status), (CONTEXT,) if status == 404 else ())

@@ -17,6 +17,7 @@ from dfs.errors import InvalidArgument
 from dfs.kvgateway import routes
 from dfs.kvgateway.auth import KvCaller
 from dfs.kvgateway.errors import KvHttpError
+from dfs.kvgateway.read_conditions import ReadCondition
 from dfs.kvgateway.request import CONTEXT, KvRequest, cursor_text, parse_update
 from dfs.kvgateway.responses import KvResponse, empty_response, json_response, value_response
 
@@ -57,12 +58,16 @@ class KvOperations:
         return await self._handlers[route](call)
 
     async def _get(self, call: KvHttpCall) -> KvResponse:
+        condition = ReadCondition.of(call.request)
         entry = await self._store.get(call.request.key, **call.request.options())
+        is_unchanged = condition.is_unchanged(entry)
         headers = _headers(entry)
         if not entry.values:
             raise KvHttpError("key_not_found", "The key has no value.", headers)
         if None not in entry.expires:
             headers[EXPIRES] = f"{max(filter(None, entry.expires)):.3f}"
+        if is_unchanged:
+            return empty_response(headers, 304)
         if entry.type == COUNTER:
             return json_response(int(entry.values[0]), headers)
         if entry.type == SET or len(entry.values) > 1:

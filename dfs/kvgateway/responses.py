@@ -23,9 +23,9 @@ class KvResponse(NamedTuple):
     body: bytes
 
 
-def empty_response(headers: Mapping[str, str]) -> KvResponse:
-    """The response to a write without a result."""
-    return KvResponse(204, {**_ALWAYS, **headers}, b"")
+def empty_response(headers: Mapping[str, str], status: int = 204) -> KvResponse:
+    """The response to a write without a result, or to a read of an unchanged key."""
+    return KvResponse(status, {**_ALWAYS, **headers}, b"")
 
 
 def value_response(value: bytes, headers: Mapping[str, str]) -> KvResponse:

@@ -36,7 +36,7 @@ class KvRoute(NamedTuple):
                 )
 
 
-GET = KvRoute("get", ("level",))
+GET = KvRoute("get", ("level",), (IF_MATCH, IF_NONE_MATCH))
 PUT = KvRoute("put", ("level", "ttl"), (CONTEXT, IF_MATCH, IF_NONE_MATCH), True, True)
 DELETE = KvRoute("delete", ("level",), (CONTEXT, IF_MATCH), True)
 UPDATE = KvRoute("update", ("level", "ttl"), (CONTEXT,), True, True)

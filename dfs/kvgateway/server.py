@@ -26,6 +26,6 @@ async def serving(file: Path, settings: ListenSettings) -> AsyncIterator[str]:
         connections = KvConnectionTable(settings.tls, settings.max_requests)
         gateway = KvGateway(store, connections, audit)
         async with accepting_requests(
-            TITLE, settings, connections, gateway.handle, gateway.metrics.fill
+            TITLE, settings, connections, gateway.handle, gateway.metrics.fill, gateway.refresh_keys
         ) as url:
             yield url

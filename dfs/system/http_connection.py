@@ -1,5 +1,6 @@
 """The server side of an HTTP/1.1 connection, with streamed bodies, keep-alive and timeouts."""
 
+import re
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from email.utils import formatdate
 from http import HTTPStatus
@@ -16,6 +17,7 @@ STALL_TIMEOUT = 60.0  # seconds without progress in a body
 LINGER = 10.0  # seconds for which the rest of a refused request is read and discarded
 _KEPT = 1024  # the length of `first_bytes`
 _SLICE = 256 << 10  # bytes for each call to the socket
+_WHOLE_URL = re.compile(rb"https?://(?P<host>[^/?]*)/?(?P<rest>.*)", re.IGNORECASE)
 
 
 class ClientGone(Exception):
@@ -67,7 +69,21 @@ class HttpConnection:
             raise self._head_too_large()  # h11 limits only a head that is still incomplete
         if {b"content-length", b"transfer-encoding"} <= dict(headers).keys():
             self.keep_alive = False  # a proxy may disagree about where the next request begins
-        return event
+        return self._in_origin_form(event)
+
+    def _in_origin_form(self, request: h11.Request) -> h11.Request:
+        """Split a whole URL into the target and `Host`, which it overrides (RFC 9112, 3.2.2)."""
+        if not (url := _WHOLE_URL.fullmatch(request.target)):
+            return request
+        if not url["host"] or b"@" in url["host"]:
+            raise self._refusal(400, "The URL must have a host, and no user name or password.")
+        others = [(name, text) for name, text in request.headers if name != b"host"]
+        return h11.Request(
+            method=request.method,
+            target=b"/" + url["rest"],
+            headers=[(b"host", url["host"]), *others],
+            http_version=request.http_version,
+        )
 
     async def body(self) -> AsyncGenerator[bytes, None]:
         """The request's body. A client that expects `100 Continue` gets it on the first read."""

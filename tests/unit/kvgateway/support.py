@@ -101,18 +101,19 @@ class Site:
 
 
 @contextlib.asynccontextmanager
-async def running(*types):
+async def running(*types, **cluster):
     """A `Site` with a keyspace `TYPE/` for each of these types."""
     lines = []
     audit = SimpleNamespace(lines=lines, write=lambda who, _, what: lines.append((who, what)))
     async with (
-        make_whole_cluster(Random(1), keyspaces=True) as world,
+        make_whole_cluster(Random(1), keyspaces=True, **cluster) as world,
         open_store(world.connect("gateway"), timeout=5) as store,
         trio.open_nursery() as nursery,
     ):
         for kind in types:
             await store.create_keyspace(f"{kind}/".encode(), kind)
         site = Site(world, store, nursery, audit)
+        nursery.start_soon(site.gateway.refresh_keys)
         site.admin = await site.add_user("root", admin=True)
         yield site
         nursery.cancel_scope.cancel()

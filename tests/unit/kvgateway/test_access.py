@@ -1,10 +1,15 @@
 """Authentication, grants, and what a user can learn about the keys of others."""
 
+import itertools
+from functools import partial
+
 import pytest
 import trio
 
 from dfs.admin.access_keys import AccessKeyStore
 from dfs.base.codec import pack
+from dfs.client.kv import partition_of_key
+from dfs.cluster.map import METADATA
 from dfs.kvgateway.request import cursor_text
 from tests.unit.kvgateway.support import running
 
@@ -103,3 +108,21 @@ async def test_the_minority_side_admits_a_user_until_it_learns_of_the_revocation
         site.world.network.heal()
         await trio.sleep(10)
         assert (await site.key(*add, key=shop)).error == (401, "unauthenticated")
+
+
+@pytest.mark.full
+async def test_one_node_of_five_serves_all_known_users_and_no_others():
+    async with running("set", machines=5) as site:
+        shops = [await site.add_user(f"shop{number}", keys=(b"set/",)) for number in range(6)]
+        carts = (f"set/{number}" for number in itertools.count())
+        replicas = partial(site.world.map.read_replicas, METADATA)
+        cart = next(name for name in carts if 1 in replicas(partition_of_key(name.encode())))
+        add = ("POST", f"{cart}?level=one", b'{"add": ["tea"]}')
+        for shop in shops:
+            assert (await site.key(*add, key=shop)).status == 204
+        site.world.network.partition([["m1", "gateway"], ["m2", "m3", "m4", "m5"]])
+        await trio.sleep(40)
+        for shop in shops:
+            assert (await site.key(*add, key=shop)).status == 204
+            assert (await site.key("GET", "other", key=shop)).error == DENIED
+            assert (await site.key(*add, key=(shop[0], "wrong"))).error == UNKNOWN

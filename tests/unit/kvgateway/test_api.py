@@ -218,3 +218,36 @@ def test_the_manual_lists_every_code_with_its_status():
     listed = {code: statuses for statuses, codes in rows for code in re.findall(r"\w+", codes)}
     assert listed.keys() == STATUS.keys()
     assert all(str(status) in listed[code] for code, status in STATUS.items())
+
+
+async def test_a_conditional_get_compares_etags_and_a_target_can_be_a_whole_url():
+    async with running("strict") as site:
+        old = (await site.key("PUT", "strict/a", b"1")).headers["ETag"]
+        new = (await site.key("PUT", "strict/a", b"2")).headers["ETag"]
+        for headers, status in (
+            ({"If-None-Match": old}, 200),
+            ({"If-None-Match": '"*"'}, 200),
+            ({"If-None-Match": new}, 304),
+            ({"If-None-Match": f'"a,b" , W/{new},'}, 304),
+            ({"If-None-Match": "*"}, 304),
+            ({"If-None-Match": new.strip('"')}, 400),
+            ({"If-Match": f"{old}, {new}"}, 200),
+            ({"If-Match": "*", "If-None-Match": new}, 304),
+            ({"If-Match": f"W/{new}"}, 412),
+            ({"If-Match": old, "If-None-Match": new}, 412),
+            ({"If-Match": ""}, 400),
+        ):
+            for method in ("GET", "HEAD"):
+                reply = await site.key(method, "strict/a", b"", headers)
+                assert (reply.status, reply.headers.get("ETag", new)) == (status, new), headers
+                assert status != 304 or (reply.body, reply.headers["ETag"]) == (b"", new)
+        for name in ("If-Match", "If-None-Match"):
+            assert (await site.key("GET", "strict/b", b"", {name: new})).status == 404
+
+        assert (await site.call("GET", "HTTP://[::1]:1/v1/keys/strict/a?level=quorum")).body == b"2"
+        assert (await site.call("GET", "https://kv/-/healthz")).body == b"ok\n"
+        assert (await site.call("GET", "http://kv?x")).error == (404, "unknown_path")
+        for url in ("http:///v1/keys/k", "http://a:b@kv/v1/keys/k"):
+            assert (await site.call("GET", url)).error == (400, "malformed_request")
+        foreign = await site.call("PUT", "http://other/v1/keys/k", b"", {"Origin": "http://kv"})
+        assert foreign.error == (403, "cross_site_request")
