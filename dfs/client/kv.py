@@ -86,7 +86,8 @@ class Options(TypedDict, total=False):
 class Entry(NamedTuple):
     """The state of a key.
 
-    - `values`: the distinct siblings, newest first. Empty if the key is absent or deleted.
+    - `values`: the siblings, newest first. Concurrent writes of one value are equal siblings.
+      It is empty if the key is absent or deleted.
     - `context`: pass it to the `put` or `delete` that replaces these values. It is valid only for
       this key.
     - `info`: diagnostic details on the nodes that took part.
@@ -192,7 +193,21 @@ class KV:
         """Read a key. Raises `NoQuorum`, `Unreachable` or `InvalidArgument`."""
         key = checked_key(key, options)
         values, context, info = await self._read(key, options, self._deadline())
-        return Entry(key, tuple(dict.fromkeys(values)), seal(key, context), info)
+        return self._entry(key, values, context, info)
+
+    def _entry(
+        self, key: bytes, values: tuple[bytes, ...], context: bytes, info: dict[str, Any]
+    ) -> Entry:
+        """Equal values are attempts of one call, unless the node lists their `calls`.
+
+        The cluster's own records are states, so equal ones are no conflict.
+        """
+        calls = info.pop("calls", ())
+        if not calls or self._space != USER_SPACE:
+            return Entry(key, tuple(dict.fromkeys(values)), seal(key, context), info)
+        if "expires" in info:
+            info["expires"] = tuple(expires for _, expires in calls)
+        return Entry(key, tuple(values[at] for at, _ in calls), seal(key, context), info)
 
     async def get_or_stale(self, key: bytes) -> Entry:
         """Read a key by quorum, or else from any one replica, which may lack recent writes."""
@@ -272,9 +287,13 @@ class KV:
         args = (self._space, prefix, cursor, limit, dict(options))
         items, cursor = await self._call(KvCall("kv.scan", args, self._deadline()))
         entries = []
-        for key, values, context, *expires in items:
-            info = {"expires": expires[0]} if expires else {}
-            entries.append(Entry(key, tuple(dict.fromkeys(values)), seal(key, context), info))
+        for key, values, context, *details in items:
+            info = dict(zip(("expires", "calls"), details, strict=False))
+            entry = self._entry(key, values, context, info)
+            # COMPAT(0.3): its clients accept no `calls` in the item of a plain key.
+            if len(entry.values) < len(values) and self._space == USER_SPACE:
+                entry = await KV.get(self, key, **options)
+            entries += [entry] if entry.values else []
         return entries, cursor
 
     def _deadline(self) -> float:

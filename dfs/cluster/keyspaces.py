@@ -17,6 +17,7 @@ node that knows only version 1 must not load an ordered keyspace, since it would
 """
 
 import math
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -47,9 +48,13 @@ MAX_SEPARATOR = 16  # bytes
 MAX_SUFFIX = 1024 - ID_SIZE  # bytes of a key after the prefix
 MAX_TTL = 100 * 365 * 86400.0  # seconds
 MAX_INCREMENT = (1 << 63) - 1
+MAX_REQUEST_ID = 255  # characters
+REQUEST_ID_PATTERN = f"[!#-~]{{1,{MAX_REQUEST_ID}}}"
+REQUEST_IDS, REQUEST_ID_AGE = 1024, 30 * 86400.0  # IDs and seconds that a counter keeps per actor
 MAX_MEMBERS = 1000  # of a set
 MAX_MEMBER = 1024  # bytes
 MEMBERS_PER_CALL = 100
+FREE_TOMBSTONES = 1 << 30  # bytes that do not count towards a quota, or as many as the quota has
 MERGED_ROOM = 4  # times its limit that an import accepts for a counter or a set
 
 
@@ -197,6 +202,15 @@ def check_increment(amount: Any) -> None:
     """Raise `InvalidArgument` unless a counter can change by `amount`."""
     if type(amount) is not int or abs(amount) > MAX_INCREMENT:
         raise InvalidArgument(f"an increment must be an integer within ±{MAX_INCREMENT}")
+
+
+def check_request_id(request_id: Any) -> None:
+    """Raise `InvalidArgument` unless this is a request ID. All of them fit into an HTTP header."""
+    if type(request_id) is not str or not re.fullmatch(REQUEST_ID_PATTERN, request_id):
+        raise InvalidArgument(
+            f"a request ID must be text of 1 to {MAX_REQUEST_ID} printable ASCII characters,"
+            f" without spaces and double quotes, not {request_id!r:.60}"
+        )
 
 
 class KeyspaceCatalog:

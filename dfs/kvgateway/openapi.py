@@ -25,8 +25,10 @@ from dfs.kvgateway.request import (
     CONTEXT,
     DEFAULT_PAGE,
     ENTITY_TAG,
+    IDEMPOTENCY_KEY,
     IF_MATCH,
     IF_NONE_MATCH,
+    REQUEST_ID,
 )
 from dfs.kvgateway.responses import BINARY, JSON
 from dfs.version import VERSION
@@ -125,6 +127,10 @@ _PARAMETERS: dict[str, tuple[str, _Json]] = {
         " returns now. In a strict keyspace, a context is a condition.",
         {**_TEXT, "pattern": "^[A-Za-z0-9_-]+$"},
     ),
+    IDEMPOTENCY_KEY: (
+        "A unique ID of an increment. All requests with this ID and key count once.",
+        {**_TEXT, "pattern": f"^(?:{REQUEST_ID.pattern})$"},
+    ),
     IF_MATCH: (
         "Require this ETag, or with `*` any value. Only for strict keyspaces.",
         {**_TEXT, "pattern": rf"^(\*|{ENTITY_TAG.pattern})$"},
@@ -154,7 +160,7 @@ _ERRORS = {
     431: "The URL and the headers are too long.",
     500: "Stored data is damaged, or the gateway has a fault. A write may have been applied.",
     503: "The gateway is overloaded, or the cluster is unavailable. Nothing was written.",
-    504: "The write may or may not take effect. Repeating an increment can count twice.",
+    504: f"The write may or may not take effect. To repeat an increment, use {IDEMPOTENCY_KEY}.",
     507: "The keyspace is at its quota, or the disks are full. Nothing was written.",
 }
 _WRITE_ERRORS = (409, 412, 504)
@@ -180,7 +186,8 @@ _OPERATIONS: dict[routes.KvRoute, tuple[str, dict[int, _Json]]] = {
     routes.PUT: ("Write a value.", {204: _WRITTEN}),
     routes.DELETE: ("Delete a key of any type. An absent key is no error.", {204: _WRITTEN}),
     routes.UPDATE: (
-        "Change a counter or a set. Only `remove` takes a context, and it takes no `ttl`.",
+        "Change a counter or a set. Only `remove` takes a context, and it takes no `ttl`. Only"
+        f" `increment` takes an {IDEMPOTENCY_KEY}, and its `ttl` applies to the whole counter.",
         {
             200: _response("The counter's sum, as far as its coordinator knows.", {JSON: _INTEGER}),
             204: _response("The change of the set is durable."),

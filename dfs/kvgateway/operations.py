@@ -18,7 +18,7 @@ from dfs.kvgateway import routes
 from dfs.kvgateway.auth import KvCaller
 from dfs.kvgateway.errors import KvHttpError
 from dfs.kvgateway.read_conditions import ReadCondition
-from dfs.kvgateway.request import CONTEXT, KvRequest, cursor_text, parse_update
+from dfs.kvgateway.request import CONTEXT, IDEMPOTENCY_KEY, KvRequest, cursor_text, parse_update
 from dfs.kvgateway.responses import KvResponse, empty_response, json_response, value_response
 
 MAX_SCANS = 4  # pages that are read at once; each can take tens of MiB, and keeps all nodes busy
@@ -114,9 +114,15 @@ class KvOperations:
             raise KvHttpError("invalid_parameter", "The operation remove takes no ttl.")
         if operation != REMOVE and context is not None:
             raise KvHttpError("invalid_header", f"The operation {operation} takes no {CONTEXT}.")
+        if (request_id := request.request_id()) is not None and operation != INCREMENT:
+            message = f"The operation {operation} takes no {IDEMPOTENCY_KEY}."
+            raise KvHttpError("invalid_header", message)
         async with self._explaining(key, operation):
             if operation == INCREMENT:
-                return json_response(await self._store.increment(key, operand, ttl=ttl, **options))
+                total = await self._store.increment(
+                    key, operand, ttl=ttl, request_id=request_id, **options
+                )
+                return json_response(total)
             if operation == ADD:
                 await self._store.add(key, *operand, ttl=ttl, **options)
             else:

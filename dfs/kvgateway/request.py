@@ -22,6 +22,7 @@ from dfs.cluster.keyspaces import (
     INCREMENT,
     LEVELS,
     REMOVE,
+    REQUEST_ID_PATTERN,
     check_increment,
     check_members,
     check_ttl,
@@ -31,9 +32,11 @@ from dfs.kvgateway.errors import KvHttpError
 
 KEY_PATH = b"/v1/keys/"
 CONTEXT, IF_MATCH, IF_NONE_MATCH = "Dfs-Context", "If-Match", "If-None-Match"
+IDEMPOTENCY_KEY = "Idempotency-Key"
 BLIND_TEXT = "blind"  # the context that has seen nothing
 DEFAULT_PAGE = 100  # entries
 ENTITY_TAG = re.compile(r'"([!#-)+-~]+)"')  # without "*", which would match any version
+REQUEST_ID = re.compile(f'{REQUEST_ID_PATTERN}|"{REQUEST_ID_PATTERN}"')
 _BAD_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 
 
@@ -118,6 +121,15 @@ class KvRequest:
                 " the same key.",
             )
         return context
+
+    def request_id(self) -> str | None:
+        """The request ID of an increment. Clients send it with or without quotes."""
+        if (text := self.headers.get(IDEMPOTENCY_KEY.lower())) is None:
+            return None
+        if not REQUEST_ID.fullmatch(text):
+            message = f"{IDEMPOTENCY_KEY} must be one request ID, not {text!r:.60}."
+            raise KvHttpError("invalid_header", message)
+        return text.strip('"')
 
     def if_version(self) -> str | None:
         """The version that If-Match requires."""

@@ -3,7 +3,16 @@
 from typing import NamedTuple
 
 from dfs.kvgateway.errors import KvHttpError
-from dfs.kvgateway.request import CONTEXT, IF_MATCH, IF_NONE_MATCH, KEY_PATH, KvRequest
+from dfs.kvgateway.request import (
+    CONTEXT,
+    IDEMPOTENCY_KEY,
+    IF_MATCH,
+    IF_NONE_MATCH,
+    KEY_PATH,
+    KvRequest,
+)
+
+_OPTION_HEADERS = ("dfs-", "content-range", "content-encoding", IDEMPOTENCY_KEY.lower())
 
 
 class KvRoute(NamedTuple):
@@ -29,7 +38,7 @@ class KvRoute(NamedTuple):
             if name in accepted or (name, value) == ("content-encoding", "identity"):
                 continue
             is_condition = name == "if" or name.startswith("if-")
-            if is_condition or name.startswith(("dfs-", "content-range", "content-encoding")):
+            if is_condition or name.startswith(_OPTION_HEADERS):
                 raise KvHttpError(
                     "unsupported_condition" if is_condition else "invalid_header",
                     f"The operation {self.name} does not support the header {name:.60}.",
@@ -39,7 +48,7 @@ class KvRoute(NamedTuple):
 GET = KvRoute("get", ("level",), (IF_MATCH, IF_NONE_MATCH))
 PUT = KvRoute("put", ("level", "ttl"), (CONTEXT, IF_MATCH, IF_NONE_MATCH), True, True)
 DELETE = KvRoute("delete", ("level",), (CONTEXT, IF_MATCH), True)
-UPDATE = KvRoute("update", ("level", "ttl"), (CONTEXT,), True, True)
+UPDATE = KvRoute("update", ("level", "ttl"), (CONTEXT, IDEMPOTENCY_KEY), True, True)
 SCAN = KvRoute("scan", ("prefix", "cursor", "limit", "level"))
 KEYSPACES = KvRoute("keyspaces")
 DESCRIBE = KvRoute("describe")

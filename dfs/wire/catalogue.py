@@ -402,7 +402,9 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
     },
     "Registers": {
         "kv.get": RpcMethod(
-            ANYBODY, (_SPACE, ("key", BYTES), _OPTIONS, ("forwarded", FLAG)), "(values, context, info)", needed=3
+            ANYBODY, (_SPACE, ("key", BYTES), _OPTIONS, ("forwarded", FLAG)), "(values, context, info)",
+            "If several calls wrote equal values, `calls` in `info` has (position in `values`, expiry) for each call.",
+            needed=3,
         ),
         "kv.put": RpcMethod(
             ANYBODY,
@@ -412,7 +414,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "A value of None deletes the key. In a keyspace, the option `keyspace` is its ID, and `write` is (operation, "
             "time to live or None, the client's clock in microseconds). The value of `increment` is an encoded integer, "
             "and its reply has the sum in place of the context. The value of `add` and `remove` is an encoded tuple of "
-            "members.",
+            "members. The option `request_id` is the caller's ID of an increment.",
             needed=5,
         ),
         "kv.scan": RpcMethod(
@@ -420,7 +422,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (_SPACE, ("prefix", BYTES), ("cursor", BYTES), ("limit", COUNT), _OPTIONS),
             "(((key, values, context), ...), cursor)",
             'The cursor b"" means the start in a request, and the end in a reply. A page before the end can be empty. '
-            "With the option `keyspace`, each item also has the expiries of its values.",
+            "With the option `keyspace`, each item also has the expiries of its values, and the `calls` of `kv.get`.",
         ),
         "kv.keyspaces": RpcMethod(
             ANYBODY,
@@ -441,7 +443,8 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (("digest", HASH),),
             "(catalog, time, partitions, ((id, bytes, rows), ...))",
             'The catalog is b"" if it has the caller\'s digest, and None if the node has yet to fetch it. `partitions` is '
-            "the number that the node stores, or 0 until it has counted its rows.",
+            "the number that the node stores, or 0 until it has counted its rows. The tombstones of a keyspace have its ID "
+            'followed by b"-".',
         ),
         "kv.upgrade": RpcMethod(
             OPERATOR,

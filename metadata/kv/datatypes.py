@@ -5,7 +5,7 @@ sibling's value begins with its expiry, a big-endian u64 of microseconds since 1
 
     siblings   the user's value
     lww        the timestamp of the call as a u64, and the user's value
-    counter    the running total of the sibling's actor, in decimal
+    counter    the totals of the actors; see `counters.py`
     set        one member
 
 Removing a sibling needs no new dot. The vector still covers it, so every merge removes it too.
@@ -38,19 +38,19 @@ from dfs.cluster.keyspaces import (
     Keyspace,
 )
 from dfs.errors import Busy, DiskFull, InvalidArgument, QuotaExceeded
-from dfs.metadata.kv import receipts, versions
-from dfs.metadata.kv.receipts import Sibling, WriteOrigin
+from dfs.metadata.kv import counters, receipts, versions
+from dfs.metadata.kv.counters import CounterIncrement, CounterState, SeenTotals
+from dfs.metadata.kv.receipts import WriteOrigin
 from dfs.metadata.kv.versions import Register, Vector
 
 NEVER = (1 << 64) - 1  # the expiry of a value that has none
 STAMP = b"\xff" * versions.ACTOR_SIZE
 STAMP_EPOCH = 946_684_800_000_000  # us from 1970 to 2000
-MAX_ACTORS = 256  # in a context; a forged one could otherwise inflate an entry
+MAX_ACTORS = 256  # that a context can add; a forged one could otherwise inflate an entry
 _SET_LIMITS = (
     MERGED_ROOM * MAX_MEMBERS,
     4 * versions.MAX_VALUE,
 )  # siblings and bytes, with duplicates
-_UNLIMITED = (1 << 30, 1 << 30)
 _TIME = 8  # bytes of an expiry or a timestamp
 
 
@@ -60,6 +60,11 @@ class KeyspaceWrite(NamedTuple):
     - `operands`: the value, the decimal increment, or the members.
     - `stamp`: the client's clock at the start of the call, less `STAMP_EPOCH`.
     - `room`: the bytes by which the entry may grow.
+    - `renews`: whether the caller named the time to live, so that it applies to an old counter too.
+    - `request_tag`: the tag of an increment's request ID.
+    - `totals`: those in the context of a counter.
+    - `may_mark`: whether all nodes know format 3.
+    - `excess`: the bytes of tombstones that count towards the quota.
     """
 
     keyspace: Keyspace
@@ -69,6 +74,11 @@ class KeyspaceWrite(NamedTuple):
     expires: int = NEVER
     stamp: int = 0
     room: float = float("inf")
+    renews: bool = False
+    request_tag: bytes = b""
+    totals: SeenTotals = ()
+    may_mark: bool = True
+    excess: int = 0
 
     @property
     def removes(self) -> bool:
@@ -80,10 +90,16 @@ class KeyspaceWrite(NamedTuple):
         name, quota = self.keyspace.name, self.keyspace.quota
         if not quota:
             return DiskFull("the disk is nearly full, and this replica has no value to delete")
+        advice = "delete keys"
+        if self.excess:
+            advice = (
+                f"it has so many deleted and expired keys that {human_size(self.excess)} of their"
+                " tombstones count; wait until they are purged, 28 hours or more after their last"
+                " write"
+            )
         return QuotaExceeded(
-            f"the write would take keyspace {name} beyond its quota of {human_size(quota)}: delete"
-            f" keys, or ask an operator to run `dfs kv set {name} --quota SIZE`; a deleted key's"
-            " tombstone counts for 28 hours or more"
+            f"the write would take keyspace {name} beyond its quota of {human_size(quota)}:"
+            f" {advice}, or ask an operator to run `dfs kv set {name} --quota SIZE`"
         )
 
 
@@ -110,6 +126,8 @@ def settle(kind: str, register: Register, now: int) -> Register:
         kept = [s for s in siblings if s[2][_TIME:] == winner and s[2][:_TIME] > time]
     else:
         kept = [s for s in siblings if s[2][:_TIME] > time]
+    if kind == COUNTER:
+        return counters.settle(register, tuple(kept))
     return versions.keeping(register, tuple(kept))
 
 
@@ -122,9 +140,22 @@ def contents(kind: str, register: Register) -> tuple[tuple[bytes, ...], tuple[in
             value = data[start:]
             found[value] = max(found.get(value, 0), int.from_bytes(data[:_TIME]))
     elif register[1]:
-        found[b"%d" % _total(register[1])] = earliest_expiry(register)
+        found[b"%d" % CounterState(register).total()] = counters.expiry(register)
     values = tuple(sorted(found) if kind == SET else found)
     return values, tuple([found[value] % NEVER for value in values])
+
+
+def calls(register: Register) -> list[tuple[bytes, int]]:
+    """The value and the expiry of each call in a settled register of the type `siblings`."""
+    values = [data for _, _, data in versions.one_per_call(register, _TIME)]
+    return [(data[_TIME:], int.from_bytes(data[:_TIME]) % NEVER) for data in values]
+
+
+def has_removed(kind: str, before: Register, after: Register) -> bool:
+    """Whether a delete or a removal has taken anything out of a register."""
+    if len(before[1]) != len(after[1]):
+        return True
+    return kind == COUNTER and CounterState(before).shares() != CounterState(after).shares()
 
 
 def apply(
@@ -137,15 +168,16 @@ def apply(
 ) -> Register:
     """The settled register `own` after a write that has seen `seen`. `tick` makes a new hlc.
 
-    Raises `InvalidArgument` or `TooManySiblings`, and `Busy` if another coordinator may succeed.
+    A repeated increment returns `own`. Raises `InvalidArgument` or `TooManySiblings`, and `Busy`
+    if another coordinator may succeed.
     """
     operation = write.operation
-    if len(seen) > MAX_ACTORS:
+    if len(seen) > MAX_ACTORS and len(versions.join(own[0], seen)) > len(own[0]) + MAX_ACTORS:
         raise InvalidArgument("the context is too long: pass on what a get or a put returned")
     if operation in (INCREMENT, REMOVE) and versions.join(own[0], seen) != own[0]:
         raise Busy("this replica lacks writes that the context covers: get the key again")
-    if operation == INCREMENT:
-        return _increment(write, own, actor, tick(), _room(origin))
+    if write.keyspace.type == COUNTER:
+        return _change_counter(write, own, seen, origin, actor, tick)
     if operation in (ADD, REMOVE):
         return _change_set(write, own, seen, origin, actor, tick)
     head = write.expires.to_bytes(_TIME)
@@ -157,7 +189,8 @@ def apply(
         raise InvalidArgument("the context has a timestamp beyond the supported range")
     value = head + stamp.to_bytes(_TIME) + write.operands[0] if operation == PUT else None
     seen = versions.join(seen, ((STAMP, stamp),))
-    return settle(LWW, versions.put(own, seen, actor, tick(), value, origin, _UNLIMITED), write.now)
+    written = versions.put(own, seen, actor, tick(), value, origin, versions.UNLIMITED)
+    return settle(LWW, written, write.now)
 
 
 def context_after(
@@ -166,7 +199,9 @@ def context_after(
     """The context for the writer, as in `versions.context_after`. An increment gets the sum."""
     kind = write.keyspace.type
     if write.operation == INCREMENT:
-        return b"%d" % _total(register[1])
+        return b"%d" % CounterState(register).total()
+    if kind == COUNTER:
+        return context if register[1] else counters.context_of(register)
     if kind == LWW:
         return versions.encode_context(register[0])
     if write.operation == DELETE or kind == SIBLINGS:
@@ -179,24 +214,36 @@ def _stamp(vector: Vector) -> int:
     return vector[-1][1] if vector and vector[-1][0] == STAMP else 0
 
 
-def _total(siblings: tuple[Sibling, ...]) -> int:
-    return sum(int(sibling[2][_TIME:]) for sibling in siblings)
-
-
 def _room(origin: WriteOrigin) -> int:
     """The factor for a limit. As with siblings, a resend has the room that merges can take up."""
     return MERGED_ROOM if origin.resent else 1
 
 
-def _increment(write: KeyspaceWrite, own: Register, actor: bytes, hlc: int, room: int) -> Register:
-    """Replace the actor's total. Its expiry stays, or an expired amount could be carried on."""
-    before = _total(own[1])
-    if abs(before + int(write.operands[0])) > max(room * MAX_INCREMENT, abs(before)):
-        raise InvalidArgument(f"the counter is at {before}, and must stay within ±{MAX_INCREMENT}")
-    mine = tuple(sibling for sibling in own[1] if sibling[0] == actor)
-    expires = earliest_expiry((own[0], mine or own[1])) if own[1] else write.expires
-    value = expires.to_bytes(_TIME) + b"%d" % (_total(mine) + int(write.operands[0]))
-    return versions.put(own, tuple(s[:2] for s in mine[:1]), actor, hlc, value, None, _UNLIMITED)
+def _change_counter(
+    write: KeyspaceWrite,
+    own: Register,
+    seen: Vector,
+    origin: WriteOrigin,
+    actor: bytes,
+    tick: Callable[[], int],
+) -> Register:
+    # COMPAT(0.4): a node that has missed the switch to format 3 can see it in the register.
+    may_mark = write.may_mark or counters.is_resettable(own)
+    if write.operation == DELETE and may_mark:
+        return counters.reset(own, seen, write.totals, actor, tick())
+    if write.operation == DELETE:
+        return versions.put(own, seen, actor, tick(), None)
+    call = CounterIncrement(
+        amount=int(write.operands[0]),
+        now=write.now,
+        expires=write.expires,
+        renews=write.renews,
+        tag=write.request_tag,
+        limit=_room(origin) * MAX_INCREMENT,
+    )
+    if may_mark:
+        return counters.increment(call, own, actor, tick)
+    return counters.increment_own_total(call, own, actor, tick())
 
 
 def _change_set(

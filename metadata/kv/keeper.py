@@ -133,20 +133,20 @@ class KeyspaceKeeper:
 
     # -------------------------------------------------------------------------------------- usage
 
-    def usage(self, keyspace_id: bytes) -> RowUsage | None:
-        """Estimate one copy of a keyspace from the reachable nodes; None until one has counted.
+    def usage(self, account: bytes) -> RowUsage | None:
+        """Estimate one copy of an account from the reachable nodes; None until one has counted.
 
         Local changes since the last exchange are added as they are, which is too low unless the
         node has all partitions. Such a node takes growth from its own count instead, because a peer
         may already have reported the same write, and no write should be refused early.
         """
         ledger, held = self.ledger, self._partitions()
-        own = ledger.of(keyspace_id)
-        then = self._own_then.get(keyspace_id, own) if self._reports else own
+        own = ledger.of(account)
+        then = self._own_then.get(account, own) if self._reports else own
         size, rows = then if ledger.counted else (0, 0)
         partitions = held if ledger.counted else 0
         for report in self._reports.values():
-            theirs = report.usage.get(keyspace_id, (0, 0))
+            theirs = report.usage.get(account, (0, 0))
             size, rows = size + theirs[0], rows + theirs[1]
             partitions += report.partitions
         if not partitions:
@@ -172,7 +172,7 @@ class KeyspaceKeeper:
 
     def recounted(self) -> None:
         """Note that the ledger's numbers were corrected, which is no growth."""
-        self._own_then = {key: self.ledger.of(key) for key in self.ledger.catalog.by_id}
+        self._own_then = {key: self.ledger.of(key) for key in self.ledger.accounts()}
 
     def _partitions(self) -> int:
         current = self._get_map()
@@ -223,7 +223,7 @@ class KeyspaceKeeper:
                 log.debug("%s does not share its keyspaces: %s", node.name, e)
             else:
                 self.time.observe(node.number, time, asked_at)
-                counts = {keyspace_id: (size, rows) for keyspace_id, size, rows in usage}
+                counts = {account: (size, rows) for account, size, rows in usage}
                 answers[node.number] = data, _Report(partitions, counts) if partitions else None
 
         self.recounted()
@@ -261,7 +261,7 @@ class KeyspaceKeeper:
             self._unknown_since = min(self._unknown_since, self._env.clock.monotonic())
             if self._has_missed_keyspaces():
                 self._changed.set()
-        usage = tuple((key, *ledger.of(key)) for key in ledger.catalog.by_id)
+        usage = tuple((key, *ledger.of(key)) for key in ledger.accounts())
         time = self._env.clock.time_ns() // 1000
         partitions = self._partitions() if ledger.counted else 0
         return (data if self.complete else None, time, partitions, usage), b""

@@ -25,7 +25,7 @@ from dfs.errors import (
     StaleEpoch,
     Unreachable,
 )
-from dfs.metadata.kv import datatypes, versions
+from dfs.metadata.kv import datatypes, readout, versions
 from dfs.metadata.kv.quorum import QuorumOptions, QuorumPlan, Requirement, satisfied
 from dfs.metadata.kv.replica import GET, HINT, MERGE, MINT, Request
 
@@ -188,22 +188,24 @@ class KvOperation:
             data = versions.encode(register)
         else:
             register = versions.decode(data) if data else versions.EMPTY
-        context = versions.encode_context(register[0])
         if self.mints:
-            self.context = context
+            self.context = versions.encode_context(register[0])
             self.mint()
             return
         info: dict[str, Any] = {"acked": tuple(answers), "coordinator": self.core.number}
         same = len(different) == 1
         if self.typed is None:
-            values = tuple([sibling[2] for sibling in register[1]])
+            found = readout.of_plain_key(register)
         else:
             # Writing the removal back keeps a node with a slower clock from returning the value.
             settled = datatypes.settle(self.typed[0], register, self.typed[1])
             if settled is not register:
                 data, same = versions.encode(settled), False
-            values, info["expires"] = datatypes.contents(self.typed[0], settled)
-        self.reply = (values, context, info)
+            found = readout.of_typed_key(self.typed[0], settled)
+            info["expires"] = found.expires
+        if found.calls:
+            info["calls"] = found.calls
+        self.reply = (found.values, found.context, info)
         if same and (not data or not self.plan.joint or self._weak()):
             self._answer(self.reply)
             self.phase = OVER

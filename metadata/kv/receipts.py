@@ -82,6 +82,15 @@ def join(a: Logs, b: Logs) -> Logs:
     return tuple({log[0]: log for log in sorted(a + b)}.values())
 
 
+def tags_by_dot(logs: Logs) -> dict[tuple[bytes, int], bytes]:
+    """The tag of each dot that has a receipt."""
+    return {
+        (actor, hlc): tag
+        for actor, _, first, resent in logs
+        for tag, hlc in _RECEIPT.iter_unpack(first + resent)
+    }
+
+
 def surviving(siblings: tuple[Sibling, ...], logs: Logs) -> tuple[Sibling, ...]:
     """The siblings whose calls have no superseded dot. It takes linear time."""
     if len(siblings) <= _FEW and _have_single_dots(siblings, logs):

@@ -23,7 +23,7 @@ from typing import Any, Protocol
 
 from dfs.base.hashing import PARTITIONS, digest, partition_of
 from dfs.base.ids import USER_SPACE
-from dfs.cluster.keyspaces import LWW, SIBLINGS
+from dfs.cluster.keyspaces import COUNTER, LWW, SIBLINGS
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import (
     Busy,
@@ -34,7 +34,7 @@ from dfs.errors import (
     StaleEpoch,
 )
 from dfs.metadata.digests import REGISTERS, Change, Op, OrderedRows
-from dfs.metadata.kv import datatypes, ledger, versions
+from dfs.metadata.kv import counters, datatypes, ledger, versions
 from dfs.metadata.kv.actors import Actors
 from dfs.metadata.kv.datatypes import KeyspaceWrite
 from dfs.metadata.kv.receipts import WriteOrigin
@@ -473,8 +473,13 @@ class KvReplica:
         resent: bool = False,
     ) -> tuple[bytes, bytes, int]:
         """Like `_mint`. The register is b"" if a delete finds nothing, and so stores nothing."""
-        replaces, vector = versions.split_context(context)
-        seen, kind = versions.decode_context(vector), write.keyspace.type
+        kind = write.keyspace.type
+        if kind == COUNTER:
+            totals, vector = counters.split_context(context)
+            replaces, write = b"", write._replace(totals=totals)
+        else:
+            replaces, vector = versions.split_context(context)
+        seen = versions.decode_context(vector)
         old = self._current(row)
         stored = versions.EMPTY if old is None else versions.decode(old)
         own = datatypes.settle(kind, stored, write.now)
@@ -489,12 +494,16 @@ class KvReplica:
         origin = WriteOrigin(tag, resent, replaces if kind == SIBLINGS else b"")
         register = datatypes.apply(write, own, seen, origin, actor, tick)
         data = versions.encode(register)
-        growth = len(data) - (len(old) if old else -len(row))
+        if not hlcs:  # A repeated increment only has to reach its quorum.
+            after = datatypes.context_after(write, own, context, tag, (actor, 0))
+            return old or b"", after, len(stored[1])
+        counted = bool(stored[1]) or (write.removes and bool(old))  # A tombstone takes no quota.
+        growth = len(data) - (len(old or b"") if counted else -len(row))
         if write.room < growth and datatypes.size(register) < datatypes.size(stored):
             growth = (
                 0  # Only the receipts have grown, which must not stop a write that frees space.
             )
-        if not write.removes or len(register[1]) == len(stored[1]):
+        if not write.removes or not datatypes.has_removed(kind, stored, register):
             # Only a last-writer-wins delete affects values that neither side has seen.
             idle = write.removes and not replaces and versions.join(own[0], seen) == own[0]
             if idle and (kind != LWW or growth > write.room):

@@ -12,16 +12,26 @@ from typing import Any, NamedTuple
 from dfs.base.codec import unpack
 from dfs.base.ids import USER_SPACE
 from dfs.cluster import keyspaces
-from dfs.cluster.keyspaces import ACTIVE, CREATING, LWW, MAX_SUFFIX, STRICT, Keyspace
+from dfs.cluster.keyspaces import (
+    ACTIVE,
+    COUNTER,
+    CREATING,
+    FREE_TOMBSTONES,
+    LWW,
+    MAX_SUFFIX,
+    STRICT,
+    Keyspace,
+)
 from dfs.errors import Busy, InvalidArgument, RemoteProtocolError, WrongKeyspace
-from dfs.metadata.kv import ledger, versions
+from dfs.metadata.kv import ledger, receipts, versions
 from dfs.metadata.kv.datatypes import NEVER, STAMP_EPOCH, KeyspaceWrite
+from dfs.metadata.kv.format_switch import NEWEST, ORDERED, RECEIPTS
 from dfs.metadata.kv.keeper import KeyspaceKeeper
 from dfs.metadata.kv.quorum import DEFAULTS, REQUEST_SIZE, QuorumOptions, defaults_with
 from dfs.metadata.kv.replica import MAX_KEY, row_of
 
 MAX_AHEAD = 3600_000_000  # us by which the clock of a last-writer-wins client may be ahead
-_OWN_OPTIONS = ("keyspace", "write")
+_OWN_OPTIONS = ("keyspace", "write", "request_id")
 
 
 class KeyRoute(NamedTuple):
@@ -35,7 +45,13 @@ class KeyRoute(NamedTuple):
 class KeyRouter:
     """The rules of one coordinator. `is_nearly_full` describes the local disk."""
 
-    def __init__(self, keeper: KeyspaceKeeper, is_nearly_full: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        keeper: KeyspaceKeeper,
+        is_nearly_full: Callable[[], bool],
+        format_in_use: Callable[[], int] = lambda: NEWEST,
+    ) -> None:
+        self._format_in_use = format_in_use
         self._keeper = keeper
         self._is_nearly_full = is_nearly_full
 
@@ -101,11 +117,38 @@ class KeyRouter:
             )
         expires = NEVER if lifetime == math.inf else now + math.ceil(lifetime * 1e6)
         write = KeyspaceWrite(keyspace, operation, operands, now, expires, stamp - STAMP_EPOCH)
+        if keyspace.type == COUNTER or "request_id" in given:
+            write = self._counting(write._replace(renews=ttl is not None), given.get("request_id"))
         if write.removes and self._is_nearly_full():
             return write._replace(room=0)
-        if keyspace.quota and (usage := self._keeper.usage(keyspace.id)) is not None:
-            return write._replace(room=max(0, keyspace.quota - usage.size))
-        return write
+        return self._within_quota(write) if keyspace.quota else write
+
+    def _counting(self, write: KeyspaceWrite, request_id: Any) -> KeyspaceWrite:
+        in_use = self._format_in_use()
+        if request_id is None:
+            return write._replace(may_mark=in_use >= ORDERED)
+        keyspaces.check_request_id(request_id)
+        if write.operation != keyspaces.INCREMENT:
+            raise InvalidArgument(f"only an increment takes a request ID, not {write.operation}")
+        if in_use < RECEIPTS:  # Keyspaces need that format, so this node is new.
+            raise Busy("this node has yet to learn the format of the key-value store: try again")
+        if in_use < ORDERED:  # COMPAT(0.4)
+            raise InvalidArgument(
+                "a request ID needs the newest format of the key-value store: ask an operator to"
+                " upgrade all metadata nodes and to run `dfs kv upgrade`"
+            )
+        return write._replace(request_tag=receipts.tag_of(request_id.encode()))
+
+    def _within_quota(self, write: KeyspaceWrite) -> KeyspaceWrite:
+        """Tombstones are free up to a limit, so that deleting keys cannot fill the disks."""
+        keyspace = write.keyspace
+        live = self._keeper.usage(keyspace.id)
+        dead = self._keeper.usage(ledger.tombstones_of(keyspace.id))
+        if live is None or dead is None:
+            return write
+        spare = max(keyspace.quota, FREE_TOMBSTONES) - dead.size
+        room = keyspace.quota - live.size + (spare if write.removes else min(0, spare))
+        return write._replace(room=max(0, room), excess=max(0, -spare))
 
 
 def row_in(keyspace: Keyspace, key: bytes) -> bytes:

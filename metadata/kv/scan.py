@@ -23,7 +23,7 @@ from dfs.cluster.keyspaces import ID_SIZE, Keyspace
 from dfs.cluster.map import METADATA, ClusterMap, Row
 from dfs.env import Rpc
 from dfs.errors import DfsError, InvalidArgument, NoQuorum, StaleEpoch
-from dfs.metadata.kv import datatypes, ledger, versions
+from dfs.metadata.kv import datatypes, ledger, readout, versions
 from dfs.metadata.kv.coordinator import KvCoordinator
 from dfs.metadata.kv.quorum import QuorumOptions, Requirement
 from dfs.metadata.kv.replica import HEAD, MAX_KEY, PREFIX, KvReplica
@@ -139,7 +139,8 @@ class Scanner:
             except DfsError as e:
                 errors.append(e)
             else:
-                agreed[row] = (values, context, info["expires"]) if within else (values, context)
+                typed = (info["expires"], info.get("calls", ())) if within else ()
+                agreed[row] = (values, context, *typed)
 
         doubtful = []
         for row, answers in copies.items():
@@ -148,12 +149,11 @@ class Scanner:
                 doubtful.append((row, plan.readers))
                 continue
             register = versions.decode(answers[0])
-            context = versions.encode_context(register[0])
             if within is None:
+                context = versions.encode_context(register[0])
                 agreed[row] = tuple([x[2] for x in register[1]]), context
             elif datatypes.settle(within.keyspace.type, register, within.now) is register:
-                values, expiries = datatypes.contents(within.keyspace.type, register)
-                agreed[row] = values, context, expiries
+                agreed[row] = tuple(readout.of_typed_key(within.keyspace.type, register))
             else:  # A get makes the expiry permanent.
                 doubtful.append((row, plan.readers))
         if doubtful:

@@ -111,7 +111,7 @@ class KvService:
         self.keyspaces = KeyspaceKeeper(
             env, number, get_map, self.replica, lambda: self.format.in_use
         )
-        self._router = KeyRouter(self.keyspaces, self._is_nearly_full)
+        self._router = KeyRouter(self.keyspaces, self._is_nearly_full, lambda: self.format.in_use)
         self._outbox = Outbox(
             env.rpc, env.clock, number, get_map, on_reply=self._on_reply,
             observe=self.core.observe, inflight=inflight, on_written=self._peer_space.note,

@@ -16,7 +16,7 @@ from dfs.errors import DfsError
 from dfs.metadata.digests import Op
 from dfs.metadata.kv import datatypes, versions
 from dfs.metadata.kv.keeper import KeyspaceKeeper
-from dfs.metadata.kv.ledger import ID, SPACE, RowUsage
+from dfs.metadata.kv.ledger import ID, SPACE, RowUsage, account_of
 from dfs.metadata.kv.replica import PREFIX, RAW, SETTLE, Request
 from dfs.metadata.kv.writer import KvWriter
 from dfs.metadata.store.engine import Store
@@ -24,6 +24,7 @@ from dfs.metadata.store.snapshot import StoreSnapshot
 
 POLL_INTERVAL = 1.0  # seconds between checks whether a sweep is due
 MIN_PAUSE = 30.0  # seconds between two sweeps for expired values
+HURRIED_PAUSE = 2.0  # the same while a keyspace with a quota is half full
 PAUSE_FACTOR = 10  # the same, as a multiple of the last sweep's duration
 RECOUNT_INTERVAL = 86400.0  # seconds; storage repair can remove rows behind the ledger's back
 PAGE, PAGE_BYTES = 500, 4 << 20
@@ -49,7 +50,7 @@ class KeyspaceSweep(Worker):
         self._writer = writer
         self._keeper = keeper
         self._ledger = keeper.ledger
-        self._ended = self._paused_until = -math.inf
+        self._ended, self._took = -math.inf, 0.0  # of the last sweep
         self._queue: list[Request] = []
         self._now = 0  # the time by which values expire; 0 while it is not known
 
@@ -59,14 +60,23 @@ class KeyspaceSweep(Worker):
         catalog = ledger.catalog
         if not catalog and not catalog.dropped:
             return math.inf
-        if self.state == FAILED and now < self._paused_until:
-            return self._paused_until - now
-        if not ledger.counted or any(ledger.of(key).rows for key in catalog.discarded):
+        if self.state == FAILED and now < self._paused_until(MIN_PAUSE):
+            return self._paused_until(MIN_PAUSE) - now
+        if not ledger.counted or any(map(ledger.has_rows, catalog.discarded)):
             return 0.0
         due = self._ended + RECOUNT_INTERVAL
         if self._keeper.knows_time():
             due = min(due, now + (ledger.next_expiry - self._keeper.time.now()) / 1e6)
-        return max(0.0, max(due, self._paused_until) - now)
+        pause = HURRIED_PAUSE if due <= now and self._is_room_scarce() else MIN_PAUSE
+        return max(0.0, max(due, self._paused_until(pause)) - now)
+
+    def _paused_until(self, pause: float) -> float:
+        return self._ended + max(pause, PAUSE_FACTOR * self._took)
+
+    def _is_room_scarce(self) -> bool:
+        """Whether writes may soon need the room that expired values take until they are swept."""
+        limited = (keyspace for keyspace in self._ledger.catalog.by_id.values() if keyspace.quota)
+        return any(2 * (self._keeper.usage(k.id) or RowUsage()).size >= k.quota for k in limited)
 
     async def run_once(self) -> int:
         """Sweep all partitions, and return the number of rows that have changed."""
@@ -88,7 +98,7 @@ class KeyspaceSweep(Worker):
             raise
         finally:
             self._ended = clock.monotonic()
-            self._paused_until = self._ended + max(MIN_PAUSE, PAUSE_FACTOR * (self._ended - began))
+            self._took = self._ended - began
 
     async def _sweep(self, snapshot: StoreSnapshot, believed: dict[bytes, RowUsage]) -> int:
         sizes, counts, changed = Counter[bytes](), Counter[bytes](), 0
@@ -101,8 +111,9 @@ class KeyspaceSweep(Worker):
             while rows := snapshot.scan(prefix, after, PAGE, skip_lost=True, max_bytes=PAGE_BYTES):
                 after = rows[-1][0]
                 for row, data in rows:
-                    sizes[row[ID]] += len(row) + len(data)
-                    counts[row[ID]] += 1
+                    account = account_of(row, data)
+                    sizes[account] += len(row) + len(data)
+                    counts[account] += 1
                     self._inspect(row, data)
                     since_rest += 1 + len(data) * PAGE // PAGE_BYTES
                 if since_rest >= PAGE:

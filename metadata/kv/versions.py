@@ -6,26 +6,32 @@ plain tuples in canonical order, so equal registers have equal bytes. See Almeid
 and accurate causality tracking for eventually consistent stores", DAIS 2014, and Kulkarni et al.
 2014 for hybrid logical clocks.
 
-The encoding is a format byte and a codec tuple. Format 1 is (vv, siblings), and format 2 adds the
-receipts of `receipts.py`. A register has the lowest format that can hold it, and `format_switch.py`
-decides when nodes begin to write a new one. A context of format 1 encodes a vv. One of format 2 has
-the tag of a call, whose value it also covers, in front of a context of format 1.
+The encoding is a format byte and a codec tuple. Format 1 is (vv, siblings), format 2 adds the
+receipts of `receipts.py`, and format 3 the marks of `marks.py`. A register has the lowest format
+that can hold it, and `format_switch.py` decides when nodes begin to write a new one. A context of
+format 1 encodes a vv. One of format 2 has the tag of a call, whose value it also covers, in front
+of a context of format 1. Format 3 is that of `counters.py`.
 """
 
 from typing import Any
 
 from dfs.base import codec
 from dfs.errors import Corrupt, InvalidArgument, RemoteProtocolError, TooManySiblings
-from dfs.metadata.kv import receipts
+from dfs.metadata.kv import marks, receipts
+from dfs.metadata.kv.marks import Marks
 from dfs.metadata.kv.receipts import TAG_SIZE, Logs, Sibling, WriteOrigin
 
 Vector = tuple[tuple[bytes, int], ...]  # (actor, hlc), ascending by actor
 Siblings = tuple[Sibling, ...]  # the newest dot first
-Register = tuple[Vector, Siblings] | tuple[Vector, Siblings, Logs]
+Register = (
+    tuple[Vector, Siblings] | tuple[Vector, Siblings, Logs] | tuple[Vector, Siblings, Logs, Marks]
+)
 
 EMPTY: Register = ((), ())  # never written; has no encoded form but absence
 FORMAT = b"\x01"
 FORMAT_RECEIPTS = b"\x02"
+FORMAT_MARKS = b"\x03"
+_FORMATS = {2: FORMAT, 3: FORMAT_RECEIPTS, 4: FORMAT_MARKS}  # by the number of fields
 ACTOR_SIZE = 8
 MAX_HLC = (1 << 63) - 1  # microseconds since 1970; lasts 292,000 years
 MAX_SIBLINGS = 32
@@ -33,6 +39,7 @@ MAX_VALUE = 1 << 20  # bytes of all siblings together
 # A resend has more room. Its earlier attempt may be one of the siblings, and its client cannot
 # change to a newer context.
 RESENT_LIMITS = (8 * MAX_SIBLINGS, 3 * MAX_VALUE)
+UNLIMITED = (1 << 30, 1 << 30)
 # COMPAT(0.3): without receipts, a context names a single dot through an alias of its actor, which
 # begins with these bytes. Older nodes accept the alias as an actor that has written nothing.
 _ALIAS = bytes(5)
@@ -81,12 +88,40 @@ def merge(a: Register, b: Register) -> Register:
         vector, siblings = a[0], a[1]
     else:
         vector, siblings = _merged(a[0], a[1], b[0], b[1])[:2]
-    return _with_receipts(vector, siblings, receipts.join(logs_of(a), logs_of(b)))
+    merged = _with_receipts(vector, siblings, receipts.join(logs_of(a), logs_of(b)))
+    if len(a) == 4 or len(b) == 4:
+        return marked(merged, marks.join(marks_of(a), marks_of(b)))
+    return merged
 
 
 def logs_of(register: Register) -> Logs:
     """The receipts of a register."""
-    return register[2] if len(register) == 3 else ()
+    return register[2] if len(register) > 2 else ()
+
+
+def marks_of(register: Register) -> Marks:
+    """The marks of a register."""
+    return register[3] if len(register) == 4 else ()
+
+
+def marked(register: Register, known: Marks) -> Register:
+    """The register with these marks, which include any that it had."""
+    return (register[0], register[1], logs_of(register), known) if known else register
+
+
+def one_per_call(register: Register, start: int = 0) -> Siblings:
+    """The siblings, with only the newest attempt of each call. Values begin at the byte `start`.
+
+    Equal values without receipts may be attempts of one call, so they count as one too.
+    """
+    siblings = register[1]
+    if len({value[start:] for _, _, value in siblings}) == len(siblings):
+        return siblings
+    tags = receipts.tags_by_dot(logs_of(register))
+    found: dict[tuple[bytes | None, bytes], Sibling] = {}
+    for actor, hlc, value in siblings:
+        found.setdefault((tags.get((actor, hlc)), value[start:]), (actor, hlc, value))
+    return tuple(found.values())
 
 
 def _with_receipts(vector: Vector, siblings: Siblings, logs: Logs) -> Register:
@@ -102,7 +137,7 @@ def keeping(register: Register, siblings: Siblings) -> Register:
     """The register with only these of its siblings. Every merge then drops the others too."""
     if len(siblings) == len(register[1]):
         return register
-    return _with_receipts(register[0], siblings, logs_of(register))
+    return marked(_with_receipts(register[0], siblings, logs_of(register)), marks_of(register))
 
 
 def _follows(seen_a: Vector, seen_b: Vector, in_b: tuple[Sibling, ...]) -> bool:
@@ -165,7 +200,7 @@ def put(
     if value is not None and len(written[1]) > 1:
         resent = origin is not None and origin.resent
         check_room(written[1], *limits or (RESENT_LIMITS if resent else (MAX_SIBLINGS, MAX_VALUE)))
-    return written
+    return marked(written, register[3]) if len(register) == 4 else written
 
 
 def _alias(actor: bytes, hlc: int) -> tuple[bytes, int]:
@@ -208,22 +243,32 @@ def is_tombstone(register: Register) -> bool:
 
 def encode(register: Register) -> bytes:
     """The canonical bytes; `EMPTY` has none."""
-    return (FORMAT if len(register) == 2 else FORMAT_RECEIPTS) + codec.pack(register)
+    return _FORMATS[len(register)] + codec.pack(register)
+
+
+def is_encoded_tombstone(data: bytes) -> bool:
+    """`is_tombstone` for bytes that are known to be valid."""
+    return not codec.unpack(memoryview(data)[1:])[1]
 
 
 def decode(data: bytes) -> Register:
     """Decode and validate; raises `Corrupt`, also for another format or another order."""
     form = data[:1]
-    if form not in (FORMAT, FORMAT_RECEIPTS):
+    if form not in (FORMAT, FORMAT_RECEIPTS, FORMAT_MARKS):
         raise Corrupt(f"not a KV entry in a known format: starts with {data[:8]!r}")
     try:
         fields = codec.unpack(memoryview(data)[1:])
         if form == FORMAT:
             vector, siblings = fields
             by_vector = dict(vector)
-        else:
+        elif form == FORMAT_RECEIPTS:
             vector, siblings, logs = fields
             receipts.check(logs, by_vector := dict(vector))
+        else:
+            vector, siblings, logs, known = fields
+            marks.check(known, by_vector := dict(vector))
+            if logs != ():
+                receipts.check(logs, by_vector)
         _check_vector(vector)
         _check_siblings(siblings, by_vector)
     except (TypeError, ValueError, AttributeError, RemoteProtocolError) as e:
@@ -242,11 +287,14 @@ def context_after(
 ) -> bytes:
     """The context for the client that has written `value` with `context`.
 
-    It must not cover a concurrent value, which the client has not seen. A vector that covers the
-    new dot also covers its actor's earlier ones, so the write is then named by its `tag`, or
-    else by an alias of its `dot`.
+    It must not cover a concurrent value, even an equal one, which the client has not seen. A
+    vector that covers the new dot also covers its actor's earlier ones, so the write is then named
+    by its `tag`, or else by an alias of its `dot`.
     """
-    if all(sibling[2] == value for sibling in register[1]):
+    siblings = register[1]
+    if all(sibling[2] == value for sibling in siblings) and (
+        len(siblings) < 2 or len(one_per_call(register)) == 1
+    ):
         return encode_context(register[0])
     if value is None:
         return context

@@ -83,13 +83,13 @@ def _lifetime(text: str) -> float:
     return duration(text) or math.inf
 
 
-def ttl_option(what: str) -> Callable[[F], F]:
+def ttl_option(what: str, default: str = "as the keyspace") -> Callable[[F], F]:
     """Add --ttl to a command that writes `what`."""
     return click.option(
         "--ttl",
         type=_lifetime,
         metavar="TIME|never",
-        help=f"Let {what} expire after this time, such as 90s or 7d. [default: as the keyspace]",
+        help=f"Let {what} expire after this time, such as 90s or 7d. [default: {default}]",
     )
 
 

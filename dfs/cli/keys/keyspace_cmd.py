@@ -150,8 +150,8 @@ def drop(cluster_path: str | None, yes: bool, prefix: bytes) -> JsonObject:
 def list_(cluster_path: str | None, as_json: bool) -> None:
     """List the keyspaces with their settings and usage.
 
-    Outside strict keyspaces, the usage is an estimate that includes the tombstones of deleted and
-    expired keys. To list keys, use `dfs kv scan`.
+    Outside strict keyspaces, the usage is an estimate. Deleted and expired keys do not count. To
+    list keys, use `dfs kv scan`.
     """
     found = with_store(cluster_path, lambda store: store.keyspaces())
     if as_json:

@@ -23,7 +23,12 @@ _members_argument = click.argument("members", nargs=-1, required=True, metavar="
 @json_option
 @quorum_options("n", "w", "pw", "r")
 @click.option("--by", type=int, default=1, show_default=True, help="The amount; may be negative.")
-@ttl_option("a new counter")
+@ttl_option("the whole counter", default="as before, and for a new counter as the keyspace")
+@click.option(
+    "--request-id",
+    metavar="ID",
+    help="A unique text, such as a UUID. All commands with this ID and KEY count once.",
+)
 @hex_option
 @click.argument("key")
 def increment(
@@ -31,6 +36,7 @@ def increment(
     as_json: bool,
     by: int,
     ttl: float | None,
+    request_id: str | None,
     as_hex: bool,
     key: str,
     **options: Any,
@@ -38,14 +44,18 @@ def increment(
     """Add to the counter KEY, and print its sum.
 
     Concurrent commands can print the same sum, so it is no unique number. If an error says that
-    the write may still take effect, repeating the command can count twice.
+    the write may still take effect, repeating the command is safe only with --request-id.
 
     \b
-    Example:
+    Examples:
       dfs kv increment stock/apples --by -3
+      dfs kv increment stock/apples --by -3 --request-id order-1234
     """
     name = argument_bytes(key, "the key", as_hex=as_hex)
-    total = with_store(cluster_path, lambda s: s.increment(name, by, ttl=ttl, **chosen(options)))
+    total = with_store(
+        cluster_path,
+        lambda store: store.increment(name, by, ttl=ttl, request_id=request_id, **chosen(options)),
+    )
     if as_json:
         echo_json({"value": total})
     else:

@@ -40,7 +40,7 @@ class KeyspaceStatus(NamedTuple):
     """A keyspace and its usage, which is None while it is unknown.
 
     `used` is the bytes that count towards the quota. Outside strict keyspaces, both numbers are
-    estimates that include the tombstones of deleted and expired keys.
+    estimates. Deleted and expired keys do not count.
     """
 
     keyspace: Keyspace

@@ -5,6 +5,7 @@ import math
 from collections.abc import AsyncGenerator, Iterable
 from typing import NamedTuple, Unpack, cast
 
+from dfs.base.backoff import backoff
 from dfs.base.codec import pack, unpack
 from dfs.base.ids import USER_SPACE
 from dfs.client import kv
@@ -25,6 +26,7 @@ from dfs.cluster.keyspaces import (
     Keyspace,
     check_increment,
     check_members,
+    check_request_id,
 )
 from dfs.errors import (
     Busy,
@@ -41,6 +43,11 @@ from dfs.errors import (
 
 MAX_PAGE = 1000  # entries
 _NOT_APPLIED = (Busy, NotHome, StaleEpoch)  # errors that a coordinator raises only before a write
+_REFUSED = (
+    InvalidArgument,
+    Forbidden,
+    WrongKeyspace,
+)  # likewise, but no other node would accept it
 
 
 class KeyPage(NamedTuple):
@@ -201,16 +208,32 @@ class TypedKeyClient(KeyspaceClient):
         return await self._routed(key, write)
 
     async def increment(
-        self, key: bytes, amount: int = 1, *, ttl: float | None = None, **options: Unpack[Options]
+        self,
+        key: bytes,
+        amount: int = 1,
+        *,
+        ttl: float | None = None,
+        request_id: str | None = None,
+        **options: Unpack[Options],
     ) -> int:
         """Add to a counter, and return the sum that the coordinator knows afterwards.
 
-        Concurrent calls can return the same sum. `ttl` applies only if the call creates the
-        counter. The call is applied at most once: after an error with `outcome_unknown`, repeating
-        it can count twice. Raises the errors of `put`.
+        Concurrent calls can return the same sum. Raises the errors of `put`.
+
+        - `ttl`: the seconds from now until the whole counter expires. Without it, a new counter
+          gets the keyspace's default, and an existing one keeps its expiry.
+        - `request_id`: a unique text, such as a UUID. All calls with this ID and key count once,
+          so the client resends the call, and you can repeat it after an error. Another amount with
+          the same ID raises `InvalidArgument`.
+
+        Without an ID, the call is applied at most once, and repeating it after an error with
+        `outcome_unknown` can count twice.
         """
         key = checked_key(key, options)
         check_increment(amount)
+        if request_id is not None:
+            check_request_id(request_id)
+            options = cast("Options", {**options, "request_id": request_id})
 
         async def write(keyspace: Keyspace | None) -> int:
             given = await self._writing(key, keyspace, INCREMENT, ttl, options)
@@ -219,32 +242,42 @@ class TypedKeyClient(KeyspaceClient):
         return await self._routed(key, write)
 
     async def _increment(self, key: bytes, amount: int, options: Options) -> int:
-        """The read finds a live coordinator, and shows it the deletes that it has missed."""
+        """Send an increment until it is done. After an unknown outcome, that needs a request ID."""
         deadline, clock, full = self._deadline(), self.cluster.clock, set[int]()
-        failures = 0
+        may_resend, failures, unanswered = "request_id" in options, 0, 0
         while True:
-            read = KvCall("kv.get", (USER_SPACE, key, {**options, "eventual": True}), deadline)
-            read.skipped = failures
-            _, seen, info = await self._call(read, key)
-            node, request = info["coordinator"], self.cluster.random.randbytes(16)
-            args = (USER_SPACE, key, pack(amount), seen, {**options, "request": request})
+            node = None
             try:
+                node, seen = await self._coordinator_of_increment(key, options, failures, deadline)
+                given = {**options, "request": self.cluster.random.randbytes(16)}
+                args = (USER_SPACE, key, pack(amount), seen, given)
                 left = max(deadline - clock.monotonic(), 0.001)
-                return int((await self._attempt(node, "kv.put", args, left))[0])
+                limit = backoff(unanswered // 2, kv.ATTEMPT_TIMEOUT, left) if may_resend else left
+                return int((await self._attempt(node, "kv.put", args, limit))[0])
             except DfsError as e:
-                refused = isinstance(e, DiskFull) and not e.details
-                if not refused and not isinstance(e, _NOT_APPLIED):
-                    e.outcome_unknown = not isinstance(
-                        e, InvalidArgument | Forbidden | WrongKeyspace
-                    )
-                    self._note_failure(node, e)
+                is_full = isinstance(e, DiskFull) and not e.details
+                is_unknown = not (node is None or is_full or isinstance(e, _NOT_APPLIED + _REFUSED))
+                unanswered += is_unknown
+                e.outcome_unknown = unanswered > 0
+                if node is None or isinstance(e, _REFUSED) or (is_full and node in full):
                     raise
-                if refused and node in full:
+                self._note_failure(node, e)
+                if is_unknown and not may_resend:
                     raise
-                full |= {node} if refused else set()
+                full |= {node} if is_full else set()
                 await self._pause(failures := failures + 1, deadline)
                 if clock.monotonic() >= deadline:
                     raise
+
+    async def _coordinator_of_increment(
+        self, key: bytes, options: Options, skipped: int, deadline: float
+    ) -> tuple[int, bytes]:
+        """A read finds a live coordinator, and shows it the writes that it has missed."""
+        given = {name: value for name, value in options.items() if name != "request_id"}
+        read = KvCall("kv.get", (USER_SPACE, key, {**given, "eventual": True}), deadline)
+        read.skipped = skipped
+        _, seen, info = await self._call(read, key)
+        return info["coordinator"], seen
 
     async def add(
         self, key: bytes, *members: bytes, ttl: float | None = None, **options: Unpack[Options]

@@ -125,7 +125,10 @@ async def test_a_stale_map_is_refreshed_and_the_request_sent_again() -> None:
 async def test_scan_follows_the_cursor() -> None:
     pages = {b"": (((b"a", (b"1",), b"c"), (b"b", (b"2", b"2"), b"c")), b"x"), b"x": ((), b"")}
 
-    async with world(lambda _n, _m, args: pages[args[2]]) as w:
+    def answer(_node: int, method: str, args: tuple[Any, ...]) -> Any:
+        return pages[args[2]] if method == "kv.scan" else ((b"2", b"2"), b"c", {})
+
+    async with world(answer) as w:
         found = [entry async for entry in w.kv.scan(b"p", r=1)]
         assert [(e.key, e.values) for e in found] == [(b"a", (b"1",)), (b"b", (b"2",))]
         assert w.asked[0][2] == (0, b"p", b"", 500, {"r": 1})

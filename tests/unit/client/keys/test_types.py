@@ -19,6 +19,14 @@ full = pytest.mark.full
 LEADERLESS = TYPES[:-1]
 
 
+def live(world):
+    """The rows with values on each running node."""
+    return [
+        {row: data for row, data in rows.items() if not versions.is_encoded_tombstone(data)}
+        for rows in stored(world)
+    ]
+
+
 async def write(keys, key, **options):
     """Give a key the value 1 in the way of its type."""
     if key.startswith(b"counter/"):
@@ -162,9 +170,9 @@ async def test_a_keyspace_at_its_quota_refuses_growth_but_not_deletes_or_volumes
         async with world.filesystem(world.connect("mount"), "v") as fs:
             await fs.mkdir(ROOT_INO, b"writable", 0o755)
         await keys.change_keyspace(f"{kind}/".encode(), quota=95_000)
-        before = stored(world)
+        before = live(world)
         await keys.delete(names[9])
-        assert stored(world) == before
+        assert live(world) == before
         await keys.put(names[2], bytes(10_899 if kind != "strict" else 1))
         await keys.delete(names[0])
         await keys.put(names[1], b"smaller")

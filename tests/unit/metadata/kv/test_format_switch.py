@@ -29,7 +29,7 @@ async def test_a_new_cluster_switches_by_itself_and_remembers_it():
     async with running() as world:
         assert await written_formats(world) == [2, 2, 2]
         await restart(world, 0)
-        assert world.kvs[0].format.in_use == 2
+        assert world.kvs[0].format.in_use == 3
 
 
 async def test_an_upgraded_cluster_waits_for_the_operator_and_for_all_nodes():
@@ -40,7 +40,7 @@ async def test_an_upgraded_cluster_waits_for_the_operator_and_for_all_nodes():
         with pytest.raises(ConfigError, match="n2 does not answer"):
             await world.call(0, "kv.upgrade")
         await restart(world, 2)
-        assert await world.call(0, "kv.upgrade") == (2,)
+        assert await world.call(0, "kv.upgrade") == (3,)
         assert await written_formats(world) == [2, 2, 2]
 
 

@@ -96,7 +96,7 @@ def test_malformed_registers_are_refused(body):
 
 def test_another_format_is_refused_by_name():
     with pytest.raises(Corrupt, match="not a KV entry in a known format"):
-        decode(b"\x03" + encode(golden()["one"])[1:])
+        decode(b"\x04" + encode(golden()["one"])[1:])
 
 
 def test_contexts():
