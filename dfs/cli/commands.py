@@ -215,7 +215,14 @@ def _version_option(ctx: click.Context, _option: click.Parameter, given: bool) -
     envvar="DFS_TIMEOUT",
     help="How long a command waits for a quorum. [default: 20s; env: DFS_TIMEOUT]",
 )
-def cli(cluster_path: str | None, timeout: float | None) -> None:
+@click.option(
+    "--zone",
+    envvar="DFS_ZONE",
+    metavar="ZONE",
+    help="The zone of this client, for `dfs kv`. [default: that of the nodes on this machine; env: "
+    "DFS_ZONE]",
+)
+def cli(cluster_path: str | None, timeout: float | None, zone: str | None) -> None:
     """Use and operate dfs, a distributed file system.
 
     Select the cluster with --cluster or the environment variable DFS_CLUSTER. Without either,

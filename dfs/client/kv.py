@@ -15,6 +15,7 @@ Each call chooses its consistency through `Options`. The design follows DeCandia
 """
 
 import contextlib
+import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -29,7 +30,8 @@ from dfs.base.hashing import digest, partition_of
 from dfs.base.ids import USER_SPACE
 from dfs.client.connect import Cluster
 from dfs.client.kv_contexts import seal, unseal
-from dfs.cluster.keyspaces import LEVELS, Keyspace
+from dfs.client.zones import ClientZone
+from dfs.cluster.keyspaces import LEVELS, LOCAL_QUORUM, Keyspace
 from dfs.cluster.map import METADATA
 from dfs.errors import (
     Busy,
@@ -59,6 +61,7 @@ BLIND = b""  # a context that has seen nothing
 TIMEOUT = 10.0  # seconds for a whole operation
 ATTEMPT_TIMEOUT = 1.5  # seconds to wait for the first coordinator before asking another
 QUORUM_SHARE = 0.25  # of the timeout, after which `get_or_stale` settles for one replica
+OLD_NODE_MEMORY = 60.0  # seconds for which a node that has refused the option `zone` gets none
 PAGE = 500  # keys of a scan fetched at once
 _ELSEWHERE = (Unreachable, DeadlineExceeded, Busy, NotHome, StaleEpoch)
 _REFUSALS = (InvalidArgument, Forbidden, TooManySiblings, WrongKeyspace)  # Nothing was written.
@@ -67,7 +70,8 @@ _REFUSALS = (InvalidArgument, Forbidden, TooManySiblings, WrongKeyspace)  # Noth
 class Options(TypedDict, total=False):
     """The consistency options of a call. Explicit numbers override the level.
 
-    - `level`: "one", "quorum", "all", "local-quorum" or "each-zone".
+    - `level`: "one", "quorum", "all", "local-quorum" or "each-zone". "local-quorum" is a majority
+      of the replicas in the client's `zone`, or of all replicas if that zone has none.
     - `n`: the number of replicas that take part.
     - `r`, `w`: the replies that a read needs, and the durable copies that a write needs.
     - `pr`, `pw`: how many of those must be the key's own replicas and not fallback nodes.
@@ -174,20 +178,36 @@ def check_level(options: Options) -> None:
         )
 
 
+def _may_be_local(options: dict[str, Any]) -> bool:
+    """Whether a request has the level `local-quorum`, or that of a keyspace, which can change."""
+    level = options.get("level")
+    return level == LOCAL_QUORUM or (level is None and "keyspace" in options)
+
+
 class KV:
     """A client for plain keys, and for the cluster's own. Applications get a `KeyStore`."""
 
     def __init__(
-        self, cluster: Cluster, *, space: int = USER_SPACE, timeout: float = TIMEOUT
+        self, cluster: Cluster, *, space: int = USER_SPACE, timeout: float = TIMEOUT, zone: str = ""
     ) -> None:
-        """Use the connections of `cluster`. Every call returns or raises within `timeout` s."""
+        """Use the connections of `cluster`. Every call returns or raises within `timeout` s.
+
+        `zone` is as in `dfs.connect`, but does not default to the environment.
+        """
         self._guard = ForkGuard()
         self._cluster = cluster
         self._space = space
+        self._zone = ClientZone(cluster, zone)
         self._timeout = timeout
         self._silence = unresponsive_nodes_of(cluster.rpc, cluster.clock)
         self._epoch = -1  # of the map from which `_orders` was computed
         self._orders: dict[int, tuple[int, ...]] = {}  # partition -> coordinators, replicas first
+        self._without_zones: dict[int, float] = {}  # COMPAT(0.4): node -> when to ask it again
+
+    @property
+    def zone(self) -> str:
+        """The client's zone, or "" if it is in none."""
+        return self._zone.name
 
     async def get(self, key: bytes, **options: Unpack[Options]) -> Entry:
         """Read a key. Raises `NoQuorum`, `Unreachable` or `InvalidArgument`."""
@@ -429,6 +449,32 @@ class KV:
         return await self._attempt(node, call.method, call.args, timeout)
 
     async def _attempt(self, node: int, method: str, args: tuple[Any, ...], timeout: float) -> Any:
+        """Send a request once, with the client's zone if its level can depend on that."""
+        *head, options = args
+        if not isinstance(options, dict) or not _may_be_local(options):
+            return await self._request(node, method, args, timeout)
+        now = self._cluster.clock.monotonic()
+        is_old = now < self._without_zones.get(node, -math.inf)
+        # COMPAT(0.4): its nodes refuse the option. Any other invalid argument is refused again.
+        if not is_old:
+            with contextlib.suppress(InvalidArgument):
+                located = {**options, "zone": self._zone.name}
+                return await self._request(node, method, (*head, located), timeout)
+        if (options.get("level") or self._default_level(options)) == LOCAL_QUORUM:
+            is_scan = method not in ("kv.get", "kv.put")
+            partition = None if is_scan else partition_of_key(self._placed_by(head[1]), self._space)
+            options = {**options, "level": self._zone.level_without_option(node, partition)}
+        left = max(now + timeout - self._cluster.clock.monotonic(), 0.001)
+        result = await self._request(node, method, (*head, options), left)
+        if not is_old:
+            self._without_zones[node] = now + OLD_NODE_MEMORY
+        return result
+
+    def _default_level(self, options: dict[str, Any]) -> str:
+        """The level of the keyspace that a request names, as far as the client knows it."""
+        return ""
+
+    async def _request(self, node: int, method: str, args: tuple[Any, ...], timeout: float) -> Any:
         cluster_map = self._cluster.get_map()
         address = cluster_map.address(METADATA, node)
         result, _ = await self._cluster.rpc.call(
@@ -446,13 +492,17 @@ class KV:
         if found is None:
             replicas = cluster_map.read_replicas(METADATA, partition)
             rest = cluster_map.preference(METADATA, partition)
-            found = (*replicas, *(node for node in rest if node not in replicas))
+            others = [node for node in rest if node not in replicas]
+            found = (*self._nearest_first(replicas), *self._nearest_first(others))
             self._orders[partition] = found
         return found
 
     def _everybody(self) -> tuple[int, ...]:
         nodes = self._cluster.get_map().nodes
-        return tuple(node.number for node in nodes if node.metadata_addr)
+        return tuple(self._nearest_first([node.number for node in nodes if node.metadata_addr]))
+
+    def _nearest_first(self, nodes: Sequence[int]) -> Sequence[int]:
+        return self._zone.nearest_first(nodes) if self._space == USER_SPACE else nodes
 
     def _order(self, nodes: Sequence[int]) -> Sequence[int]:
         if not self._silence:

@@ -8,12 +8,12 @@ operation has one requirement per replica set, or per zone of each set.
 from collections.abc import Mapping
 from typing import Any
 
-from dfs.cluster.keyspaces import LEVELS
+from dfs.cluster.keyspaces import LEVELS, LOCAL_QUORUM
 from dfs.cluster.map import METADATA, ClusterMap, Row
 from dfs.errors import InvalidArgument
 
 _NUMBERS = ("n", "r", "w", "pr", "pw")
-_KNOWN = frozenset((*_NUMBERS, "level", "eventual", "request", "resent"))
+_KNOWN = frozenset((*_NUMBERS, "level", "eventual", "request", "resent", "zone"))
 REQUEST_SIZE = 16
 
 Requirement = tuple[Row, int, int]  # members, copies in all, copies on members
@@ -25,7 +25,7 @@ class QuorumOptions:
     Options with an equal `key` lead to equal plans.
     """
 
-    __slots__ = ("eventual", "key", "level", "n", "pr", "pw", "r", "request", "resent", "w")
+    __slots__ = ("eventual", "key", "level", "n", "pr", "pw", "r", "request", "resent", "w", "zone")
 
     def __init__(self, given: Mapping[str, Any]) -> None:
         unknown = [name for name in given if name not in _KNOWN]
@@ -45,6 +45,10 @@ class QuorumOptions:
         request = given.get("request", b"")
         if request.__class__ is not bytes or len(request) not in (0, REQUEST_SIZE):
             raise InvalidArgument(f"a request id has {REQUEST_SIZE} bytes, not {request!r:.60}")
+        if not isinstance(zone := given.get("zone"), str | None):
+            raise InvalidArgument(f"a zone must be a name, not {zone!r:.60}")
+        # The client's zone, or "" if it is in none. Only `local-quorum` depends on it.
+        self.zone: str | None = zone if level == LOCAL_QUORUM else None
         self.level: str | None = level
         self.n: int | None = given.get("n")
         self.r: int | None = given.get("r")
@@ -57,7 +61,7 @@ class QuorumOptions:
         numbers = (self.n, self.r, self.w, self.pr, self.pw)
         self.key: Any = None  # the defaults
         if level is not None or self.eventual or numbers != (None,) * 5:
-            self.key = (level, self.eventual, numbers)
+            self.key = (level, self.eventual, numbers, self.zone)
 
 
 DEFAULTS = QuorumOptions({})
@@ -68,7 +72,7 @@ def defaults_with(request: bytes) -> QuorumOptions:
     options = QuorumOptions.__new__(QuorumOptions)
     options.level = options.n = options.r = options.w = options.pr = options.pw = None
     options.eventual = options.resent = False
-    options.key = None
+    options.key = options.zone = None
     options.request = request
     return options
 
@@ -94,11 +98,12 @@ class QuorumPlan:
         if not options.eventual and options.level != "one" and _by_numbers(options):
             _check_overlap(copies, read[0], write[0])
         zones = {node.number: node.zone for node in cluster_map.nodes}
+        own = zones.get(me) if options.zone is None else options.zone  # COMPAT(0.4): none is sent
 
         def quotas(row: Row, total: int, homes: int) -> list[Requirement]:
             if not _by_numbers(options):  # a set has fewer than N replicas while a cluster grows
                 total, homes = min(total, len(row)), min(homes, len(row))
-            return _quotas(row, options.level, total, homes, zones, zones.get(me))
+            return _quotas(row, options.level, total, homes, zones, own)
 
         self.reads: tuple[Requirement, ...] = tuple(quotas(read_set, *read))
         self.writes: tuple[Requirement, ...] = tuple(

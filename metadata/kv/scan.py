@@ -176,7 +176,7 @@ class Scanner:
             typed = within and (within.keyspace.type, within.now)
             return await self._read(row, options, deadline, typed)
         given: dict[str, Any] = {} if options.level is None else {"level": options.level}
-        for name in ("n", "r", "w", "pr", "pw"):
+        for name in ("n", "r", "w", "pr", "pw", "zone"):
             if getattr(options, name) is not None:
                 given[name] = getattr(options, name)
         if options.eventual:

@@ -110,6 +110,12 @@ def chosen_timeout() -> float | None:
     return float(chosen) if chosen else None
 
 
+def chosen_zone() -> str:
+    """The name of `dfs --zone`, or "" if the user has not set it."""
+    ctx = click.get_current_context(silent=True)
+    return str((ctx and ctx.find_root().params.get("zone")) or "")
+
+
 def quorum_timeout() -> float:
     """Seconds to wait for a quorum: `dfs --timeout`."""
     return chosen_timeout() or DEFAULT_TIMEOUT

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from dfs.cli.common.invocation import F, cluster_file, quorum_timeout, run_async
+from dfs.cli.common.invocation import F, chosen_zone, cluster_file, quorum_timeout, run_async
 from dfs.cli.common.units import duration
 from dfs.cli.keys.entries import key_text
 from dfs.cluster.keyspaces import LEVELS
@@ -45,7 +45,7 @@ def quorum_options(*names: str) -> Callable[[F], F]:
             "--level",
             type=levels,
             help="Consistency level: how many replicas must answer. local-quorum is a majority in "
-            "the coordinator's zone; each-zone is a majority in every zone. [default: that of the "
+            "the client's zone; each-zone is a majority in every zone. [default: that of the "
             "keyspace, or quorum]",
         )(command)
 
@@ -101,7 +101,7 @@ def with_store(cluster_path: str | None, work: Callable[["KeyStore"], Awaitable[
     async def main() -> T:
         async with (
             reached(cluster_file(cluster_path)) as cluster,
-            open_store(cluster, timeout=quorum_timeout()) as store,
+            open_store(cluster, timeout=quorum_timeout(), zone=chosen_zone()) as store,
         ):
             return await work(store)
 

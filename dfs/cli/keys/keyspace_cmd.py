@@ -1,6 +1,7 @@
 """The `dfs kv` commands that create, list, change and drop keyspaces."""
 
 import os
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -19,11 +20,13 @@ from dfs.cli.common.invocation import (
 from dfs.cli.common.units import duration, limit_of_bytes
 from dfs.cli.display.tables import print_table
 from dfs.cli.keys.arguments import with_store
+from dfs.cli.keys.zone_output import warn_of_single_replicas
 from dfs.cluster.keyspaces import ACTIVE, LEVELS, SIBLINGS, STATE_NAMES, STRICT, TYPES, Keyspace
 from dfs.errors import NotFound
 
 if TYPE_CHECKING:
     from dfs.client.keys.keyspace_client import KeyspaceStatus
+    from dfs.client.keys.store import KeyStore
 
 _level_option = click.option(
     "--level",
@@ -96,7 +99,7 @@ def create(
     """
     settings: dict[str, Any] = {"level": level or "", "ttl": ttl or 0, "quota": quota or 0}
     settings["volume"] = volume
-    new = with_store(cluster_path, lambda store: store.create_keyspace(prefix, kind, **settings))
+    new = _define(cluster_path, lambda store: store.create_keyspace(prefix, kind, **settings))
     click.echo(f"created keyspace {new.name}" + (new.volume and f" in volume {new.volume}"))
     return _as_json(new)
 
@@ -115,7 +118,7 @@ def set_(cluster_path: str | None, prefix: bytes, **settings: Any) -> JsonObject
     """
     if all(value is None for value in settings.values()):
         raise click.UsageError("nothing to change: give --level, --ttl or --quota")
-    new = with_store(cluster_path, lambda store: store.change_keyspace(prefix, **settings))
+    new = _define(cluster_path, lambda store: store.change_keyspace(prefix, **settings))
     click.echo(f"changed keyspace {new.name}")
     return _as_json(new)
 
@@ -175,6 +178,17 @@ def _row(status: "KeyspaceStatus") -> tuple[str, ...]:
         "?" if used is None else human_size(used),
         human_size(keyspace.quota) if keyspace.quota else "none",
     )
+
+
+def _define(
+    cluster_path: str | None, change: Callable[["KeyStore"], Awaitable[Keyspace]]
+) -> Keyspace:
+    async def work(store: "KeyStore") -> Keyspace:
+        keyspace = await change(store)
+        warn_of_single_replicas(store.cluster, keyspace)
+        return keyspace
+
+    return with_store(cluster_path, work)
 
 
 def _as_json(keyspace: Keyspace) -> JsonObject:

@@ -308,6 +308,7 @@ def scan(
 @click.argument("key")
 def where(cluster_path: str | None, as_json: bool, key: str) -> None:
     """Show the partition, replicas and fallback nodes of KEY."""
+    from dfs.cli.keys.zone_output import describe_local_quorum, local_quorum_fields
     from dfs.client.diagnosis import reached
     from dfs.client.kv import partition_of_key
     from dfs.cluster.map import METADATA
@@ -322,6 +323,7 @@ def where(cluster_path: str | None, as_json: bool, key: str) -> None:
                 "partition": partition,
                 "homes": [newest.node(n).name for n in replicas],
                 "fallbacks": [newest.node(n).name for n in rest],
+                **local_quorum_fields(cluster, replicas),
             }
 
     found = run_async(work)
@@ -331,6 +333,7 @@ def where(cluster_path: str | None, as_json: bool, key: str) -> None:
     click.echo(f"partition {found['partition']}, replicas {', '.join(found['homes'])}")
     if found["fallbacks"]:
         click.echo(f"fallbacks {', '.join(found['fallbacks'])}")
+    click.echo(describe_local_quorum(found["zone"], found["local_replicas"], found["homes"]))
 
 
 @kv.command()

@@ -4,7 +4,7 @@ from typing import Any
 
 import click
 
-from dfs.cli.common.invocation import cluster_file, cluster_option
+from dfs.cli.common.invocation import chosen_zone, cluster_file, cluster_option
 from dfs.cli.servers.gateway_options import gateway_options, run_gateway, settings_fields
 
 
@@ -27,4 +27,6 @@ def serve(cluster_path: str | None, **options: Any) -> None:
     from dfs.kvgateway.server import serving
 
     settings = ListenSettings(**settings_fields(**options))
-    run_gateway("The key-value gateway", serving(cluster_file(cluster_path), settings))
+    run_gateway(
+        "The key-value gateway", serving(cluster_file(cluster_path), settings, chosen_zone())
+    )

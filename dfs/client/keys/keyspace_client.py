@@ -52,10 +52,15 @@ class KeyspaceClient(KV):
     """The base of `KeyStore`, which adds the operations on keys."""
 
     def __init__(
-        self, cluster: Cluster, nursery: trio.Nursery, *, timeout: float = kv.TIMEOUT
+        self,
+        cluster: Cluster,
+        nursery: trio.Nursery,
+        *,
+        timeout: float = kv.TIMEOUT,
+        zone: str = "",
     ) -> None:
         """`nursery` runs the sessions of strict keyspaces, until `close`."""
-        super().__init__(cluster, timeout=timeout)
+        super().__init__(cluster, timeout=timeout, zone=zone)
         self.cluster, self.timeout = cluster, timeout
         self._nursery = nursery
         self._known = KeyspaceCatalog()
@@ -89,6 +94,10 @@ class KeyspaceClient(KV):
     def _placed_by(self, key: bytes) -> bytes:
         keyspace = self._known.find(key)
         return key if keyspace is None else keyspace.placed_by(key)
+
+    def _default_level(self, options: dict[str, Any]) -> str:
+        keyspace = self._known.by_id.get(options["keyspace"])
+        return keyspace.level if keyspace else ""
 
     def _learn(self, prefix: bytes, found: list[Keyspace]) -> None:
         """Replace what is known about the keys with a prefix."""

@@ -6,6 +6,7 @@ async with dfs.connect("cluster.json") as keys:
 """
 
 import contextlib
+import os
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, BinaryIO, Unpack
 
@@ -16,6 +17,7 @@ from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reached
 from dfs.client.keys.operations import TypedKeyClient
 from dfs.client.kv import Options
+from dfs.client.zones import ZONE_VARIABLE
 from dfs.system.contexts import ClusterChoice, find_cluster
 
 if TYPE_CHECKING:
@@ -57,16 +59,18 @@ class KeyStore(TypedKeyClient):
 
 
 @contextlib.asynccontextmanager
-async def open_store(cluster: Cluster, *, timeout: float = kv.TIMEOUT) -> AsyncIterator[KeyStore]:
+async def open_store(
+    cluster: Cluster, *, timeout: float = kv.TIMEOUT, zone: str = ""
+) -> AsyncIterator[KeyStore]:
     """Use a connected cluster's key-value store. The block's error is not wrapped in a group."""
     error: Exception | KeyboardInterrupt | SystemExit | GeneratorExit | None = None
     async with trio.open_nursery() as nursery:
-        store = KeyStore(cluster, nursery, timeout=timeout)
         try:
-            yield store
+            store = KeyStore(cluster, nursery, timeout=timeout, zone=zone)
+            with contextlib.closing(store):
+                yield store
         except (Exception, KeyboardInterrupt, SystemExit, GeneratorExit) as e:
             error = e
-        store.close()
         nursery.cancel_scope.deadline = trio.current_time() + CLOSE_TIMEOUT
     if error is not None:
         raise error
@@ -74,13 +78,20 @@ async def open_store(cluster: Cluster, *, timeout: float = kv.TIMEOUT) -> AsyncI
 
 @contextlib.asynccontextmanager
 async def connect(
-    cluster: ClusterChoice = None, *, timeout: float = kv.TIMEOUT
+    cluster: ClusterChoice = None, *, timeout: float = kv.TIMEOUT, zone: str | None = None
 ) -> AsyncIterator[KeyStore]:
     """Connect to the key-value store for the duration of a `with` block.
 
     `cluster` selects the cluster in the same way as for `open_volume`. `timeout` limits each
-    call, in seconds. Raises `ConfigError` for an unusable file, and `Unreachable` if no node
+    call, in seconds. The client prefers the nodes of `zone`, and `local-quorum` refers to it. The
+    default is `DFS_ZONE`, or else the zone of the nodes on this machine.
+
+    Raises `ConfigError` for an unusable file or an unknown zone, and `Unreachable` if no node
     replies.
     """
-    async with reached(find_cluster(cluster)) as found, open_store(found, timeout=timeout) as store:
+    zone = os.environ.get(ZONE_VARIABLE, "") if zone is None else zone
+    async with (
+        reached(find_cluster(cluster)) as found,
+        open_store(found, timeout=timeout, zone=zone) as store,
+    ):
         yield store

@@ -88,6 +88,7 @@ VARIABLES = """
 | `DFS_CONFIG` | `dfs.toml` next to the cluster file | The configuration file. An empty value disables it. |
 | `DFS_CREDENTIAL` | `credential.pem` next to the cluster file | The credential to authenticate with. |
 | `DFS_TIMEOUT` | `20` | Seconds that a command waits for a quorum. Same as `--timeout`. |
+| `DFS_ZONE` | that of the nodes on this machine | The [zone](../kv.md#zones) of `dfs kv`, its gateway and `dfs.connect`. Same as `dfs --zone`. |
 | `DFS_LOG` | no log; `info` for `dfs csi` | Log level of a command: `debug`, `info`, `warning` or `error`. |
 | `DFS_MAX_VOLUMES` | what fits into memory | The [volumes per node](../mount-memory.md#volumes-per-node) that `dfs csi` reports. Same as `--max-volumes`. |
 | `DFS_CLIENT_NOTE` | none | Set by the unit `dfs-mount@` and the Compose service `mount`, so that a mount that is restarted after a crash cannot escape a [fence](../clients.md#fences). |
