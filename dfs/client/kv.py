@@ -302,10 +302,10 @@ class KV:
         return [(Keyspace.from_record(record), usage) for record, usage in listed], time
 
     async def _page(
-        self, prefix: bytes, cursor: bytes, limit: int, options: Options
+        self, prefix: bytes, cursor: bytes, limit: int, options: Options, group: bytes = b""
     ) -> tuple[list[Entry], bytes]:
         args = (self._space, prefix, cursor, limit, dict(options))
-        items, cursor = await self._call(KvCall("kv.scan", args, self._deadline()))
+        items, cursor = await self._call(KvCall("kv.scan", args, self._deadline()), group)
         entries = []
         for key, values, context, *details in items:
             info = dict(zip(("expires", "calls"), details, strict=False))

@@ -68,6 +68,7 @@ def _error_content(status: int) -> _Json:
 
 _TEXT, _INTEGER, _BYTES = {"type": "string"}, {"type": "integer"}, _ref("Bytes")
 _VALUE = {"type": "string", "format": "binary"}
+_BOUND = {**_TEXT, "maxLength": MAX_KEY}
 _MEMBERS = _array(_BYTES, minItems=1, maxItems=MEMBERS_PER_CALL)
 _UPDATES = {
     INCREMENT: {**_INTEGER, "format": "int64", "minimum": -MAX_INCREMENT, "maximum": MAX_INCREMENT},
@@ -101,6 +102,10 @@ _SCHEMAS = {
         level=_nullable("string", "The default consistency level."),
         ttl=_nullable("number", "The default time to live, in seconds."),
         quota=_nullable("integer", "The limit, in bytes."),
+        separator={
+            "description": "Ends the group of a key; null unless the keyspace is ordered.",
+            "oneOf": [_BYTES, {"type": "null"}],
+        },
         used=_nullable("integer", "Bytes; null if unknown, or if the grant covers only a part."),
         entries=_nullable("integer", "The estimated number of keys; null as for `used`."),
     ),
@@ -115,7 +120,16 @@ _PARAMETERS: dict[str, tuple[str, _Json]] = {
         "The time to live: seconds, a duration such as `5m`, or `never`. It needs a keyspace.",
         {**_TEXT, "examples": ["90", "5m", "never"]},
     ),
-    "prefix": ("A grant must cover all keys with this prefix.", {**_TEXT, "maxLength": MAX_KEY}),
+    "prefix": (
+        "A grant must cover all keys with this prefix, or with what `start` and `end` share.",
+        _BOUND,
+    ),
+    "start": ("Omit the keys below this one. Only within a group.", _BOUND),
+    "end": ("Omit this key and those above it. Only within a group.", _BOUND),
+    "reverse": (
+        "Begin with the greatest key. Only within a group.",
+        {"type": "boolean", "default": False},
+    ),
     "cursor": ("The cursor of the previous page.", _TEXT),
     "limit": (
         "The maximum number of entries.",
@@ -194,7 +208,8 @@ _OPERATIONS: dict[routes.KvRoute, tuple[str, dict[int, _Json]]] = {
         },
     ),
     routes.SCAN: (
-        "List the keys with a prefix and their values, in no useful order.",
+        "List the keys with a prefix and their values. They are in key order only within one group"
+        " of an ordered keyspace.",
         {
             200: _response(
                 "A page. It can be empty before the end.",

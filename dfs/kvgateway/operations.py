@@ -22,6 +22,7 @@ from dfs.kvgateway.request import CONTEXT, IDEMPOTENCY_KEY, KvRequest, cursor_te
 from dfs.kvgateway.responses import KvResponse, empty_response, json_response, value_response
 
 MAX_SCANS = 4  # pages that are read at once; each can take tens of MiB, and keeps all nodes busy
+MAX_RANGES = 16  # the same within one group, which must not queue behind the slow scans
 TYPE, EXPIRES = "Dfs-Type", "Dfs-Expires"
 
 
@@ -38,7 +39,8 @@ class KvOperations:
 
     def __init__(self, store: KeyStore) -> None:
         self._store = store
-        self._scans = trio.Semaphore(MAX_SCANS)
+        self._scans = trio.Semaphore(MAX_SCANS, max_value=MAX_SCANS)
+        self._ranges = trio.Semaphore(MAX_RANGES, max_value=MAX_RANGES)
         self._handlers = {
             routes.GET: self._get,
             routes.PUT: self._put,
@@ -149,29 +151,39 @@ class KvOperations:
 
     async def _scan(self, call: KvHttpCall) -> KvResponse:
         request = call.request
-        prefix, cursor, limit = request.prefix(), request.cursor(), request.limit()
-        options = request.options()
-        if not call.caller.may_read_all(b""):
-            # A strict scan passes over all keys, so its cursors are hashes of other users' keys.
-            keyspace = await self._store.keyspace_of(prefix)
-            if (
-                keyspace
-                and keyspace.type == STRICT
-                and not call.caller.may_read_all(keyspace.prefix)
-            ):
-                why = f"a scan needs a grant for the whole strict keyspace {keyspace.name}"
-                call.caller.refuse(routes.SCAN.name, prefix, why)
-        with trio.move_on_after(self._store.timeout) as waiting:
-            await self._scans.acquire()
-        if waiting.cancelled_caught:
-            message = f"The gateway is at its limit of {MAX_SCANS} concurrent scans: retry."
-            raise KvHttpError("overloaded", message)
-        try:
-            page = await self._store.page(prefix, cursor, limit, **options)
-        finally:
-            self._scans.release()
+        prefix, start, end, reverse = request.key_range()
+        cursor, limit, options = request.cursor(), request.limit(), request.options()
+        in_group = self._store.is_known_group(prefix)
+        await self._require_strict_grant(call.caller, prefix)
+        async with self._slot(self._ranges if in_group else self._scans):
+            page = await self._store.page(
+                prefix, cursor, limit, start=start, end=end, reverse=reverse, **options
+            )
+        if in_group:  # The page may have found a strict keyspace in place of the ordered one.
+            await self._require_strict_grant(call.caller, prefix)
         entries = [*map(_entry_json, page.entries)]
         return json_response({"entries": entries, "cursor": cursor_text(page.cursor) or None})
+
+    async def _require_strict_grant(self, caller: KvCaller, prefix: bytes) -> None:
+        """A strict scan passes over all keys, so its cursors are hashes of other users' keys."""
+        if caller.may_read_all(b"") or self._store.is_known_group(prefix):
+            return
+        keyspace = await self._store.keyspace_of(prefix)
+        if keyspace and keyspace.type == STRICT and not caller.may_read_all(keyspace.prefix):
+            why = f"a scan needs a grant for the whole strict keyspace {keyspace.name}"
+            caller.refuse(routes.SCAN.name, prefix, why)
+
+    @contextlib.asynccontextmanager
+    async def _slot(self, slots: trio.Semaphore) -> AsyncIterator[None]:
+        with trio.move_on_after(self._store.timeout) as waiting:
+            await slots.acquire()
+        if waiting.cancelled_caught:
+            message = f"The gateway is at its limit of {slots.max_value} concurrent scans: retry."
+            raise KvHttpError("overloaded", message)
+        try:
+            yield
+        finally:
+            slots.release()
 
     async def _keyspaces(self, call: KvHttpCall) -> KvResponse:
         caller = call.caller
@@ -211,6 +223,7 @@ def _keyspace_json(status: KeyspaceStatus, caller: KvCaller) -> dict[str, Any]:
         "level": keyspace.level or None,
         "ttl": keyspace.ttl or None,
         "quota": keyspace.quota or None,
+        "separator": to_json(keyspace.separator) or None,
         "used": status.used if whole else None,
         "entries": status.entries if whole else None,
     }

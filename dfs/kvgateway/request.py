@@ -14,6 +14,7 @@ import h11
 from dfs.base import durations
 from dfs.base.json_bytes import from_json
 from dfs.client.keys.conditions import ANY_VERSION
+from dfs.client.keys.key_range import KeyRange
 from dfs.client.keys.operations import MAX_PAGE
 from dfs.client.kv import BLIND, MAX_KEY, Options
 from dfs.client.kv_contexts import from_text
@@ -89,10 +90,18 @@ class KvRequest:
         return seconds
 
     def prefix(self) -> bytes:
-        """The prefix of a scan."""
-        if len(prefix := self.query.get("prefix", b"")) > MAX_KEY:
-            raise _invalid("prefix", f"at most {MAX_KEY} bytes", len(prefix))
-        return prefix
+        """What all keys of a scan begin with."""
+        return self.key_range().prefix
+
+    def key_range(self) -> KeyRange:
+        """The keys of a scan."""
+        if (reverse := self._text("reverse")) not in (None, "true", "false"):
+            raise _invalid("reverse", "true or false", reverse)
+        get = self.query.get
+        try:
+            return KeyRange.of(get("prefix", b""), get("start"), get("end"), reverse == "true")
+        except InvalidArgument as e:
+            raise KvHttpError("invalid_parameter", f"The scan is invalid: {e}.") from e
 
     def limit(self) -> int:
         """The size of a page."""

@@ -49,7 +49,7 @@ GET = KvRoute("get", ("level",), (IF_MATCH, IF_NONE_MATCH))
 PUT = KvRoute("put", ("level", "ttl"), (CONTEXT, IF_MATCH, IF_NONE_MATCH), True, True)
 DELETE = KvRoute("delete", ("level",), (CONTEXT, IF_MATCH), True)
 UPDATE = KvRoute("update", ("level", "ttl"), (CONTEXT, IDEMPOTENCY_KEY), True, True)
-SCAN = KvRoute("scan", ("prefix", "cursor", "limit", "level"))
+SCAN = KvRoute("scan", ("prefix", "start", "end", "reverse", "cursor", "limit", "level"))
 KEYSPACES = KvRoute("keyspaces")
 DESCRIBE = KvRoute("describe")
 

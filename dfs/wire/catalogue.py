@@ -422,7 +422,9 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (_SPACE, ("prefix", BYTES), ("cursor", BYTES), ("limit", COUNT), _OPTIONS),
             "(((key, values, context), ...), cursor)",
             'The cursor b"" means the start in a request, and the end in a reply. A page before the end can be empty. '
-            "With the option `keyspace`, each item also has the expiries of its values, and the `calls` of `kv.get`.",
+            "With the option `keyspace`, each item also has the expiries of its values, and the `calls` of `kv.get`. "
+            "If the prefix begins with a group of an ordered keyspace, the items are in key order, and the option `range` "
+            "can be (start, end or None, reverse). The end is excluded.",
         ),
         "kv.keyspaces": RpcMethod(
             ANYBODY,
@@ -474,6 +476,12 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (_FROM, _SPACE, ("prefix", BYTES), ("place", many("partitions as u16s, the row before")),
              ("limit", COUNT)),
             '(((row, register), ...), last_row or b"")',
+        ),
+        "reg.range": RpcMethod(
+            NODE,
+            (_FROM, ("start", BYTES), ("end", BYTES), ("reverse", FLAG), ("limit", COUNT)),
+            "(((row, register), ...), has_more)",
+            "The first or the last rows in [start, end), which must be in one partition. Tombstones count for the limit.",
         ),
     },
     "Volumes": {

@@ -196,6 +196,10 @@ class KvReplica:
         """Whether a batch is in progress, so that the store may show data that is not durable."""
         return bool(self._unstored)
 
+    def is_unstored(self, row: bytes) -> bool:
+        """Whether the batch in progress changes a row."""
+        return row in self._unstored
+
     def is_clearing(self, partition: int) -> bool:
         """Whether the store may still show rows of a regained partition that will be dropped."""
         return partition in self.regained.pending or partition in self._clearing

@@ -7,7 +7,7 @@ after `PAGE_TIME`, even if it is empty, so that a slow scan makes progress befor
 
 Keys whose copies differ, or whose partition is moving, are read again with an ordinary get. A scan
 is not a snapshot. A key that exists throughout is returned once, and one that is created or deleted
-meanwhile may be missed.
+meanwhile may be missed. `ranges.py` has the scans within one group of an ordered keyspace.
 """
 
 from collections.abc import Awaitable, Callable
@@ -109,7 +109,7 @@ class Scanner:
             cut_at = max(until, trio.current_time() + PAGE_TIME / 2)
             for start in range(0, len(rows), PARALLEL_READS):
                 batch = {found: answers[found] for found in rows[start : start + PARALLEL_READS]}
-                agreed = await self._agree(batch, options, deadline, within)
+                agreed = await self.agree(batch, options, deadline, within)
                 for found in batch:
                     if values := agreed[found][0]:
                         key = within.key_of(found) if within else found[HEAD:]
@@ -122,14 +122,14 @@ class Scanner:
             window *= 2
         return tuple(items), row[1:]
 
-    async def _agree(
+    async def agree(
         self,
         copies: dict[bytes, list[bytes]],
         options: QuorumOptions,
         deadline: float,
         within: ScannedKeyspace | None,
     ) -> dict[bytes, tuple[Any, ...]]:
-        """Return the item of each row, without its key."""
+        """Turn the copies of each row from a read quorum into its item, without the key."""
         agreed: dict[bytes, tuple[Any, ...]] = {}
         errors: list[DfsError] = []
 

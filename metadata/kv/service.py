@@ -38,6 +38,7 @@ from dfs.metadata.kv.operation import Ticket
 from dfs.metadata.kv.outbox import ERROR, Outbox
 from dfs.metadata.kv.peer_space import PeerSpace
 from dfs.metadata.kv.quorum import QuorumOptions
+from dfs.metadata.kv.ranges import RangeScanner, RowSpan, SpanSource
 from dfs.metadata.kv.replica import (
     GET,
     HINT,
@@ -117,6 +118,8 @@ class KvService:
             observe=self.core.observe, inflight=inflight, on_written=self._peer_space.note,
         )  # fmt: skip
         self._scanner = Scanner(env.rpc, number, self.core, get_map, self._offer, self._read)
+        self._spans = SpanSource(store, self.replica)
+        self._ranges = RangeScanner(env.rpc, self.core, self._scanner, self._spans, self._offer)
         self._ticker: Task | None = None  # parked: nothing is under way
 
     def handlers(self) -> dict[str, Handler]:
@@ -132,6 +135,7 @@ class KvService:
             "reg.format": self.format.on_survey,
             "reg.batch": self._batch,
             "reg.scan": self._scan_rows,
+            "reg.range": self._range_rows,
         }
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -286,6 +290,12 @@ class KvService:
         deadline = min(ctx.deadline, self._env.clock.monotonic() + MAX_TIMEOUT)
         keyspace = self._router.scanned(space, prefix, given)
         within = keyspace and ScannedKeyspace(keyspace, self.keyspaces.now())
+        if within is not None and within.keyspace.group_of(prefix):
+            now, given = self._env.clock.monotonic(), dict(given)
+            bounds = given.pop("range", None)
+            options, deadline = parse_options(given, keyspace), _answer_by(now, ctx.deadline)
+            page = await self._ranges.page(within, prefix, bounds, after, limit, options, deadline)
+            return page, b""
         items, cursor = await self._scanner.page(
             space, prefix, after, limit, parse_options(given, keyspace), deadline, within
         )
@@ -353,6 +363,14 @@ class KvService:
         if self.registers.unstored:
             await self.replica.write(())
         return await scan_rows(self.registers, ctx.epoch, space, prefix, wanted, limit), b""
+
+    async def _range_rows(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        _from_node, start, end, reverse, count = args
+        if self._keeper is not None and ctx.epoch > self._keeper.current.epoch:
+            await self._keeper.catch_up(ctx.epoch)
+        return tuple(await self._spans.read(ctx.epoch, RowSpan(start, end, reverse), count)), b""
 
     # ------------------------------------------------------------------------------------ effects
 

@@ -262,6 +262,12 @@ class Store:
         start, stop = bounds(prefix, after, end)
         return self._state.reader.scan(start, stop, limit, skip_lost=skip_lost, max_bytes=max_bytes)
 
+    def between(
+        self, start: bytes, end: bytes, limit: int, *, reverse: bool = False, max_bytes: int = 0
+    ) -> list[Item]:
+        """Like `scan` for the keys in [start, end). With `reverse`, the last ones, descending."""
+        return self._state.reader.scan(start, end, limit, max_bytes=max_bytes, reverse=reverse)
+
     def iterate(
         self,
         prefix: bytes = b"",

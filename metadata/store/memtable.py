@@ -1,13 +1,15 @@
 """The memtable: the newest writes, in a dict whose keys are sorted on demand.
 
 A dict insert is ten times cheaper than an insert into a sorted container. The first scan or flush
-after a write sorts the keys, and timsort merges the few new ones in one pass.
+after a write sorts the keys, and timsort merges the new ones in one pass.
 """
 
+from bisect import insort
 from collections.abc import Iterable
 from typing import Any
 
 OVERHEAD = 120  # bytes of a dict slot, two object headers and a place in the key list
+_FEW = 32  # new keys that are cheaper to insert than a pass that compares all keys
 _EXPIRY = 90  # bytes of the pair and the number of a value that expires
 
 Value = bytes | None | tuple[bytes, int]  # None: deleted; with seconds since the epoch: expires
@@ -56,8 +58,13 @@ class Memtable:
     def sorted_keys(self) -> list[bytes]:
         """All keys, ascending; the list is replaced, never changed, by later calls."""
         if self._new:
-            self._sorted = self._sorted + self._new
-            self._sorted.sort()
+            if len(self._new) <= _FEW:
+                self._sorted = self._sorted.copy()
+                for key in self._new:
+                    insort(self._sorted, key)
+            else:
+                self._sorted = self._sorted + self._new
+                self._sorted.sort()
             self._new = []
         return self._sorted
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import ref
 
 from dfs.errors import Corrupt
-from dfs.metadata.store import iterate
+from dfs.metadata.store import backward, iterate
 from dfs.metadata.store.cache import BlockCache
 from dfs.metadata.store.iterate import CHUNK, Item
 from dfs.metadata.store.local_rows import is_own
@@ -138,9 +138,16 @@ class StoreReader:
         return data if expires > self._now() else None
 
     def scan(
-        self, start: bytes, end: bytes, limit: int, *, skip_lost: bool = False, max_bytes: int = 0
+        self,
+        start: bytes,
+        end: bytes,
+        limit: int,
+        *,
+        skip_lost: bool = False,
+        max_bytes: int = 0,
+        reverse: bool = False,
     ) -> list[tuple[bytes, bytes]]:
-        """Up to `limit` items in [start, end), ascending, without deleted ones.
+        """Up to `limit` items in [start, end), without deleted ones; descending if `reverse`.
 
         An empty `end` is the end of the key space.  Raises `Corrupt` when any item of the part
         that was looked at may be lost; with `skip_lost` those are left out. With `max_bytes`,
@@ -149,7 +156,8 @@ class StoreReader:
         result: list[tuple[bytes, bytes]] = []
         size = 0
         if limit > 0:
-            for stretch in self.stretches(start, end, limit, skip_lost=skip_lost, keep=True):
+            read = self._descending if reverse else partial(self.stretches, keep=True)
+            for stretch in read(start, end, limit, skip_lost=skip_lost):
                 if max_bytes:
                     for taken, (_, value) in enumerate(stretch, len(result) + 1):
                         size += len(value)
@@ -161,6 +169,19 @@ class StoreReader:
                     break
         del result[max(0, limit) :]
         return result
+
+    def _descending(
+        self, start: bytes, end: bytes, want: int, *, skip_lost: bool
+    ) -> Iterator[list[Item]]:
+        runs = () if is_own(self._own, start, end) else self.runs
+        fetch, want = iterate.caching(self._cache), min(want, CHUNK)
+        while not end or start < end:
+            low = backward.window_start(self.memtables, runs, start, end, fetch=fetch, want=want)
+            window = self.stretches(low, end, want, skip_lost=skip_lost, keep=True)
+            yield [item for stretch in window for item in stretch][::-1]
+            if low == start:
+                return
+            end, want = low, min(2 * want, CHUNK)
 
     def stretches(
         self,

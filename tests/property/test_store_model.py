@@ -97,6 +97,12 @@ class Driver:
         now = dict(live(state, self.wall.now))
         assert self.store.scan(b"", limit=10**6) == list(now.items())
         assert list(self.store.iterate()) == list(now.items())
+        random = Random(len(self.past))
+        start, end = sorted(b"k%02d" % random.randrange(32) for _ in range(2))
+        limit, inside = random.randrange(1, 9), [p for p in now.items() if start <= p[0] < end]
+        assert self.store.between(start, end, limit) == inside[:limit]
+        assert self.store.between(start, end, limit, reverse=True) == inside[::-1][:limit]
+        assert self.store.between(b"", b"", 10**6, reverse=True) == list(now.items())[::-1]
         for i in range(31):
             key = b"k%02d" % i
             assert self.store.get(key) == now.get(key)

@@ -257,6 +257,10 @@ PINS = {
         "drops_undecided": (0, "has lost commit"),
         "heeds_excluded": (0, "has seen forks"),
     },
+    "ranges": {
+        "first_copy": (0, "R3:"),
+        "whole_replies": (1, "R2:"),
+    },
     "redundancy": {
         "hasty": (0, "was not away for"),
         "deaf": (0, "s not (3,) are out"),

@@ -20,6 +20,7 @@ from dfs.cli.common.invocation import (
 from dfs.cli.common.units import duration, limit_of_bytes
 from dfs.cli.display.tables import print_table
 from dfs.cli.keys.arguments import with_store
+from dfs.cli.keys.entries import key_text
 from dfs.cli.keys.zone_output import warn_of_single_replicas
 from dfs.cluster.keyspaces import ACTIVE, LEVELS, SIBLINGS, STATE_NAMES, STRICT, TYPES, Keyspace
 from dfs.errors import NotFound
@@ -70,6 +71,12 @@ _prefix_argument = click.argument("prefix", callback=lambda _c, _p, text: os.fse
     help="For a strict keyspace, take over this restored, cloned or promoted volume with its keys. "
     "From then on, `dfs kv drop` deletes it.",
 )
+@click.option(
+    "--separator",
+    metavar="TEXT",
+    help="Order the keyspace. Keys that are equal up to the first TEXT after PREFIX form a group, "
+    "which is stored in one partition, in key order. It cannot be changed later.",
+)
 @_prefix_argument
 def create(
     cluster_path: str | None,
@@ -78,6 +85,7 @@ def create(
     ttl: float | None,
     quota: int | None,
     volume: str,
+    separator: str | None,
     prefix: bytes,
 ) -> JsonObject:
     """Create a keyspace for the keys that begin with PREFIX.
@@ -96,9 +104,12 @@ def create(
     Examples:
       dfs kv create carts/ --type set --level one --ttl 30d --quota 1G
       dfs kv create locks/ --type strict
+      dfs kv create chats/ --type lww --separator /
     """
+    if separator == "":
+        raise click.UsageError("--separator needs at least one character")
     settings: dict[str, Any] = {"level": level or "", "ttl": ttl or 0, "quota": quota or 0}
-    settings["volume"] = volume
+    settings |= {"volume": volume, "separator": os.fsencode(separator or "")}
     new = _define(cluster_path, lambda store: store.create_keyspace(prefix, kind, **settings))
     click.echo(f"created keyspace {new.name}" + (new.volume and f" in volume {new.volume}"))
     return _as_json(new)
@@ -169,9 +180,10 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
 def _row(status: "KeyspaceStatus") -> tuple[str, ...]:
     keyspace, used, entries = status
     state = "" if keyspace.state == ACTIVE else f" ({STATE_NAMES[keyspace.state]})"
+    order = f", separator {key_text(keyspace.separator)}" if keyspace.separator else ""
     return (
         keyspace.name,
-        keyspace.type + state,
+        keyspace.type + order + state,
         "-" if keyspace.type == STRICT else keyspace.level or "quorum",
         format_duration(keyspace.ttl) if keyspace.ttl else "never",
         "?" if entries is None else str(entries),
@@ -200,6 +212,7 @@ def _as_json(keyspace: Keyspace) -> JsonObject:
         "ttl": keyspace.ttl or None,
         "quota": keyspace.quota or None,
         "volume": keyspace.volume or None,
+        "separator": to_json(keyspace.separator) or None,
     }
 
 

@@ -1,6 +1,5 @@
 """`dfs kv`, which reads and writes the cluster's key-value store."""
 
-import contextlib
 import shlex
 import sys
 from collections.abc import Awaitable, Callable
@@ -252,6 +251,9 @@ def delete(
     show_default=True,
     help="Maximum number of keys to print.",
 )
+@click.option("--start", metavar="KEY", help="Omit the keys below this one.")
+@click.option("--end", metavar="KEY", help="Omit this key and those above it.")
+@click.option("--reverse", is_flag=True, help="Begin with the greatest key.")
 @click.option("--keys", "only_keys", is_flag=True, help="Print only the keys.")
 @hex_option
 @click.argument("prefix", default="")
@@ -259,6 +261,9 @@ def scan(
     cluster_path: str | None,
     as_json: bool,
     limit: int,
+    start: str | None,
+    end: str | None,
+    reverse: bool,
     only_keys: bool,
     as_hex: bool,
     prefix: str,
@@ -269,32 +274,37 @@ def scan(
     The output is sorted by key. If more than --limit keys match, the command prints a subset,
     which is not necessarily the first keys in that order.
 
+    Within one group of an ordered keyspace (`dfs kv create --separator`), it prints the first keys,
+    and reads one partition. Only such a scan takes --start, --end and --reverse. PREFIX can be
+    omitted if both bounds begin with the group.
+
     \b
-    Example:
+    Examples:
       dfs kv scan --keys config/
+      dfs kv scan chats/alice/ --reverse --limit 10
+      dfs kv scan --start chats/alice/2025-01 --end chats/alice/2025-04
     """
 
-    start = argument_bytes(prefix, "the prefix", as_hex=as_hex)
+    name = argument_bytes(prefix, "the prefix", as_hex=as_hex)
+    low = None if start is None else argument_bytes(start, "the start", as_hex=as_hex)
+    high = None if end is None else argument_bytes(end, "the end", as_hex=as_hex)
     shown_as: Callable[[bytes], str] = bytes.hex if as_hex else value_text
 
-    async def work(store: "KeyStore") -> "tuple[list[Entry], bool]":
-        found: list[Entry] = []
-        async with contextlib.aclosing(store.scan(start, **chosen(options))) as entries:
-            async for entry in entries:
-                if len(found) == limit:
-                    return found, True
-                found.append(entry)
-        return found, False
+    async def work(store: "KeyStore") -> "list[Entry]":
+        entries = store.scan(
+            name, start=low, end=high, reverse=reverse, limit=limit + 1, **chosen(options)
+        )
+        return [entry async for entry in entries]
 
-    found, more = with_store(cluster_path, work)
-    found.sort(key=lambda entry: entry.key)
+    found = with_store(cluster_path, work)
+    more = len(found) > limit
+    found = sorted(found[:limit], key=lambda entry: entry.key, reverse=reverse)
     if as_json:
         echo_json([entry_json(entry) for entry in found])
     else:
         for entry in found:
             values = "" if only_keys else "\t" + " | ".join(map(shown_as, entry.values))
-            name = entry.key.hex() if as_hex else key_text(entry.key)
-            click.echo(name + values)
+            click.echo((entry.key.hex() if as_hex else key_text(entry.key)) + values)
     if more:
         verb = "is" if limit == 1 else "are"
         click.echo(
@@ -305,28 +315,29 @@ def scan(
 @kv.command()
 @cluster_option
 @json_option
+@hex_option
 @click.argument("key")
-def where(cluster_path: str | None, as_json: bool, key: str) -> None:
+def where(cluster_path: str | None, as_json: bool, as_hex: bool, key: str) -> None:
     """Show the partition, replicas and fallback nodes of KEY."""
     from dfs.cli.keys.zone_output import describe_local_quorum, local_quorum_fields
-    from dfs.client.diagnosis import reached
     from dfs.client.kv import partition_of_key
     from dfs.cluster.map import METADATA
 
-    async def work() -> dict[str, Any]:
-        async with reached(cluster_file(cluster_path)) as cluster:
-            newest = cluster.get_map()
-            partition = partition_of_key(argument_bytes(key, "the key", as_hex=False))
-            replicas = newest.replicas(METADATA, partition)
-            rest = [n for n in newest.preference(METADATA, partition) if n not in replicas]
-            return {
-                "partition": partition,
-                "homes": [newest.node(n).name for n in replicas],
-                "fallbacks": [newest.node(n).name for n in rest],
-                **local_quorum_fields(cluster, replicas),
-            }
+    name = argument_bytes(key, "the key", as_hex=as_hex)
 
-    found = run_async(work)
+    async def work(store: "KeyStore") -> dict[str, Any]:
+        keyspace, newest = await store.keyspace_of(name), store.cluster.get_map()
+        partition = partition_of_key(name if keyspace is None else keyspace.placed_by(name))
+        replicas = newest.replicas(METADATA, partition)
+        rest = [n for n in newest.preference(METADATA, partition) if n not in replicas]
+        return {
+            "partition": partition,
+            "homes": [newest.node(n).name for n in replicas],
+            "fallbacks": [newest.node(n).name for n in rest],
+            **local_quorum_fields(store.cluster, replicas),
+        }
+
+    found = with_store(cluster_path, work)
     if as_json:
         echo_json(found)
         return

@@ -99,6 +99,11 @@ class KeyspaceClient(KV):
         keyspace = self._known.by_id.get(options["keyspace"])
         return keyspace.level if keyspace else ""
 
+    def is_known_group(self, prefix: bytes) -> bool:
+        """Whether a prefix is within one group, by the keyspaces that earlier calls have met."""
+        keyspace = self._known.find(prefix)
+        return keyspace is not None and bool(keyspace.group_of(prefix))
+
     def _learn(self, prefix: bytes, found: list[Keyspace]) -> None:
         """Replace what is known about the keys with a prefix."""
         outdated = (prefix, *(keyspace.prefix for keyspace in found))

@@ -10,6 +10,7 @@ from dfs.base.codec import pack, unpack
 from dfs.base.ids import USER_SPACE
 from dfs.client import kv
 from dfs.client.keys.conditions import WriteCondition
+from dfs.client.keys.key_range import KeyRange
 from dfs.client.keys.keyspace_client import REDIRECTS, KeyspaceClient
 from dfs.client.kv import KV, Entry, KvCall, Options, as_bytes, checked_key, checked_value
 from dfs.client.kv_contexts import covers, seal, unseal
@@ -24,6 +25,7 @@ from dfs.cluster.keyspaces import (
     REMOVE,
     STRICT,
     Keyspace,
+    KeyspaceCatalog,
     check_increment,
     check_members,
     check_request_id,
@@ -42,6 +44,7 @@ from dfs.errors import (
 )
 
 MAX_PAGE = 1000  # entries
+PAGE_BYTES = 4 << 20  # of keys and values, at which the page of a range ends
 _NOT_APPLIED = (Busy, NotHome, StaleEpoch)  # errors that a coordinator raises only before a write
 _REFUSED = (
     InvalidArgument,
@@ -81,18 +84,38 @@ class TypedKeyClient(KeyspaceClient):
         return await self._routed(key, read)
 
     async def scan(
-        self, prefix: bytes = b"", **options: Unpack[Options]
+        self,
+        prefix: bytes = b"",
+        *,
+        start: bytes | None = None,
+        end: bytes | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        **options: Unpack[Options],
     ) -> AsyncGenerator[Entry, None]:
-        """Yield the entries whose keys start with `prefix`, in hash order and not in key order.
+        """Yield the entries whose keys start with `prefix`, but at most `limit`.
+
+        Within one group of an ordered keyspace, the entries are in key order and come from one
+        partition. Any other scan is in hash order, and raises `InvalidArgument` for these:
+
+        - `start`, `end`: whole keys. The scan covers `start <= key < end`, in either direction. If
+          both begin with the group, the prefix can be omitted.
+        - `reverse`: begin with the greatest key.
 
         A key that exists during the whole scan is returned exactly once.
         """
-        cursor = b""
+        if limit is not None and (type(limit) is not int or limit < 1):
+            raise InvalidArgument(f"a limit must be at least 1, not {limit!r:.60}")
+        cursor, left = b"", limit or math.inf
         while True:
-            entries, cursor = await self.page(prefix, cursor, **options)
+            size = int(min(left, kv.PAGE))
+            entries, cursor = await self.page(
+                prefix, cursor, size, start=start, end=end, reverse=reverse, **options
+            )
             for entry in entries:
                 yield entry
-            if not cursor:
+            left -= len(entries)
+            if not cursor or not left:
                 return
 
     async def page(
@@ -100,26 +123,68 @@ class TypedKeyClient(KeyspaceClient):
         prefix: bytes = b"",
         cursor: bytes = b"",
         limit: int = kv.PAGE,
+        *,
+        start: bytes | None = None,
+        end: bytes | None = None,
+        reverse: bool = False,
         **options: Unpack[Options],
     ) -> KeyPage:
-        """Return up to `limit` entries of a `scan`, after the `cursor` of the previous page."""
-        prefix = as_bytes(prefix, "prefix")
+        """Return up to `limit` entries of a `scan`, after the `cursor` of the previous page.
+
+        Within a group, only the last page is short, unless a page reaches 4 MiB or spends half the
+        timeout on passing over deleted keys.
+        """
+        wanted = KeyRange.of(prefix, start, end, reverse)
         if type(limit) is not int or not 0 < limit <= MAX_PAGE:
             raise InvalidArgument(f"a page must have 1 to {MAX_PAGE} keys, not {limit!r:.60}")
-        if len(prefix) > kv.MAX_KEY:
-            raise InvalidArgument(f"a prefix must be at most {kv.MAX_KEY} bytes, not {len(prefix)}")
         kv.check_level(options)
         for _ in range(REDIRECTS):
-            with contextlib.suppress(WrongKeyspace, VolumeDeleted):  # a keyspace has come or gone
-                return await self._page_of_part(prefix, cursor, limit, options)
-        return await self._page_of_part(prefix, cursor, limit, options)
+            try:
+                return await self._page_of(wanted, cursor, limit, options)
+            except (WrongKeyspace, VolumeDeleted):  # A keyspace has come or gone.
+                self._learn(wanted.prefix, [])
+        return await self._page_of(wanted, cursor, limit, options)
+
+    async def _page_of(
+        self, wanted: KeyRange, cursor: bytes, limit: int, options: Options
+    ) -> KeyPage:
+        prefix = wanted.prefix
+        keyspace = self._known.find(prefix)
+        if keyspace is None or not keyspace.group_of(prefix):
+            found = [k for k in await self.find_keyspaces(prefix) if k.state != DROPPING]
+            keyspace = KeyspaceCatalog(found).find(prefix)
+            if keyspace is None or not keyspace.group_of(prefix):
+                if wanted.needs_order:
+                    raise wanted.refusal(keyspace)
+                return await self._page_of_part(prefix, found, cursor, limit, options)
+        return await self._page_of_group(keyspace, wanted, cursor, limit, options)
+
+    async def _page_of_group(
+        self, keyspace: Keyspace, wanted: KeyRange, cursor: bytes, limit: int, options: Options
+    ) -> KeyPage:
+        """A node bounds the work of a request, so a page may need several to pass dead keys."""
+        bounds = wanted.start or b"", wanted.end, wanted.reverse
+        given = cast("Options", {**_naming(keyspace, options), "range": bounds})
+        prefix, group, clock = wanted.prefix, keyspace.group_of(wanted.prefix), self.cluster.clock
+        _, after = _parse_cursor(cursor)
+        entries: list[Entry] = []
+        size, until = 0, clock.monotonic() + self.timeout / 2
+        while True:
+            more, after = await self._page(prefix, after, limit - len(entries), given, group)
+            for entry in more:
+                entry.info["type"] = keyspace.type
+                size += len(entry.key) + sum(map(len, entry.values))
+            entries += more
+            if not after:
+                return KeyPage(entries, b"")
+            if len(entries) == limit or size >= PAGE_BYTES or clock.monotonic() >= until:
+                return KeyPage(entries, pack((keyspace.prefix, after)))
 
     async def _page_of_part(
-        self, prefix: bytes, cursor: bytes, limit: int, options: Options
+        self, prefix: bytes, found: list[Keyspace], cursor: bytes, limit: int, options: Options
     ) -> KeyPage:
         """A scan visits the plain keys, and then each keyspace. The cursor names the part."""
         start, after = _parse_cursor(cursor)
-        found = [k for k in await self.find_keyspaces(prefix) if k.state != DROPPING]
         parts: dict[bytes, Keyspace | None] = {keyspace.prefix: keyspace for keyspace in found}
         if not any(prefix.startswith(k.prefix) and k.state == ACTIVE for k in found):
             parts[b""] = None

@@ -336,3 +336,27 @@ async def test_an_older_store_gets_its_marker_once_there_is_space():
         assert all(store.get(key) == value for key, value in model.items())
         assert env.disk.exists("lsm.made") == marked
         store.close()
+
+
+async def test_a_descending_scan_fails_at_damage_and_reads_the_rest():
+    env = make_env()
+    _, model = await filled(env)
+    env.disk.flip(f"lsm/{tables(env.disk)[0]}", 700)
+    store = await Store.open(env, options=SMALL)
+    with pytest.raises(Corrupt):
+        store.between(b"", b"", 1000, reverse=True)
+    lost, items = audit(store, model), sorted(model.items(), reverse=True)
+    assert store.between(b"", b"", 20, reverse=True) == items[:20]
+    below = [item for item in items if item[0] < min(lost)]
+    assert store.between(b"", min(lost), 1000, reverse=True) == below
+    with pytest.raises(Corrupt):
+        store.between(b"", max(lost) + b"\0", 1, reverse=True)
+
+
+async def test_a_short_descending_scan_reads_only_the_last_blocks():
+    env = make_env()
+    _, model = await filled(env)
+    env.disk.flip(f"lsm/{tables(env.disk)[0]}", 700)
+    store = await Store.open(env, options=SMALL)
+    assert store.between(b"", b"0100", 3, reverse=True) == sorted(model.items())[99:96:-1]
+    assert store.quarantined == []
