@@ -5,7 +5,8 @@ once.  Everything, the client included, shares the machine; `CPU us` is the CPU 
 four processes for one operation, in brackets the client's part.  `put` writes new keys blindly,
 `put, read first` replaces keys as `dfs kv put` does without a context.  The rows with a kill run
 gets and puts together while one of the daemons is killed and started again.  Prints Markdown, and
-before and after it what the machine was like.
+before and after it what the machine was like.  `--ranges KEYS` instead compares ranges with gets;
+see `kv_ranges.py`.
 """
 
 import argparse
@@ -27,6 +28,7 @@ sys.path.insert(0, os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 from dfs.client.connect import ClusterRef, connect
 from dfs.client.kv import BLIND, KV
 from dfs.errors import DfsError
+from tests.bench.kv_ranges import measure_ranges
 from tests.support.clusters.localcluster import LocalCluster, end_in_order
 
 KEYS = 20_000
@@ -211,6 +213,7 @@ def main():
     parser.add_argument(
         "--counters", action="store_true", help="print what the daemons count per operation"
     )
+    parser.add_argument("--ranges", type=int, metavar="KEYS", help="such as 10000 or 1000000")
     parser.add_argument("--no-kill", action="store_true")
     parser.add_argument("--profile", help="record a daemon with py-spy into this file")
     args = parser.parse_args()
@@ -237,7 +240,10 @@ def main():
                     ]
                 )
             print(f"before: {conditions(folder)}", flush=True)
-            trio.run(measure, cluster, args)
+            if args.ranges:
+                measure_ranges(cluster, args.ranges, processor_time)
+            else:
+                trio.run(measure, cluster, args)
             print(f"after: {conditions(folder)}", flush=True)
             if spy:
                 spy.wait()

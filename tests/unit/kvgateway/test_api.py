@@ -205,7 +205,7 @@ async def test_slow_clients_occupy_only_bounded_memory_and_places(monkeypatch):
         assert (await site.key("PUT", "k", bytes(25_000))).status == 204
         assert (await site.key("GET", "j")).status == 404
 
-        monkeypatch.setattr(site.store, "page", lambda *_: trio.Event().wait())
+        monkeypatch.setattr(site.store, "page", lambda *_, **__: trio.Event().wait())
         for _ in range(MAX_SCANS):
             site.send("GET", "/v1/keys")
         await trio.sleep(1)
