@@ -12,20 +12,20 @@ import time
 from pathlib import Path
 
 import trio
-from dfs.system.disk import RealDisk
 
 import dfs
 from dfs.base.clock import SystemClock
 from dfs.cluster.keyspaces import PUT
+from dfs.disk.real import RealDisk
 from dfs.env import Env
 from dfs.metadata.digests import REGISTERS, PartitionDigests
 from dfs.metadata.kv import datatypes, versions
 from dfs.metadata.kv.receipts import WriteOrigin
 from dfs.metadata.kv.replica import partition_of_row
 from dfs.metadata.kv.routing import row_in
-from dfs.metadata.node import OWN
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import LsmOptions
+from dfs.metadata.sync.repair import OWN
 from dfs.testing.simulator.processes import SimProcesses
 
 SMALL_GROUP, RANGE, BATCH = 100, 10, 5000
