@@ -14,11 +14,13 @@ of a read carries them: the byte 3, and the tuple (context of format 1, ((actor,
 After a purge, the next increment begins a new run, which no older mark affects. A node that is cut
 off can still hold old totals, so the purge of a tombstone that `guards_reset` waits for all nodes.
 
-**Expiry.** The `setting` is the time at which the expiry was chosen, and a write keeps the newest
-one. `cut` is the last setting that made the expiry earlier, or 0. An expired sibling is no reset,
-because this replica may have missed a renewal. It leaves the mark `LAPSED`, with its cut as a u64
-and the total. Those marks become resets when they meet a sibling whose setting is older than the
-cut, because its writer did not know that the counter would expire so soon.
+**Expiry.** The `setting` is the time at which a caller last chose the expiry, and a write keeps the
+newest one. The keyspace's default is no such choice, so a node that creates the counter a second
+time does not prolong it. `cut` is the last setting that made the expiry earlier, or 0.
+
+An expired sibling is no reset, because this replica may have missed a renewal. It leaves the mark
+`LAPSED`, with its cut as a u64 and the total. Those marks become resets when they meet a sibling
+whose setting is older than the cut, because its writer did not know of the earlier expiry.
 
 COMPAT(0.4): before format 3, a sibling has only its actor's total, in decimal, and there are no
 marks. Such a sibling is read as a run that no write continues.
@@ -209,13 +211,12 @@ def increment(
 
 
 def _lifetime_after(call: CounterIncrement, own: Register) -> CounterLifetime:
-    found = [*map(_lifetime, own[1])]
-    expires, setting, _ = _deciding(own[1]) if found else (0, 0, 0)
-    if call.renews or not found:
-        expires = call.expires
-        setting = max(call.now, setting + 1, _lapsed_cut(versions.marks_of(own)) + 1)
+    found, lapsed = [*map(_lifetime, own[1])], _lapsed_cut(versions.marks_of(own))
+    expires, setting, _ = _deciding(own[1]) if found else (call.expires, lapsed, 0)
+    if call.renews:
+        expires, setting = call.expires, max(call.now, setting + 1, lapsed + 1)
     cuts = [setting if expires < other.expires else other.cut for other in found]
-    return CounterLifetime(expires, setting, max(cuts, default=0))
+    return CounterLifetime(expires, setting, max([lapsed, *cuts]))
 
 
 def increment_own_total(call: CounterIncrement, own: Register, actor: bytes, hlc: int) -> Register:

@@ -1,7 +1,7 @@
 """The types of keyspaces on the real merge, against an oracle that knows what each call has seen.
 
 Replicas write with contexts of any age, receive any earlier state of any replica any number of
-times, and get calls that another replica has applied already.
+times, and get calls that another replica has applied already. Increments have request IDs.
 """
 
 from contextlib import suppress
@@ -29,7 +29,7 @@ from dfs.cluster.keyspaces import (
     Keyspace,
 )
 from dfs.errors import Busy
-from dfs.metadata.kv import datatypes, versions
+from dfs.metadata.kv import counters, datatypes, versions
 from dfs.metadata.kv.datatypes import NEVER, KeyspaceWrite
 from dfs.metadata.kv.receipts import WriteOrigin, tag_of
 
@@ -44,7 +44,6 @@ class Call:
     context: "State"
     stamp: int  # by which last-writer-wins calls are ordered
     expires: int = NEVER  # the earliest expiry of its attempts
-    total: int = 0  # of an increment's coordinator afterwards
 
     @property
     def operation(self):
@@ -70,7 +69,6 @@ class World:
         self.replicas = [State()] * REPLICAS
         self.history = [State()]
         self.calls = []
-        self.last_increments = {}
         self.hlcs = count(1)
         self.now = 1
 
@@ -105,7 +103,11 @@ class World:
         stamp = max(number, 1 + max((call.stamp for call in context.calls), default=0))
         lifetime = NEVER if ttl is None or self.kind == COUNTER else ttl
         write = KeyspaceWrite(self.keyspace, operation, operands, 0, lifetime, number)
-        call = Call(tag_of(b"%d" % len(self.calls)), write, context, stamp)
+        tag = tag_of(b"%d" % len(self.calls))
+        if self.kind == COUNTER:
+            totals, _ = counters.split_context(counters.context_of(context.register))
+            write = write._replace(totals=totals, request_tag=tag * (operation == INCREMENT))
+        call = Call(tag, write, context, stamp)
         try:
             self.attempt(at, call, resent=False)
         except Busy:
@@ -113,16 +115,11 @@ class World:
             assert context.register != self.replicas[at].register
             return
         self.calls.append(call)
-        if operation == INCREMENT:
-            last, known = self.last_increments.get(at), self.replicas[at].calls
-            carried = last and not any(self.deletes(other, last) for other in known)
-            call.total = number - 3 + (last.total if carried else 0)
-            self.last_increments[at] = call
 
     def resend(self, at, age):
-        if self.calls and (call := self.calls[-1 - age % len(self.calls)]).operation != INCREMENT:
+        if self.calls:
             with suppress(Busy):
-                self.attempt(at, call, resent=True)
+                self.attempt(at, self.calls[-1 - age % len(self.calls)], resent=True)
 
     def attempt(self, at, call, *, resent):
         expires = min(self.now + call.write.expires, NEVER)
@@ -142,9 +139,10 @@ class World:
         """The results that a read may have after all replicas have met."""
         calls = self.calls
         if self.kind == COUNTER:
-            lasts = self.last_increments.values()
-            left = [last for last in lasts if not any(self.deletes(c, last) for c in calls)]
-            return [{b"%d" % sum(call.total for call in left)} if left else set()]
+            increments = [call for call in calls if call.operation == INCREMENT]
+            left = [one for one in increments if not any(self.deletes(c, one) for c in calls)]
+            total = {b"%d" % sum(int(call.write.operands[0]) for call in left)}
+            return [total] if left else [set(), total]  # A repeat beside the delete leaves a 0.
         if self.kind == LWW:
             newest = max((call.stamp for call in calls), default=0)
             tied = [call for call in calls if call.stamp == newest and call.operation == PUT]

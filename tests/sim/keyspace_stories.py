@@ -14,6 +14,7 @@ from dfs.cluster.keyspaces import (
     ACTIVE,
     ADD,
     COUNTER,
+    DELETE,
     INCREMENT,
     LWW,
     PUT,
@@ -122,6 +123,48 @@ async def the_reply_to_an_increment_is_lost(seed):
         assert lost.is_set()
 
 
+async def a_counter_is_deleted_beside_an_increment(seed):
+    async with staged(COUNTER, seed) as stage:
+        store = stage.connect("client")
+        await stage.write(INCREMENT, b"1", store.increment(KEY))
+        context, seen = await stage.read(store)
+        await stage.write(INCREMENT, b"4", store.increment(KEY, 4))
+        await stage.write(DELETE, b"", store.delete(KEY, context=context), seen=seen)
+
+
+async def an_old_counter_gets_a_time_to_live(seed):
+    async with staged(COUNTER, seed) as stage:
+        store = stage.connect("client")
+        await stage.write(INCREMENT, b"1", store.increment(KEY))
+        await stage.write(INCREMENT, b"4", store.increment(KEY, 4, ttl=600), ttl=600)
+        stage.oracle.writes[-1].renews = True
+
+
+async def an_increment_is_repeated_on_the_other_side_of_a_partition(seed):
+    async with staged(COUNTER, seed) as stage:
+        alone, *others = stage.replicas
+        for other in others:
+            stage.cut(alone.name, other.name)
+        first = stage.connect("first", through=[alone])
+        call = first.increment(KEY, request_id="order", level="one")
+        await stage.write(INCREMENT, b"1", call, strong=False)
+        await stage.connect("second", through=others).increment(KEY, request_id="order")
+
+
+async def two_writers_put_the_same_value(seed):
+    async with staged(SIBLINGS, seed) as stage:
+        store = stage.connect("client")
+        for _ in range(2):
+            await stage.write(PUT, b"1", store.put(KEY, b"1", context=BLIND), seen=SeenWrites())
+
+
+async def a_put_is_resent_to_another_node(seed):
+    async with staged(SIBLINGS, seed) as stage, trio.open_nursery() as nursery:
+        store, lost = stage.connect("client"), stage.network.lose_reply("client")
+        nursery.start_soon(stage.write, PUT, b"1", store.put(KEY, b"1"))
+        await lost.wait()
+
+
 async def a_member_is_added_again_before_its_removal(seed):
     async with staged(SET, seed) as stage:
         store = stage.connect("client")
@@ -184,6 +227,11 @@ async def a_restarted_node_reaches_only_a_slow_clock(seed):
 STORIES = {
     "resent_increment": (the_reply_to_an_increment_is_lost, "counts an increment twice"),
     "certain_failure": (the_reply_to_an_increment_is_lost, "has a value that was refused"),
+    "old_total": (a_counter_is_deleted_beside_an_increment, "T3: the counter key"),
+    "ignored_ttl": (an_old_counter_gets_a_time_to_live, "ignores the time to live"),
+    "counted_twins": (an_increment_is_repeated_on_the_other_side_of_a_partition, "increment twice"),
+    "hidden_conflict": (two_writers_put_the_same_value, "hides a conflict"),
+    "shown_attempts": (a_put_is_resent_to_another_node, "shows one call twice"),
     "removal_wins": (a_member_is_added_again_before_its_removal, "T2: the set key"),
     "second_addition": (an_addition_is_resent_to_another_node_after_its_removal, "T3: the set key"),
     "clock_only": (a_slow_clock_overwrites_a_value_that_its_coordinator_lacks, "T2: the lww key"),

@@ -6,10 +6,11 @@ from dfs.client.keys.definitions import KeyspaceAdmin
 from dfs.client.keys.operations import TypedKeyClient
 from dfs.cluster.keyspaces import REMOVE
 from dfs.errors import DfsError
-from dfs.metadata.kv import datatypes
+from dfs.metadata.kv import counters, datatypes, increment_ids, ledger, receipts
 from dfs.metadata.kv.cluster_time import ClusterTime
 from dfs.metadata.kv.keeper import KeyspaceKeeper
 from dfs.metadata.kv.ledger import KeyspaceLedger
+from dfs.metadata.kv.routing import KeyRouter
 from dfs.testing.simulator.wrapping import Wrapper
 
 
@@ -42,6 +43,20 @@ def _ignore_stamp(real: Any, write: Any, own: Any, seen: Any, *rest: Any) -> Any
     return real(write, own, tuple(entry for entry in seen if entry[0] != datatypes.STAMP), *rest)
 
 
+def _without_renewal(real: Any, *args: Any) -> Any:
+    return real(*args)._replace(renews=False)
+
+
+def _count_tombstones(real: Any, usage: KeyspaceLedger, account: bytes) -> ledger.RowUsage:
+    live, dead = real(usage, account), real(usage, ledger.tombstones_of(account))
+    return ledger.RowUsage(live.size + dead.size, live.rows + dead.rows)
+
+
+def _any_amount(real: Any, call: Any, own: Any, *rest: Any) -> Any:
+    is_known = call.tag and increment_ids.amounts_of(counters.CounterState(own).logs, call.tag)
+    return own if is_known else real(call, own, *rest)
+
+
 async def _scan_once(real: Any, admin: KeyspaceAdmin, new: Any) -> None:
     if "scanned" not in vars(admin):
         vars(admin)["scanned"] = True
@@ -50,12 +65,40 @@ async def _scan_once(real: Any, admin: KeyspaceAdmin, new: Any) -> None:
 
 BROKEN: dict[str, tuple[str, Wrapper]] = {
     "resent_increment": (
-        "the client repeats an increment whose outcome is unknown",
+        "the client repeats an increment without a request ID whose outcome is unknown",
         (TypedKeyClient, "_increment", _resend),
     ),
     "certain_failure": (
         "the client reports every failed increment as not applied",
         (TypedKeyClient, "_increment", _deny),
+    ),
+    "old_total": (
+        "an increment beside a delete brings back the old total, as in release 0.4",
+        (counters, "split_context", lambda real, data: ((), real(data)[1])),
+    ),
+    "ignored_ttl": (
+        "the time to live of an increment applies only to a new counter, as in release 0.4",
+        (KeyRouter, "write", _without_renewal),
+    ),
+    "hidden_conflict": (
+        "equal values of concurrent calls show as one, as in release 0.4",
+        (receipts, "tags_by_dot", lambda *_: {}),
+    ),
+    "counted_tombstones": (
+        "expired keys count towards the usage, as in release 0.4",
+        (KeyspaceLedger, "of", _count_tombstones),
+    ),
+    "shown_attempts": (
+        "each attempt of a resent put shows as a sibling",
+        (receipts, "tags_by_dot", lambda real, logs: {dot: dot for dot in real(logs)}),
+    ),
+    "counted_twins": (
+        "a request ID counts once for each coordinator that has not seen it",
+        (increment_ids, "surplus", lambda *_: []),
+    ),
+    "any_amount": (
+        "a known request ID is accepted with another amount",
+        (counters, "increment", _any_amount),
     ),
     "removal_wins": (
         "a removal also removes the additions that its caller has not seen",

@@ -1,13 +1,16 @@
 """Judges one key of a keyspace by what its users called and saw. It knows nothing of dots or nodes.
 
-Every put has a value of its own, and every increment is another power of four, so a read shows
-which calls it contains. Members of sets repeat. A *strong* call is one at the level `quorum` or
-`all`. Weak calls bind only the last read, after the replicas have converged.
+Most puts have a value of their own, and every increment is another power of four, so a read shows
+which calls it contains. Members of sets repeat. All calls with one request ID are one write.
+
+A *strong* call is one at the level `quorum` or `all`. Weak calls bind only the last read, after
+the replicas have converged.
 
 `scenario_keyspaces` lists the rules. Times are true seconds since 1970.
 """
 
 import math
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -43,6 +46,9 @@ class TypedWrite:
     stored_before: frozenset["TypedWrite"]
     ended: float = math.inf
     refused: bool = False
+    renews: bool = False  # whether an increment names its time to live
+    running: int = 1  # calls
+    possible: bool = False  # whether a call that has ended may have taken effect
 
     @property
     def removes(self) -> bool:
@@ -81,23 +87,36 @@ class TypedKeyOracle:
         """Record the start of a write; `seen` is None if it has no context."""
         stored = frozenset(self._stored if strong else ())
         self.writes.append(write := TypedWrite(operation, value, ttl, strong, now, seen, stored))
-        if operation == INCREMENT and not strong:  # Its coordinator may have missed any delete.
-            self._removed.clear()
         return write
 
-    def end_write(self, write: TypedWrite, now: float, error: DfsError | None) -> SeenWrites:
-        """Record that a write has returned or failed. Return what its new context stands for."""
-        write.ended, write.seen = now, self._seen_by(write)
-        write.refused = error is not None and not error.outcome_unknown
+    def repeat(self, write: TypedWrite) -> None:
+        """Record the start of another call with the request ID of an increment."""
+        write.running, write.ended, write.refused = write.running + 1, math.inf, False
+
+    def is_stored(self, write: TypedWrite) -> bool:
+        """Whether a strong call has acknowledged or returned a write."""
+        return write in self._stored
+
+    def end_write(
+        self, write: TypedWrite, now: float, error: DfsError | None, *, strong: bool | None = None
+    ) -> SeenWrites:
+        """Record that a write has returned or failed. Return what its new context stands for.
+
+        `strong` describes a repeat, which can have another level than the first call.
+        """
+        write.seen, write.running = self._seen_by(write), write.running - 1
+        write.possible |= error is None or error.outcome_unknown
+        if not write.running:
+            write.ended, write.refused = now, not write.possible
         if error is not None:
             return SeenWrites()
         self._acknowledged.add(write)
-        if write.operation != ADD and self.kind != COUNTER:
+        if write.operation != ADD:
             self._superseded |= self._targets(write, write.seen.surely)
-        if write.strong:
+        if write.strong if strong is None else strong:
             self._stored.add(write)
             if write.operation != ADD:
-                self._note_removed(self._targets(write, write.seen.strongly))
+                self._removed |= self._targets(write, write.seen.strongly)
         own = frozenset([write])
         return SeenWrites(write.seen.may | own, own, own if write.strong else frozenset())
 
@@ -113,6 +132,8 @@ class TypedKeyOracle:
         sources = [self._sources(value, start.began) for value in self._values(entry)]
         if any(time is not None and time < start.began - SLACK for time in entry.expires):
             raise self._violation("T5", "has a value after its expiry", entry.values)
+        if self.kind == SIBLINGS:
+            self._check_equal_values(entry, start.stored if strong else frozenset(), now)
         visible = frozenset[TypedWrite]().union(*sources)
         surely = frozenset[TypedWrite]().union(*(found for found in sources if len(found) == 1))
         if not strong:
@@ -124,9 +145,37 @@ class TypedKeyOracle:
             if all(write.ttl < math.inf for write in lost):
                 raise self._violation("T4", "lost values before their expiry", _names(lost))
             raise self._violation("T2", "lost values", _names(lost))
+        self._check_expiry(entry, start.stored & visible)
         self._stored |= surely
-        self._note_removed(start.stored - visible)
+        if not self._may_revive(start.stored - visible):
+            self._removed |= start.stored - visible
         return SeenWrites(visible, surely | start.stored, surely | start.stored)
+
+    def _check_equal_values(self, entry: Entry, stored: frozenset[TypedWrite], now: float) -> None:
+        """A value appears once for each call that has written it and is not superseded."""
+        possible = [write for write in self.writes if not write.refused]
+        for value, shown in Counter(entry.values).items():
+            calls = [write for write in possible if write.value == value and not write.removes]
+            if shown > len(calls):
+                raise self._violation("T1", "shows one call twice", [value])
+            due = [
+                write
+                for write in stored.intersection(calls)
+                if now < self._expiry(write) - SLACK
+                and not any(write in self._seen_by(w).may for w in possible if w is not write)
+            ]
+            if shown < len(due):
+                raise self._violation("T2", "hides a conflict between equal values", [value])
+
+    def _check_expiry(self, entry: Entry, stored: frozenset[TypedWrite]) -> None:
+        """A counter expires as its last increment with a time to live says, if that is clear."""
+        renewals = [write for write in self.writes if write.renews and not write.refused]
+        if not renewals or (last := renewals[-1]) not in stored:
+            return
+        if all(w in last.stored_before and w.ended + LATE < last.began for w in renewals[:-1]):
+            expires = entry.expires[0] or math.inf
+            if not last.began + last.ttl - SLACK <= expires <= last.ended + LATE + last.ttl:
+                raise self._violation("T4", "ignores the time to live of", [last.value])
 
     def _values(self, entry: Entry) -> Iterable[bytes]:
         """The values of the calls that an entry contains."""
@@ -145,7 +194,7 @@ class TypedKeyOracle:
         found = {w for w in self.writes if w.value == value and not w.removes and not w.refused}
         if not found:
             raise self._violation("T1", "has a value that was refused or never written", [value])
-        if not (found := {w for w in found if began < w.ended + LATE + w.ttl}):
+        if not (found := {w for w in found if began < self._latest_expiry(w)}):
             raise self._violation("T5", "has a value after its expiry", [value])
         return found
 
@@ -161,12 +210,16 @@ class TypedKeyOracle:
             return set(seen)
         return {other for other in seen if self.kind == SET and other.value == write.value}
 
-    def _note_removed(self, gone: Iterable[TypedWrite]) -> None:
-        """An increment that is concurrent with a delete can bring back its coordinator's total."""
-        removed = self._removed.union(gone)
-        others = (w for w in self.writes if w not in removed and not w.refused)
-        if all(write.operation != INCREMENT for write in others):
-            self._removed = removed
+    def _may_revive(self, gone: frozenset[TypedWrite]) -> bool:
+        """Whether increments that a read has missed may have expired only for its replicas.
+
+        Another increment can have renewed them, or have come just before the expiry by its clock.
+        """
+        increments = [w for w in self.writes if w.operation == INCREMENT and not w.refused]
+        pending = any(w not in gone and w not in self._removed for w in increments)
+        return any(w.ttl < math.inf for w in increments) and (
+            pending or any(w.renews for w in increments)
+        )
 
     def _explained(self, visible: Iterable[TypedWrite], now: float) -> set[TypedWrite]:
         """The writes from which a chain of writes leads to a value, a removal or an expiry."""
@@ -193,8 +246,12 @@ class TypedKeyOracle:
         """The earliest expiry of a write. An increment expires with the counter that it finds."""
         if write.operation != INCREMENT:
             return write.began + write.ttl
-        alive = (w for w in self.writes if write.began < w.ended + LATE + w.ttl and not w.removes)
+        alive = (w for w in self.writes if write.began < self._latest_expiry(w) and not w.removes)
         return max(write.began, min(other.began + other.ttl for other in alive))
+
+    def _latest_expiry(self, write: TypedWrite) -> float:
+        """An increment can live as long as any other one with a time to live says."""
+        return max(w.ended + LATE + w.ttl for w in self.writes if w is write or w.renews)
 
     def _violation(self, rule: str, text: str, values: Iterable[bytes]) -> KvViolation:
         return KvViolation(f"{rule}: the {self.kind} key {self.key!r} {text}: {sorted(values)}")

@@ -2,7 +2,8 @@
 
 Real clients write siblings, last-writer-wins values, counters and sets, with expiry and sometimes
 with a small quota. All clocks are a little wrong. Those of the clients, and that of one node, can
-be wrong by days and can jump. A run has three parts:
+be wrong by days and can jump. Increments with a request ID are repeated by any program, at any time
+and on either side. A run has four to nine nodes, and three parts:
 
 1. A node may restart without one of its peers. Then the network splits, and the programs on both
    sides write at the level `one`.
@@ -10,14 +11,15 @@ be wrong by days and can jump. A run has three parts:
    replace another, and an operator creates, drops and creates a keyspace, racing with plain writes.
 3. The faults end, and the replicas converge. A keyspace fills its quota, expires and is dropped.
 
-    T1  A read returns only what was written. An increment counts at most once, and a call that
-        fails without `outcome_unknown` has no effect.
+    T1  A read returns only what was written. A call shows at most once, and so do all increments
+        with one request ID, which is refused with another amount. A call that fails without
+        `outcome_unknown` has no effect.
     T2  An acknowledged write disappears only if a call that may have seen it removed it. An
         addition thus wins over a concurrent removal. In a last-writer-wins keyspace, a write can
-        lose against any other, except one that it has seen.
-    T3  What was removed or has expired stays gone. The accepted exception is that an increment
-        which is concurrent with a delete brings back its coordinator's total.
-    T4  No value expires early.
+        lose against any other, except one that it has seen. Equal values do not replace each other.
+    T3  What was removed or has expired stays gone. Only a counter that was renewed in time can
+        return from an expiry.
+    T4  No value expires early, and the time to live of an increment takes effect.
     T5  No read returns an expired value.
     T6  Both sides of a partition accept writes. Without faults, calls succeed and replicas agree.
     T7  No node, not even one that is joining, treats a key of a keyspace as a plain key.
@@ -60,7 +62,7 @@ from dfs.testing.clusters.changing_cluster import member
 from dfs.testing.clusters.chunk_cluster import SimClock
 from dfs.testing.kv.keyspace_cluster import KeyspaceCluster, KeyspaceHost, OffsetClock
 from dfs.testing.kv.keyspace_mutants import BROKEN
-from dfs.testing.kv.keyspace_oracle import MAX_INCREMENTS, SeenWrites, TypedKeyOracle
+from dfs.testing.kv.keyspace_oracle import MAX_INCREMENTS, SeenWrites, TypedKeyOracle, TypedWrite
 from dfs.testing.kv.oracle import KvViolation
 from dfs.testing.kv.pausing_network import PausingNetwork
 from dfs.testing.simulator.seeded import run_judged
@@ -70,6 +72,7 @@ T = TypeVar("T")
 NAME = "keyspaces"
 MUTANTS = {name: about for name, (about, _) in BROKEN.items()}
 KINDS = (SIBLINGS, LWW, COUNTER, SET)
+NODES = (4, 4, 4, 5, 5, 6, 7, 8, 9)
 PROGRAMS = 4
 SPLIT_CALLS, CALLS = 3, 30  # of each program, in the first and in the second part
 DAYS = 3 * 86400.0
@@ -120,13 +123,18 @@ class _Program:
         value, ttl = b"%d" % next(run.numbers), random.choice(run.ttls)
         if kind == SET and operation != DELETE:
             operation, value = random.choice((ADD, ADD, REMOVE)), b"%d" % random.randrange(3)
+        elif kind == SIBLINGS and random.random() < run.equal_values:
+            value = b"equal"
         elif operation == INCREMENT:
+            if run.repeatable.get(key) and random.random() < 0.4:
+                await self.repeat(oracle, level, *random.choice(run.repeatable[key][-3:]))
+                return
             done = sum(write.operation == INCREMENT for write in oracle.writes)
             if done == MAX_INCREMENTS:
                 return
             if done == MAX_INCREMENTS - 1:
                 run.oracles.append(TypedKeyOracle(key + b"+", kind))
-            value, ttl = b"%d" % 4**done, None
+            value, ttl = b"%d" % 4**done, ttl if random.random() < run.renewals else None
         context: bytes | None = None
         seen: SeenWrites | None = None
         # A removal with a context needs a replica that has everything which the context covers.
@@ -137,8 +145,12 @@ class _Program:
         call = oracle.begin_write(
             operation, value, lifetime, seen, run.now(), strong=level != "one"
         )
+        call.renews, request_id = operation == INCREMENT and ttl is not None, None
+        if operation == INCREMENT and random.random() < run.request_ids:
+            request_id = value.decode()
+            run.repeatable.setdefault(key, []).append((call, ttl))
         try:
-            entry = await self.send(operation, key, value, context, ttl, level)
+            entry = await self.send(operation, key, value, context, ttl, level, request_id)
         except DfsError as e:
             oracle.end_write(call, run.now(), e)
             raise
@@ -148,6 +160,23 @@ class _Program:
         if entry is not None and kind in (SIBLINGS, LWW):
             self.contexts[key] = entry.context, after
 
+    async def repeat(
+        self, oracle: TypedKeyOracle, level: str, call: TypedWrite, ttl: float | None
+    ) -> None:
+        """Send an increment with its request ID again, whatever has become of it."""
+        send = partial(self.store.increment, oracle.key, request_id=call.value.decode(), ttl=ttl)
+        if level != "one" and oracle.is_stored(call) and self.random.random() < 0.2:
+            with contextlib.suppress(InvalidArgument):
+                await send(-1, level=level)
+                raise KvViolation(f"T1: {oracle.key!r} accepts a request ID with another amount")
+        oracle.repeat(call)
+        try:
+            await send(int(call.value), level=level)
+        except DfsError as e:
+            oracle.end_write(call, self.run.now(), e)
+            raise
+        oracle.end_write(call, self.run.now(), None, strong=level != "one")
+
     async def send(
         self,
         operation: str,
@@ -156,6 +185,7 @@ class _Program:
         context: bytes | None,
         ttl: float | None,
         level: str,
+        request_id: str | None,
     ) -> Entry | None:
         store = self.store
         if operation == PUT:
@@ -163,7 +193,7 @@ class _Program:
         if operation == DELETE:
             return await store.delete(key, context=context, level=level)
         if operation == INCREMENT:
-            await store.increment(key, int(value), level=level)
+            await store.increment(key, int(value), ttl=ttl, request_id=request_id, level=level)
         elif operation == ADD:
             await store.add(key, value, ttl=ttl, level=level)
         else:
@@ -223,6 +253,10 @@ class _Run:
         ]
         self.ttls = random.choice(([None], [None, None, 4.0, 40.0, math.inf]))
         self.deletes = random.choice((0.0, 0.1, 0.3))
+        self.equal_values = random.choice((0.0, 0.0, 0.6))
+        self.request_ids = random.choice((0.0, 0.5, 1.0))
+        self.renewals = random.choice((0.0, 0.1, 0.5))
+        self.repeatable: dict[bytes, list[tuple[TypedWrite, float | None]]] = {}
         self.levels = random.choice((["quorum"], ["quorum"] * 6 + ["one", "one", "all"]))
         self.fault_rate = random.choice((0.1, 0.4))
         self.wrong_clock = random.choice(cluster.hosts).clock  # the only one that is far off
@@ -429,7 +463,7 @@ class _Run:
         async def has_shrunk() -> bool:
             (status,) = await store.keyspaces(LIMITED.prefix)
             on_disk = max(map(_stored_bytes, self.cluster.hosts))
-            return status.used is not None and max(status.used, on_disk) < LIMITED.quota // 10
+            return status.used == status.entries == 0 and on_disk < LIMITED.quota // 10
 
         async def is_gone() -> bool:
             await trio.lowlevel.checkpoint()
@@ -461,7 +495,7 @@ async def _play(seed: int) -> None:
     random = Random(seed)
     network = PausingNetwork(Random(random.random()), SimClock(), reorder=0.05)
     async with network, trio.open_nursery() as nursery:
-        cluster = KeyspaceCluster(seed, network, nursery, random.choice((3, 3, 4)))
+        cluster = KeyspaceCluster(seed, network, nursery, random.choice(NODES))
         await cluster.start()
         await _Run(random, network, cluster).play()
         nursery.cancel_scope.cancel()

@@ -8,7 +8,7 @@ import pytest
 
 from dfs.base import codec
 from dfs.errors import Corrupt, TooManySiblings
-from dfs.metadata.kv import receipts
+from dfs.metadata.kv import readout, receipts
 from dfs.metadata.kv.receipts import WriteOrigin
 from dfs.metadata.kv.versions import EMPTY, MAX_VALUE, context_after, decode, encode, merge, put
 
@@ -36,6 +36,14 @@ def test_the_stored_format_is_stable():
     lines = dict(line.split() for line in GOLDEN.read_text().splitlines())
     assert golden() == lines
     assert decode(bytes.fromhex(lines["resent"])) == merge(FIRST, RESENT)
+
+
+def test_equal_values_of_two_calls_are_a_conflict_but_those_of_one_call_are_not():
+    attempts = merge(FIRST, RESENT)
+    assert readout.of_plain_key(attempts).calls == ()
+    both = put(attempts, (), C, 3, b"v", WriteOrigin(b"another!"))
+    assert len(readout.of_plain_key(both).calls) == 2
+    assert context_after(both, b"", b"v", b"another!", (C, 3)) == b"\x02another!"
 
 
 @pytest.mark.parametrize("seen", [FIRST, RESENT])

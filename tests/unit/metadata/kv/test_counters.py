@@ -1,0 +1,201 @@
+"""Resets, expiry and request IDs of counters, on registers that meet in any order."""
+
+from functools import reduce
+from itertools import count, permutations
+from pathlib import Path
+
+import pytest
+
+from dfs.base.codec import pack
+from dfs.cluster.keyspaces import (
+    ACTIVE,
+    COUNTER,
+    DELETE,
+    INCREMENT,
+    REQUEST_ID_AGE,
+    REQUEST_IDS,
+    Keyspace,
+)
+from dfs.errors import Corrupt, InvalidArgument
+from dfs.metadata.kv import counters, datatypes, increment_ids, readout, versions
+from dfs.metadata.kv.datatypes import NEVER, KeyspaceWrite
+from dfs.metadata.kv.receipts import WriteOrigin, tag_of
+from dfs.metadata.kv.versions import EMPTY, decode, encode, merge
+
+A, B, C = b"actor-a!", b"actor-b!", b"actor-c!"
+KEYSPACE = Keyspace(bytes(8), ACTIVE, b"k/", COUNTER)
+GOLDEN = Path(__file__).parents[3] / "data" / "register-v3.txt"
+OLD = 1_000_000
+
+
+class Counting:
+    """Writes to registers. `now` is the time for expiry, and `hlcs` that of the dots."""
+
+    def __init__(self):
+        self.now, self.hlcs, self.may_mark = 1, count(1), True
+
+    def settled(self, register):
+        return datatypes.settle(COUNTER, register, self.now)
+
+    def apply(self, own, actor, operation, operands, context=b"", **fields):
+        totals, vector = counters.split_context(context)
+        write = KeyspaceWrite(KEYSPACE, operation, operands, self.now, totals=totals, **fields)
+        write, seen = write._replace(may_mark=self.may_mark), versions.decode_context(vector)
+        tick = self.hlcs.__next__
+        return datatypes.apply(write, self.settled(own), seen, WriteOrigin(), actor, tick)
+
+    def add(self, own, actor, amount, *, ttl=None, default=NEVER, request=b""):
+        fields = {"expires": min(self.now + (ttl or default), NEVER), "renews": bool(ttl)}
+        tag = request and tag_of(request)
+        return self.apply(own, actor, INCREMENT, (b"%d" % amount,), request_tag=tag, **fields)
+
+    def delete(self, own, actor, read):
+        return self.apply(own, actor, DELETE, (), self.read(read).context)
+
+    def read(self, register):
+        return readout.of_typed_key(COUNTER, self.settled(register))
+
+    def total(self, *registers):
+        """The value after the registers have met, which must not depend on their order."""
+        orders = permutations(map(self.settled, registers))
+        (merged,) = {encode(reduce(merge, order)) for order in orders}
+        return next(map(int, self.read(decode(merged)).values), None)
+
+
+@pytest.fixture
+def c():
+    return Counting()
+
+
+def golden():
+    c = Counting()
+    counted = c.add(c.add(EMPTY, A, 5, default=100), B, -7, ttl=10, request=b"id")
+    registers = {"counted": counted, "deleted": c.delete(counted, C, counted)}
+    context = c.read(counted).context
+    c.now = 20
+    registers["expired"] = c.settled(counted)
+    return {name: encode(register) for name, register in registers.items()} | {"context": context}
+
+
+def test_the_stored_format_is_stable():
+    lines = dict(line.split() for line in GOLDEN.read_text().splitlines())
+    assert golden() == {name: bytes.fromhex(text) for name, text in lines.items()}
+
+
+@pytest.mark.parametrize("deleter", [A, B, C])
+def test_only_the_increments_beside_a_delete_remain(c, deleter):
+    read = c.add(c.add(EMPTY, A, OLD), B, OLD)
+    on = {A: c.add(c.add(read, A, 1), A, 2), B: c.add(read, B, -8), C: EMPTY}
+    on[deleter] = c.delete(on[deleter], deleter, read)
+    assert c.total(*on.values()) == -5
+    assert c.total(c.add(reduce(merge, on.values()), A, 100), *on.values()) == 95
+
+
+def test_a_late_tombstone_does_not_affect_a_counter_that_began_after_its_purge(c):
+    old = c.add(EMPTY, A, OLD)
+    tombstone = c.delete(old, B, old)
+    assert versions.is_tombstone(tombstone)
+    assert counters.guards_reset(tombstone)
+    assert c.total(c.add(EMPTY, A, 1), tombstone) == 1
+
+
+def test_the_default_expiry_is_set_once_and_a_named_one_each_time(c):
+    register = c.add(EMPTY, A, 1, default=10)
+    c.now = 5
+    register = c.add(merge(register, c.add(EMPTY, C, 1, default=10)), B, 1, default=10)
+    assert c.read(register).expires == (11,)
+    for ttl, expires in ((10, 15), (2, 7), (NEVER, 0)):
+        register = c.add(register, A, 1, ttl=ttl)
+        assert c.read(register).expires == (expires,)
+
+
+def test_a_replica_that_missed_a_renewal_does_not_erase_the_counter(c):
+    stale = c.add(c.add(c.add(EMPTY, A, OLD), B, 1, ttl=10), C, 2)
+    renewed = c.add(stale, A, 4, ttl=100)
+    c.now = 50
+    assert c.total(stale) is None
+    assert c.total(stale, renewed) == OLD + 7
+
+
+def test_an_expired_total_does_not_return_from_a_side_that_knows_no_expiry(c):
+    old = c.add(EMPTY, A, OLD)
+    shortened, cut_off = c.add(old, B, 1, ttl=10), c.add(old, A, 2)
+    c.now = 50
+    assert counters.guards_reset(c.settled(shortened))
+    assert c.total(shortened, cut_off) == 2
+    again = c.add(shortened, B, 4, default=10)
+    assert c.total(again, cut_off) == 6
+    c.now = 100
+    assert c.total(again, cut_off) == 2
+
+
+def test_an_ordinary_expiry_does_not_delay_the_purge(c):
+    register = c.add(c.add(EMPTY, A, 1, default=10), B, 1, ttl=20)
+    c.now = 50
+    assert not counters.guards_reset(c.settled(register))
+
+
+def test_a_request_id_counts_once_also_after_a_delete_and_refuses_another_amount(c):
+    once = c.add(EMPTY, A, 5, request=b"id")
+    for register in (once, c.delete(once, B, once)):
+        assert c.add(register, C, 5, request=b"id") == register
+        with pytest.raises(InvalidArgument, match="already used to add 5 to this counter"):
+            c.add(register, C, 6, request=b"id")
+
+
+def test_different_amounts_with_one_id_on_two_sides_both_count(c):
+    assert c.total(c.add(EMPTY, A, 5, request=b"id"), c.add(EMPTY, B, 6, request=b"id")) == 11
+
+
+def test_a_repeat_on_the_other_side_counts_once_long_after_the_sides_have_met(c, monkeypatch):
+    monkeypatch.setattr(increment_ids, "REQUEST_IDS", 3)
+    monkeypatch.setattr(increment_ids, "MAX_SURPLUS", 2)
+    register = EMPTY
+    for n in range(20):
+        register = merge(*(c.add(register, actor, 1, request=b"%d" % n) for actor in (A, B)))
+        assert c.total(register) == n + 1
+    size = len(encode(register))
+    for n in range(20, 40):
+        register = c.add(register, (A, B)[n // 30], 1, request=b"%d" % n)
+        assert c.total(register) == n + 1
+    assert len(encode(register)) < 2 * size < 1000
+
+
+@pytest.mark.parametrize("seen", [0, 1])
+def test_a_delete_that_has_seen_one_attempt_removes_the_other(c, seen):
+    attempts = [c.add(EMPTY, actor, 5, request=b"id") for actor in (A, B)]
+    assert c.total(*attempts, c.delete(EMPTY, C, attempts[seen])) == 0
+
+
+def test_request_ids_are_remembered_up_to_their_limits(c):
+    register = EMPTY
+    for n in range(REQUEST_IDS + 1):
+        register = c.add(register, A, 1, request=b"%d" % n)
+    assert c.add(register, A, 1, request=b"1") == register
+    assert c.add(register, A, 1, request=b"0") != register
+    c.hlcs = count(int(REQUEST_ID_AGE * 1e6) + 2 * REQUEST_IDS)
+    assert len(encode(c.add(register, A, 1, request=b"late"))) < 200
+
+
+def test_a_counter_of_release_04_keeps_its_value_and_can_be_reset(c):
+    c.may_mark = False
+    old = c.add(c.add(c.add(EMPTY, A, OLD), B, 20), A, 3)
+    never = NEVER.to_bytes(8)
+    assert old == (((A, 3), (B, 2)), ((A, 3, never + b"1000003"), (B, 2, never + b"20")))
+    assert (c.read(old).context[0], encode(c.delete(old, C, old))[0]) == (1, 1)
+    c.may_mark = True
+    new = c.add(old, A, 100)
+    assert c.total(old, new, c.add(old, B, 400)) == OLD + 523
+    assert c.total(new, c.delete(EMPTY, C, old)) == 100
+
+
+@pytest.mark.parametrize("body", [b"", pack(1), pack((b"", ((A, b"x"),))), pack((b"", ((A, 1),)))])
+def test_a_damaged_context_is_refused(body):
+    with pytest.raises(InvalidArgument, match="damaged context"):
+        counters.split_context(b"\x03" + body)
+
+
+@pytest.mark.parametrize("marks", [(), ((A, 9, 1, b""),), ((A, 0, 2, b""),), ((A, 0, 1, b""),) * 2])
+def test_malformed_marks_are_corrupt(marks):
+    with pytest.raises(Corrupt):
+        decode(b"\x03" + pack((((A, 1),), (), (), marks)))
