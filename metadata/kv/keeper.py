@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import trio
 
 from dfs.base.hashing import PARTITIONS, digest
-from dfs.cluster.keyspaces import MAX_KEYSPACES, STATE_NAMES, STRICT, KeyspaceCatalog
+from dfs.cluster.keyspaces import ID_SIZE, MAX_KEYSPACES, STATE_NAMES, STRICT, KeyspaceCatalog
 from dfs.cluster.map import METADATA, ClusterMap, ClusterNode
 from dfs.env import Env, Reply, RequestContext
 from dfs.errors import (
@@ -139,19 +139,28 @@ class KeyspaceKeeper:
         Local changes since the last exchange are added as they are, which is too low unless the
         node has all partitions. Such a node takes growth from its own count instead, because a peer
         may already have reported the same write, and no write should be refused early.
+
+        One group can be most of an ordered keyspace, so the reachable nodes are no sample of it.
+        Its estimate is the least that their rows prove.
         """
         ledger, held = self.ledger, self._partitions()
         own = ledger.of(account)
         then = self._own_then.get(account, own) if self._reports else own
         size, rows = then if ledger.counted else (0, 0)
-        partitions = held if ledger.counted else 0
+        partitions, largest = held if ledger.counted else 0, RowUsage(size, rows)
         for report in self._reports.values():
             theirs = report.usage.get(account, (0, 0))
             size, rows = size + theirs[0], rows + theirs[1]
             partitions += report.partitions
+            largest = max(largest, RowUsage(*theirs))
         if not partitions:
             return None
         scale, has_all = PARTITIONS / partitions, ledger.counted and held == PARTITIONS
+        keyspace = ledger.catalog.by_id.get(account[:ID_SIZE])
+        if keyspace is not None and keyspace.separator and not has_all:
+            scale = min(scale, 1 / self._get_map().params.n)
+            if largest.size > size * scale:
+                (size, rows), scale = largest, 1.0
 
         def estimate(total: int, now: int, before: int) -> int:
             if has_all:

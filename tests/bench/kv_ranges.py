@@ -29,7 +29,7 @@ from dfs.metadata.sync.repair import OWN
 from dfs.testing.simulator.processes import SimProcesses
 
 SMALL_GROUP, RANGE, BATCH = 100, 10, 5000
-ROUNDS, CALLS = 9, 300
+ROUNDS, CALLS = 7, 200
 
 
 def group_of(number, count):
@@ -132,7 +132,8 @@ def measure_ranges(cluster, count, processor_time):
     for _ in range(60):  # After a start, the nodes count their rows and finish their merges.
         used = processor_time(pids)
         time.sleep(2)
-        if processor_time(pids) - used < 0.1:
+        if (background := (processor_time(pids) - used) / 2) < 0.05:
             break
+    print(f"background work of the nodes: {background:.0%} of a core")
     print("| keys | operation | p50 ms | ratio | CPU ms | ratio |\n|---|---|---|---|---|---|")
     trio.run(compare, cluster, count, processor_time)

@@ -10,12 +10,13 @@ from dfs.base.ids import USER_SPACE
 from dfs.client.kv import partition_of_key
 from dfs.cluster.keyspaces import ACTIVE, LEVELS, Keyspace, KeyspaceCatalog
 from dfs.cluster.map import METADATA
-from dfs.errors import ConfigError, InvalidArgument, NoQuorum, WrongKeyspace
+from dfs.errors import ConfigError, InvalidArgument, NoQuorum, QuotaExceeded, WrongKeyspace
 from dfs.metadata.kv import ranges, versions
 from dfs.metadata.kv.format_switch import RECEIPTS
 from dfs.metadata.kv.replica import MERGE
 from dfs.metadata.kv.routing import row_in
 from dfs.metadata.store.engine import Store
+from dfs.metadata.sync.antientropy import SCAN_ROWS
 from tests.unit.client.keys.world import running, stored
 
 NEVER = b"\xff" * 8
@@ -214,3 +215,38 @@ async def test_a_client_of_release_0_4_can_use_change_and_drop_an_ordered_keyspa
         dropped = KeyspaceCatalog((), [record[0]])
         data, _ = await call(addresses[0], "kv.define", dropped.encode(), b"")
         assert not KeyspaceCatalog.decode(data)
+
+
+async def test_the_quota_of_one_large_group_holds_and_refuses_nothing_early_in_a_partition():
+    async with running(machines=5) as (world, keys):
+        await define(world, QUEUE._replace(quota=100_000))
+        await keys.put(b"q/g/0", bytes(70_000), level="all")
+        await trio.sleep(5)
+        with pytest.raises(QuotaExceeded):
+            await keys.put(b"q/h/0", bytes(40_000))
+        replica = keys.cluster.get_map().replicas(METADATA, partition_of_key(b"q/g/"))[0]
+        names = {machine.number: machine.names()[0] for machine in world.machines}
+        world.network.partition([["client", names.pop(replica)], [*names.values()]])
+        await trio.sleep(10)
+        await keys.put(b"q/g/1", bytes(20_000), level="one")
+        with pytest.raises(QuotaExceeded):
+            await keys.put(b"q/g/2", bytes(20_000), level="one")
+
+
+@pytest.mark.full
+async def test_a_group_of_many_pages_is_repaired_scanned_and_dropped():
+    count = SCAN_ROWS + 500
+    async with running() as (world, keys):
+        await define(world)
+        nodes = world.nodes(METADATA)
+        await plant(nodes[:1], range(count), LIVE)
+        nodes[0].entropy.wake()
+        await trio.sleep(60)
+        for node in nodes:
+            assert len(node.store.scan(row_in(QUEUE, b"q/g/"), limit=2 * count)) == count
+        assert numbers([entry async for entry in keys.scan(b"q/")]) == [*range(count)]
+        backwards = [entry async for entry in keys.scan(b"q/g/", reverse=True, limit=1200)]
+        assert numbers(backwards) == [*range(count)][::-1][:1200]
+        await keys.drop_keyspace(b"q/")
+        await trio.sleep(30)
+        assert not any(stored(world))
