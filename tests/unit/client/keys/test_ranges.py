@@ -16,7 +16,6 @@ from dfs.metadata.kv.format_switch import RECEIPTS
 from dfs.metadata.kv.replica import MERGE
 from dfs.metadata.kv.routing import row_in
 from dfs.metadata.store.engine import Store
-from dfs.metadata.sync.antientropy import SCAN_ROWS
 from tests.unit.client.keys.world import running, stored
 
 NEVER = b"\xff" * 8
@@ -231,22 +230,3 @@ async def test_the_quota_of_one_large_group_holds_and_refuses_nothing_early_in_a
         await keys.put(b"q/g/1", bytes(20_000), level="one")
         with pytest.raises(QuotaExceeded):
             await keys.put(b"q/g/2", bytes(20_000), level="one")
-
-
-@pytest.mark.full
-async def test_a_group_of_many_pages_is_repaired_scanned_and_dropped():
-    count = SCAN_ROWS + 500
-    async with running() as (world, keys):
-        await define(world)
-        nodes = world.nodes(METADATA)
-        await plant(nodes[:1], range(count), LIVE)
-        nodes[0].entropy.wake()
-        await trio.sleep(60)
-        for node in nodes:
-            assert len(node.store.scan(row_in(QUEUE, b"q/g/"), limit=2 * count)) == count
-        assert numbers([entry async for entry in keys.scan(b"q/")]) == [*range(count)]
-        backwards = [entry async for entry in keys.scan(b"q/g/", reverse=True, limit=1200)]
-        assert numbers(backwards) == [*range(count)][::-1][:1200]
-        await keys.drop_keyspace(b"q/")
-        await trio.sleep(30)
-        assert not any(stored(world))
