@@ -11,6 +11,7 @@ from dfs.cli.common.invocation import (
     cluster_option,
     json_result,
     standard_stream,
+    warn,
     writing_stdout,
 )
 from dfs.cli.keys.arguments import chosen, quorum_options, with_store
@@ -42,13 +43,16 @@ def export(cluster_path: str | None, prefix: str, **options: Any) -> None:
 @json_result
 @click.argument("file", type=click.File("rb"))
 def import_(cluster_path: str | None, file: BinaryIO) -> JsonObject:
-    """Give the keys in FILE their exported values.
+    """Give the keys in FILE their values.
+
+    FILE is an export, which `jq` may have reformatted or filtered, or has JSON lines such as
+    {"key": "colour", "value": "blue"}. A key may occur only once.
 
     If FILE is `-`, it is read from standard input. The command verifies a temporary copy of the
     whole file first, and creates the missing keyspaces. It leaves other keys alone, and can be
     repeated: it sets a counter instead of adding to it.
     """
-    report = with_store(cluster_path, lambda store: store.import_keys(file))
+    report = with_store(cluster_path, lambda store: store.import_keys(file, warn=warn))
     for keyspace in report.created:
         click.echo(f"created keyspace {keyspace.name}")
     click.echo(

@@ -24,6 +24,7 @@ from dfs.cli.replication.backup_sources import (
     policy_store,
     warn_printable,
 )
+from dfs.cli.replication.keyspace_restore_cmd import restore_keyspace
 from dfs.cli.volumes.oldcopies import warn_if_too_small
 from dfs.errors import DfsError
 
@@ -51,6 +52,12 @@ if TYPE_CHECKING:
 )
 @click.option("--volume", metavar="VOLUME", help="Restore this volume from a backup of a cluster.")
 @click.option(
+    "--keyspace",
+    metavar="PREFIX",
+    help="Restore this keyspace from a backup of a cluster. NEW_VOLUME is then its new prefix, and "
+    "defaults to PREFIX.",
+)
+@click.option(
     "--old-access",
     is_flag=True,
     help="With --all and --at, take users, grants and access keys from that backup instead of the "
@@ -68,9 +75,10 @@ def restore(
     new_volume: str | None,
     whole_cluster: bool,
     volume: str | None,
+    keyspace: str | None,
     old_access: bool,
 ) -> None:
-    """Restore a backup of POLICY as NEW_VOLUME, or a whole cluster.
+    """Restore a backup of POLICY as NEW_VOLUME, a keyspace, or a whole cluster.
 
     With --from, nothing is needed from the cluster that made the backup. The volume appears only
     when it is complete and verified. If the command is interrupted, repeat it to resume.
@@ -78,12 +86,14 @@ def restore(
     If the backup is damaged or partial, the volume gets every intact file. The command names
     the others, and exits with 1.
 
-    --all overwrites nothing. It continues after a failed volume, and then exits with 1.
+    --all overwrites nothing. It continues after a failed volume, and then exits with 1. --keyspace
+    needs a prefix that has no keyspace and no keys, and all metadata nodes must be running.
 
     \b
     Examples:
       dfs backup restore photos photos-old --at "3 days ago"
       dfs backup restore photos photos --from s3://backups/dfs --identity backup.key
+      dfs backup restore cluster --keyspace carts/ old-carts/ --at "2 hours ago"
       dfs backup restore cluster --all --from s3://backups/dfs --identity backup.key
     """
     from dfs.admin.backups.age import AgeIdentities
@@ -97,19 +107,31 @@ def restore(
     from dfs.client.agreed_time import cluster_now
     from dfs.client.backup.target import chunk_client
 
-    if whole_cluster == (new_volume is not None) or (whole_cluster and volume is not None):
-        raise click.UsageError("give either NEW_VOLUME, with or without --volume, or --all")
+    if keyspace is not None:
+        if whole_cluster or volume is not None:
+            raise click.UsageError("--keyspace cannot be used with --all or --volume")
+    elif whole_cluster == (new_volume is not None) or (whole_cluster and volume is not None):
+        raise click.UsageError(
+            "give either NEW_VOLUME, with or without --volume, or --all, or --keyspace"
+        )
     if old_access and not (whole_cluster and at):
         raise click.UsageError("--old-access needs --all and --at")
     identities = AgeIdentities(identity_files)
     store = run_async(policy_store, cluster_path, target, policy)
     catalog = run_async(load_catalog, store, identities, warn_printable)
-    if catalog.whole_cluster != (whole_cluster or volume is not None):
+    if catalog.whole_cluster != (whole_cluster or volume is not None or keyspace is not None):
         raise click.UsageError(
-            f"policy {policy} backs up a whole cluster: give --all, or --volume with NEW_VOLUME"
+            f"policy {policy} backs up a whole cluster: give --all, --keyspace, or --volume with"
+            " NEW_VOLUME"
             if catalog.whole_cluster
             else f"policy {policy} backs up only volume {catalog.volume}: give only NEW_VOLUME"
         )
+    if keyspace is not None:
+        prefixes = keyspace, keyspace if new_volume is None else new_volume
+        restore_keyspace(
+            cluster_path, policy, store, catalog, identities, at, prefixes, as_json=as_json
+        )
+        return
     if new_volume is None:
         _restore_cluster(
             cluster_path,

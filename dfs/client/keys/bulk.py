@@ -1,6 +1,7 @@
 """Operations on all keys with a prefix: export, import and deletion."""
 
 import contextlib
+import logging
 import shutil
 import tempfile
 from collections import Counter
@@ -10,25 +11,23 @@ from typing import BinaryIO, NamedTuple, TypeVar
 import trio
 
 from dfs.client.keys.copying import EXPIRED, UNCHANGED, WRITTEN, SavedEntry, write_saved
-from dfs.client.keys.definitions import BYTES_PER_KEY
-from dfs.client.keys.export_format import ExportEncoder, read_export
+from dfs.client.keys.export_format import ExportEncoder, ExportReader
+from dfs.client.keys.import_plan import plan_import
 from dfs.client.keys.operations import TypedKeyClient
 from dfs.client.kv import Entry, Options
 from dfs.cluster.keyspaces import (
     ACTIVE,
-    MAX_KEYSPACES,
-    MAX_SUFFIX,
-    STRICT,
     Keyspace,
     KeyspaceCatalog,
 )
 from dfs.errors import Busy, ConditionFailed, DfsError, InvalidArgument, TooManySiblings
 
+log = logging.getLogger(__name__)
+
 T = TypeVar("T")
 PARALLEL = 32  # calls at once
 NAMED_REFUSALS = 5
 _REFUSED = "refused"
-_VALUE_OVERHEAD = 64  # bytes of a dot, a receipt and an expiry, rounded up
 
 
 class ImportReport(NamedTuple):
@@ -67,23 +66,26 @@ async def export_keys(
         lines = []
 
 
-async def import_keys(store: TypedKeyClient, source: BinaryIO) -> ImportReport:
+async def import_keys(
+    store: TypedKeyClient, source: BinaryIO, *, warn: Callable[[str], None] = log.warning
+) -> ImportReport:
     """See `KeyStore.import_keys`."""
     outcomes, refusals = Counter[str](), list[str]()
 
-    async def write(saved: SavedEntry) -> None:
+    async def write(line: tuple[int, SavedEntry]) -> None:
+        number, saved = line
         try:
             outcome = await write_saved(store, saved, replace=True)
         except (InvalidArgument, TooManySiblings, ConditionFailed) as e:  # Other keys may work.
             outcome = _REFUSED
             if len(refusals) < NAMED_REFUSALS:
-                refusals.append(f"{saved.key!r:.100}: {e}")
+                refusals.append(f"{saved.key!r:.100} in line {number}: {e}")
         outcomes[outcome] += 1
 
     with tempfile.TemporaryFile() as copy:  # The source may be a pipe, or may change.
         await trio.to_thread.run_sync(shutil.copyfileobj, source, copy)
         existing = await store.find_keyspaces()
-        missing, needs = await trio.to_thread.run_sync(_check, copy, existing)
+        targets, missing, needs = await trio.to_thread.run_sync(plan_import, copy, existing)
         # A keyspace may have been above its quota, so that is raised until its keys are back.
         raised = {k.prefix: (need, k.quota) for k, need in needs.items() if 0 < k.quota < need}
         for k in missing:
@@ -93,7 +95,8 @@ async def import_keys(store: TypedKeyClient, source: BinaryIO) -> ImportReport:
             )
         await store.find_keyspaces()  # for the time by which values expire
         copy.seek(0)
-        await in_parallel(write, (x for x in read_export(copy) if isinstance(x, SavedEntry)))
+        lines = ExportReader(targets, store.now(), warn).read(copy)
+        await in_parallel(write, ((n, item) for n, item in lines if isinstance(item, SavedEntry)))
     for k in await store.find_keyspaces():
         if k.prefix in raised and k.quota == raised[k.prefix][0]:
             await store.change_keyspace(k.prefix, quota=raised[k.prefix][1])
@@ -104,37 +107,6 @@ async def import_keys(store: TypedKeyClient, source: BinaryIO) -> ImportReport:
     prefixes = {k.prefix for k in missing}
     created = [k for k in await store.find_keyspaces() if k.prefix in prefixes]
     return ImportReport(created, outcomes[WRITTEN], outcomes[UNCHANGED], outcomes[EXPIRED])
-
-
-def _check(file: BinaryIO, existing: list[Keyspace]) -> tuple[list[Keyspace], Counter[Keyspace]]:
-    """Verify a whole export against the cluster.
-
-    Return the keyspaces that the cluster lacks, and a quota that suffices for each of the file's.
-    """
-    file.seek(0)
-    catalog, missing = KeyspaceCatalog(existing), list[Keyspace]()
-    saved, needs = KeyspaceCatalog(), Counter[Keyspace]()
-    for item in read_export(file):
-        if isinstance(item, SavedEntry):
-            target = catalog.find(item.key)
-            item.check_fits(target.type if target else "")
-            if target and target.type != STRICT and len(item.key) > len(target.prefix) + MAX_SUFFIX:
-                raise InvalidArgument(
-                    f"the saved key {item.key!r:.60} is too long for keyspace {target.name}, which"
-                    f" allows {MAX_SUFFIX} bytes after its prefix"
-                )
-            if (own := saved.find(item.key)) is not None:
-                sizes = (len(value) + _VALUE_OVERHEAD for value in item.values)
-                needs[own] += len(item.key) + BYTES_PER_KEY + sum(sizes)
-            continue
-        item = item._replace(id=b"%d" % len(saved.by_id))
-        saved = saved.merge(KeyspaceCatalog([item]))
-        if len(saved.by_id) > MAX_KEYSPACES:
-            raise InvalidArgument(f"the export has more than {MAX_KEYSPACES} keyspaces")
-        if catalog.find(item.prefix) is None:
-            missing.append(item)
-            catalog = catalog.merge(KeyspaceCatalog([item]))
-    return missing, needs
 
 
 async def delete_prefix(store: TypedKeyClient, prefix: bytes, options: Options) -> int:

@@ -4,7 +4,7 @@ It writes values and never dots, and does only what is missing, so every step ca
 """
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from typing import Any, NamedTuple
 
 from dfs.client.keys.operations import TypedKeyClient
@@ -58,6 +58,23 @@ class SavedEntry(NamedTuple):
         raise InvalidArgument(f"the saved key {self.key!r:.60} {why}, but here it is in {where}")
 
 
+class _Sibling(NamedTuple):
+    """A value, and the number of older siblings that are equal to it."""
+
+    value: bytes
+    copy: int
+
+
+def _oldest_first(saved: SavedEntry, now: int = 0) -> dict[_Sibling, int]:
+    """The expiry of each value that has not expired by `now`. A set has each member once."""
+    found, copies = dict[_Sibling, int](), Counter[bytes]()
+    for value, expires in zip(saved.values[::-1], saved.expires[::-1], strict=True):
+        if not 0 < expires <= now:
+            found[_Sibling(value, copies[value])] = expires
+            copies[value] += saved.type != SET
+    return found
+
+
 async def write_saved(store: TypedKeyClient, saved: SavedEntry, *, replace: bool) -> str:
     """Give a key its saved values, and return `WRITTEN`, `UNCHANGED`, `KEPT` or `EXPIRED`.
 
@@ -65,15 +82,14 @@ async def write_saved(store: TypedKeyClient, saved: SavedEntry, *, replace: bool
     have listed its keyspaces, so that it knows the time.
     """
     now = store.now()
-    oldest_first = zip(saved.values[::-1], saved.expires[::-1], strict=True)
-    wanted = {value: expires for value, expires in oldest_first if not 0 < expires <= now}
+    wanted = _oldest_first(saved, now)
     if not wanted:
         return EXPIRED
     # A weaker default level could miss what an earlier attempt has written. A counter would count
     # twice even if that failed, and only one replica has it.
     entry = await store.get(saved.key, level="all" if saved.type == COUNTER else "quorum")
     saved.check_fits(entry.type)
-    present = dict(zip(entry.values, SavedEntry.of(entry).expires, strict=True))
+    present = _oldest_first(SavedEntry.of(entry))
     extra = [value for value in present if value not in wanted]
     # An interrupted attempt has written the oldest siblings. Any other choice is a program's.
     begun = entry.type == SET or present.keys() == {*[*wanted][: len(present)]}
@@ -90,9 +106,10 @@ async def write_saved(store: TypedKeyClient, saved: SavedEntry, *, replace: bool
         return UNCHANGED
     writer = _EntryWriter(store, saved, entry)
     if entry.type == COUNTER:
-        await writer.count(*wanted.popitem(), checks_expiry=checks_expiry)
+        total, expires = wanted.popitem()
+        await writer.count(total.value, expires, checks_expiry=checks_expiry)
     elif entry.type == SET:
-        await writer.change_set(extra, missing)
+        await writer.change_set([member.value for member in extra], missing)
     elif present and not extra and missing.keys().isdisjoint(present):
         await writer.put(missing, BLIND)
     else:
@@ -119,11 +136,11 @@ class _EntryWriter:
         if needed:
             self._options["resent"] = True
 
-    async def put(self, values: dict[bytes, int], context: bytes) -> None:
+    async def put(self, values: dict[_Sibling, int], context: bytes) -> None:
         saved = self._saved.values
         size = sum(len(value) + _OVERHEAD for value in saved)
         self._make_room(needed=len(saved) > _MAX_SIBLINGS or (len(saved) > 1 and size > MAX_VALUE))
-        for value, expires in values.items():
+        for (value, _), expires in values.items():
             ttl = self._ttl(expires)
             await self._store.put(self._saved.key, value, context=context, ttl=ttl, **self._options)
             context = BLIND
@@ -142,14 +159,14 @@ class _EntryWriter:
             if not (left := left - step):
                 return
 
-    async def change_set(self, extra: list[bytes], missing: dict[bytes, int]) -> None:
+    async def change_set(self, extra: list[bytes], missing: dict[_Sibling, int]) -> None:
         key, context, step = self._saved.key, self._present.context, MEMBERS_PER_CALL
         for at in range(0, len(extra), step):
             await self._store.remove(key, *extra[at : at + step], context=context, **self._options)
         self._make_room(needed=len(self._saved.values) > MAX_MEMBERS)
         by_expiry = defaultdict[int, list[bytes]](list)
         for member, expires in missing.items():
-            by_expiry[expires].append(member)
+            by_expiry[expires].append(member.value)
         for expires, members in by_expiry.items():
             for at in range(0, len(members), step):
                 ttl = self._ttl(expires)

@@ -81,7 +81,7 @@ class KeyspaceAdmin:
             )
         await self._require_empty(new)  # first, because a reservation blocks the existing keys
         if has_new_volume := new.type == STRICT and not new.volume:
-            new = new._replace(volume=_volume_name(new))
+            new = new._replace(volume=volume_name(new))
         elif new.volume:
             await self._check_volume(new, known, is_known=bool(wanted.id))
         try:
@@ -289,7 +289,8 @@ def _find(catalog: KeyspaceCatalog, prefix: bytes) -> Keyspace:
     raise NotFound(f"no keyspace has the prefix {prefix!r:.140}: `dfs kv list` shows them")
 
 
-def _volume_name(keyspace: Keyspace) -> str:
+def volume_name(keyspace: Keyspace) -> str:
+    """A name for the volume of a strict keyspace."""
     words = re.findall(rb"[A-Za-z0-9]+", keyspace.prefix[:40])
     return "-".join(("kv", *(word.decode() for word in words), keyspace.id.hex()[:8]))
 

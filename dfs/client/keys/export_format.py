@@ -8,27 +8,29 @@
 Bytes are text, or {"hex": ...} if they are not UTF-8. An expiry is in seconds since 1970. The last
 line has the number of keys, and the hash of all earlier lines without their line ends. A program
 that writes such a file may omit the hash. The line of an ordered keyspace also has "separator".
+
+An import also takes files without the first and the last line, and the simpler lines of
+`import_lines`. A file that has the first line must have the last one, which reveals a cut.
 """
 
-import codecs
-import io
 import json
-import re
-from collections.abc import Iterator
-from functools import partial
+import logging
+from collections.abc import Callable, Iterator
 from typing import Any, BinaryIO
 
 from blake3 import blake3
 
-from dfs.base.json_bytes import from_json, to_json
+from dfs.base.json_bytes import to_json
 from dfs.client.keys.copying import SavedEntry
-from dfs.client.kv import MAX_KEY, MAX_VALUE
-from dfs.cluster.keyspaces import ACTIVE, COUNTER, MAX_MEMBER, SET, TYPES, Keyspace
+from dfs.client.keys.import_lines import check_names, parse_entry, parse_keyspace
+from dfs.client.keys.json_lines import JsonLine, invalid_line, read_objects
+from dfs.cluster.keyspaces import Keyspace, KeyspaceCatalog
 from dfs.errors import Corrupt, InvalidArgument, WrongVersion
 
+log = logging.getLogger(__name__)
+
 FORMAT, VERSION = "dfs-kv", 1
-MAX_LINE = 64 << 20  # bytes; JSON takes up to six for each byte of a value
-_MAX_TIME = 1 << 40  # seconds
+_AS_IT_IS = "to import it as it is, pass it through `jq -c 'select(.key or .keyspace)'`"
 
 
 class ExportEncoder:
@@ -68,86 +70,98 @@ class ExportEncoder:
 
 def read_export(file: BinaryIO) -> Iterator[Keyspace | SavedEntry]:
     """Yield the contents of a seekable file. Raises `WrongVersion`, or `Corrupt` at any point."""
-    checksum, count, number, begun, ended = blake3(), 0, 0, False, False
-    for number, text in enumerate(_lines(file), 1):
-        if not (line := text.rstrip("\r\n").encode(errors="surrogateescape")).strip():
-            continue
-        try:
-            fields = _fields(line, ended=ended)
-            if not begun:
-                _check_header(fields)
-            elif ended := "count" in fields:
-                _check_end(fields, count, checksum.hexdigest())
-            elif "keyspace" in fields:
-                yield _keyspace(fields)
-            else:
-                count += 1
-                yield _entry(fields)
-        except (KeyError, TypeError, ValueError, RecursionError, InvalidArgument) as e:
-            why = f"it lacks {e}" if isinstance(e, KeyError) else e
-            raise Corrupt(f"line {number} of the export is not valid: {why}; export again") from e
-        checksum.update(line)
-        begun = True
-    if not ended:
-        raise Corrupt(f"the export is cut off after line {number}: export or copy it again")
+    return (item for _, item in ExportReader(KeyspaceCatalog()).read(file))
 
 
-def _lines(file: BinaryIO) -> Iterator[str]:
-    """Decode a seekable file. PowerShell writes redirected output as UTF-16."""
-    is_wide = file.read(2) in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-    file.seek(0)
-    encoding, errors = ("utf-16", "replace") if is_wide else ("utf-8-sig", "surrogateescape")
-    text = io.TextIOWrapper(file, encoding, errors, newline="\n")
-    try:
-        yield from iter(partial(text.readline, MAX_LINE), "")
-    finally:
-        if not file.closed:
-            text.detach()
+class ExportReader:
+    """Reads one file once. Lines without a type suit their keyspace in `targets`.
+
+    `now` is the time by which values expire. `warn` is told if `jq` has changed an export's keys.
+    """
+
+    def __init__(
+        self, targets: KeyspaceCatalog, now: int = 0, warn: Callable[[str], None] = log.warning
+    ) -> None:
+        self.targets = targets
+        self._now = now
+        self._warn = warn
+        self._header: JsonLine | None = None
+        self._checksum = blake3()
+        self._count = 0
+        self._again: ExportEncoder | None = None  # recomputes the hash of a reformatted export
+
+    def read(self, file: BinaryIO) -> Iterator[tuple[int, Keyspace | SavedEntry]]:
+        """Yield the contents of a seekable file with their line numbers. See `read_export`."""
+        last, has_ended = 0, False
+        for line in read_objects(file):
+            fields = line.fields
+            is_item = "key" in fields or "keyspace" in fields
+            is_header = "format" in fields and not is_item
+            if has_ended and not is_header:
+                why = f"it follows line {last}, which ends the export; {_AS_IT_IS}"
+                raise invalid_line(line.number, why)
+            try:
+                if is_header:
+                    self._begin(line, is_first=not last)
+                elif has_ended := "count" in fields and not is_item:
+                    self._end(line)
+                else:
+                    yield line.number, self._item(fields)
+            except (KeyError, TypeError, ValueError, RecursionError, InvalidArgument) as e:
+                why = f"it lacks the field {e}" if isinstance(e, KeyError) else e
+                raise invalid_line(line.number, why) from e
+            self._checksum.update(line.text)
+            last = line.number + line.text.count(b"\n")
+        if not last:
+            raise Corrupt("the file is empty: check the command that has written it")
+        if self._header and not has_ended:
+            raise Corrupt(
+                f"the export is cut off after line {last}, because no line with the count follows:"
+                f" export or copy it again; {_AS_IT_IS}"
+            )
+
+    def _begin(self, line: JsonLine, *, is_first: bool) -> None:
+        if not is_first:
+            raise ValueError("another export begins there; import each export by itself")
+        if line.fields["format"] != FORMAT:
+            raise ValueError("this is not a file of `dfs kv export`")
+        if (version := line.fields["version"]) != VERSION:
+            raise WrongVersion(f"the export has format {version!r:.20}: upgrade dfs")
+        self._header = line
+        if _is_reformatted(line):
+            self._again = ExportEncoder()
+            self._again.header()
+
+    def _item(self, fields: dict[str, Any]) -> Keyspace | SavedEntry:
+        if not self._header or "value" in fields:  # A later release may add fields to exports.
+            check_names(fields)
+        if "keyspace" in fields:
+            keyspace = parse_keyspace(fields)
+            if self._again:
+                self._again.keyspace(keyspace)
+            return keyspace
+        saved = parse_entry(fields, self.targets, self._now)
+        self._count += 1
+        if self._again:
+            self._again.entry(saved)
+        return saved
+
+    def _end(self, line: JsonLine) -> None:
+        stated, checksum = line.fields["count"], line.fields.get("blake3")
+        sums = [None, self._checksum.hexdigest()]
+        if self._again:
+            sums.append(json.loads(self._again.end())["blake3"])
+        if stated != self._count:
+            change = f"it states {stated!r:.20} keys, but the file has {self._count}"
+        elif checksum not in sums:
+            change = "its checksum does not match the earlier lines"
+        else:
+            return
+        # Neither decay nor a cut respells both ends of an export, so a program has filtered it.
+        if not (checksum and self._again and _is_reformatted(line)):
+            raise ValueError(f"{change}, so the export was edited or is damaged; {_AS_IT_IS}")
+        self._warn(f"a program has changed the export, as line {line.number} shows: {change}")
 
 
-def _fields(line: bytes, *, ended: bool) -> dict[str, Any]:
-    if ended:
-        raise ValueError("it follows the line that ends the export")
-    fields = json.loads(line.decode())
-    if not isinstance(fields, dict):
-        raise TypeError("it is not a JSON object")
-    return fields
-
-
-def _check_header(fields: dict[str, Any]) -> None:
-    if fields.get("format") != FORMAT:
-        raise ValueError("this is not a file of `dfs kv export`")
-    if fields["version"] != VERSION:
-        raise WrongVersion(f"the export has format {fields['version']!r:.20}: upgrade dfs")
-
-
-def _check_end(fields: dict[str, Any], count: int, checksum: str) -> None:
-    if fields["count"] != count:
-        raise ValueError(f"it states {fields['count']!r:.20} keys, but the file has {count}")
-    if fields.get("blake3", checksum) != checksum:
-        raise ValueError("the checksum does not match the file")
-
-
-def _keyspace(fields: dict[str, Any]) -> Keyspace:
-    settings = fields.get("level", ""), fields.get("ttl") or 0.0, fields.get("quota", 0)
-    keyspace = Keyspace(b"", ACTIVE, from_json(fields["keyspace"]), fields["type"], *settings)
-    keyspace = keyspace._replace(separator=from_json(fields.get("separator", "")))
-    keyspace.check()
-    return keyspace
-
-
-def _entry(fields: dict[str, Any]) -> SavedEntry:
-    key, kind, listed = from_json(fields["key"]), fields.get("type", ""), fields["values"]
-    if not isinstance(listed, list) or not listed:
-        raise TypeError("`values` must be a list with at least one value")
-    values, times = tuple(map(from_json, listed)), fields.get("expires") or [None] * len(listed)
-    if kind not in ("", *TYPES):
-        raise ValueError(f"the type {kind!r:.60} is unknown")
-    if len(times) != len(values) or not all(t is None or 0 < t < _MAX_TIME for t in times):
-        raise ValueError("`expires` must have a time or null for each value")
-    limit = MAX_MEMBER if kind == SET else MAX_VALUE
-    if not 0 < len(key) <= MAX_KEY or any(len(value) > limit for value in values):
-        raise ValueError(f"a key must have 1 to {MAX_KEY} bytes, and a value at most {limit}")
-    if kind == COUNTER and not (len(values) == 1 and re.fullmatch(rb"-?[0-9]{1,21}", values[0])):
-        raise ValueError("a counter must have one decimal value")
-    return SavedEntry(key, kind, values, tuple(round(t * 1e6) if t else 0 for t in times))
+def _is_reformatted(line: JsonLine) -> bool:
+    return line.text != json.dumps(line.fields).encode()

@@ -6,8 +6,9 @@ async with dfs.connect("cluster.json") as keys:
 """
 
 import contextlib
+import logging
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, BinaryIO, Unpack
 
 import trio
@@ -22,6 +23,8 @@ from dfs.system.contexts import ClusterChoice, find_cluster
 
 if TYPE_CHECKING:
     from dfs.client.keys.bulk import ImportReport
+
+log = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT = 5.0  # seconds for the sessions of strict keyspaces
 
@@ -47,15 +50,18 @@ class KeyStore(TypedKeyClient):
 
         return await export_keys(self, prefix, sink, options)
 
-    async def import_keys(self, source: BinaryIO) -> "ImportReport":
-        """Give the keys of an export their saved values, and create its missing keyspaces.
+    async def import_keys(
+        self, source: BinaryIO, *, warn: Callable[[str], None] | None = None
+    ) -> "ImportReport":
+        """Give the keys of an export or of plain JSON lines their values, and create keyspaces.
 
-        A damaged file raises `Corrupt`, and a key that does not fit its keyspace `InvalidArgument`,
-        before anything is written. After any other error, repeat the call.
+        A damaged file raises `Corrupt`, and a repeated key or one that does not fit its keyspace
+        `InvalidArgument`, before anything is written. After any other error, repeat the call.
+        `warn` is told if a program has changed an export. By default, that is logged.
         """
         from dfs.client.keys.bulk import import_keys
 
-        return await import_keys(self, source)
+        return await import_keys(self, source, warn=warn or log.warning)
 
 
 @contextlib.asynccontextmanager

@@ -45,7 +45,8 @@ async def _capture_keys(store: KeyStore, keyspace: Keyspace, out: RecordWriter) 
                 await out.add(records.TYPED_DATA, key, kind.encode(), pack(expires), *values)
 
 
-def _saved(record: ClusterRecord) -> SavedEntry:
+def saved_entry(record: ClusterRecord) -> SavedEntry:
+    """The key in a record of one of the `DATA_KINDS`."""
     if record.kind == records.KV_DATA:
         return SavedEntry(record.key, "", record.values, (0,) * len(record.values))
     kind, expires, *values = record.values
@@ -156,7 +157,7 @@ class KeyDataRestore:
         if record.key.startswith(self._skipped):
             return
         try:
-            outcome = await write_saved(self._data, _saved(record), replace=False)
+            outcome = await write_saved(self._data, saved_entry(record), replace=False)
         except (TooManySiblings, InvalidArgument) as e:  # Merges can exceed a writer's limits.
             self._report.errors.append(f"key {record.key!r:.100}: {e}")
         else:

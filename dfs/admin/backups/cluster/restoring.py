@@ -163,7 +163,7 @@ class ClusterRestore:
 
     async def _restore_volumes(self, backup: StoredBackup, index: RecordIndex) -> None:
         guessed = not backup.checksum and included_volumes(index) is None
-        included = {bytes.fromhex(v.volume_id): v for v in _volumes_of(backup, index)}
+        included = {bytes.fromhex(v.volume_id): v for v in volumes_of(backup, index)}
         done = await self._new_ids(index)
         present = {info.volume_id: info for info in await self._volumes.list()}
         cause = (
@@ -383,7 +383,7 @@ class ClusterRestore:
             self._report.warnings.append(f"policy {policy.name} is not restored: {cause}")
 
 
-def _volumes_of(backup: StoredBackup, index: RecordIndex) -> Iterable[IncludedVolume]:
+def volumes_of(backup: StoredBackup, index: RecordIndex) -> Iterable[IncludedVolume]:
     """Return the volumes of a backup.
 
     A rebuilt catalog has only the newest backup that is left of each volume. The records tell what

@@ -1,5 +1,6 @@
 """Export, import and the deletion of a prefix."""
 
+import gzip
 import io
 import json
 from pathlib import Path
@@ -12,6 +13,7 @@ from dfs.client.keys.export_format import ExportEncoder, read_export
 from dfs.client.kv import BLIND
 from dfs.cluster.keyspaces import ACTIVE, TYPES, Keyspace
 from dfs.errors import Corrupt, InvalidArgument, NoQuorum, WrongVersion
+from dfs.system import scratch
 from dfs.testing.clusters.chunk_cluster import inline
 from tests.unit.client.keys.world import running
 
@@ -70,6 +72,78 @@ def test_a_cut_or_changed_export_is_refused():
             read(damaged)
     with pytest.raises(WrongVersion):
         read(GOLDEN.replace(b'"version": 1', b'"version": 2'))
+
+
+def rewritten(data, keep=lambda row: True, **style):
+    """What `jq` makes of a file."""
+    rows = filter(keep, map(json.loads, data.replace(b"60.0", b"60").splitlines()))
+    return "".join(json.dumps(row, ensure_ascii=False, **style) + "\n" for row in rows).encode()
+
+
+@pytest.mark.parametrize("style", [{"separators": ",:"}, {"indent": 2, "sort_keys": True}])
+def test_jq_may_reformat_and_filter_an_export_but_a_cut_is_still_refused(style, caplog):
+    whole = rewritten(GOLDEN, **style)
+    assert (read(whole), caplog.text) == (CONTENTS, "")
+    for end in range(len(whole) - 1):
+        with pytest.raises(Corrupt, match=r"cut off|empty|not UTF-8"):
+            read(whole[:end])
+    assert read(rewritten(GOLDEN, lambda row: "key" in row, **style)) == CONTENTS[1:]
+    assert read(rewritten(GOLDEN, lambda row: row.get("key") != "carts/1", **style)) == CONTENTS[:2]
+    assert "it states 2 keys, but the file has 1" in caplog.text
+    assert read(whole.replace(b"milk", b"silk"))[-1].values == (b"silk",)
+    assert "checksum does not match" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("data", "cause"),
+    [
+        (gzip.compress(GOLDEN), "compressed: run `gzip -dc"),
+        (GOLDEN + GOLDEN, "line 6 .* another export begins"),
+        (GOLDEN.replace(b"milk", b"silk"), "line 5 .* edited or is damaged"),
+        (GOLDEN.split(b"\n", 3)[3], "line 2 .* states 2 keys, but the file has 1"),
+        (b'\n[{"key": "k", "value": "v"}]', "line 2 .* unpack a list"),
+        (b'{\n "key": "k"\n "value": "v"\n}', "line 3 .* not JSON"),
+        (b'{"key": "k", "value": "\xe9"}', "not UTF-8"),
+        (b'{"key": "k", "value": null}', "a value is null"),
+        (b'{"key": "k", "value": NaN}', "not JSON compliant"),
+        (b'{"key": 1, "value": "v"}', "its key is wrong"),
+        (b'{"value": "v"}', "lacks the field 'key'"),
+        (b'{"key": "k"}', "either `value` or `values`"),
+        (b'{"key": "k", "value": "v", "value": "w"}', "'value' is repeated"),
+        (b'{"key": "k", "value": "v", "ttl": 5}', "'ttl' is unknown"),
+        (b'{"key": "k", "value": "v", "expires": 1900000000000}', "seconds since 1970"),
+    ],
+    ids=lambda given: given if isinstance(given, str) else "",
+)
+def test_a_refusal_names_the_line_and_the_cause(data, cause):
+    with pytest.raises(Corrupt, match=cause):
+        read(data)
+
+
+async def test_plain_lines_suit_their_keyspaces_and_a_repeated_key_is_refused(monkeypatch):
+    monkeypatch.setattr(scratch, "IN_MEMORY", 2)
+    lines = [
+        {"key": "counter/k", "value": 50},
+        {"key": "set/k", "value": ["b", "a", "a"]},
+        {"key": "plain", "value": {"é": [1, True]}},
+        {"key": "equal", "values": ["4", "4"]},
+        {"key": "late/k", "value": "007"},
+        {"keyspace": "late/", "type": "counter"},
+    ]
+
+    def file(*more):
+        return io.BytesIO("\n".join(map(json.dumps, [*lines, *more])).encode())
+
+    async with running("counter", "set", ttl=500) as (_, keys):
+        with pytest.raises(InvalidArgument, match=r"line 7 repeats the key .* of line 1"):
+            await keys.import_keys(file({"key": {"hex": b"counter/k".hex()}, "value": 70}))
+        assert not (await keys.get(b"counter/k")).values
+        for _ in range(2):
+            await keys.import_keys(file())
+            assert [(await keys.get(line["key"].encode())).values for line in lines[:-1]] == [
+                (b"50",), (b"a", b"b"), ('{"é":[1,true]}'.encode(),), (b"4", b"4"), (b"7",),
+            ]  # fmt: skip
+        assert None not in (await keys.get(b"counter/k")).expires
 
 
 @pytest.mark.full

@@ -1,0 +1,101 @@
+"""Reads a file of JSON objects: one on each line, or indented as `jq` prints them by default."""
+
+import codecs
+import io
+import json
+from collections.abc import Iterator
+from functools import partial
+from typing import Any, BinaryIO, NamedTuple
+
+from dfs.errors import Corrupt
+
+MAX_LINE = 64 << 20  # characters of an object; JSON takes up to six for each byte of a value
+_COMPRESSED = {b"\x1f\x8b": "gzip", b"\x28\xb5\x2f\xfd": "zstd", b"\xfd7zXZ": "xz", b"BZh": "bzip2"}
+_USE_JQ = "unpack a list with `jq -c '.[]'`"
+
+
+class JsonLine(NamedTuple):
+    """An object, the number of the line on which it begins, and its bytes without the line end."""
+
+    number: int
+    text: bytes
+    fields: dict[str, Any]
+
+
+def invalid_line(number: int, why: object) -> Corrupt:
+    """The error for a line."""
+    return Corrupt(f"line {number} of the file is not valid: {why}")
+
+
+def read_objects(file: BinaryIO) -> Iterator[JsonLine]:
+    """Yield the objects of a seekable file. Raises `Corrupt` at any point."""
+    lines = enumerate(_lines(file), 1)
+    for number, line in lines:
+        if line.strip():
+            text = _indented(number, line, lines) if line.rstrip() == "{" else line
+            yield _parse(number, text)
+
+
+def _lines(file: BinaryIO) -> Iterator[str]:
+    """Decode a seekable file. PowerShell writes redirected output as UTF-16."""
+    start = file.read(8)
+    file.seek(0)
+    for magic, program in _COMPRESSED.items():
+        if start.startswith(magic):
+            raise Corrupt(f"the file is compressed: run `{program} -dc FILE | dfs kv import -`")
+    is_wide = start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    encoding, errors = ("utf-16", "surrogatepass") if is_wide else ("utf-8-sig", "surrogateescape")
+    text = io.TextIOWrapper(file, encoding, errors, newline="\n")
+    try:
+        yield from iter(partial(text.readline, MAX_LINE + 1), "")
+    except UnicodeDecodeError as e:
+        raise Corrupt("the file is cut off within a UTF-16 character: copy it again") from e
+    finally:
+        if not file.closed:
+            text.detach()
+
+
+def _indented(number: int, first: str, lines: Iterator[tuple[int, str]]) -> str:
+    """The text of an object, up to the brace in the first column."""
+    text = io.StringIO()
+    text.write(first)
+    for _, line in lines:
+        text.write(line)
+        if line.startswith("}") or text.tell() > MAX_LINE:
+            return text.getvalue()
+    raise invalid_line(number, "its object has no end, so the file may be cut off")
+
+
+def _parse(number: int, line: str) -> JsonLine:
+    if len(line) > MAX_LINE:
+        raise invalid_line(number, f"its object has more than {MAX_LINE} characters")
+    text = line.rstrip("\r\n")
+    if text.lstrip().startswith("["):
+        raise invalid_line(number, f"it is not a JSON object; {_USE_JQ}")
+    try:
+        data, fields = text.encode(), _DECODER.decode(text)
+    except UnicodeEncodeError as e:
+        why = 'it is not UTF-8; convert the file, or write binary data as {"hex": ...}'
+        raise invalid_line(number + text.count("\n", 0, e.start), why) from e
+    except json.JSONDecodeError as e:
+        why = f"it is not JSON ({e.msg.removesuffix(' at')} at column {e.colno})"
+        if not line.endswith("\n") and text.startswith("{"):
+            why += ", so the file may be cut off"
+        raise invalid_line(number + e.lineno - 1, why) from e
+    except (ValueError, RecursionError) as e:
+        raise invalid_line(number, f"{e!s:.200}") from e
+    if not isinstance(fields, dict):
+        raise invalid_line(number, 'it is not a JSON object such as {"key": ..., "value": ...}')
+    return JsonLine(number, data, fields)
+
+
+def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    fields: dict[str, Any] = {}
+    for name, value in pairs:
+        if name in fields:
+            raise ValueError(f"the field {name!r:.60} is repeated")
+        fields[name] = value
+    return fields
+
+
+_DECODER = json.JSONDecoder(object_pairs_hook=_unique_fields)
