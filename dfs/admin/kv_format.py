@@ -4,6 +4,7 @@ from dfs.client.connect import Cluster
 from dfs.errors import ConfigError, UnknownMethod
 
 TIMEOUT = 10.0  # seconds
+WANTED = 3  # the newest format of this release
 
 
 async def upgrade_format(cluster: Cluster) -> int:
@@ -15,4 +16,9 @@ async def upgrade_format(cluster: Cluster) -> int:
         raise ConfigError(
             f"{node.name} runs an older release: upgrade all metadata nodes, then try again"
         ) from None
+    if number < WANTED:  # COMPAT(0.4): its nodes regard format 2 as the newest
+        raise ConfigError(
+            f"the key-value store uses format {number}, because {node.name} runs an older release:"
+            " upgrade all metadata nodes, then try again"
+        )
     return int(number)

@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 ROW = b"nformat"
 PLAIN = 1
 RECEIPTS = 2  # Registers have receipts, and keyspaces exist.
-ORDERED = 3  # Keyspaces can be ordered, and counters record resets and request IDs.
+ORDERED = 3  # Keyspaces can be ordered, and counters have marks (`counters.py`).
 NEWEST = ORDERED
 TIMEOUT = 2.0  # seconds for one node's reply
 SURVEY_INTERVAL = (0.1, 60.0)  # seconds between the first surveys, and between later ones
@@ -54,6 +54,11 @@ class RegisterFormatSwitch:
             log.warning(
                 "a resent write can bring back a deleted key until you upgrade all metadata nodes"
                 " and run `dfs kv upgrade`"
+            )
+        elif self.in_use < ORDERED and self._created_with < ORDERED:
+            log.warning(
+                "a deleted counter can return with its old total until you upgrade all metadata"
+                " nodes and run `dfs kv upgrade`"
             )
         while self.in_use < NEWEST:
             try:

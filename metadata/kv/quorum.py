@@ -100,14 +100,17 @@ class QuorumPlan:
         zones = {node.number: node.zone for node in cluster_map.nodes}
         own = zones.get(me) if options.zone is None else options.zone  # COMPAT(0.4): none is sent
 
-        def quotas(row: Row, total: int, homes: int) -> list[Requirement]:
+        def quotas(row: Row, total: int, homes: int, level: str | None) -> list[Requirement]:
             if not _by_numbers(options):  # a set has fewer than N replicas while a cluster grows
                 total, homes = min(total, len(row)), min(homes, len(row))
-            return _quotas(row, options.level, total, homes, zones, own)
+            return _quotas(row, level, total, homes, zones, own)
 
-        self.reads: tuple[Requirement, ...] = tuple(quotas(read_set, *read))
+        # Numbers count over all replicas, so they also override a level that counts by zones.
+        read_level = options.level if options.r is None and options.pr is None else None
+        write_level = options.level if options.w is None and options.pw is None else None
+        self.reads: tuple[Requirement, ...] = tuple(quotas(read_set, *read, read_level))
         self.writes: tuple[Requirement, ...] = tuple(
-            quota for row in write_sets for quota in quotas(row, *write)
+            quota for row in write_sets for quota in quotas(row, *write, write_level)
         )
         self.readers: Row = read_set
         self.writers: Row = tuple(dict.fromkeys(number for row in write_sets for number in row))

@@ -56,7 +56,8 @@ hex_option = click.option(
     "--hex",
     "as_hex",
     is_flag=True,
-    help="Read and print keys and values as hexadecimal, for binary data.",
+    help="Read and print keys and values as hexadecimal, for binary data. JSON output marks "
+    "binary data by itself.",
 )
 
 

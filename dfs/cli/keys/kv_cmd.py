@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dfs.base.formatting import count
+from dfs.base.json_bytes import to_json
 from dfs.cli.common.completion import node_names
 from dfs.cli.common.invocation import (
     cluster_file,
@@ -300,7 +301,7 @@ def scan(
     more = len(found) > limit
     found = sorted(found[:limit], key=lambda entry: entry.key, reverse=reverse)
     if as_json:
-        echo_json([entry_json(entry) for entry in found])
+        echo_json([{"key": to_json(e.key)} if only_keys else entry_json(e) for e in found])
     else:
         for entry in found:
             values = "" if only_keys else "\t" + " | ".join(map(shown_as, entry.values))
@@ -368,9 +369,10 @@ def lsm(cluster_path: str | None, as_json: bool, node: str) -> None:
 def upgrade(cluster_path: str | None, as_json: bool) -> None:
     """Switch an upgraded cluster to the newest format of entries.
 
-    In this format, a write that the client had to resend cannot bring back a deleted value. All
-    metadata nodes must be running this release, and cannot be downgraded afterwards. A new cluster
-    uses the format from the start.
+    Ordered keyspaces and request IDs need this format. In it, a deleted counter cannot return with
+    its old total, and the time to live of an increment applies to an existing counter. All metadata
+    nodes must be running this release, and cannot be downgraded afterwards. A new cluster uses the
+    format from the start.
     """
     from dfs.admin.kv_format import upgrade_format
     from dfs.client.diagnosis import reached

@@ -48,6 +48,15 @@ class KeyspaceStatus(NamedTuple):
     entries: int | None
 
 
+def refuse_quorum_options(keyspace: Keyspace, options: Options) -> None:
+    """Raise `InvalidArgument` for the options that a strict keyspace would ignore."""
+    if options.get("level") not in (None, "quorum") or options.keys() - {"level"}:
+        raise InvalidArgument(
+            f"keyspace {keyspace.name} is strict, and so always linearizable: omit the level"
+            " and the quorum options"
+        )
+
+
 class KeyspaceClient(KV):
     """The base of `KeyStore`, which adds the operations on keys."""
 
@@ -127,11 +136,7 @@ class KeyspaceClient(KV):
 
     async def _current(self, keyspace: Keyspace, options: Options) -> Keyspace:
         """A strict keyspace with its recent settings. Raises `WrongKeyspace` if it is gone."""
-        if options.get("level") not in (None, "quorum") or options.keys() - {"level"}:
-            raise InvalidArgument(
-                f"keyspace {keyspace.name} is strict, and so always linearizable: omit the level"
-                " and the quorum options"
-            )
+        refuse_quorum_options(keyspace, options)
         now = self.cluster.clock.monotonic()
         if now < self._refreshed.get(keyspace.id, -math.inf) + STRICT_REFRESH:
             return keyspace

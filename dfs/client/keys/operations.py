@@ -11,7 +11,7 @@ from dfs.base.ids import USER_SPACE
 from dfs.client import kv
 from dfs.client.keys.conditions import WriteCondition
 from dfs.client.keys.key_range import KeyRange
-from dfs.client.keys.keyspace_client import REDIRECTS, KeyspaceClient
+from dfs.client.keys.keyspace_client import REDIRECTS, KeyspaceClient, refuse_quorum_options
 from dfs.client.kv import KV, Entry, KvCall, Options, as_bytes, checked_key, checked_value
 from dfs.client.kv_contexts import covers, seal, unseal
 from dfs.cluster.keyspaces import (
@@ -45,6 +45,7 @@ from dfs.errors import (
 
 MAX_PAGE = 1000  # entries
 PAGE_BYTES = 4 << 20  # of keys and values, at which the page of a range ends
+_OPTIONS = {*Options.__annotations__, "resent"}  # An import asks for the room of a resend.
 _NOT_APPLIED = (Busy, NotHome, StaleEpoch)  # errors that a coordinator raises only before a write
 _REFUSED = (
     InvalidArgument,
@@ -70,7 +71,7 @@ class TypedKeyClient(KeyspaceClient):
 
         Raises `NoQuorum`, `Unreachable`, `Forbidden` or `InvalidArgument`.
         """
-        key = checked_key(key, options)
+        key = checked_key(key, _public(options))
 
         async def read(keyspace: Keyspace | None) -> Entry:
             if keyspace is not None and keyspace.type == STRICT:
@@ -137,7 +138,7 @@ class TypedKeyClient(KeyspaceClient):
         wanted = KeyRange.of(prefix, start, end, reverse)
         if type(limit) is not int or not 0 < limit <= MAX_PAGE:
             raise InvalidArgument(f"a page must have 1 to {MAX_PAGE} keys, not {limit!r:.60}")
-        kv.check_level(options)
+        kv.check_level(_public(options))
         for _ in range(REDIRECTS):
             try:
                 return await self._page_of(wanted, cursor, limit, options)
@@ -192,6 +193,8 @@ class TypedKeyClient(KeyspaceClient):
         if not left:
             return KeyPage([], b"")
         keyspace, after = parts[left[0]], after if left[0] == start else b""
+        if keyspace is not None and keyspace.type == STRICT and prefix.startswith(keyspace.prefix):
+            refuse_quorum_options(keyspace, options)  # In a wider scan, they apply to the rest.
         prefix = max(prefix, left[0], key=len)
         if keyspace is not None and keyspace.type == STRICT:
             entries, after = await self._strict().page(keyspace, prefix, after, limit)
@@ -250,7 +253,7 @@ class TypedKeyClient(KeyspaceClient):
         condition: WriteCondition | None,
         options: Options,
     ) -> Entry:
-        key = checked_key(key, options)
+        key = checked_key(key, _public(options))
         operation = DELETE if value is None else PUT
 
         async def write(keyspace: Keyspace | None) -> Entry:
@@ -294,7 +297,7 @@ class TypedKeyClient(KeyspaceClient):
         Without an ID, the call is applied at most once, and repeating it after an error with
         `outcome_unknown` can count twice.
         """
-        key = checked_key(key, options)
+        key = checked_key(key, _public(options))
         check_increment(amount)
         if request_id is not None:
             check_request_id(request_id)
@@ -371,7 +374,7 @@ class TypedKeyClient(KeyspaceClient):
         ttl: float | None,
         options: Options,
     ) -> None:
-        key = checked_key(key, options)
+        key = checked_key(key, _public(options))
         listed = tuple(as_bytes(member, "member") for member in members)
         check_members(listed)
         earlier = b"" if context is None else unseal(key, as_bytes(context, "context"))
@@ -405,6 +408,16 @@ class TypedKeyClient(KeyspaceClient):
         cast("Keyspace", keyspace).lifetime(ttl)
         write = operation, ttl, self.cluster.clock.time_ns() // 1000
         return cast("Options", {**_naming(keyspace, options), "write": write})
+
+
+def _public(options: Options) -> Options:
+    """Refuse what is no option of a caller. A node might take it for a part of the protocol."""
+    if unknown := options.keys() - _OPTIONS:
+        raise InvalidArgument(
+            f"this operation has no option {min(unknown)!r:.60}; the consistency options are"
+            f" {', '.join(Options.__annotations__)}"
+        )
+    return options
 
 
 def _naming(keyspace: Keyspace | None, options: Options) -> Options:

@@ -8,6 +8,7 @@ from click.testing import CliRunner
 from dfs.cli.commands import cli
 from dfs.cli.runner import run as run_to_end
 from dfs.errors import ConfigError, InvalidArgument, NoQuorum, NotFound, UnknownMethod, Unreachable
+from dfs.metadata.kv.format_switch import NEWEST
 from tests.support.clusters.fakecluster import FakeCluster
 
 
@@ -177,10 +178,12 @@ LSM = {
 
 
 def test_upgrade_prints_the_format_or_names_an_older_node(cluster):
-    cluster.answers["kv.upgrade"] = (2,)
-    assert json.loads(run("kv", "upgrade", "--json").stdout) == {"format": 2}
-    cluster.answers["kv.upgrade"] = UnknownMethod("kv.upgrade")
-    assert "node1 runs an older release" in str(run("kv", "upgrade", fails=ConfigError).exception)
+    cluster.answers["kv.upgrade"] = (NEWEST,)
+    assert json.loads(run("kv", "upgrade", "--json").stdout) == {"format": 3}
+    for answer in ((NEWEST - 1,), UnknownMethod("kv.upgrade")):
+        cluster.answers["kv.upgrade"] = answer
+        refused = run("kv", "upgrade", fails=ConfigError)
+        assert "node1 runs an older release" in str(refused.exception)
 
 
 def test_lsm_shows_every_node_or_one(cluster):
