@@ -205,7 +205,7 @@ def measure_keyspaces(page: MetricsPage, keyspaces: Iterable[Mapping[str, Any]])
         if "bytes" in row:
             text = "Bytes that count towards a keyspace's quota, as this node estimates them"
             page.gauge("keyspace_bytes", text, row["bytes"], keyspace=row["name"])
-            text = "Keys and tombstones of a keyspace, as this node estimates them"
+            text = "Keys with a value in a keyspace, as this node estimates them"
             page.gauge("keyspace_entries", text, row["entries"], keyspace=row["name"])
             text = "Quota of a keyspace; 0 if unlimited"
             page.gauge("keyspace_quota_bytes", text, row["quota"], keyspace=row["name"])
