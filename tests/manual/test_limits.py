@@ -4,7 +4,7 @@ from pkgutil import resolve_name
 
 from manual.pages import ROOT
 
-UNITS = {"KiB": 1 << 10, "MiB": 1 << 20, "min": 60, "days": 86400}
+UNITS = {"KiB": 1 << 10, "GiB": 1 << 30, "MiB": 1 << 20, "min": 60, "days": 86400}
 CONSTANTS = {
     ("Files", "File name"): "dfs.volume.items:MAX_NAME",
     ("Files", "Symbolic link target"): "dfs.volume.items:MAX_TARGET",

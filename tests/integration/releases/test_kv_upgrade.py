@@ -65,7 +65,7 @@ def test_counters_of_release_04_keep_their_values_in_format_3(released_with_keys
         kv(old, "create", "s/")
         kv(old, "increment", "n/saved", "--by", "-7", "--ttl", "1d")
         export.write_text(kv(old, "export", "n/"))
-        with dfs.blocking.connect(cluster.path, timeout=60) as keys:
+        with dfs.blocking.connect(cluster.dir / "cluster.json", timeout=60) as keys:
             names = [b"n/%d" % n for n in range(8)]  # Each node coordinates some of them.
             for rounds, node in enumerate(cluster.nodes, 1):
                 assert "older release" in kv(ROOT, "upgrade", check=False)

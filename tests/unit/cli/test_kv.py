@@ -45,6 +45,11 @@ def test_put_get_delete(cluster):
     assert json.loads(run("kv", "get", "colour", "--json").stdout)["values"] == []
 
 
+def test_a_scan_for_keys_leaves_the_values_out_of_its_json(cluster):
+    run("kv", "put", "colour", "blue")
+    assert json.loads(run("kv", "scan", "--keys", "--json").stdout) == [{"key": "colour"}]
+
+
 def test_a_missing_key_is_one_line_and_status_one(cluster, capsys):
     assert run_to_end(["kv", "get", "nothing\n"]) == 1
     assert capsys.readouterr().err == "dfs: the key nothing\\n has no value\n"

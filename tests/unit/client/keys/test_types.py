@@ -11,7 +11,7 @@ from dfs.client.keys.store import open_store
 from dfs.client.kv import BLIND, KV
 from dfs.cluster.keyspaces import MAX_MEMBERS, MAX_SUFFIX, TYPES
 from dfs.errors import DiskFull, InvalidArgument, NoQuorum, QuotaExceeded
-from dfs.metadata.kv import versions
+from dfs.metadata.kv import routing, versions
 from dfs.metadata.kv.keeper import KeyspaceKeeper
 from tests.unit.client.keys.world import running, stored
 
@@ -100,6 +100,56 @@ async def test_an_increment_whose_reply_is_lost_counts_once_and_says_so():
             await keys.increment(b"counter/k", 10)
         assert failed.value.outcome_unknown
         assert (await keys.get(b"counter/k")).values == (b"8",)
+
+
+@full
+async def test_an_increment_with_a_request_id_is_resent_until_a_reply_arrives():
+    async with running("counter", machines=4) as (world, keys):
+        attempt, asked = keys._attempt, []
+
+        async def first_is_cut_off(node, method, *rest):
+            if method == "kv.put":
+                asked.append(node)
+                for other in ("client", "m1", "m2", "m3", "m4") if len(asked) == 1 else ():
+                    world.network.block(f"m{node}", other)
+            return await attempt(node, method, *rest)
+
+        keys._attempt = first_is_cut_off
+        assert await keys.increment(b"counter/k", 10, request_id="order") == 10
+        world.network.heal()
+        await trio.sleep(5)
+        assert len(set(asked)) == 2
+        assert (await keys.get(b"counter/k", level="all")).values == (b"10",)
+
+
+@full
+async def test_equal_concurrent_values_are_siblings_in_gets_and_scans():
+    async with running("siblings") as (_, keys):
+        for key in (b"plain", b"siblings/k"):
+            read = await keys.put(key, b"5")
+            *_, second = [await keys.put(key, b"4", context=read.context) for _ in range(2)]
+            (scanned,) = [entry async for entry in keys.scan(key)]
+            for entry in (scanned, await keys.get(key)):
+                assert (entry.values, entry.expires) == ((b"4", b"4"), (None, None))
+            await keys.put(key, b"3", context=second.context)
+            assert (await keys.get(key)).values == (b"3", b"4")
+
+
+@full
+async def test_tombstones_count_towards_a_quota_only_beyond_their_own_limit(monkeypatch):
+    monkeypatch.setattr(routing, "FREE_TOMBSTONES", 5000)
+    async with running("siblings", quota=1000) as (world, keys):
+
+        async def churn():
+            for n in range(200):
+                await keys.put(b"siblings/%d" % n, bytes(300), level="all")
+                await keys.delete(b"siblings/%d" % n, level="all")
+
+        with pytest.raises(QuotaExceeded, match="of their tombstones count; wait"):
+            await churn()
+        await trio.sleep(5)
+        assert [status[1:] for status in await keys.keyspaces()] == [(0, 0)]
+        assert 5000 < sum(len(row) + len(data) for row, data in stored(world)[0].items()) <= 6000
 
 
 @full
