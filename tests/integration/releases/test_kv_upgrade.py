@@ -1,5 +1,7 @@
 """Keys and the sessions of users in a cluster that is upgraded from release 0.3 or 0.4."""
 
+import json
+
 import pytest
 
 import dfs.blocking
@@ -99,5 +101,48 @@ def test_counters_of_release_04_keep_their_values_in_format_3(released_with_keys
             assert keys.get(b"s/equal").values == (b"v", b"v")
             export.write_text(kv(old, "export", "s/"))  # Its client merges equal values.
             assert "1 unchanged" in kv(old, "import", export)
+    finally:
+        cluster.destroy()
+
+
+@pytest.mark.full
+def test_ordered_keyspaces_need_new_nodes_and_serve_old_clients(released_with_keyspaces, tmp_path):
+    cluster = Versions(tmp_path, nodes=4)
+
+    def old(*args, **options):
+        cluster.tree = released_with_keyspaces
+        return cluster.dfs("kv", *args, **options)
+
+    def new(*args, **options):
+        cluster.tree = ROOT
+        return cluster.dfs("kv", *args, **options)
+
+    create = "create", "q/", "--type", "counter", "--separator", "/"
+    cluster.tree = released_with_keyspaces
+    try:
+        cluster.init().up()
+        old("create", "plain/", "--type", "lww")
+        assert "older release" in new(*create, check=False).stderr
+        for node in cluster.nodes:
+            cluster.exchange(node, ROOT)
+        assert "run `dfs kv upgrade`" in new(*create, check=False).stderr
+        new("upgrade")
+        new(*create)
+        for key in ("q/a/2", "q/a/1", "q/a/3"):
+            old("increment", key)
+        old("put", "plain/k", "v")
+        old("set", "q/", "--quota", "1M")
+        assert old("scan", "--keys").stdout.split() == ["plain/k", "q/a/1", "q/a/2", "q/a/3"]
+        assert old("scan", "q/a/", "--keys").stdout.split() == ["q/a/1", "q/a/2", "q/a/3"]
+        listed = json.loads(new("list", "--json").stdout)
+        assert [(k["separator"], k["quota"]) for k in listed] == [(None, None), ("/", 1 << 20)]
+        assert new("where", "q/a/1").stdout == new("where", "--hex", b"q/a/\xff".hex()).stdout
+        last = new("scan", "--hex", "--end", b"q/a/3".hex(), b"q/a/".hex(), "--reverse", "--keys")
+        assert last.stdout.split() == [b"q/a/2".hex(), b"q/a/1".hex()]
+        with dfs.blocking.connect(cluster.dir / "cluster.json", timeout=60) as keys:
+            found = keys.scan(b"q/a/", start=b"q/a/2", limit=1, level="all")
+            assert [(entry.key, entry.value) for entry in found] == [(b"q/a/2", b"1")]
+        old("drop", "q/", "--yes")
+        assert [k["prefix"] for k in json.loads(old("list", "--json").stdout)] == ["plain/"]
     finally:
         cluster.destroy()

@@ -76,12 +76,17 @@ async def test_a_new_cluster_gets_everything_and_leaves_the_old_backups_alone(ta
         assert {name: store.objects for name, store in target.stores.items()} == stored
 
 
+async def definitions(keys):
+    return [keyspace._replace(id=b"", revisions=()) for keyspace in await keys.find_keyspaces()]
+
+
 @full
 async def test_keyspaces_are_restored_with_their_types_expiries_and_quotas(target):
     async with cluster(target, 1, keyspaces=True) as old, open_store(old.volumes.cluster) as keys:
         await old.add_policy()
         for kind in TYPES:
-            await keys.create_keyspace(f"{kind}/".encode(), kind, ttl=9000)
+            separator = b":" if kind == "set" else b""
+            await keys.create_keyspace(f"{kind}/".encode(), kind, ttl=9000, separator=separator)
         await keys.put(b"siblings/k", b"old")
         await keys.put(b"siblings/k", b"new", context=BLIND, ttl=math.inf)
         await keys.put(b"lww/k", bytes(5000))
@@ -92,7 +97,7 @@ async def test_keyspaces_are_restored_with_their_types_expiries_and_quotas(targe
         saved = {entry.key: entry async for entry in keys.scan()}
         await keys.add(b"set/gone", b"x", ttl=60)
         assert (await old.back_up()).result == "cluster"
-        defined = [keyspace[2:-1] for keyspace in await keys.find_keyspaces()]
+        defined = await definitions(keys)
     await trio.sleep(60)
     async with cluster(target, 2, keyspaces=True) as new, open_store(new.volumes.cluster) as keys:
         await keys.put(b"set/plain", b"is in the way")
@@ -102,7 +107,7 @@ async def test_keyspaces_are_restored_with_their_types_expiries_and_quotas(targe
         del saved[b"counter/k"], defined[0]
         report = await new.restore()
         assert (report.errors, report.warnings) == ([], [])
-        assert [keyspace[2:-1] for keyspace in await keys.find_keyspaces()] == defined
+        assert await definitions(keys) == defined
         restored = {entry.key: entry async for entry in keys.scan()}
         assert restored.keys() == saved.keys()
         for key, entry in saved.items():
