@@ -43,3 +43,17 @@ def test_a_cluster_is_restored_around_a_broken_volume_folder(seoul, busan, tmp_p
     (listed,) = busan.json("backup", "list", "--from", tmp_path)
     assert (listed["kind"], listed["problem"]) == ("cluster", "")
     assert busan.json(*restore, "--all")["volumes"] == ["broken", "pvc-1"]
+
+
+def test_one_keyspace_is_restored_into_the_cluster_that_made_the_backup(seoul, tmp_path):
+    seoul.dfs("kv", "create", "stock/", "--type", "counter")
+    seoul.dfs("kv", "increment", "stock/apples", "--by", 5)
+    seoul.dfs("backup", "add", "--all", "--name", "keys", "--to", tmp_path)
+    seoul.dfs("backup", "run", "keys")
+    restore = "backup", "restore", "keys", "--keyspace", "stock/"
+    assert "never overwritten" in seoul.refused(*restore)
+    assert seoul.dfs(*restore, "--all", check=False).returncode == 2
+    assert seoul.json(*restore, "old-stock/")["written"] == 1
+    seoul.dfs("kv", "drop", "stock/", "--yes")
+    assert "restored keyspace stock/" in seoul.dfs(*restore).stdout
+    assert seoul.dfs("kv", "get", "stock/apples").stdout.strip() == "5"
