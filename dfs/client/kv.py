@@ -60,6 +60,8 @@ MAX_VALUE = 1 << 20
 BLIND = b""  # a context that has seen nothing
 TIMEOUT = 10.0  # seconds for a whole operation
 ATTEMPT_TIMEOUT = 1.5  # seconds to wait for the first coordinator before asking another
+SEARCH_AFTER = 2  # unresponsive nodes after which a call suspects a network partition
+SEARCH_TIMEOUT = 0.3  # seconds that each further node then gets at least
 QUORUM_SHARE = 0.25  # of the timeout, after which `get_or_stale` settles for one replica
 OLD_NODE_MEMORY = 60.0  # seconds for which a node that has refused the option `zone` gets none
 PAGE = 500  # keys of a scan fetched at once
@@ -380,6 +382,7 @@ class KV:
         attempt = 0
         tried = call.skipped
         without: set[int] = set()  # nodes that lack a quorum or disk space; others may succeed
+        silent: set[int] = set()
         error: DfsError | None = None
         while True:
             # the map may change between attempts
@@ -391,10 +394,16 @@ class KV:
                 raise error or DeadlineExceeded(
                     f"{call.method} did not finish within {self._timeout:g} s: try again"
                 )
+            # the timeout doubles only after every node has been tried
+            limit = backoff(attempt // len(order), ATTEMPT_TIMEOUT, left)
+            if len(silent) >= SEARCH_AFTER:
+                # The few nodes on this side must get a turn. The call outlasts the time for which a
+                # node is avoided, so the usual order would return to the first nodes for ever.
+                order = sorted(order, key=partial(self._silence.failed_at, METADATA))
+                if (untried := len(order) - attempt) > 1:
+                    limit = min(limit, max(SEARCH_TIMEOUT, left / (2 * untried)))
             node = order[tried % len(order)]
             try:
-                # the timeout doubles only after every node has been tried
-                limit = backoff(attempt // len(order), ATTEMPT_TIMEOUT, left)
                 return await self._send(node, call, limit)
             except (NoQuorum, DiskFull) as e:
                 if isinstance(e, DiskFull) and not e.details:  # Nothing was written.
@@ -417,6 +426,7 @@ class KV:
                 if isinstance(e, StaleEpoch):
                     await self._cluster.refresh_map(self._cluster.get_map().address(METADATA, node))
                 elif self._note_failure(node, e):
+                    silent.add(node)
                     tried = 0  # it is the last of the new order
             attempt += 1
             if attempt >= len(order):

@@ -12,7 +12,7 @@ from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import Busy, DeadlineExceeded, DfsError, DiskFull, InvalidArgument
 from dfs.metadata.blobs import BlobService
 from dfs.metadata.digests import BLOBS, REGISTERS, Op, PartitionDigests
-from dfs.metadata.kv import versions
+from dfs.metadata.kv import counters, versions
 from dfs.metadata.kv.replica import DISCARD, MERGE, PURGE, RAW, SETTLE, Request
 from dfs.metadata.store.engine import Store
 from dfs.metadata.sync.antientropy import AntiEntropy
@@ -122,7 +122,7 @@ class Synchroniser:
             store,
             self.pull_first,
             newest=newest,
-            is_tombstone=is_tombstone,
+            is_tombstone=self._is_purgeable,
             alive=alive,
         )
 
@@ -183,6 +183,18 @@ class Synchroniser:
     def now(self) -> int:
         """Wall time in microseconds."""
         return self._env.clock.time_ns() // 1000
+
+    def _is_purgeable(self, data: bytes) -> bool:
+        """Whether a register is a tombstone that no absent node can need.
+
+        A node that is marked out goes on counting from a counter's old total. That total has a
+        new dot when the node returns, so only the marks of the tombstone can take it out.
+        """
+        register = versions.decode(data)
+        if not versions.is_tombstone(register):
+            return False
+        others = (n.number for n in self.get_map().nodes if n.metadata_addr and n.number != self.me)
+        return not counters.guards_reset(register) or all(map(self.alive, others))
 
     # -- driving
 

@@ -19,13 +19,13 @@ Answer = Callable[[int, str, tuple[Any, ...]], Any]
 
 
 class World:
-    """Three coordinators that answer with `answer(node, method, args)`, and a client."""
+    """Coordinators that answer with `answer(node, method, args)`, and a client."""
 
-    def __init__(self, network: SimNetwork, answer: Answer) -> None:
+    def __init__(self, network: SimNetwork, answer: Answer, nodes: int = 3) -> None:
         self.network = network
         self.answer = answer
         self.asked: list[tuple[int, str, tuple[Any, ...], int]] = []
-        self.map = cluster_map(3)
+        self.map = cluster_map(nodes)
         clock = SimClock()
         rpc = network.endpoint("client")
         get_map: Callable[[], ClusterMap] = lambda: self.map  # noqa: E731 - needs the type
@@ -53,7 +53,7 @@ class World:
 async def world(answer: Answer, serving: tuple[int, ...] = (1, 2, 3)) -> AsyncIterator[World]:
     clock = SimClock()
     async with SimNetwork(Random(1), clock) as network, trio.open_nursery() as nursery:
-        made = World(network, answer)
+        made = World(network, answer, max(3, *serving))
         for number in serving:
             if number in {node.number for node in made.map.nodes}:
                 await nursery.start(made.serve, number)

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 import trio
 
-from dfs.client.kv import BLIND, KV, MAX_VALUE, Entry
+from dfs.client.kv import BLIND, KV, MAX_VALUE, Entry, partition_of_key
 from dfs.client.kv_contexts import seal
 from dfs.cluster.map import METADATA
 from dfs.errors import (
@@ -60,6 +60,16 @@ async def test_a_dead_replica_is_asked_last_next_time() -> None:
         assert [node for node, *_ in w.asked] == [w.homes(b"k")[1]]
         await w.kv.get(b"k")
         assert [node for node, *_ in w.asked] == [w.homes(b"k")[1]] * 2
+
+
+@pytest.mark.parametrize("nodes", [5, 9])
+async def test_a_call_finds_the_only_node_that_is_not_silent(nodes: int) -> None:
+    async with world(lambda *_: ((), b"", {}), serving=tuple(range(1, nodes + 1))) as w:
+        *silent, last = w.map.preference(METADATA, partition_of_key(b"k"))
+        for node in silent:
+            w.network.block("client", f"n{node}")
+        await w.kv.get(b"k")
+        assert [node for node, *_ in w.asked] == [last]
 
 
 async def test_no_quorum_is_raised_only_when_every_node_reports_it() -> None:

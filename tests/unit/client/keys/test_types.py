@@ -8,11 +8,13 @@ import trio
 
 from dfs.base.ids import CLUSTER_SPACE, ROOT_INO
 from dfs.client.keys.store import open_store
-from dfs.client.kv import BLIND, KV
+from dfs.client.kv import BLIND, KV, partition_of_key
 from dfs.cluster.keyspaces import MAX_MEMBERS, MAX_SUFFIX, TYPES
+from dfs.cluster.map import METADATA
 from dfs.errors import DiskFull, InvalidArgument, NoQuorum, QuotaExceeded
 from dfs.metadata.kv import routing, versions
 from dfs.metadata.kv.keeper import KeyspaceKeeper
+from dfs.metadata.sync.tombstones import GRACE
 from tests.unit.client.keys.world import running, stored
 
 full = pytest.mark.full
@@ -120,6 +122,20 @@ async def test_an_increment_with_a_request_id_is_resent_until_a_reply_arrives():
         await trio.sleep(5)
         assert len(set(asked)) == 2
         assert (await keys.get(b"counter/k", level="all")).values == (b"10",)
+
+
+@full
+async def test_the_tombstone_of_a_reset_counter_is_not_purged_while_any_node_is_away():
+    async with running("counter", machines=4, level="all") as (world, keys):
+        await keys.increment(b"counter/k")
+        await keys.delete(b"counter/k")
+        partition = partition_of_key(b"counter/k")
+        replicas = world.map.replicas(METADATA, partition)
+        sync = world.machines[replicas[0] - 1].services[METADATA].sync
+        for alive, prepared in ((replicas, 0), (range(1, 5), 1)):
+            sync.alive = alive.__contains__  # This cluster has no gossip.
+            steps = sync.tombstones.prepare(partition, sync.now() + 2 * GRACE)
+            assert await sync.run(steps) == prepared
 
 
 @full
