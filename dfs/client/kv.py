@@ -403,6 +403,8 @@ class KV:
                 if (untried := len(order) - attempt) > 1:
                     limit = min(limit, max(SEARCH_TIMEOUT, left / (2 * untried)))
             node = order[tried % len(order)]
+            if key and self._silence and not attempt and not tried:
+                node = self._needed_replica(call, partition, order) or node
             try:
                 return await self._send(node, call, limit)
             except (NoQuorum, DiskFull) as e:
@@ -437,6 +439,24 @@ class KV:
         """See `Keyspace.placed_by`. It only selects a coordinator, because nodes place the keys."""
         return key
 
+    def _needed_replica(self, call: KvCall, partition: int, order: Sequence[int]) -> int | None:
+        """The first replica in the client's zone, if the call has the level `local-quorum`.
+
+        In a zone that is cut off, a node seems unresponsive after any call that needed other zones.
+        Trying it last would make this call wait for the nodes that are really out of reach.
+        """
+        if not self._is_local(call.args[-1]):
+            return None
+        replicas = self._cluster.get_map().read_replicas(METADATA, partition)
+        return next((node for node in self._zone.among(order) if node in replicas), None)
+
+    def _is_local(self, options: dict[str, Any]) -> bool:
+        """Whether a request has the level `local-quorum`, as far as the client knows."""
+        level = options.get("level")
+        if level is None and "keyspace" in options:
+            level = self._default_level(options)
+        return level == LOCAL_QUORUM
+
     def _note_failure(self, node: int, error: DfsError) -> bool:
         """Try the node last for a while if it was unresponsive, and return whether it was."""
         if unresponsive := isinstance(error, Unreachable | DeadlineExceeded):
@@ -470,7 +490,7 @@ class KV:
             with contextlib.suppress(InvalidArgument):
                 located = {**options, "zone": self._zone.name}
                 return await self._request(node, method, (*head, located), timeout)
-        if (options.get("level") or self._default_level(options)) == LOCAL_QUORUM:
+        if self._is_local(options):
             is_scan = method not in ("kv.get", "kv.put")
             partition = None if is_scan else partition_of_key(self._placed_by(head[1]), self._space)
             options = {**options, "level": self._zone.level_without_option(node, partition)}
@@ -481,7 +501,7 @@ class KV:
         return result
 
     def _default_level(self, options: dict[str, Any]) -> str:
-        """The level of the keyspace that a request names, as far as the client knows it."""
+        """The level of the keyspace that a request names."""
         return ""
 
     async def _request(self, node: int, method: str, args: tuple[Any, ...], timeout: float) -> Any:
