@@ -163,6 +163,7 @@ class MetadataNode:
             is_clearing=lambda partition: self.kv.registers.is_clearing(partition),
         )  # fmt: skip
         sync.load()
+        self._discard = Discard(env, sync)
         self.blobs = blobs = sync.blobs
         self._inflight = inflight = WriteBudget()
         self.kv = kv = KvService(
@@ -171,6 +172,7 @@ class MetadataNode:
             admit=self._admit, waiting=sync.pull_first.waiting, inflight=inflight,
             admit_user=self._admit_user,
             is_nearly_full=lambda: self._disk_watch.level() >= DiskLevel.NEAR,
+            on_lone_write=self._discard.expect_entries,
         )  # fmt: skip
         if self.serves_keyspaces:
             await kv.keyspaces.load(is_new=store.get(ACTORS_ROW) is None)
@@ -268,7 +270,7 @@ class MetadataNode:
             self.is_up, self._chunkserver_is_gone, hints=sync.blobs.hints,
         )  # fmt: skip
         synchronising = sync_workers(env, sync, self._lost_registers)
-        discard = Discard(env, sync)
+        discard = self._discard
         handoff = BlobHandoff(env, sync, discard.wake)
         self.workers += (*life_loops(env.clock, life), *synchronising, handoff, discard)
         boot.begin()
@@ -282,6 +284,7 @@ class MetadataNode:
             entropy.returned(node)
             hints.returned(node)
             repair.returned(node)
+            discard.returned(node)
             handoff.wake()
 
         self.presence = presence = MetadataPresence(

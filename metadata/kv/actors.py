@@ -9,6 +9,9 @@ cover a forgotten one, and a merge would drop an acknowledged value. A partition
 a node that lost the partition and regained it is a new actor. The *actor epoch* grows when the node
 detects a loss: damage in the store, or a dot of its own that it does not know.
 
+A node that takes a write alone, without being a replica that serves, uses a *guest* actor. That
+actor is not stored, and ends as soon as the node removes a row of the partition.
+
 Timestamps are hybrid logical clocks in microseconds (Kulkarni et al. 2014). A timestamp is at least
 the wall clock, above all that this node used before, and above those in the register, unless they
 are more than `MAX_AHEAD` in the future. Clock errors therefore affect only the order of concurrent
@@ -48,6 +51,7 @@ class Actors:
         self._node_id = cluster_map.node(number).node_id
         self._number = number
         self._known: dict[int, bytes] = {}  # partition -> actor
+        self._guests: dict[int, bytes] = {}  # the same for guest actors
         self.forgotten = 0  # own dots met that this node did not know
         ceiling = table.get(CEILING_ROW)
         self.ceiling = self.last = unpack(">Q", ceiling)[0] if ceiling else 0
@@ -106,6 +110,7 @@ class Actors:
         """Switch to new actors, because this node may have forgotten its own dots."""
         self.epoch += 1
         self._known.clear()
+        self._guests.clear()
         self._save()
 
     def _save(self) -> None:
@@ -122,6 +127,17 @@ class Actors:
             name = self._node_id + pack(">QI", self.epoch, since)
             found = self._known[partition] = blake3(name).digest(ACTOR_SIZE)
         return found
+
+    def guest(self, partition: int, now_us: int) -> bytes:
+        """The guest actor for the partition. A new one differs from all that have written."""
+        if partition not in self._guests:
+            name = self._node_id + pack(">QQQ", self.epoch, self.last, now_us)
+            self._guests[partition] = blake3(name).digest(ACTOR_SIZE)
+        return self._guests[partition]
+
+    def end_guest(self, partition: int) -> None:
+        """Give up the guest actor, because the node is about to forget some of its dots."""
+        self._guests.pop(partition, None)
 
     def recognise(self, partition: int, theirs: Vector, own: Vector) -> None:
         """Look for dots of this node that it does not know; a new actor epoch if there are any.

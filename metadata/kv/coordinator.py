@@ -11,6 +11,9 @@ The driver calls `tick` at `next_tick`, keeps `wall_us` within a few seconds of 
 reports latencies with `observe`. It answers a request with an error after `ATTEMPT_TIMEOUT`
 seconds. The local replica replies to a write, including MINT, when it is durable.
 
+A node that reaches no replica of a user's key serves it alone, if the caller asks for one copy on
+any node, as the level `one` does.
+
 A resent put (`QuorumOptions.request`) is the same write. It joins the running operation, or gets
 the remembered answer, or after a failure sends the identical register again. Across
 coordinators and restarts, `receipts.py` makes it the same write.
@@ -21,13 +24,15 @@ from collections.abc import Callable, Iterable
 from math import inf
 from typing import Any
 
+from dfs.base.ids import USER_SPACE
 from dfs.cluster.keyspaces import ADD, PUT
 from dfs.cluster.map import METADATA, ClusterMap, Row
 from dfs.errors import Busy, DfsError, InvalidArgument, NotHome
-from dfs.metadata.kv import receipts
+from dfs.metadata.kv import ledger, receipts
 from dfs.metadata.kv.datatypes import KeyspaceWrite
 from dfs.metadata.kv.operation import MINTING, OVER, KvOperation, Ticket
-from dfs.metadata.kv.quorum import QuorumOptions, QuorumPlan
+from dfs.metadata.kv.quorum import QuorumOptions, QuorumPlan, Requirement
+from dfs.metadata.kv.regained import replica_since
 from dfs.metadata.kv.replica import Request, partition_of_row
 
 SEND, DONE, OFFER = range(3)
@@ -38,6 +43,7 @@ TICK = 0.01  # seconds: how exact times are
 HEDGE = (0.01, 0.5)  # bounds of the hedge delay, in seconds
 _POLL_INTERVAL = 0.5  # seconds until an operation that waits for the own replica is looked at
 _ORDER_AGE = 0.5  # seconds that an order of nodes is kept
+SILENCE = 5.0  # seconds for which a node that did not answer a forwarded request counts as down
 MEMORY_AGE = 600.0  # seconds a put is remembered
 MEMORY_COUNT = 100_000
 MEMORY_BYTES = 32 << 20  # registers of failed puts
@@ -46,13 +52,14 @@ MEMORY_BYTES = 32 << 20  # registers of failed puts
 class _Memory:
     """The record of a put with a request ID: its operation, and later its result or register."""
 
-    __slots__ = ("expires", "minted", "operation", "register", "reply", "row")
+    __slots__ = ("epoch", "expires", "minted", "operation", "register", "reply", "row")
 
     def __init__(self, row: bytes, operation: KvOperation, expires: float) -> None:
         self.row = row
         self.operation: KvOperation | None = operation
         self.expires = expires
         self.register = b""
+        self.epoch = 0  # the `register_epoch` of the operation
         self.minted: Any = None  # the reply that goes with `register`
         self.reply: Any = None
 
@@ -69,7 +76,10 @@ class KvCoordinator:
         *,
         is_up: Callable[[int], bool] = lambda number: True,
         keeps_receipts: Callable[[], bool] = lambda: False,
+        waiting: Callable[[int], bool] = lambda partition: False,
     ) -> None:
+        self._is_waiting = waiting
+        self._silent_until: dict[int, float] = {}
         self.keeps_receipts = keeps_receipts
         self.number = number
         self.map = cluster_map
@@ -105,9 +115,13 @@ class KvCoordinator:
         Raises `InvalidArgument`, or `NotHome` with the replicas if this node is not one of them.
         """
         partition = partition_of_row(row)
-        plan = self._plan_for(partition, options)
+        plan = self.plan(partition, options)
+        is_lone = self._is_lone(now, row, partition, plan, plan.reads)
+        if not is_lone:
+            self._require_replica(partition, plan)
         self.gets += 1
         operation = self._begin(now, token, row, partition, plan, options, deadline)
+        operation.is_lone = is_lone
         operation.typed = typed
         operation.read(now)
         return self._effects()
@@ -148,9 +162,13 @@ class KvCoordinator:
                 return []
             if known.reply is not None:
                 return [(DONE, token, known.reply)]
-        plan = self._plan_for(partition, options)
+        plan = self.plan(partition, options)
+        is_lone = self._is_lone(now, row, partition, plan, plan.writes)
+        if not is_lone:
+            self._require_replica(partition, plan)
         self.puts += 1
         operation = self._begin(now, token, row, partition, plan, options, deadline)
+        operation.is_lone = is_lone
         operation.mints = True
         operation.value = value
         operation.context = context
@@ -160,6 +178,7 @@ class KvCoordinator:
             known.operation = operation
             if known.register:
                 operation.register, operation.reply = known.register, known.minted
+                operation.register_epoch = known.epoch
                 operation.write(now)
                 return self._effects()
         elif request:
@@ -219,6 +238,10 @@ class KvCoordinator:
             self.latency[node] = seconds
         else:
             self.latency[node] = usual * (1.05 if seconds > usual else 0.95)
+
+    def observe_silence(self, now: float, node: int) -> None:
+        """Record that a node did not answer a forwarded request. Gossip may not know it yet."""
+        self._silent_until[node] = now + SILENCE
 
     def statistics(self) -> dict[str, int]:
         """Return the counters since the start, and the work in progress."""
@@ -296,6 +319,14 @@ class KvCoordinator:
         """Whether the replicas of the operation's partition changed after it was planned."""
         return self.map.last_change(METADATA, operation.partition) > operation.plan.epoch
 
+    def is_replica_since(self, operation: KvOperation) -> bool:
+        """Whether this node has been a replica ever since the operation got its register."""
+        partition, epoch = operation.partition, operation.register_epoch
+        if not epoch or self.number not in operation.plan.writers:
+            return False
+        is_unchanged = self.map.last_change(METADATA, partition) <= epoch
+        return is_unchanged or replica_since(self.map, partition) <= epoch + 1
+
     def wake(self, operation: KvOperation, when: float) -> None:
         """Call the operation's `tick` at a time."""
         slot = int(when / TICK) + 1
@@ -310,6 +341,7 @@ class KvCoordinator:
         known = self._memory.get(operation.attempt)
         if known is not None:
             known.register, known.minted = operation.register, operation.reply
+            known.epoch = operation.register_epoch
             self._memory_bytes += len(operation.register)
             if operation.done:
                 known.operation = None
@@ -320,13 +352,35 @@ class KvCoordinator:
 
     # ------------------------------------------------------------------------------------ inside
 
-    def _plan_for(self, partition: int, options: QuorumOptions) -> QuorumPlan:
-        plan = self.plan(partition, options)
+    def _require_replica(self, partition: int, plan: QuorumPlan) -> None:
         if self.number not in plan.readers:
             raise NotHome(
                 f"node {self.number} is not a replica of partition {partition}", *plan.readers
             )
-        return plan
+
+    def _is_lone(
+        self,
+        now: float,
+        row: bytes,
+        partition: int,
+        plan: QuorumPlan,
+        quotas: tuple[Requirement, ...],
+    ) -> bool:
+        """Whether no replica within reach can serve the key, and any one node is enough.
+
+        The cluster's own keys are never served alone, because "absent" has a meaning there.
+        """
+        me = self.number
+        if me in plan.readers and not self._is_waiting(partition):
+            return False
+        return (
+            row[3] in (USER_SPACE, ledger.SPACE)
+            and all(total == 1 and not homes for _, total, homes in quotas)
+            and all(
+                node == me or not self.is_up(node) or self._silent_until.get(node, -inf) > now
+                for node in plan.readers
+            )
+        )
 
     def _begin(
         self,

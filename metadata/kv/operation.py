@@ -8,6 +8,9 @@ is that same register sent to the other replicas, with retries.
 The quorum is sloppy: if a replica fails or is slow, the next node of the preference list stores a
 hint for it. If no such node is left, the coordinator stores the hint, which does not count for W.
 
+A *lone* operation uses only the local store, because its node reaches no replica. `sync/discard.py`
+hands its write over later.
+
 An operation continues after its answer, until its remaining copies are stored or hinted.
 """
 
@@ -25,9 +28,9 @@ from dfs.errors import (
     StaleEpoch,
     Unreachable,
 )
-from dfs.metadata.kv import datatypes, readout, versions
+from dfs.metadata.kv import datatypes, horizon, readout, versions
 from dfs.metadata.kv.quorum import QuorumOptions, QuorumPlan, Requirement, satisfied
-from dfs.metadata.kv.replica import GET, HINT, MERGE, MINT, Request
+from dfs.metadata.kv.replica import GET, HINT, LONE_GET, LONE_MINT, MERGE, MINT, Request
 
 READING, MINTING, WRITING, OVER = range(4)
 TRIES = 3  # requests to one node for one step before it counts as failed
@@ -65,6 +68,7 @@ class OperationOwner(Protocol):
     def order(self, members: Row) -> tuple[int, ...]: ...  # noqa: D102 - see the implementation
     def hedge_delay(self, nodes: Iterable[int]) -> float: ...  # noqa: D102 - see the implementation
     def changed_since(self, operation: "KvOperation") -> bool: ...  # noqa: D102 - see the implementation
+    def is_replica_since(self, operation: "KvOperation") -> bool: ...  # noqa: D102 - see the implementation
     def wake(self, operation: "KvOperation", when: float) -> None: ...  # noqa: D102 - see the implementation
     def minted(self, now: float, operation: "KvOperation") -> None: ...  # noqa: D102 - see the implementation
     def unminted(self, operation: "KvOperation") -> None: ...  # noqa: D102 - see the implementation
@@ -75,9 +79,9 @@ class KvOperation:
 
     __slots__ = (
         "acked", "answers", "asked", "attempt", "call", "context", "core", "deadline", "done",
-        "failures", "generation", "hinted", "hints", "mints", "options", "partition", "phase",
-        "plan", "register", "reply", "retry_at", "row", "slow_at", "tokens", "typed",
-        "value", "waiting",
+        "failures", "generation", "hinted", "hints", "is_lone", "mints", "options", "partition",
+        "phase", "plan", "register", "register_epoch", "reply", "retry_at", "row", "slow_at",
+        "tokens", "typed", "value", "waiting",
     )  # fmt: skip
 
     def __init__(
@@ -93,12 +97,14 @@ class KvOperation:
         self.deadline = deadline
         self.done = False  # answered; copies may be under way
         self.mints = False
+        self.is_lone = False
         self.value: bytes | datatypes.KeyspaceWrite | None = None
         self.typed: tuple[str, int] | None = None  # of a get in a keyspace: its type, and the time
         self.context: bytes | None = None
         self.call: tuple[bytes, bool] | tuple[()] = ()  # the receipt's tag or b"", and `resent`
         self.attempt = b""  # the key under which the coordinator remembers the put
         self.register = b""
+        self.register_epoch = 0  # of the map under which `register` was read or minted
         self.reply: Any = None  # what DONE will say, once the quotas are met
         self.generation = 0
         self.waiting = 0  # requests of this generation without an answer
@@ -118,6 +124,10 @@ class KvOperation:
         """Ask as many replicas as the requirements need, the fastest first."""
         core, plan = self.core, self.plan
         self.phase = READING
+        if self.is_lone:
+            self._send(core.number, GET, (LONE_GET, self.row), 0)
+            core.wake(self, self.deadline)
+            return
         for members, total, _ in plan.reads:
             for node in core.order(members)[:total]:
                 if node not in self.asked:
@@ -130,7 +140,9 @@ class KvOperation:
 
     def _on_answer(self, now: float, node: int, data: bytes) -> None:
         self.answers[node] = data
-        if self._enough_read():
+        if self.is_lone and not (data or self.mints or self.options.eventual):
+            self._fail_without_quorum()  # This node cannot tell whether the key has a value.
+        elif self.is_lone or self._enough_read():
             self._merge(now)
         elif not self.waiting:
             self._ask_more(now)
@@ -206,11 +218,11 @@ class KvOperation:
         if found.calls:
             info["calls"] = found.calls
         self.reply = (found.values, found.context, info)
-        if same and (not data or not self.plan.joint or self._weak()):
+        if self.is_lone or (same and (not data or not self.plan.joint or self._weak())):
             self._answer(self.reply)
             self.phase = OVER
             return
-        self.register = data
+        self.register, self.register_epoch = data, self.plan.epoch
         self.acked = {node: None for node, answer in answers.items() if answer == data}
         if not same:
             self.core.repairs += 1
@@ -231,13 +243,16 @@ class KvOperation:
         self.asked = {}
         self.failures = {}
         self.retry_at = {}  # what the read wanted to ask again must not be sent the mint
-        self._send(
-            self.core.number, MINT, (MINT, self.row, self.context, self.value, *self.call), 0
-        )
+        self._send_mint()
+
+    def _send_mint(self) -> None:
+        request = (LONE_MINT if self.is_lone else MINT, self.row, self.context, self.value)
+        self._send(self.core.number, MINT, (*request, *self.call), 0)
 
     def _on_minted(self, now: float, minted: tuple[bytes, bytes, int]) -> None:
         core = self.core
         self.register, context, siblings = minted
+        self.register_epoch = 0 if self.is_lone else self.plan.epoch
         info = {"coordinator": core.number}
         if siblings > (self.value is not None):
             info["siblings"] = siblings
@@ -250,7 +265,7 @@ class KvOperation:
             self._answer(self.reply)
             self.phase = OVER
             return
-        if core.changed_since(self):
+        if core.changed_since(self) and not self.is_lone:
             self.phase = WRITING
             self.replan(now)
             return
@@ -264,6 +279,14 @@ class KvOperation:
         """Send the register to each replica of each write set that is not known to have it."""
         core, plan = self.core, self.plan
         self.phase = WRITING
+        if self.is_lone:
+            self.acked = {core.number: None}
+            self._answer(self.reply)
+            self.phase = OVER
+            return
+        if self.rule_outdated():
+            self._give_up()
+            return
         self.asked = {}
         self.failures = {}
         self.retry_at = {}
@@ -277,6 +300,24 @@ class KvOperation:
         self.slow_at = now + core.hedge_delay(self.asked)
         core.wake(self, min(self.slow_at, self.deadline))
         self._check_written()
+
+    def rule_outdated(self) -> bool:
+        """Whether the register may hold a ghost, because this node was no replica for a time.
+
+        A node that was cut off for days mints on its old row, and only then learns the new map.
+        """
+        return (
+            self.register_epoch != self.plan.epoch
+            and not self.core.is_replica_since(self)
+            and horizon.has_old_value(versions.decode(self.register), self.core.wall_us)
+        )
+
+    def _give_up(self) -> None:
+        """Send nothing. A minted write is durable here, and is handed over with its row."""
+        if not self.done:
+            name = self.core.map.name_of(self.core.number)
+            self._answer(NoQuorum(f"the replicas of the key changed while {name} was using it"))
+        self.phase = OVER
 
     def _durable(self) -> bool:
         return satisfied(self.plan.writes, self.acked, self.hinted)
@@ -354,6 +395,9 @@ class KvOperation:
                 self._hint(target)
             self._check_written()
             return
+        if self.is_lone:
+            self._fail(error)
+            return
         self.failures[node] = error
         tries = self.asked[node]
         if isinstance(error, TRANSIENT) and tries < TRIES and not self.done:
@@ -398,9 +442,7 @@ class KvOperation:
                     self.failures.pop(node, None)
                     self._get(node)
                 elif self.phase == MINTING:
-                    self._send(
-                        node, MINT, (MINT, self.row, self.context, self.value, *self.call), 0
-                    )
+                    self._send_mint()
                 elif node not in self.acked:
                     self._send(node, MERGE, (MERGE, self.row, self.register), 0)
             if self.phase == WRITING:
@@ -470,6 +512,9 @@ class KvOperation:
         name = core.map.name_of
         if self.phase == READING:
             quotas, nodes, have = plan.reads, plan.readers, list(self.answers)
+            if self.is_lone:
+                have, self.asked = [], {}
+                self.failures = dict.fromkeys(nodes, Unreachable("known to be down"))
             what = "a read"
         else:
             quotas, nodes, have = plan.writes, plan.writers, list(self.acked)

@@ -1,9 +1,9 @@
 """Clears a partition's old rows when the node becomes one of its replicas again.
 
 While the node was not a replica, its entries may have been deleted elsewhere and the tombstones
-purged. No acknowledged write exists only here, because a transition ends when quorums of the new
-replicas have everything. A node that *saw* a map without itself therefore drops its old rows before
-it accepts new ones. Deleted data then cannot return, however many replicas come back.
+purged. A node that *saw* a map without itself therefore clears its old rows before it accepts new
+ones. Deleted data then cannot return, however many replicas come back. The rows become hints,
+because they may hold writes that no other node has (`sync/handover.py`).
 
 The row `nheld` is format:u8 and a bitmap of the partitions whose rows are current. It changes in
 the batch that drops the last old row, so a crash leaves old rows marked for clearing, or none.
@@ -20,6 +20,7 @@ from dfs.metadata.digests import Op, OrderedRows
 
 ROW = b"nheld"
 FORMAT = 1
+_TRANSITION_MAPS = 3  # phase 1, phase 2 and the end
 BATCH_PARTITIONS = 64  # partitions that are cleared in one batch besides those it touches
 
 
@@ -32,6 +33,16 @@ def stored_current(table: OrderedRows) -> set[int] | None:
         raise Corrupt(f"the row {ROW!r} has format {raw[0]}: upgrade dfs")
     bits = int.from_bytes(raw[1:], "little")
     return {p for p in range(PARTITIONS) if bits >> p & 1}
+
+
+def replica_since(cluster: ClusterMap, partition: int) -> int:
+    """An epoch since which all current replicas of a partition have accepted its writes.
+
+    They have done so since its last transition began, and each step of that took an epoch.
+    """
+    moving = cluster.old_replicas(METADATA, partition)
+    steps = cluster.phase(METADATA) if moving else _TRANSITION_MAPS
+    return cluster.last_change(METADATA, partition) - steps + 1
 
 
 class RegainedPartitions:
@@ -53,6 +64,10 @@ class RegainedPartitions:
             self._held &= now
             self._changed = True
         self.pending = dict.fromkeys(sorted(now - self._held))
+
+    def holds(self, partition: int) -> bool:
+        """Whether this node is a replica of the partition, and its rows are current."""
+        return partition in self._held
 
     def take(self, touched: Iterable[int]) -> list[int]:
         """Partitions to clear in the next batch: those that it touches, and some more."""

@@ -34,14 +34,14 @@ from dfs.errors import (
     StaleEpoch,
 )
 from dfs.metadata.digests import REGISTERS, Change, Op, OrderedRows
-from dfs.metadata.kv import counters, datatypes, ledger, versions
+from dfs.metadata.kv import counters, datatypes, horizon, ledger, versions
 from dfs.metadata.kv.actors import Actors
 from dfs.metadata.kv.datatypes import KeyspaceWrite
 from dfs.metadata.kv.receipts import WriteOrigin
 from dfs.metadata.kv.regained import RegainedPartitions
 
 PREFIX = b"r"
-KEEP = 23 * 3600_000_000  # us: grace of tombstones less an hour of clock skew
+KEEP = horizon.KEEP
 MAX_KEY = 1024  # bytes of a user's key
 HEAD = 4  # bytes of a row before the key: prefix, partition, space
 
@@ -51,8 +51,9 @@ MERGE = "m"  # row, register -> None, durable
 HINT = "h"  # row, register, target, written -> None, durable: keep it for node `target`
 # row, context, value or None or `KeyspaceWrite`[, tag, resent] -> (register, context, siblings)
 MINT = "p"  # own node only
+LONE_GET, LONE_MINT = "G", "P"  # the same on a node that reaches no replica, whatever its own role
 PURGE = "x"  # row, BLAKE3 of the register -> whether it was that and is gone; own node only
-DISCARD = "d"  # the same for registers that have values: ghosts of what others purged
+DISCARD = "d"  # the same for any register, once its replicas have it
 SETTLE = "j"  # row, BLAKE3 of the register, another or b"" -> whether it replaced it; own node only
 RAW = "o"  # ops, or a function that makes them at its turn -> None; own node only, no registers
 
@@ -79,6 +80,9 @@ class HintSink(Protocol):
     def add(self, row: bytes, register: bytes, target: int, written: int) -> list[Op]:
         """Return the operations that store a hint. Raises `Busy` or `DiskFull` at a limit."""
 
+    def retain(self, row: bytes, register: bytes) -> list[Op]:
+        """Return the operations that keep a row of this node until its replicas have it."""
+
     def find(self, row: bytes) -> Sequence[bytes]:
         """Return the hinted registers for this row. It is fast when there are none."""
 
@@ -89,6 +93,10 @@ class NoHints:
     def add(self, row: bytes, register: bytes, target: int, written: int) -> list[Op]:
         """See `HintSink.add`."""
         raise Busy(f"this node stores no hints for node {target}")
+
+    def retain(self, row: bytes, register: bytes) -> list[Op]:
+        """See `HintSink.retain`. There is no place to keep the row in."""
+        return []
 
     def find(self, row: bytes) -> Sequence[bytes]:
         """See `HintSink.find`."""
@@ -138,13 +146,19 @@ class KvReplica:
         digests: DigestUpdater,
         hints: HintSink | None = None,
         waiting: Callable[[int], bool] = lambda partition: False,
+        all_keep_horizons: Callable[[], bool] = lambda: True,
+        now_us: Callable[[], int] = lambda: 0,
     ) -> None:
         """Serve the copies in `table` by `cluster_map`; the first batch has its state too.
 
         `waiting(partition)`: the copies there may be too old to be shown; see
-        `dfs.metadata.sync.rejoin`.
+        `dfs.metadata.sync.rejoin`. `all_keep_horizons` says whether no node of release 0.4 is left.
+        `now_us` is the wall clock for reads.
         """
         self._is_waiting = waiting
+        self._now_us = now_us
+        self._all_keep_horizons = all_keep_horizons
+        self._has_noted_horizons = table.get(horizon.SINCE_ROW) is not None
         self._table = table
         self._number = number
         self._map = cluster_map
@@ -156,6 +170,7 @@ class KvReplica:
         self._changes: list[Change] = []  # of the batch under way
         self._clearing: list[int] = []  # partitions whose old rows go in the batch under way
         self._unstored: dict[bytes, bytes | None] = {}
+        self._minting_alone: int | None = None  # the time, while a LONE_MINT is applied
         self.freed = 0  # bytes by which rows have shrunk in the last batch
         self.shrinks = False  # whether that batch frees more than it needs, as deletes do
         self.merges = 0  # requests that changed a row
@@ -189,7 +204,7 @@ class KvReplica:
         if partition in self.regained.pending:
             return None
         self._check_shown(partition)
-        return self._answer(row, self._table.get(row))
+        return self._answer(row, partition, self._table.get(row))
 
     @property
     def unstored(self) -> bool:
@@ -243,14 +258,15 @@ class KvReplica:
                 " before it serves it; see storage-repair in `dfs node workers`"
             )
 
-    def _answer(self, row: bytes, found: bytes | None) -> bytes:
-        kept = self._hints.find(row)
-        if not kept:
+    def _answer(self, row: bytes, partition: int, found: bytes | None) -> bytes:
+        """A fallback leaves out the copies that may hold ghosts, which read repair would spread."""
+        if self.regained.holds(partition):
             return found or b""
-        register = versions.decode(found) if found else versions.EMPTY
-        for other in kept:
-            register = versions.merge(register, versions.decode(other))
-        return versions.encode(register)
+        register, now_us = versions.EMPTY, self._now_us()
+        for data in filter(None, (found, *self._hints.find(row))):
+            if not horizon.has_old_value(copy := versions.decode(data), now_us):
+                register = versions.merge(register, copy)
+        return versions.encode(register) if register[0] else b""
 
     # ------------------------------------------------------------------------------------- writes
 
@@ -269,7 +285,10 @@ class KvReplica:
         ops: list[Op] = []
         replies: list[Reply] = []
         if self.regained.pending:
-            self._clear(work, before)
+            self._clear(work, before, ops)
+        if not self._has_noted_horizons and self._all_keep_horizons():
+            self._has_noted_horizons = True
+            ops.append(horizon.note_complete(now_us))
         for epoch, request in work:
             try:
                 replies.append(self._one(now_us, epoch, request, before, ops))
@@ -301,9 +320,9 @@ class KvReplica:
         return ops, replies
 
     def _clear(
-        self, work: Sequence[tuple[int, Request]], before: dict[bytes, bytes | None]
+        self, work: Sequence[tuple[int, Request]], before: dict[bytes, bytes | None], ops: list[Op]
     ) -> None:
-        """Drop the rows from an earlier period as a replica, before any new row is accepted.
+        """Turn the rows from an earlier period into hints, before any new row is accepted.
 
         A partition that does not fit into this batch stays pending, and the next batch goes on.
         """
@@ -315,7 +334,9 @@ class KvReplica:
                 rows = self._table.scan(prefix, b"", rows_left, max_bytes=bytes_left)
             except Corrupt:  # until `storage-repair` has settled what is lost: see `_one`
                 continue
+            self.actors.end_guest(partition)
             for row, old in rows:
+                ops += self._hints.retain(row, old)
                 self._set(row, old, None, before)
                 rows_left -= 1
                 bytes_left -= len(old)
@@ -337,6 +358,7 @@ class KvReplica:
         self._unstored.clear()
         self._digests.reload(ops)
         self.actors.unsaved()
+        self._has_noted_horizons &= all(key != horizon.SINCE_ROW for key, _ in ops)
         self.regained.abandon(self._clearing)
         self._clearing = []
 
@@ -364,9 +386,13 @@ class KvReplica:
             return None
         if kind == GET:
             self._check_shown(partition)
-            return self._answer(row, self._current(row))
-        if kind == MINT:
-            self._check_shown(partition)
+            return self._answer(row, partition, self._current(row))
+        if kind == LONE_GET:
+            return self._current(row) or b""
+        if kind in {MINT, LONE_MINT}:
+            self._minting_alone = now_us if kind == LONE_MINT else None
+            if kind == MINT:
+                self._check_shown(partition)
             _, _, context, value, *call = request
             if value.__class__ is KeyspaceWrite:
                 return self._mint_typed(now_us, row, partition, context, value, before, *call)
@@ -377,7 +403,7 @@ class KvReplica:
             ops += self._hints.add(row, register, target, written)
             return None
         if kind in {PURGE, DISCARD}:
-            return self._purge(kind, row, request[2], before)
+            return self._purge(kind, row, partition, request[2], before)
         if kind == SETTLE:
             _, _, wanted, register = request
             return self._replace(row, partition, wanted, register, before)
@@ -405,6 +431,9 @@ class KvReplica:
         if old == data or self.ledger.discards(row):
             return
         register = versions.decode(data)
+        if row[3] == horizon.SPACE:
+            self._raise_horizon(row, register[0], before)
+            return
         own = versions.EMPTY if old is None else versions.decode(old)
         self.actors.recognise(partition, register[0], own[0])
         merged = versions.merge(own, register)
@@ -455,6 +484,8 @@ class KvReplica:
         return data, after, len(register[1])
 
     def _actor(self, partition: int, seen: versions.Vector, own: versions.Register) -> bytes:
+        if self._minting_alone is not None:
+            return self.actors.guest(partition, self._minting_alone)
         if seen:
             self.actors.recognise(partition, seen, own[0])
         actor = self.actors.actor(partition)
@@ -521,8 +552,8 @@ class KvReplica:
         return data, after, len(register[1])
 
     def rule_unjudged(self, now_us: int, partition: int, own: versions.Register) -> bool:
-        """Refuse a merge into a possibly deleted old row, which would then look recent."""
-        return self._is_waiting(partition) and 0 < versions.newest_hlc(own) < now_us - KEEP
+        """Refuse a merge into a row that the pull has yet to validate."""
+        return self._is_waiting(partition) and horizon.has_old_value(own, now_us)
 
     def _replace(
         self,
@@ -541,15 +572,30 @@ class KvReplica:
         return True
 
     def _purge(
-        self, kind: str, row: bytes, wanted: bytes, before: dict[bytes, bytes | None]
+        self,
+        kind: str,
+        row: bytes,
+        partition: int,
+        wanted: bytes,
+        before: dict[bytes, bytes | None],
     ) -> bool:
         old = self._current(row)
         if old is None or digest(old) != wanted:
             return False
-        if kind == PURGE and not versions.is_tombstone(versions.decode(old)):
-            raise InvalidArgument(f"only tombstones are purged, and {row!r:.60} has a value")
+        if kind == PURGE:
+            if not versions.is_tombstone(tombstone := versions.decode(old)):
+                raise InvalidArgument(f"only tombstones are purged, and {row!r:.60} has a value")
+            self._raise_horizon(horizon.row_for(partition), tombstone[0], before)
+        self.actors.end_guest(partition)
         self._set(row, old, None, before)
         return True
+
+    def _raise_horizon(
+        self, row: bytes, purged: versions.Vector, before: dict[bytes, bytes | None]
+    ) -> None:
+        old = self._current(row)
+        raised = horizon.raised(versions.decode(old) if old else versions.EMPTY, purged)
+        self._set(row, old, versions.encode(raised), before)
 
     # -------------------------------------------------------------------------------------- fence
 

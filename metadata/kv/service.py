@@ -32,7 +32,7 @@ from dfs.errors import (
     to_wire,
 )
 from dfs.metadata.kv.coordinator import DONE, SEND, TICK, Effect, KvCoordinator
-from dfs.metadata.kv.format_switch import RECEIPTS, RegisterFormatSwitch
+from dfs.metadata.kv.format_switch import ORDERED, RECEIPTS, RegisterFormatSwitch
 from dfs.metadata.kv.keeper import KeyspaceKeeper
 from dfs.metadata.kv.operation import Ticket
 from dfs.metadata.kv.outbox import ERROR, Outbox
@@ -42,6 +42,7 @@ from dfs.metadata.kv.ranges import RangeScanner, RowSpan, SpanSource
 from dfs.metadata.kv.replica import (
     GET,
     HINT,
+    LONE_MINT,
     MERGE,
     DigestUpdater,
     HintSink,
@@ -83,6 +84,7 @@ class KvService:
         inflight: WriteBudget | None = None,
         admit_user: Callable[[int], None] | None = None,
         is_nearly_full: Callable[[], bool] = lambda: False,
+        on_lone_write: Callable[[], None] = lambda: None,
     ) -> None:
         """Serve the registers in `store`.
 
@@ -91,8 +93,10 @@ class KvService:
         of that size are not taken now (deletes always are); `waiting` is for `KvReplica`.
         Copies on their way to other nodes are charged to `inflight`. `admit_user` replaces `admit`
         for the keys of users, and raises `DiskFull` already if the disk `is_nearly_full`.
+        `on_lone_write` is called when this node has stored a write that it must hand over.
         """
         self._env = env
+        self._on_lone_write = on_lone_write
         self._number = number
         self._get_map = get_map
         self._keeper = get_map if isinstance(get_map, MapKeeper) else None
@@ -103,12 +107,15 @@ class KvService:
         current = get_map()
         self.format = RegisterFormatSwitch(env.rpc, get_map, store)
         self.registers = KvReplica(
-            store, number, current, digests=digests, hints=hints, waiting=waiting
-        )
+            store, number, current, digests=digests, hints=hints, waiting=waiting,
+            all_keep_horizons=lambda: self.format.in_use >= ORDERED,
+            now_us=lambda: env.clock.time_ns() // 1000,
+        )  # fmt: skip
         self.replica = KvWriter(self.registers, store, env.clock, self._keeper)
         self.core = KvCoordinator(
-            number, current, is_up=is_up, keeps_receipts=lambda: self.format.in_use >= RECEIPTS
-        )
+            number, current, is_up=is_up, keeps_receipts=lambda: self.format.in_use >= RECEIPTS,
+            waiting=waiting,
+        )  # fmt: skip
         self.keyspaces = KeyspaceKeeper(
             env, number, get_map, self.replica, lambda: self.format.in_use
         )
@@ -257,6 +264,8 @@ class KvService:
                 )  # fmt: skip
             except _ELSEWHERE as e:
                 error = e
+                if not isinstance(e, Busy):
+                    core.observe_silence(clock.monotonic(), node)
                 if method == "kv.put" and core.keeps_receipts():
                     args = (*args[:4], {**args[4], "resent": True})
             except (TooManySiblings, WrongKeyspace, InvalidArgument) as e:
@@ -394,6 +403,8 @@ class KvService:
                         effects += core.on_reply(now, ticket, found)
                         continue
                 self.replica.submit(epoch, (request,), partial(self._on_own, ticket))
+                if request[0] == LONE_MINT:
+                    self.replica.submit(epoch, (), lambda _: self._on_lone_write())
             elif kind == DONE:
                 _, answer, result = effect
                 answer.answer(result if isinstance(result, DfsError) else (result, b""))

@@ -26,7 +26,7 @@ from dfs.metadata.digests import (
     rows_of,
     value_digest,
 )
-from dfs.metadata.kv.replica import KEEP
+from dfs.metadata.kv import horizon, versions
 from dfs.metadata.sync.exchange import (
     BATCH_BYTES,
     BATCH_ITEMS,
@@ -99,8 +99,8 @@ class AntiEntropy:
     def may_send(self, cluster: ClusterMap, table: int, partition: int, node: int) -> bool:
         """Whether `node` may send its rows. Only current replicas may send registers.
 
-        A former replica has no acknowledged write that the others lack, but may have entries that
-        they have purged. Blobs never change, so they may come from any node.
+        A former replica may have entries that the others have purged, so it uses `handover.py`.
+        Blobs never change, so they may come from any node.
         """
         return table == BLOBS or node in members(cluster, partition)
 
@@ -272,7 +272,7 @@ class AntiEntropy:
         return (
             table == REGISTERS
             and self.pull_first.waiting(partition_of_row(table, row))
-            and self.newest(value) < now - KEEP
+            and horizon.has_old_value(versions.decode(value), now)
         )
 
     def read(self, table: int, rows: Sequence[bytes], now: int) -> tuple[list[Item], int]:

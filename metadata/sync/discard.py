@@ -1,14 +1,15 @@
 """The `discard` worker, which removes the partitions that have moved away from this node.
 
-It runs after a transition is complete. KV entries are discarded and never pushed: the current
-replicas have all acknowledged writes, and may have purged what only this node has. A blob is
+It runs after a transition is complete. A KV entry is discarded only when a majority of its replicas
+has it (`handover.py`), because a write at a weak level may exist nowhere else. That includes the
+writes that this node took while it reached no replica (`kv/coordinator.py`). A blob is
 discarded only when every current replica has it durably, and is sent to those that lack it.
 
 - The removal of a KV entry carries its map epoch, and is refused if the partition's replicas have
   changed since. The removal of blobs checks the map under the write lock.
-- If the node regains a partition, leftover rows are cleared (`kv/regained.py`) or validated
+- If the node regains a partition, leftover rows become hints (`kv/regained.py`) or are validated
   (`rejoin.py`). The node then writes as a new actor (`kv/actors.py`), so forgotten dots are
-  harmless. Digests change in the same batch, and peers are not notified of discarded rows.
+  harmless. Digests change in the same batch.
 - The copies of a stand-in go in the same way, after `handoff.py` has removed their hints.
 - A waiting partition stops waiting once it is empty.
 - A node that is marked out keeps its blobs, because it will probably return soon.
@@ -17,7 +18,7 @@ discarded only when every current replica has it durably, and is sent to those t
 
 from collections.abc import Iterator, Sequence
 
-from dfs.base.hashing import PARTITIONS, digest
+from dfs.base.hashing import PARTITIONS
 from dfs.base.throttle import BandwidthLimit
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon.workers import Worker
@@ -25,10 +26,12 @@ from dfs.env import Env, Priority
 from dfs.errors import Corrupt, DfsError
 from dfs.metadata.digests import BLOBS, REGISTERS, TABLES, rows_of
 from dfs.metadata.sync.antientropy import members
-from dfs.metadata.sync.steps import Pause, Purge, Steps, WriteLocal
+from dfs.metadata.sync.handover import Handover
+from dfs.metadata.sync.steps import Steps, WriteLocal
 from dfs.metadata.sync.synchronise import Synchroniser
 
 INTERVAL = 600.0
+RETRY_INTERVAL = 10.0  # seconds, while KV entries wait for their handover
 FIRST = 60.0  # seconds after the start
 ROWS = 256  # looked at in one step
 REPLY_TIMEOUT = 10.0  # seconds; the replica reads each blob to verify it
@@ -46,6 +49,7 @@ class Discard(Worker):
     ) -> None:
         super().__init__(env, interval, first=first)
         self.sync = sync
+        self._usual = interval
         self.bandwidth = BandwidthLimit(RATE)
         self.registers = 0  # removed since the start
         self.blobs = 0
@@ -54,6 +58,17 @@ class Discard(Worker):
     def map_changed(self, _old: ClusterMap, new: ClusterMap) -> None:
         """Wake the worker, because a transition may have ended."""
         if self.rule_complete(new):
+            self.wake()
+
+    def expect_entries(self) -> None:
+        """Note that this node has taken a write which it must hand over."""
+        if self._interval > RETRY_INTERVAL:
+            self._interval = RETRY_INTERVAL
+            self.wake()
+
+    def returned(self, _node: int) -> None:
+        """Wake the worker if it has KV entries, because the node may be their replica."""
+        if any(table == REGISTERS for table, _ in self.foreign(self.sync.get_map())):
             self.wake()
 
     def rule_complete(self, cluster: ClusterMap) -> bool:
@@ -90,6 +105,7 @@ class Discard(Worker):
             self.progress = "waiting for the digests of this node"
             return 0
         todo = list(self.foreign(cluster))
+        handover = sync.handover()
         problems: list[str] = []
         removed = 0
         for i, (table, partition) in enumerate(todo):
@@ -98,7 +114,7 @@ class Discard(Worker):
                 break  # the next run uses the new map, and starts at once if the map is stable
             try:
                 if table == REGISTERS:
-                    removed += await self._registers(cluster, partition)
+                    removed += await self._registers(cluster, partition, handover)
                 else:
                     removed += await self._blobs(cluster, partition)
             except Corrupt as e:  # storage-repair's first
@@ -106,36 +122,33 @@ class Discard(Worker):
             except DfsError as e:
                 problems.append(f"partition {partition} keeps its rows for now: {e}")
         self.fraction = None
-        left = sum(1 for _ in self.foreign(sync.get_map())) if todo else 0
+        left = [table for table, _ in self.foreign(sync.get_map())]
+        self._interval = min(RETRY_INTERVAL, self._usual) if REGISTERS in left else self._usual
         self.progress = (
             f"{self.registers} KV entries and {self.blobs} blobs discarded, {self.pushed} blobs"
-            f" handed over, {left} partitions remaining"
+            f" handed over, {len(left)} partitions remaining"
         )
+        if REGISTERS in left and handover.obstacle:
+            self.progress += f"; {handover.obstacle}"
         if problems:
             self.last_error = "; ".join(problems[:3])
         return removed
 
     # ---------------------------------------------------------------------------------- registers
 
-    async def _registers(self, cluster: ClusterMap, partition: int) -> int:
-        removed = await self.sync.run(self._purge(cluster, partition), self._rest)
+    async def _registers(self, cluster: ClusterMap, partition: int, handover: Handover) -> int:
+        sync = self.sync
+        if not any(map(handover.reaches, members(cluster, partition))):
+            return 0
+        removed = await sync.run(handover.empty(cluster, partition), self._rest)
         self.registers += removed
+        is_empty = not sync.digests.total(REGISTERS, partition)
+        if is_empty and sync.pull_first.waiting(partition) and sync.get_map() is cluster:
+            await sync.run(self._stop_waiting(partition))
         return removed
 
-    def _purge(self, cluster: ClusterMap, partition: int) -> Steps[int]:
-        sync = self.sync
-        removed = 0
-        after, more = b"", True
-        while more and sync.get_map().epoch == cluster.epoch:
-            rows, more = rows_of(sync.store, REGISTERS, partition, after, ROWS)
-            if rows:
-                after = rows[-1][0]
-                gone = yield Purge([(row, digest(v)) for row, v in rows], ghosts=True)
-                removed += sum(gone)
-                yield Pause(sum(len(v) for _, v in rows))
-        if sync.pull_first.waiting(partition) and not sync.digests.total(REGISTERS, partition):
-            yield WriteLocal(sync.pull_first.finish([partition]))
-        return removed
+    def _stop_waiting(self, partition: int) -> Steps[None]:
+        yield WriteLocal(self.sync.pull_first.finish([partition]))
 
     async def _rest(self, size: int, backlog: int) -> None:
         self.did(0, size)

@@ -1,13 +1,12 @@
 """Hinted handoff, as in Dynamo: KV writes that are stored for an unreachable replica.
 
-Hints only speed up a replica's recovery; anti-entropy is the guarantee. Hints over a limit are
-therefore dropped, and their target is marked *dirty*. A dirty target gets no hints until an
-anti-entropy exchange with it, which has priority, is complete. The limits are:
+A hint may be the only copy of an acknowledged write, so it never expires. It is removed when its
+target has it, or a majority of its replicas (`handover.py`). Only a recent hint without old values
+goes straight to its target, because any other may hold a value whose tombstone is purged.
 
-- Age: all hints of a target are dropped 3 h after its first undelivered one. Sender and receiver
-  also check the age of each write, because a hint that outlived the purge of a tombstone would
-  resurrect a deleted key.
-- Size: 1 GiB per target, and a twentieth of the disk in total.
+A node refuses further hints beyond 1 GiB per target, or a twentieth of the disk in total. After a
+target has been away for 3 h, its hints go to the other replicas. In both cases the target is marked
+*dirty*: it gets no hints until an anti-entropy exchange with it, which has priority, is complete.
 
 In the store a hint is the row `h` target:u16 written:u64 number:u32 -> format:u8 and a codec tuple
 (written, row key, register); `written` is wall time in microseconds.  `H` length:u16 row target
@@ -25,13 +24,23 @@ from typing import Any
 
 from dfs.base import codec
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.errors import Busy, Corrupt, InvalidArgument, NotHome, RemoteProtocolError, StaleEpoch
+from dfs.errors import (
+    Busy,
+    Corrupt,
+    DfsError,
+    InvalidArgument,
+    NotHome,
+    RemoteProtocolError,
+    StaleEpoch,
+)
 from dfs.metadata.digests import REGISTERS, Op, OrderedRows, partition_of_row
+from dfs.metadata.kv import horizon, versions
 from dfs.metadata.sync.antientropy import members
 from dfs.metadata.sync.exchange import BATCH_BYTES, BATCH_ITEMS
-from dfs.metadata.sync.steps import Call, Merge, Pause, Steps, WriteLocal
+from dfs.metadata.sync.handover import Handover, deliver
+from dfs.metadata.sync.steps import Merge, Pause, Steps, WriteLocal
 
-TTL = 3 * 3600_000_000  # us
+TTL = 3 * 3600_000_000  # us for which a hint may go straight to its target
 TARGET_BYTES = 1 << 30
 DISK_SHARE = 20  # a twentieth of the disk for all hints together
 PREFIX = b"h"
@@ -92,8 +101,8 @@ def _index(key: bytes, row: bytes) -> bytes:
 class HintStore:
     """The hints that this node stores for others, and the receiver of hints for this node.
 
-    `budget` returns the current limit for all hints, in bytes. The caller must write returned
-    operations to the store at once, in order.
+    `budget` returns the current limit for all hints, in bytes, and `alive` is gossip's view of a
+    node. The caller must write returned operations to the store at once, in order.
     """
 
     ttl = TTL
@@ -105,12 +114,16 @@ class HintStore:
         get_map: Callable[[], ClusterMap],
         view: OrderedRows,
         budget: Callable[[], int],
+        alive: Callable[[int], bool] = lambda _: True,
     ) -> None:
         self.me = me
         self.get_map = get_map
         self._view = view
         self._budget = budget
+        self._alive = alive
         self._number = 0
+        self._draining: set[int] = set()
+        self.obstacle = ""  # why the last handover has left hints here
         self.refused = 0  # hints for us that were too old
         self.targets: dict[int, HintTarget] = {}
         for key, value in view.scan(STATE, b"", 1 << 14):
@@ -136,6 +149,17 @@ class HintStore:
         if reason:
             state.dropped += 1
             raise Busy(f"no hint for node {target} is kept here: {reason}")
+        return self._store(row, register, target, written)
+
+    def retain(self, row: bytes, register: bytes, now: int) -> list[Op]:
+        """Operations that keep a copy of this node until it is handed over, whatever the limits.
+
+        It is dated back, so that it never goes straight to a replica.
+        """
+        return self._store(row, register, self.me, now - self.ttl - 1)
+
+    def _store(self, row: bytes, register: bytes, target: int, written: int) -> list[Op]:
+        state = self.targets.setdefault(target, HintTarget())
         self._number = (self._number + 1) & 0xFFFFFFFF
         key = PREFIX + target.to_bytes(2, "big") + max(0, written).to_bytes(8, "big")
         key += self._number.to_bytes(4, "big")
@@ -143,7 +167,7 @@ class HintStore:
             self._number = (self._number + 1) & 0xFFFFFFFF
             key = key[:-4] + self._number.to_bytes(4, "big")
         state.first = min(state.first or written, written)
-        state.bytes += size
+        state.bytes += len(row) + len(register) + OVERHEAD
         state.count += 1
         state.stored += 1
         return [(key, encode(written, row, register)), (_index(key, row), b""), self._state(target)]
@@ -165,9 +189,7 @@ class HintStore:
             return "the hints were too many or too old; anti-entropy will repair the node"
         if now - written > self.ttl:
             return f"the write is {(now - written) // 1_000_000} s old"
-        if state.first and now - state.first > self.ttl:
-            over = f"the oldest hint has waited for over {self.ttl // 1_000_000} s"
-        elif state.bytes + size > self.target_bytes:
+        if state.bytes + size > self.target_bytes:
             over = f"they take {state.bytes} bytes already"
         elif self.size() + size > self._budget():
             over = "all hints together have reached their share of the disk"
@@ -210,27 +232,91 @@ class HintStore:
         return [self._state(target)]
 
     def deliver(self, target: int, now: int) -> Steps[int]:
-        """Deliver a target's hints, oldest first, and return how many it accepted.
+        """Deliver a target's hints, oldest first, and return how many are gone.
 
-        Hints for a partition that has left the target go to all current replicas. If a call fails,
+        Hints for a partition that has left the target go to the current replicas. If a call fails,
         the hints that were acknowledged before are already removed.
         """
-        done, after = 0, b""
+        return self._drain(target, now, is_reachable=True)
+
+    def expire(self, now: int) -> Steps[int]:
+        """`drop` the hints of each target whose first hint is old; returns how many are gone."""
+        dropped = 0
+        for target, state in sorted(self.targets.items()):
+            if state.count and now - state.first > self.ttl:
+                dropped += yield from self.drop(target, now)
+        return dropped
+
+    def drop(self, target: int, now: int) -> Steps[int]:
+        """Remove a target's hints once a majority of their replicas has them; returns how many.
+
+        The others stay, because they may be the only copies. Anti-entropy repairs the target.
+        """
+        return self._drain(target, now, is_reachable=False)
+
+    def _drain(self, target: int, now: int, *, is_reachable: bool) -> Steps[int]:
+        if target in self._draining:  # Two tasks would both count each removed hint.
+            raise Busy(f"the hints for node {target} are being delivered: try again")
+        self._draining.add(target)
+        try:
+            return (yield from self._drain_alone(target, now, is_reachable=is_reachable))
+        finally:
+            self._draining.remove(target)
+
+    def _drain_alone(self, target: int, now: int, *, is_reachable: bool) -> Steps[int]:
+        handover = Handover(self.me, self.get_map, self._view, now, self._alive)
+        done, left, after = 0, 0, b""
         # The cursor avoids passing the deleted hints again. Late arrivals may lie before it.
-        while batch := self._batch(target, after) or self._batch(target, b""):
+        while batch := self._batch(target, after) or ([] if left else self._batch(target, b"")):
             after = batch[-1].key
             state = self.targets[target]
-            fresh = [h for h in batch if now - h.written <= self.ttl]
-            yield from self._hand_over(target, fresh)
-            done += len(fresh)
-            state.delivered += len(fresh)
-            yield WriteLocal(partial(self._forget, target, batch))
-            if len(fresh) < len(batch):
-                state.dropped += len(batch) - len(fresh)
+            direct = (yield from self._send(target, batch, now)) if is_reachable else []
+            sent = {hint.key for hint in direct}
+            rest = [hint for hint in batch if hint.key not in sent]
+            settled = yield from handover.run([(hint.row, hint.register) for hint in rest])
+            gone = direct + [hint for hint, ok in zip(rest, settled, strict=True) if ok]
+            if gone and not is_reachable and target != self.me and not state.dirty:
                 yield WriteLocal(partial(self.mark_dirty, target, now))
+            if gone:
+                yield from self._remove(target, gone)
+            if is_reachable:
+                state.delivered += len(gone)
+            else:
+                state.dropped += len(gone)
+            done += len(gone)
+            left += len(batch) - len(gone)
             yield Pause(sum(len(h.row) + len(h.register) for h in batch), state.bytes)
-        yield from self._recount(target)
+        self.obstacle = handover.obstacle if left else ""
+        if not left:
+            yield from self._recount(target)
         return done
+
+    def rule_direct(self, hint: Hint, now: int) -> bool:
+        """Whether a hint cannot hold a ghost, even if it takes hours to arrive."""
+        return now - hint.written <= self.ttl and not horizon.has_old_value(
+            versions.decode(hint.register), now
+        )
+
+    def _send(self, target: int, hints: Sequence[Hint], now: int) -> Steps[list[Hint]]:
+        """Send the hints that may go straight to the target, and return them."""
+        cluster = self.get_map()
+        direct = [
+            hint
+            for hint in hints
+            if target in members(cluster, partition_of_row(REGISTERS, hint.row))
+            and self.rule_direct(hint, now)
+        ]
+        if direct:
+            items = [(hint.row, hint.register, hint.written) for hint in direct]
+            yield from deliver(self.me, target, items, cluster.epoch)
+        return direct
+
+    def _remove(self, target: int, hints: Sequence[Hint]) -> Steps[None]:
+        try:
+            yield WriteLocal(partial(self._forget, target, hints))
+        except DfsError:  # A count that is too low would hide these hints for ever.
+            self.targets[target].count += len(hints)
+            raise
 
     def _recount(self, target: int) -> Steps[None]:
         """Reset the counts, which a crash can leave wrong, of a target without visible hints.
@@ -248,20 +334,6 @@ class HintStore:
         if state.count:
             yield WriteLocal(correct)
 
-    def _hand_over(self, target: int, hints: Sequence[Hint]) -> Steps[None]:
-        cluster = self.get_map()
-        by_replica: dict[int, list[tuple[bytes, bytes, int]]] = {}
-        for hint in hints:
-            replicas = members(cluster, partition_of_row(REGISTERS, hint.row))
-            for replica in (target,) if target in replicas else replicas:
-                item = hint.row, hint.register, hint.written
-                by_replica.setdefault(replica, []).append(item)
-        for replica, items in by_replica.items():
-            if replica == self.me:
-                yield Merge(REGISTERS, [(row, register) for row, register, _ in items])
-            else:
-                yield Call(replica, "hints.deliver", (tuple(items),), cluster.epoch)
-
     def _batch(self, target: int, after: bytes) -> list[Hint]:
         found: list[Hint] = []
         size = 0
@@ -275,7 +347,7 @@ class HintStore:
         return found
 
     def _forget(self, target: int, hints: Iterable[Hint]) -> list[Op]:
-        """Remove delivered or expired hints. New hints may have arrived meanwhile."""
+        """Remove hints. New ones may have arrived meanwhile."""
         state = self.targets[target]
         ops: list[Op] = []
         for hint in hints:
@@ -284,35 +356,6 @@ class HintStore:
             size = len(hint.row) + len(hint.register) + OVERHEAD
             state.bytes = max(0, state.bytes - size)
             state.first = max(state.first, hint.written)
-        return [*ops, self._state(target)]
-
-    def expire(self, now: int) -> Steps[int]:
-        """Drop everything kept for targets whose first hint is too old; returns how many."""
-        dropped = 0
-        for target, state in sorted(self.targets.items()):
-            if state.count and now - state.first > self.ttl:
-                dropped += yield from self.drop(target, now)
-        return dropped
-
-    def drop(self, target: int, now: int) -> Steps[int]:
-        """Drop everything kept for a target, and leave it to anti-entropy; returns how many."""
-        yield WriteLocal(partial(self.mark_dirty, target, now))
-        dropped, after = 0, b""
-        while rows := self._view.scan(_prefix(target), after, 1000, max_bytes=BATCH_BYTES):
-            after = rows[-1][0]
-            dropped += len(rows)
-            yield WriteLocal(partial(self._drop, target, rows))
-        yield from self._recount(target)
-        return dropped
-
-    def _drop(self, target: int, rows: Sequence[tuple[bytes, bytes]]) -> list[Op]:
-        state = self.targets[target]
-        state.dropped += len(rows)
-        state.count = max(0, state.count - len(rows))
-        size = sum(OVERHEAD + len(value) for _, value in rows)
-        state.bytes = max(0, state.bytes - size)
-        ops: list[Op] = [(key, None) for key, _ in rows]
-        ops += [(_index(key, decode(key, value).row), None) for key, value in rows]
         return [*ops, self._state(target)]
 
     # -- taking
@@ -346,7 +389,10 @@ class HintStore:
     # -- what operators see
 
     def status(self, now: int) -> list[dict[str, Any]]:
-        """For each target: node, count, bytes, age (s), dirty, stored, delivered, dropped."""
+        """For each target: node, count, bytes, age (s), dirty, stored, delivered, dropped.
+
+        COMPAT(0.4): `lasting` is absent on its nodes, which drop even the only copy of a write.
+        """
         return [
             {
                 "node": number,
@@ -357,6 +403,7 @@ class HintStore:
                 "stored": t.stored,
                 "delivered": t.delivered,
                 "dropped": t.dropped,
+                "lasting": True,
             }
             for number, t in sorted(self.targets.items())
         ]

@@ -1,13 +1,14 @@
 """Pulls a waiting partition (`rejoin.py`) from its other replicas, and validates its old rows.
 
-An old entry that only this node has may be a *ghost*: a deleted entry whose tombstone the others
-have purged. No other replica knows a ghost's dot. While a partition waits, an entry older than 23 h
-(`holds_back`) is not merged, because one new sibling would make the row look recent. `KvReplica`
-refuses such merges with `Busy`, and the pull sets the peers' copies aside.
+An old value that only this node has may be a *ghost*: a deleted value whose tombstone the others
+have purged. While a partition waits, an entry with a value older than 23 h (`holds_back`) is not
+sent and not merged into. `KvReplica` refuses such merges with `Busy`, and the pull sets the peers'
+copies aside.
 
 When enough replicas have answered, each such row becomes the merge of their copies and the local
-one. If the local copy contains a ghost, it is left out. Nothing counts as a ghost until all other
-replicas have answered. If one of them is waiting too, everything is kept.
+one. A value that they do not know, and that their purge horizon covers (`kv/horizon.py`), is left
+out and kept for the operator (`doubtful.py`). That needs the answers of all other replicas. If one
+of them is waiting too, its answer is incomplete, and every value stays.
 
 The functions yield the effects of `steps.py`. `now` is wall time in microseconds.
 """
@@ -19,11 +20,13 @@ from typing import Any
 
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Busy, DeadlineExceeded, NotHome, StaleEpoch, Unreachable
-from dfs.metadata.digests import REGISTERS, value_digest
-from dfs.metadata.kv import versions
+from dfs.metadata.digests import REGISTERS, Op, value_digest
+from dfs.metadata.kv import horizon, versions
+from dfs.metadata.sync import doubtful
 from dfs.metadata.sync.antientropy import AntiEntropy, members
 from dfs.metadata.sync.exchange import Exchange, Key
-from dfs.metadata.sync.steps import Call, Merge, ReplaceRows, Steps
+from dfs.metadata.sync.handover import merge_all
+from dfs.metadata.sync.steps import Call, Merge, ReadRows, ReplaceRows, Steps, WriteLocal
 
 _ABSENT = (Unreachable, DeadlineExceeded, Busy, StaleEpoch, NotHome)
 BATCH = 256  # rows settled at once
@@ -112,7 +115,7 @@ def pull_partition(
     if not enough(cluster, partition, node.me, [*asked.answered, *gone]):
         return False
     certain = len(others) == len(members(cluster, partition)) - 1
-    judged = yield from _validate_old_rows(node, partition, others, asked, certain)
+    judged = yield from _validate_old_rows(node, partition, others, asked, certain, now)
     if judged is None:
         told.append(
             f"partition {partition}: this node has old KV entries that not all replicas can"
@@ -142,46 +145,55 @@ def enough(cluster: ClusterMap, partition: int, me: int, answered: Sequence[int]
 
 
 def _validate_old_rows(
-    node: AntiEntropy, partition: int, others: Sequence[int], asked: PullAnswers, certain: bool
+    node: AntiEntropy,
+    partition: int,
+    others: Sequence[int],
+    asked: PullAnswers,
+    certain: bool,
+    now: int,
 ) -> Steps[dict[bytes, tuple[bytes, bytes, bytes]] | None]:
     """Return the replacements of old rows as {row: item of `ReplaceRows`}, or None if undecided.
 
-    Ghosts are dropped only if `certain`, which means that `others` are all other replicas.
+    Values are set aside only if `certain`, which means that `others` are all other replicas.
     """
     yield Merge(REGISTERS, ())  # what is read must be durable
-    suspects: list[bytes] = []
+    suspects: set[bytes] = set()
     judged = {}
     for row in sorted({*asked.aside, *asked.unknown}):
         value = node.view.get(row)
         if value is None:
             continue
-        own, known = versions.decode(value), versions.EMPTY
-        for data in asked.aside.get(row, ()):
-            known = versions.merge(known, versions.decode(data))
-        if asked.unknown.get(row, 0) == len(asked.answered) and _ghosts(own, known):
-            suspects.append(row)
+        own, known = versions.decode(value), merge_all(asked.aside.get(row, ()))
+        is_unknown = any(not versions.covers(known[0], actor, hlc) for actor, hlc, _ in own[1])
+        if is_unknown and asked.unknown.get(row, 0) == len(asked.answered):
+            suspects.add(row)
         judged[row] = own, known, value
-    drop = False
-    if suspects and certain:
-        drop = not (yield from _any_waits(node, partition, asked.answered))
-        if drop and len(asked.answered) < len(others):
-            return None
-    doomed = set(suspects) if drop else set()
+    purged = versions.EMPTY
+    if suspects and certain and not (yield from _any_waits(node, partition, asked.answered)):
+        purged = yield from _horizon(node, partition, asked.answered, now)
     items: dict[bytes, tuple[bytes, bytes, bytes]] = {}
+    kept: list[Op] = []
     for row, (own, known, value) in judged.items():
-        # The answers include every acknowledged write and delete. The local vector is dropped too,
-        # because it covers the ghosts.
-        register = known if row in doomed else versions.merge(own, known)
-        data = b"" if register == versions.EMPTY else versions.encode(register)
+        doubts = horizon.doubtful(own, known, purged, now) if row in suspects else ()
+        if doubts and len(asked.answered) < len(others):
+            return None
+        kept += doubtful.keep_ops(row, doubts, now)
+        data = versions.encode(horizon.without(versions.merge(own, known), doubts))
         if data != value:
             items[row] = row, value_digest(REGISTERS, row, value), data
+    if kept:
+        yield WriteLocal(kept)
     return items
 
 
-def _ghosts(own: versions.Register, known: versions.Register) -> bool:
-    """Whether a register contains a write that no other replica knows."""
-    seen = dict(known[0])
-    return not seen or any(hlc > seen.get(actor, 0) for actor, hlc, _ in own[1])
+def _horizon(
+    node: AntiEntropy, partition: int, peers: Sequence[int], now: int
+) -> Steps[versions.Register]:
+    """Read the peers' horizon after their rows, because they may have purged some meanwhile."""
+    epoch, found = node.get_map().epoch, []
+    for peer in peers:
+        found += yield ReadRows(peer, (horizon.row_for(partition),), epoch)
+    return horizon.with_unrecorded(merge_all(found), node.view, now)
 
 
 def _any_waits(node: AntiEntropy, partition: int, peers: Sequence[int]) -> Steps[bool]:

@@ -4,10 +4,10 @@ A node may have been restored from a backup, lost data, or been down while it lo
 partition. It then lacks acknowledged writes, and may hold entries whose tombstones are purged. Such
 a partition is *waiting* until `pull.py` has compared it with the other replicas.
 
-For a waiting partition, the node answers no reads and coordinates nothing. It sends only entries
-younger than the tombstone grace period, which cannot have been purged. Its pushes are therefore
-incomplete, and do not count in a transition (`AntiEntropy.push_partitions`). It accepts merges,
-except into older entries; `pull.py` explains why, and how those entries are validated.
+For a waiting partition, the node answers no reads and coordinates nothing. It sends only values
+that are younger than the tombstone grace period, which cannot have been purged. Its pushes are
+therefore incomplete, and do not count in a transition (`AntiEntropy.push_partitions`). It accepts
+merges, except into older entries; `pull.py` explains how those entries are validated.
 """
 
 from collections.abc import Callable, Iterable
@@ -16,11 +16,10 @@ from dfs.base.hashing import PARTITIONS
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Corrupt
 from dfs.metadata.digests import Op, OrderedRows
-from dfs.metadata.kv.regained import stored_current
+from dfs.metadata.kv.regained import replica_since, stored_current
 
 ROW = b"npullfirst"  # format:u8, epoch of the last map that was followed:u32, bit map of partitions
 _FORMAT = 1
-_TRANSITION_MAPS = 3  # phase 1, phase 2 and the end
 
 
 class PullFirst:
@@ -53,7 +52,7 @@ class PullFirst:
         for partition in range(PARTITIONS):
             if new.last_change(METADATA, partition) <= known:
                 continue
-            stayed = known > 0 and partition in held and _replica_since(new, partition) <= known + 1
+            stayed = known > 0 and partition in held and replica_since(new, partition) <= known + 1
             if not stayed and _is_replica(new, me, partition) and holds(partition):
                 self._bits |= 1 << partition
                 self.begins += 1
@@ -85,16 +84,6 @@ class PullFirst:
         size = (self._bits.bit_length() + 7) // 8
         head = bytes([_FORMAT]) + self._epoch.to_bytes(4, "big")
         return [(ROW, head + self._bits.to_bytes(size, "little"))]
-
-
-def _replica_since(cluster: ClusterMap, partition: int) -> int:
-    """An epoch since which all current replicas of a partition have accepted its writes.
-
-    They have done so since its last transition began, and each step of that took an epoch.
-    """
-    moving = cluster.old_replicas(METADATA, partition)
-    steps = cluster.phase(METADATA) if moving else _TRANSITION_MAPS
-    return cluster.last_change(METADATA, partition) - steps + 1
 
 
 def _is_replica(cluster: ClusterMap, node: int, partition: int) -> bool:

@@ -28,6 +28,18 @@ class Call:
 
 
 @dataclass(frozen=True, slots=True)
+class ReadRows:
+    """Return a replica's durable registers, in this order, with b"" for an absent one.
+
+    The replica may be this node. It refuses an old `epoch` and a waiting partition.
+    """
+
+    node: int
+    rows: Sequence[bytes]
+    epoch: int
+
+
+@dataclass(frozen=True, slots=True)
 class Merge:
     """Durably merge rows from a peer into a table and its digests; return how many were taken.
 

@@ -9,14 +9,15 @@ from typing import Any, TypeVar
 
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Env, Handler, Priority, Reply, RequestContext
-from dfs.errors import Busy, DeadlineExceeded, DfsError, DiskFull, InvalidArgument
+from dfs.errors import Busy, DeadlineExceeded, DfsError, DiskFull, InvalidArgument, from_wire
 from dfs.metadata.blobs import BlobService
 from dfs.metadata.digests import BLOBS, REGISTERS, Op, PartitionDigests
 from dfs.metadata.kv import counters, versions
-from dfs.metadata.kv.replica import DISCARD, MERGE, PURGE, RAW, SETTLE, Request
+from dfs.metadata.kv.replica import DISCARD, GET, MERGE, PURGE, RAW, SETTLE, Request
 from dfs.metadata.store.engine import Store
 from dfs.metadata.sync.antientropy import AntiEntropy
 from dfs.metadata.sync.exchange import ExchangeResult
+from dfs.metadata.sync.handover import Handover
 from dfs.metadata.sync.hints import DISK_SHARE, HintStore
 from dfs.metadata.sync.rejoin import PullFirst
 from dfs.metadata.sync.steps import (
@@ -27,6 +28,7 @@ from dfs.metadata.sync.steps import (
     Merge,
     Pause,
     Purge,
+    ReadRows,
     ReplaceRows,
     Steps,
     WriteLocal,
@@ -69,6 +71,10 @@ class HintKeeper:
         if not is_tombstone(register):
             self._admit(len(register))
         return self._hints.add(row, register, target, written, self._now())
+
+    def retain(self, row: bytes, register: bytes) -> list[Op]:
+        """See `HintStore.retain`."""
+        return self._hints.retain(row, register, self._now())
 
     def find(self, row: bytes) -> Sequence[bytes]:
         """See `HintStore.find`."""
@@ -113,7 +119,7 @@ class Synchroniser:
             store, self.digests, run=env.random.getrandbits(62), known_round=known_round
         )
         self.pull_first = PullFirst(store)
-        self.hints = HintStore(me, get_map, store, lambda: env.disk.usage()[0] // DISK_SHARE)
+        self.hints = HintStore(me, get_map, store, lambda: env.disk.usage()[0] // DISK_SHARE, alive)
         self.keeper = HintKeeper(self.hints, self.now, admit_move)
         self.antientropy = AntiEntropy(me, get_map, store, self.digests, self.pull_first, newest)
         self.tombstones = Tombstones(
@@ -196,6 +202,10 @@ class Synchroniser:
         others = (n.number for n in self.get_map().nodes if n.metadata_addr and n.number != self.me)
         return not counters.guards_reset(register) or all(map(self.alive, others))
 
+    def handover(self) -> Handover:
+        """Begin a round of handovers."""
+        return Handover(self.me, self.get_map, self.store, self.now(), self.alive)
+
     # -- driving
 
     async def run(
@@ -252,6 +262,8 @@ class Synchroniser:
     async def _execute(self, effect: Any, attempts: Sequence[float]) -> Any:
         if isinstance(effect, Call):
             return await self._call(effect, attempts)
+        if isinstance(effect, ReadRows):
+            return await self._read_rows(effect, attempts)
         if isinstance(effect, Merge):
             return await self._merge(effect)
         if isinstance(effect, Purge):
@@ -270,6 +282,19 @@ class Synchroniser:
             await self.store.accept_losses(effect.first, effect.last)
             return None
         raise TypeError(f"no such effect: {effect!r}")
+
+    async def _read_rows(self, effect: ReadRows, attempts: Sequence[float]) -> Sequence[bytes]:
+        requests = tuple((GET, row) for row in effect.rows)
+        if effect.node == self.me:
+            if self.get_map().epoch != effect.epoch:
+                raise Busy("the cluster map has changed: try again")
+            return await self._submit(requests)
+        call = Call(effect.node, "reg.batch", (requests,), effect.epoch)
+        replies: Sequence[Any] = (await self._call(call, attempts))[0]
+        for reply in replies:
+            if reply.__class__ is not bytes:
+                raise from_wire(*reply[1:])
+        return replies
 
     async def _merge(self, effect: Merge) -> int:
         if not effect.items:

@@ -35,6 +35,7 @@ from dfs.metadata.sync.synchronise import Synchroniser
 log = logging.getLogger(__name__)
 MIB = 1 << 20
 SLICE = 256  # partitions exchanged under one time stamp
+EXPIRY_INTERVAL = 600.0  # seconds between attempts to hand old hints to the other replicas
 JITTER = 10.0  # seconds within which a node that came back gets its hints
 _FIRST_BYTE = {REGISTERS: b"r", BLOBS: b"b"}
 CHECK = b"ndigestcheck"  # row: (format, when the last check ended, table, partition to go on with)
@@ -192,7 +193,7 @@ class AntiEntropyWorker(SyncWorker):
 
 
 class HintDelivery(SyncWorker):
-    """Delivers hints to nodes that are up again, and drops expired hints."""
+    """Delivers hints to nodes that are up again, and old hints to the other replicas."""
 
     name = "hints"
 
@@ -200,6 +201,7 @@ class HintDelivery(SyncWorker):
         super().__init__(env, sync, interval)
         self.bandwidth = BandwidthLimit(8 * MIB, deep=64 * MIB)
         self._from: dict[int, float] = {}  # target -> when to begin
+        self._expire_at = 0.0
 
     def returned(self, node: int) -> None:
         """Gossip says that a node is alive again: begin 0 to 10 s from now."""
@@ -209,7 +211,6 @@ class HintDelivery(SyncWorker):
     async def run_once(self) -> int:
         """Deliver the hints that wait for no down replica, and return their number."""
         sync = self.sync
-        await sync.run(sync.hints.expire(sync.now()), self._rest)
         delivered = 0
         cluster = sync.get_map()
         for target in sync.hints.waiting():
@@ -225,8 +226,13 @@ class HintDelivery(SyncWorker):
                 delivered += await sync.run(sync.hints.deliver(target, sync.now()), self._rest)
             except DfsError as e:
                 self.last_error = f"{sync.get_map().name_of(target)}: {e}"
+        if self._env.clock.monotonic() >= self._expire_at:
+            self._expire_at = self._env.clock.monotonic() + EXPIRY_INTERVAL
+            await sync.run(sync.hints.expire(sync.now()), self._rest)
         waiting = sync.hints.waiting()
         self.progress = f"{sync.hints.size()} bytes for {len(waiting)} nodes"
+        if waiting and sync.hints.obstacle:
+            self.progress += f"; {sync.hints.obstacle}"
         return delivered
 
 

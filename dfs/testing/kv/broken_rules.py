@@ -10,7 +10,7 @@ from dfs.cluster.joint_quorum import TransitionRules
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError, StaleEpoch
 from dfs.metadata.digests import REGISTERS, Change, Op, PartitionDigests, value_digest
-from dfs.metadata.kv import coordinator, operation, quorum, versions
+from dfs.metadata.kv import coordinator, horizon, operation, quorum, versions
 from dfs.metadata.kv import replica as registers
 from dfs.metadata.kv.actors import Actors
 from dfs.metadata.kv.coordinator import KvCoordinator
@@ -21,6 +21,7 @@ from dfs.metadata.kv.replica import KvReplica
 from dfs.metadata.kv.versions import Register, Vector
 from dfs.metadata.sync import steps, tombstones
 from dfs.metadata.sync.antientropy import AntiEntropy, members
+from dfs.metadata.sync.handover import Handover
 from dfs.metadata.sync.hints import HintStore
 from dfs.metadata.sync.rejoin import PullFirst
 from dfs.metadata.sync.tombstones import Tombstones
@@ -108,9 +109,9 @@ class _M3(KvOperation):
 
 
 class _MintB(KvCoordinator):
-    def _plan_for(self, partition: int, options: Any) -> QuorumPlan:
-        plan = self.plan(partition, options)
-        return plan if self.number in plan.writers else super()._plan_for(partition, options)
+    def _require_replica(self, partition: int, plan: QuorumPlan) -> None:
+        if self.number not in plan.writers:
+            super()._require_replica(partition, plan)
 
 
 class _Forgetful(KvCoordinator):
@@ -177,13 +178,58 @@ class _PushWaiting(AntiEntropy):
 class _OldHints(HintStore):
     ttl = 1 << 62
 
+    def rule_direct(self, hint: Any, now: int) -> bool:
+        return True
+
+
+class _HintsExpire(HintStore):
+    def _drain_alone(self, target: int, now: int, *, is_reachable: bool) -> Any:
+        if old := [hint for hint in self._batch(target, b"") if now - hint.written > self.ttl]:
+            yield from self._remove(target, old)
+        return (yield from super()._drain_alone(target, now, is_reachable=is_reachable))
+
+
+class _Discards(Handover):
+    def run(self, copies: Any) -> Any:
+        yield steps.Pause(0)
+        return [True] * len(copies)
+
+
+class _ClearsForGood(KvReplica):
+    def _clear(self, work: Any, before: Any, ops: list[Op]) -> None:
+        super()._clear(work, before, [])
+
+
+class _NoHorizon(KvReplica):
+    def _raise_horizon(self, *_: Any) -> None:
+        pass
+
+
+class _SendsOutdated(KvOperation):
+    __slots__ = ()
+
+    def rule_outdated(self) -> bool:
+        return False
+
+
+class _LastingGuest(Actors):
+    def end_guest(self, partition: int) -> None:
+        pass
+
+
+def _unknown_is_ghost(copy: Register, known: Register, _horizon: Register, now: int) -> Any:
+    old = [s for s in copy[1] if s[1] < now - horizon.KEEP]
+    return tuple(s for s in old if not versions.covers(known[0], s[0], s[1]))
+
+
+def _by_newest_write(register: Register, now: int) -> bool:
+    return 0 < versions.newest_hlc(register) < now - horizon.KEEP
+
 
 class _HintSender(HintStore):
-    def deliver(self, target: int, now: int) -> Any:
-        return super().deliver(target, 0)
-
-    def expire(self, now: int) -> Any:
-        return super().expire(0)
+    def rule_direct(self, hint: Any, now: int) -> bool:
+        hint.written = now
+        return True
 
 
 class _HintReceiver(HintStore):
@@ -449,6 +495,11 @@ CLASSES: dict[str, dict[str, Any]] = {
     "notall": {"tombstones": _NotAll},
     "mixesold": {"registers": _MixesOld},
     "keepsold": {"registers": _KeepsOld},
+    "hintsexpire": {"hints": _HintsExpire},
+    "discards": {"handover": _Discards},
+    "clears": {"registers": _ClearsForGood},
+    "nohorizon": {"registers": _NoHorizon},
+    "outdated": {"operation": _SendsOutdated},
     "nopull": {"pull_first": _NoPull},
 }
 # mutant -> (module, attribute, replacement)
@@ -469,5 +520,8 @@ PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "mintb": (registers, "Actors", _MintsInB),
     "sameactor": (registers, "Actors", _SameActor),
     "oldclock": (registers, "Actors", _OldClock),
+    "lastingguest": (registers, "Actors", _LastingGuest),
+    "allghosts": (horizon, "doubtful", _unknown_is_ghost),
+    "newestwrite": (horizon, "has_old_value", _by_newest_write),
     "amnesia": (registers, "Actors", _NoNotice),
 }

@@ -39,7 +39,9 @@ def check_copies(world: KvWorld, process: KvProcess, operation: KvSimOperation) 
                 n in dot.replicas or n in dot.lost or _left(world, process, operation.row, dot, n)
                 for n in members_
             )
-            hinted = len(dot.hints - set(members_))
+            hinted = len((dot.hints | dot.replicas | dot.lost | set(dot.left)) - set(members_))
+            if total > 1:  # Only a lone write counts a row on another node.
+                hinted = len(dot.hints - set(members_))
             best = max(best, (held, hinted))
         if best[0] < replicas or best[0] + best[1] < total:
             raise KvViolation(
@@ -121,7 +123,16 @@ def differing(world: KvWorld) -> str:
             process = world.nodes[n].process
             if process is None or process.pull_first.waiting(int.from_bytes(row[1:3], "big")):
                 return f"node {n} still waits"
+    if holders := [n for n in world.nodes if has_copies(world, n)]:
+        return f"nodes {holders} have yet to hand over copies"
     return ""
+
+
+def has_copies(world: KvWorld, number: int) -> bool:
+    """Whether a node has hints, or rows of partitions of which it is no replica."""
+    store, m = world.nodes[number].store, world.chain.at(world.committed)
+    foreign = [p for p in world.touched if number not in members(m, p)]
+    return bool(store.scan(b"h")) or any(digests.rows_of(store, REGISTERS, p)[0] for p in foreign)
 
 
 def verify(world: KvWorld) -> None:
@@ -162,7 +173,7 @@ def _check_actors(world: KvWorld, partition: int, register: versions.Register) -
     for node in world.nodes.values():
         if node.process is not None:
             renewed += node.process.registers.actors.epoch - 1
-    bound = world.chain.at(1).n + world.handoffs[partition] + renewed
+    bound = world.chain.at(1).n + world.handoffs[partition] + renewed + len(world.guests)
     if len(register[0]) > bound or not {a for a, _ in register[0]} <= world.names.get(
         partition, set()
     ):

@@ -48,6 +48,7 @@ class KvSimOperation:
     tries: int = 0
     tried: dict[int, None] = field(default_factory=dict)
     last: bool = False
+    side: tuple[int, ...] = ()  # the only nodes that its client reaches, if it is on an island
 
     def quotas(self, m: ClusterMap, me: int) -> list[tuple[tuple[int, ...], int, int]]:
         """Derive (members, copies, copies on replicas) independently of the coordinator."""
@@ -83,6 +84,8 @@ class KvWorld(KvEnvironment, Protocol):
     rows: list[bytes]
     touched: tuple[int, ...]
     laggards: list[int]
+    island: set[int]
+    guests: set[bytes]
     names: dict[int, set[bytes]]
     handoffs: dict[int, int]
     committed: int
@@ -98,6 +101,8 @@ class KvWorld(KvEnvironment, Protocol):
     def some_repair(self) -> None: ...
     def jump(self, seconds: float) -> None: ...
     def operator(self) -> None: ...
+    def heal(self) -> None: ...
+    def housekeeping(self) -> None: ...
 
 
 class KvSimClient:
@@ -136,7 +141,10 @@ class KvSimClient:
         world, random, theme = self.world, self.world.random, self.world.theme
         row = random.choice(world.rows)
         options: dict[str, Any] = {}
-        if random.random() < theme.weak:
+        side = tuple(sorted(world.island)) if random.random() < 0.5 else ()
+        if side:
+            options["level"] = "one"
+        elif random.random() < theme.weak:
             x = random.random()
             if x < 0.7:
                 options["level"] = random.choice(
@@ -166,8 +174,9 @@ class KvSimClient:
                 write.must = 0
             options["request"] = b"%08d%08d" % (self.number, self.count)
             world.writes[options["request"]] = write
+        floor = oracle.floor(row)
         self._submit(
-            KvSimOperation(row, options, write, context, timeout, oracle.floor(row), strict)
+            KvSimOperation(row, options, write, context, timeout, floor, strict, side=side)
         )
 
     def _submit(self, operation: KvSimOperation) -> None:
@@ -216,6 +225,8 @@ class KvSimClient:
                 to = random.choice(behind)
             if operation.tried and random.random() < 0.6:
                 to = next(iter(operation.tried))
+        if operation.side and to not in operation.side:
+            to = random.choice(operation.side)
         operation.tried[to] = None
         attempt = (token, operation.tries)
         world.network.send(-1 - self.number, to, ("kv", attempt, operation, m.epoch))

@@ -21,6 +21,7 @@ class FaultProfile:
     moves: float = 0.0  # probability of a transition per step; 0 = never
     news: float = 0.2  # probability that a node hears of the newest map in a step
     purges: bool = False  # days pass and tombstones are purged
+    splits: int = 0  # network partitions that last for days
     restores: bool = False  # nodes restart on old copies of their disks
     late: bool = False  # pushes and hints arrive again hours later
     old_maps: float = 0.3  # share of requests by clients with an old map
@@ -61,4 +62,7 @@ class FaultProfile:
             theme.faults["restore"] = 0.0
         for cause, cure in (("crash", "start"), ("stop", "continue")):
             theme.faults[cure] = max(theme.faults[cure], 1.5 * theme.faults[cause])
+        theme.splits = random.choice((0, 0, 1, 2))
+        if theme.splits:
+            theme.moves = theme.moves or 0.4
         return theme

@@ -1,4 +1,4 @@
-"""The faults of the KV simulation: single events, and days of tombstone purging."""
+"""The faults of the KV simulation: single events, days of tombstone purging, long partitions."""
 
 from dfs.cluster.map import METADATA
 from dfs.testing.kv.clients import KvWorld
@@ -14,7 +14,7 @@ def fault(world: KvWorld, kind: str) -> None:
     some = random.choice(numbers)
     node = world.nodes[some]
     if kind == "cut":
-        world.network.heal()
+        world.heal()
         if random.random() < 0.6:
             side = {n: random.random() < 0.5 for n in numbers}
             pairs = [(a, b) for a in numbers for b in numbers if side[a] != side[b]]
@@ -57,7 +57,7 @@ def purge_cycle(world: KvWorld) -> None:
         if random.random() < 0.8:
             _delete_all(world)
     if random.random() < 0.9:
-        world.network.heal()
+        world.heal()
     for number, node in world.nodes.items():
         if random.random() < 0.95:
             node.store.full = False
@@ -92,6 +92,31 @@ def purge_cycle(world: KvWorld) -> None:
     world.some_repair()
 
 
+def long_partition(world: KvWorld) -> None:
+    """Cut a minority off for days, while both sides write, replicas move and tombstones go."""
+    random, now = world.random, world.chain.at(world.committed)
+    last = world.chain.maps[min(world.committed + 3, len(world.chain.maps)) - 1]
+    losing = {
+        node
+        for partition in world.touched
+        for node in now.read_replicas(METADATA, partition)
+        if node not in last.replicas(METADATA, partition)
+    }
+    candidates = sorted(world.nodes, key=lambda node: (node not in losing, random.random()))
+    world.island = set(candidates[: random.randint(1, max(1, (len(candidates) - 1) // 2))])
+    if random.random() < 0.5:
+        world.island = {candidates[0], *random.sample(candidates, random.choice((0, 1)))}
+    world.heal()
+    for _ in range(random.choice((1, 2))):
+        for _ in range(8):
+            world.scheduler.run(world.scheduler.now + 3 * random.random(), LIMIT)
+            world.housekeeping()
+        purge_cycle(world)
+    world.scheduler.run(world.scheduler.now + 10.0, LIMIT)
+    world.island = set()
+    world.heal()
+
+
 def _delete_all(world: KvWorld) -> None:
     world.scheduler.run(world.scheduler.now + 11.0, LIMIT)
     rows = list(world.rows)
@@ -111,7 +136,7 @@ def _restore(world: KvWorld, node: KvSimNode) -> None:
     if any(n.waits() for n in world.nodes.values()):
         return  # no quorum tolerates two restored nodes at once
     if any(world.oracle.alone(row, node.number) for row in world.rows):
-        return  # the only other copy may be a hint, which expires after three hours
+        return  # its coordinator may still count this copy
     world.restores += 1
     node.crash()
     node.restore()

@@ -12,6 +12,7 @@ from dfs.metadata.digests import PartitionDigests
 from dfs.metadata.kv.coordinator import KvCoordinator
 from dfs.metadata.kv.replica import KvReplica
 from dfs.metadata.sync.antientropy import AntiEntropy
+from dfs.metadata.sync.handover import Handover
 from dfs.metadata.sync.hints import HintStore
 from dfs.metadata.sync.rejoin import PullFirst
 from dfs.metadata.sync.tombstones import Tombstones
@@ -67,6 +68,14 @@ MUTANTS = {
     "pushwaiting": "a replica that waits says that it has pushed",
     "nodigest": "a change of a row leaves the digests as they are",
     "limitmerge": "a merge keeps at most three siblings",
+    "hintsexpire": "as in 0.4, hints are dropped after three hours",
+    "discards": "as in 0.4, a former replica discards its rows without a handover",
+    "clears": "as in 0.4, a node that becomes a replica again drops its old rows",
+    "allghosts": "as in 0.4, every old value that no replica knows counts as deleted",
+    "newestwrite": "as in 0.4, a new value makes the old ones beside it look recent",
+    "outdated": "as in 0.4, a returning coordinator sends its old row to the new replicas",
+    "nohorizon": "a purge does not raise the horizon",
+    "lastingguest": "a node keeps its guest actor after it has discarded that actor's writes",
     "nomap": "an operation goes on by the old map",
     unsynced_start_mutant.NAME: unsynced_start_mutant.ABOUT,
 }
@@ -88,6 +97,7 @@ class Classes:
             self.coordinator = Broken
         self.digests: type[PartitionDigests] = found.get("digests", PartitionDigests)
         self.hints: type[HintStore] = found.get("hints", HintStore)
+        self.handover: type[Handover] = found.get("handover", Handover)
         self.antientropy: type[AntiEntropy] = found.get("antientropy", AntiEntropy)
         self.tombstones: type[Tombstones] = found.get("tombstones", Tombstones)
         self.rules: TransitionRules = found.get("rules", RULES)

@@ -1,15 +1,13 @@
 """A node of the KV simulation: its disk, and its process with the background work."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
-from dfs.base.hashing import digest
 from dfs.cluster.joint_quorum import MetadataProgress, bitmap
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError
-from dfs.metadata import digests
 from dfs.metadata.digests import REGISTERS
-from dfs.metadata.kv import replica as registers
 from dfs.metadata.sync.antientropy import members
 from dfs.metadata.sync.pull import pull_partition
 from dfs.metadata.sync.rejoin import PullFirst
@@ -212,5 +210,9 @@ class KvSimProcess(KvRequestServer):
         for partition in range(self.world.partitions):
             if self.number in m.replicas(METADATA, partition) or not self.world.used(partition):
                 continue
-            for row, value in digests.rows_of(self.node.store, REGISTERS, partition)[0]:
-                self.enqueue((registers.DISCARD, row, digest(value)), lambda _: None)
+            if self.digests.total(REGISTERS, partition):
+                handover = self.world.classes.handover(
+                    self.number, self.get_map, self.node.store, self.node.wall_us(), self.is_up
+                )
+                todo = partial(handover.empty, m, partition)
+                self.background(f"discard {partition}", todo, lambda _: None)

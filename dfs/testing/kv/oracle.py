@@ -6,8 +6,11 @@ context came from, and all that those saw.  This causal past is independent of a
     covered     An entry that leaves a node has, or has superseded, the value of every dot that it
                 has seen.  Otherwise a merge would drop an acknowledged value.
     unique      A dot identifies one write for ever, across crashes and restored disks.
-    kept        A value that a quorum of replicas acknowledged is present, or superseded by a write
-                that saw it.  At weaker levels it may be lost with hints or replicas.
+    kept        An acknowledged value is present, or superseded by a write that saw it.  One that no
+                quorum of replicas acknowledged may instead be kept for the operator, or be lost
+                with a disk that held it.
+    merged      A value is kept for the operator only if a purged tombstone of its partition covered
+                that dot, or a later one of the same actor.
     fresh       A read includes every write that was acknowledged or read before it began.
     dead        A value never returns after a write that saw it was acknowledged, or after a read
                 was answered without it.  These clients resend as those of release 0.3 do, so a
@@ -20,7 +23,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from dfs.base.hashing import digest
-from dfs.metadata.kv import versions
+from dfs.metadata.kv import horizon, versions
 from dfs.metadata.kv.versions import Register, Vector
 
 Seen = tuple[int, int]  # writes that were possibly seen, and those that were certainly seen
@@ -69,6 +72,8 @@ class RowHistory:
     known: int = 0  # writes that every strict read from now on must know
     dead: int = 0  # writes that no strict read may return from now on
     purged: int = 0  # writes that all replicas agreed to forget
+    doubted: int = 0  # writes that a node has kept for the operator
+    forfeited: int = 0  # writes that were on a disk which is gone
     doubled: int = 0  # writes that were resent to a second coordinator, and so happened twice
 
 
@@ -80,6 +85,7 @@ class KvOracle:
         self.values: dict[bytes, RecordedWrite] = {}
         self._judged: dict[tuple[bytes, bytes], None] = {}  # in order
         self._count = 0
+        self._purged: dict[tuple[bytes, bytes], int] = {}  # (partition, actor) -> newest such dot
         self.decoded: dict[bytes, Register] = {}
 
     # ------------------------------------------------------------------------------- bookkeeping
@@ -153,7 +159,7 @@ class KvOracle:
 
     def exposed(self, row: bytes, data: bytes) -> None:
         """Check `covered` and `unique` for an entry that leaves a node or becomes durable."""
-        if not data or (row, data) in self._judged:
+        if not data or row[3] == horizon.SPACE or (row, data) in self._judged:
             return
         self._judged[row, data] = None
         history = self.history(row)
@@ -166,7 +172,7 @@ class KvOracle:
                 if name in here or newest.get(name[0]) == name[1]:
                     self._expose(history, dot)
                 covered.append((name, dot))
-        superseded = history.purged
+        superseded = history.purged | history.doubted
         for _, dot in covered:
             superseded |= dot.write.saw
         for name, dot in covered:
@@ -211,6 +217,21 @@ class KvOracle:
                 dot.replicas.discard(node)
                 dot.left[node] = epoch
 
+    def doubted(self, row: bytes, actor: bytes, hlc: int, since: int) -> None:
+        """Record that a node has kept a value for the operator. It has known purges `since`."""
+        history = self.history(row)
+        number = history.dots[actor, hlc].write.number
+        if hlc > max(since, self._purged.get((row[1:3], actor), 0)):
+            raise KvViolation(f"merged: write {number} of {row!r} is set aside without a reason")
+        history.doubted |= 1 << number
+
+    def disk_gone(self, node: int) -> None:
+        """Record that a node was removed, or restored from an older state."""
+        for history in self.rows.values():
+            for dot in history.dots.values():
+                if node in dot.replicas or node in dot.hints or node in dot.left:
+                    history.forfeited |= 1 << dot.write.number
+
     def missed(self, row: bytes, nodes: Sequence[int], quorum: int) -> int:
         """Return the known writes that some `quorum` of these nodes would miss."""
         history = self.rows.get(row)
@@ -224,7 +245,7 @@ class KvOracle:
         return bits
 
     def alone(self, row: bytes, node: int) -> bool:
-        """Whether only this replica has some write, which may yet be acknowledged; hints expire."""
+        """Whether only this replica has some write, which may yet be acknowledged."""
         history = self.rows.get(row)
         if history is None:
             return False
@@ -246,6 +267,8 @@ class KvOracle:
         register = self.decode(data)
         if register[1]:
             raise KvViolation(f"purge: {row!r} still has values and was purged")
+        for actor, hlc in register[0]:
+            self._purged[row[1:3], actor] = max(hlc, self._purged.get((row[1:3], actor), 0))
         history.purged |= self.past(d.write for d in self.seen_by(history, register[0]))[0]
 
     def returned(self, row: bytes, values: Iterable[bytes], vector: Vector) -> "Seen":
@@ -312,7 +335,10 @@ class KvOracle:
         superseded |= history.purged
         for write in history.writes.values():
             bit = 1 << write.number
-            owed = write.strict and write.value is not None and not superseded & bit
+            is_excused = not write.strict and (history.doubted | history.forfeited) & bit
+            owed = (
+                write.acked and not is_excused and write.value is not None and not superseded & bit
+            )
             if owed and not write.dots & here:
                 raise KvViolation(f"kept: the acknowledged write {write.number} is lost")
         live = {self.values[v].number for _, _, v in register[1]}

@@ -41,6 +41,9 @@ class _HintsNow:
     def add(self, row: bytes, register: bytes, target: int, written: int) -> list[Op]:
         return self.hints.add(row, register, target, written, self.node.wall_us())
 
+    def retain(self, row: bytes, register: bytes) -> list[Op]:
+        return self.hints.retain(row, register, self.node.wall_us())
+
     def find(self, row: bytes) -> Sequence[bytes]:
         return self.hints.find(row)
 
@@ -58,7 +61,7 @@ class KvRequestServer:
         self.map = node.saved_map
         self.digests = classes.digests(store)
         self.digests.load()
-        self.hints = classes.hints(self.number, self.get_map, store, lambda: 1 << 24)
+        self.hints = classes.hints(self.number, self.get_map, store, lambda: 1 << 24, self.is_up)
         self.pull_first = classes.pull_first(store)
         self.registers = classes.registers(
             store,
@@ -67,9 +70,14 @@ class KvRequestServer:
             digests=self.digests,
             hints=_HintsNow(node, self.hints),
             waiting=lambda partition: self.pull_first.waiting(partition),
+            now_us=node.wall_us,
         )
         self.coordinator = classes.coordinator(
-            self.number, self.map, is_up=self.is_up, keeps_receipts=lambda: world.receipts
+            self.number,
+            self.map,
+            is_up=self.is_up,
+            keeps_receipts=lambda: world.receipts,
+            waiting=lambda partition: self.pull_first.waiting(partition),
         )
         self.coordinator.wall_us = node.wall_us()
         self.anti = classes.antientropy(
@@ -120,7 +128,7 @@ class KvRequestServer:
         store.sync()
         store.full = full
         self.registers.stored()
-        for key, value in store.scan(b"r") + store.scan(b"h"):  # rows that survived the crash
+        for key, value in store.scan(b"r") + store.scan(b"h") + store.scan(b"D"):  # the survivors
             self.writer.kept(key, value)
         for row in world.oracle.rows:  # rows that did not
             if store.get(row) is None:
@@ -390,6 +398,8 @@ class KvRequestServer:
                 raise AssertionError(f"a protocol calls its own node: {effect!r}")
             self.world.leaving(("call", effect.args))
             self.call(effect.node, effect.epoch, effect.method, effect.args, go_on, BACKGROUND)
+        elif isinstance(effect, steps.ReadRows):
+            self._read_rows(effect, go_on)
         elif isinstance(effect, steps.Merge):
             self._merge(effect, go_on)
         elif isinstance(effect, steps.Purge):
@@ -407,7 +417,21 @@ class KvRequestServer:
         else:
             raise TypeError(f"no such effect: {effect!r}")
 
-    def _all(self, requests: Sequence[Any], go_on: Callback, conclude: Callback) -> None:
+    def _read_rows(self, effect: steps.ReadRows, go_on: Callback) -> None:
+        def conclude(replies: Any) -> None:
+            if not isinstance(replies, DfsError):
+                replies = next((r for r in replies if isinstance(r, DfsError)), replies)
+            go_on(replies)
+
+        requests = tuple((registers.GET, row) for row in effect.rows)
+        if effect.node == self.number:
+            self._all(requests, go_on, go_on, effect.epoch)
+        else:
+            self.call(effect.node, effect.epoch, "reg.batch", requests, conclude, BACKGROUND)
+
+    def _all(
+        self, requests: Sequence[Any], go_on: Callback, conclude: Callback, epoch: int | None = None
+    ) -> None:
         """Enqueue requests together; `conclude` takes the replies, `go_on` the first error."""
         left = len(requests)
         replies: list[Any] = [None] * left
@@ -421,7 +445,7 @@ class KvRequestServer:
                 go_on(errors[0]) if errors else conclude(replies)
 
         for i, request in enumerate(requests):
-            self.enqueue(request, partial(one, i))
+            self.enqueue(request, partial(one, i), epoch)
 
     def _merge(self, effect: steps.Merge, go_on: Callback) -> None:
         if effect.table != REGISTERS or not effect.items:

@@ -20,13 +20,13 @@ from dfs.errors import DfsError, NotHome, Unreachable
 from dfs.metadata.digests import bucket_of
 from dfs.metadata.kv import actors, versions
 from dfs.metadata.kv.coordinator import MEMORY_AGE
-from dfs.metadata.kv.replica import row_of
+from dfs.metadata.kv.replica import LONE_MINT, row_of
 from dfs.metadata.sync import antientropy, rejoin
 from dfs.metadata.sync.antientropy import members
-from dfs.testing.kv.checks import check_copies, check_quorums, differing, verify
+from dfs.testing.kv.checks import check_copies, check_quorums, differing, has_copies, verify
 from dfs.testing.kv.clients import KvSimClient, KvSimOperation
 from dfs.testing.kv.fault_profiles import FaultProfile
-from dfs.testing.kv.faults import fault, purge_cycle
+from dfs.testing.kv.faults import fault, long_partition, purge_cycle
 from dfs.testing.kv.maps import CHAINS, PARTITIONS, chain, keys_of
 from dfs.testing.kv.mutants import Classes
 from dfs.testing.kv.network import LIMIT, KvSimNetwork, NetworkConditions, Scheduler
@@ -68,6 +68,7 @@ class KvSimulation:
         self.network = KvSimNetwork(self.scheduler, NetworkConditions.random(random), self.deliver)
         self.oracle = KvOracle()
         self.calm = False
+        self.island: set[int] = set()  # nodes that hear of nothing, also of no map
         self.sync_time = random.choice((0.5, 2.0) if theme.impatient else (0.001, 0.02, 0.2))
         self.p_crash_at_write = random.choice((0.0, 0.0, 0.003, 0.02))
         self.committed = 1
@@ -86,6 +87,7 @@ class KvSimulation:
         self.pace = {n: theme.news * random.choice((0.1, 1.0, 1.0)) for n in self.nodes}
         self.pace |= dict.fromkeys(self.laggards, 0.0)
         self.names: dict[int, set[bytes]] = {}  # partition -> actors that minted there
+        self.guests: set[bytes] = set()  # actors of nodes that reached no replica
         self.handoffs = dict.fromkeys(self.touched, 0)  # how often a node became a replica
         self.renewals = 0  # actor renewals of removed nodes
         self.purged = 0
@@ -127,7 +129,7 @@ class KvSimulation:
             return
         if message[0] == "kv":
             _, token, operation, epoch = message
-            if epoch > process.map.epoch:
+            if epoch > process.map.epoch and target not in self.island:
                 process.adopt(self.chain.at(epoch))
             process.begin(operation, token)
         else:
@@ -192,20 +194,23 @@ class KvSimulation:
 
     # -------------------------------------------------------------------------------- operations
 
-    def minted(self, process: KvProcess, write: bytes, context: bytes, reply: Any) -> None:
+    def minted(self, process: KvProcess, write: bytes, request: Any, reply: Any) -> None:
         """Check and record the dot that a replica minted for the request ID `write`."""
         found = self.writes[write]
         partition = int.from_bytes(found.row[1:3], "big")
         actor = process.registers.actors.actor(partition)
         replicas = process.map.read_replicas(METADATA, partition)
-        if actor is None or process.number not in replicas:
+        if request[0] == LONE_MINT:
+            actor = process.registers.actors.guest(partition, 0)
+            self.guests.add(actor)
+        elif actor is None or process.number not in replicas:
             raise KvViolation(f"actors: node {process.number} minted and is none of {replicas}")
         self.names.setdefault(partition, set()).add(actor)
         if write in process.wrote and self.scheduler.now - process.asked[write] < MEMORY_AGE - 1.0:
             raise KvViolation(f"resend: write {found.number} was minted twice by one node")
         process.wrote[write] = None
         if found.sees:
-            self.oracle.seen(found, versions.decode_context(context))
+            self.oracle.seen(found, versions.decode_context(request[2]))
         hlc = dict(self.oracle.decode(reply[0])[0])[actor]
         self.oracle.minted(found, actor, hlc, (process.number, process.node.batches))
 
@@ -233,6 +238,7 @@ class KvSimulation:
 
     def forgot(self, number: int) -> None:
         """Record that a node has lost durable data in a restore."""
+        self.oracle.disk_gone(number)
         for history in self.oracle.rows.values():
             for dot in history.dots.values():
                 if number in dot.replicas:
@@ -249,17 +255,30 @@ class KvSimulation:
                 client.begin()
             names, weights = zip(*self.theme.faults.items(), strict=True)
             cycles = random.sample(range(self.theme.steps), 3 if self.theme.purges else 0)
+            splits = random.sample(range(self.theme.steps), self.theme.splits)
             for step in range(self.theme.steps):
                 fault(self, random.choices(names, weights)[0])
                 self.scheduler.run(
                     self.scheduler.now + random.random() * random.choice((0.2, 1.0, 2.0)), LIMIT
                 )
-                self._housekeeping()
+                self.housekeeping()
                 if step in cycles:
                     purge_cycle(self)
+                if step in splits:
+                    long_partition(self)
                 for row in self.rows:
                     self.check_quorums(row)
             self.settle()
+
+    def heal(self) -> None:
+        """Restore all links, except those between the island and the other nodes."""
+        self.network.heal()
+        self.network.cut(
+            (a, b)
+            for a in self.nodes
+            for b in self.nodes
+            if (a in self.island) != (b in self.island)
+        )
 
     def leaders(self) -> list[tuple[int, KvSimProcess]]:
         """Return (partition, process) for each partition whose first replica is running."""
@@ -280,7 +299,7 @@ class KvSimulation:
         for number in replicas:
             node = self.nodes.get(number)
             process = node.process if node is not None else None
-            if process is None or self.network.stopped(number):
+            if process is None or self.network.stopped(number) or number in self.island:
                 continue
             if self.random.random() < self.theme.news:
                 process.adopt(m)
@@ -308,7 +327,8 @@ class KvSimulation:
             if node.process is not None:
                 node.process.late = True
 
-    def _housekeeping(self) -> None:
+    def housekeeping(self) -> None:
+        """Run some background work, and let the operator act."""
         random = self.random
         numbers = list(self.nodes)
         for _ in range(2):
@@ -349,7 +369,7 @@ class KvSimulation:
         phase = m.phase(METADATA)
         for number, node in self.nodes.items():
             process = node.process
-            if process is None or self.network.stopped(number):
+            if process is None or self.network.stopped(number) or number in self.island:
                 continue
             if self.calm or random.random() < self.pace.get(number, theme.news):
                 process.adopt(m)
@@ -383,11 +403,13 @@ class KvSimulation:
             if number not in self.nodes:
                 self.nodes[number] = KvSimNode(self, number, m)
                 self.nodes[number].start()
+                self.network.cut(p for n in self.island for p in ((n, number), (number, n)))
         for number in [n for n in self.nodes if n not in present]:
             process = self.nodes[number].process
             if process is not None:
                 self.renewals += process.registers.actors.epoch
             self.nodes[number].crash()  # it is banned, so its messages are ignored
+            self.oracle.disk_gone(number)
             del self.nodes[number]
             self.reports.pop(number, None)
         self.spread()
@@ -397,7 +419,11 @@ class KvSimulation:
     def spread(self) -> None:
         for number in self.random.sample(list(self.nodes), 2):
             process = self.nodes[number].process
-            if process is not None and not self.network.stopped(number):
+            if (
+                process is not None
+                and not self.network.stopped(number)
+                and number not in self.island
+            ):
                 process.adopt(self.chain.at(self.committed))
 
     # -------------------------------------------------------------------------------------- calm
@@ -433,13 +459,15 @@ class KvSimulation:
     def _repair_round(self) -> None:
         m = self.chain.at(self.committed)
         numbers = sorted({n for p in self.touched for n in members(m, p)})
-        numbers += [n for n in self.nodes if n not in numbers][:3]
+        others = [n for n in self.nodes if n not in numbers]
+        numbers += [n for i, n in enumerate(others) if i < 3 or has_copies(self, n)]
         for number in numbers:
             process = self.nodes[number].process
             if process is None:
                 raise AssertionError("a node died in the calm")
             process.adopt(m)
             process.deliver_hints()
+            process.discard()
             process.pull()
             process.push()
             peers = process.anti.peers(m)

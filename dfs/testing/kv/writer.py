@@ -8,11 +8,14 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from dfs.errors import DfsError
+from dfs.metadata.kv import horizon
 from dfs.metadata.kv import replica as registers
+from dfs.metadata.sync import doubtful
 from dfs.metadata.sync import hints as hintfile
 from dfs.testing.kv.protocols import KvProcess
 from dfs.testing.kv.store import Op
 
+MINTS = (registers.MINT, registers.LONE_MINT)
 Callback = Callable[[Any], None]
 
 
@@ -56,8 +59,8 @@ class KvSimWriter:
                 item[2](e)
             return
         for (_, request, _, write), reply in zip(work, replies, strict=True):
-            if request[0] == "p" and not isinstance(reply, DfsError):
-                world.minted(process, write, request[2], reply)
+            if request[0] in MINTS and not isinstance(reply, DfsError):
+                world.minted(process, write, request, reply)
             elif request[0] == registers.PURGE and reply is True:
                 world.oracle.purge(request[1], before[request[1]], request[2])
         if world.crash_at_write():
@@ -105,6 +108,10 @@ class KvSimWriter:
         elif key[:1] == b"h":
             hint = hintfile.decode(key, value)
             self.world.oracle.durable(hint.row, hint.register, self.node.number, hint=True)
+        elif key[:1] == doubtful.PREFIX:
+            value_kept = doubtful.DoubtfulValue.decode(value)
+            since = int.from_bytes(self.node.store.get(horizon.SINCE_ROW) or b"") - horizon.KEEP
+            self.world.oracle.doubted(value_kept.row, value_kept.actor, value_kept.hlc, since)
 
     def _next_batch(self) -> None:
         self.writing = bool(self.queue)

@@ -25,6 +25,7 @@ from dfs.metadata.sync.steps import (
     Merge,
     Pause,
     Purge,
+    ReadRows,
     ReplaceRows,
     Steps,
     WriteLocal,
@@ -146,7 +147,7 @@ class SyncNode:
                 store.apply(digests.mark_built(table))
         self.pull_first = PullFirst(store)
         self.sync = self.sync_class(number, get_map, store, digests, self.pull_first, newest)
-        self.hints = self.hints_class(number, get_map, store, lambda: budget)
+        self.hints = self.hints_class(number, get_map, store, lambda: budget, alive)
         self.tombstones = self.tombstones_class(
             number,
             get_map,
@@ -185,6 +186,11 @@ class SyncNode:
         """The siblings of this copy."""
         found = self.store.get(row)
         return [x[2] for x in versions.decode(found)[1]] if found else []
+
+    def read_rows(self, effect: ReadRows, now: int) -> list[bytes]:
+        """Answer a read of a background protocol."""
+        self.write((), now)
+        return [self.registers.read(effect.epoch, row) or b"" for row in effect.rows]
 
     # -- effects
 
@@ -296,6 +302,10 @@ def run(
                 other = nodes[effect.node]
                 answer = other.answer(effect.method, number, effect.epoch, effect.args, now)
                 send = run(nodes, effect.node, answer, now, down=down, calls=calls)
+            elif isinstance(effect, ReadRows):
+                if effect.node in down:
+                    raise Unreachable(f"node {effect.node} is down")
+                send = nodes[effect.node].read_rows(effect, now)
             else:
                 send = node.execute(effect, now)
         except DfsError as e:

@@ -1,0 +1,89 @@
+"""The purge horizon of a partition, which tells which old values may have been deleted.
+
+A copy that was out of touch with the replicas may hold a value that they do not know. Either the
+value has never reached them, or it is a *ghost*: they have deleted it and purged the tombstone. The
+*horizon* is the join of the version vectors of all tombstones that were purged in the partition.
+A dot beyond the horizon is no ghost, however old it is. A node that is cut off writes only such
+dots, because its own clock never goes backwards.
+
+The horizon is stored as a register in the space `SPACE`, so anti-entropy and transitions copy it
+like any row. A replica raises it in the batch that removes a tombstone. Its one sibling is a
+constant, which keeps the row from looking like a tombstone or like an old value. Beyond
+`MAX_ACTORS`, the oldest entries are folded into that of `_ANYONE`, which stands for all actors.
+
+COMPAT(0.4): its nodes purge without raising a horizon. The row `nhorizon` has the time (u64,
+microseconds) from which this node knows that no such node is left.
+"""
+
+from dfs.metadata.digests import Op, OrderedRows
+from dfs.metadata.kv import versions
+from dfs.metadata.kv.receipts import Sibling
+from dfs.metadata.kv.versions import Register, Vector
+
+SPACE = 254
+KEEP = 23 * 3600_000_000  # us: grace of tombstones less an hour of clock skew
+MAX_ACTORS = 256
+SINCE_ROW = b"nhorizon"
+_ANYONE = b"\xff" * 7 + b"\xfd"
+_MARK = b"\xff" * 7 + b"\xfe"
+_SIBLINGS = ((_MARK, versions.MAX_HLC, b""),)
+
+
+def row_for(partition: int) -> bytes:
+    """The row of a partition's horizon."""
+    return b"r" + partition.to_bytes(2) + bytes((SPACE,)) + b"purged"
+
+
+def raised(horizon: Register, purged: Vector) -> Register:
+    """The horizon that also covers a vector. The order of such steps does not matter."""
+    newest = dict(versions.join(horizon[0], purged))
+    newest.pop(_MARK, None)
+    floor = newest.pop(_ANYONE, 0)
+    if len(newest) > MAX_ACTORS:
+        floor = max(floor, sorted(newest.values())[-MAX_ACTORS - 1])
+    entries = [(actor, hlc) for actor, hlc in newest.items() if hlc > floor]
+    entries.append((_MARK, versions.MAX_HLC))
+    if floor:
+        entries.append((_ANYONE, floor))
+    return tuple(sorted(entries)), _SIBLINGS
+
+
+def has_old_value(register: Register, now: int) -> bool:
+    """Whether a sibling is old enough to be a ghost. A new one beside it proves nothing."""
+    return bool(register[1]) and register[1][-1][1] < now - KEEP
+
+
+def note_complete(now: int) -> Op:
+    """The operation which records that every purge from now on raises a horizon."""
+    return SINCE_ROW, now.to_bytes(8)
+
+
+def with_unrecorded(horizon: Register, view: OrderedRows, now: int) -> Register:
+    """COMPAT(0.4): the horizon that also covers whatever a node of that release may have purged."""
+    since = view.get(SINCE_ROW)
+    floor = (now if since is None else int.from_bytes(since)) - KEEP
+    return raised(horizon, ((_ANYONE, floor),)) if floor > 0 else horizon
+
+
+def doubtful(copy: Register, known: Register, horizon: Register, now: int) -> tuple[Sibling, ...]:
+    """The siblings of a copy that may be ghosts, given what a read quorum of replicas has."""
+    seen, purged = dict(known[0]), dict(horizon[0])
+    floor = purged.get(_ANYONE, 0)
+    merged = versions.merge(copy, known)
+    suspects = tuple(
+        (actor, hlc, value)
+        for actor, hlc, value in merged[1]
+        if seen.get(actor, 0) < hlc <= max(floor, purged.get(actor, 0)) and hlc < now - KEEP
+    )
+    if len(without(merged, suspects)[1]) == len(merged[1]) - len(suspects):
+        return suspects
+    # A resent call has several dots, and removing one removes all (`receipts.py`). If one of them
+    # is no ghost, the call was never deleted.
+    cleared = set(merged[1]).difference(suspects)
+    return tuple(s for s in suspects if cleared.issubset(without(merged, (s,))[1]))
+
+
+def without(register: Register, siblings: tuple[Sibling, ...]) -> Register:
+    """The register without some siblings. Its vector still covers them."""
+    dots = {sibling[:2] for sibling in siblings}
+    return versions.keeping(register, tuple(s for s in register[1] if s[:2] not in dots))
