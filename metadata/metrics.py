@@ -154,7 +154,7 @@ KV = (
         "hints_dropped",
         COUNTER,
         "hints_dropped",
-        "Hints dropped because of their age or for lack of space",
+        "Hints that were refused for lack of space, or left to other replicas",
     ),
     MetricSpec(
         "merkle_drift", COUNTER, "merkle_drift", "Merkle digests that did not match their rows"

@@ -55,6 +55,7 @@ from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.sums.service import CLEANING_JOB, SumsService
 from dfs.metadata.sums.stores import SumsInMemory, SumsOnDisk, SumsStore
 from dfs.metadata.sync.discard import Discard
+from dfs.metadata.sync.doubtful_service import DoubtfulService
 from dfs.metadata.sync.handoff import BlobHandoff
 from dfs.metadata.sync.repair import OWN
 from dfs.metadata.sync.scrub import StoreScrub
@@ -197,6 +198,8 @@ class MetadataNode:
         summing = WorkerProcesses(1)  # Checkpoints and GC cycles never wait for it.
         sums = self._sums_service(client, summing)
         self._watch_health()
+        doubtful = DoubtfulService(sync, kv.keyspaces.catalog)
+        self.health.advise(doubtful.warning, code="KEYS_DOUBTFUL")
         handlers: dict[str, Handler] = {
             "ping": self._ping,
             "map.get": self._map_get,
@@ -220,6 +223,7 @@ class MetadataNode:
             **Admission(env, self._get_map).handlers(),
             **kv.handlers(),
             **sync.handlers(),
+            **doubtful.handlers(),
         }
         keeper = self._get_map
         async with summing, trio.open_nursery() as nursery:
@@ -268,6 +272,7 @@ class MetadataNode:
         self.life = life = self.life_class(
             env, number, keeper, store, self.journals, self.homes, sync.push,
             self.is_up, self._chunkserver_is_gone, hints=sync.blobs.hints,
+            keeps_copies=self._discard.keeps_copies,
         )  # fmt: skip
         synchronising = sync_workers(env, sync, self._lost_registers)
         discard = self._discard

@@ -1,7 +1,7 @@
 """Requests to individual daemons about their hints, storage engine, gossip and workers."""
 
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import trio
 
@@ -15,6 +15,7 @@ from dfs.errors import ConfigError, DfsError, Forbidden, InvalidArgument, NotFou
 from dfs.rpc.hedging import all_answers, first_answer
 
 TIMEOUT = 5.0  # seconds for a node to respond
+DROP_TIMEOUT = 3600.0  # seconds for a node to hand its hints to the other replicas
 WorkerLists = dict[tuple[int, str], tuple[dict[str, Any], ...] | DfsError]  # by node and role
 
 
@@ -50,12 +51,27 @@ async def list_hints(file: Path, name: str | None) -> tuple[dict[int, str], dict
         return names, await _ask_metadata_nodes(cluster, name, "hints.list")
 
 
-async def drop_hints(file: Path, target: str, name: str | None) -> tuple[dict[str, int], list[str]]:
-    """Drop the hints for a target on one node or on all; raises `NotFound` if there are none.
+class DroppedHints(NamedTuple):
+    """The result of `drop_safe_hints`, by the names of the nodes that had hints."""
 
-    Returns how many each node dropped, and a message for each node that did not answer.
+    dropped: dict[str, int]
+    kept: dict[str, int]  # hints that too few replicas could take
+    unchecked: list[str]  # COMPAT(0.4): its nodes drop hints without asking the replicas
+    errors: list[str]  # a message for each node that did not answer
+
+
+async def drop_hints(file: Path, target: str, name: str | None) -> tuple[dict[str, int], list[str]]:
+    """COMPAT(0.4): `drop_safe_hints`, which returns only the dropped hints and the errors."""
+    result = await drop_safe_hints(file, target, name)
+    return result.dropped, result.errors
+
+
+async def drop_safe_hints(file: Path, target: str, name: str | None) -> DroppedHints:
+    """Drop the hints for a target that other replicas take, on one node or on all.
+
+    Raises `NotFound` if there are no hints.
     """
-    dropped, errors = {}, []
+    dropped, kept, unchecked, errors = result = DroppedHints({}, {}, [], [])
     async with reached(file) as cluster:
         addresses = metadata_addresses(cluster.get_map(), name)
         numbers = {node.name: node.number for node in cluster.get_map().nodes}
@@ -68,14 +84,21 @@ async def drop_hints(file: Path, target: str, name: str | None) -> tuple[dict[st
         for node, hints in (await _ask_metadata_nodes(cluster, name, "hints.list")).items():
             if isinstance(hints, DfsError):
                 errors.append(f"{node}: {hints}")
-            elif any(each["node"] == number and each["count"] for each in hints):
+            elif found := [each for each in hints if each["node"] == number and each["count"]]:
                 (dropped[node],), _ = await cluster.rpc.call(
-                    addresses[node], "hints.drop", (number,), timeout=TIMEOUT
+                    addresses[node], "hints.drop", (number,), timeout=DROP_TIMEOUT
                 )
+                if not found[0].get("lasting"):
+                    unchecked.append(node)
+                elif dropped[node] < found[0]["count"]:
+                    (now,), _ = await cluster.rpc.call(
+                        addresses[node], "hints.list", timeout=TIMEOUT
+                    )
+                    kept |= {node: t["count"] for t in now if t["node"] == number and t["count"]}
     if not dropped:
         suffix = f" ({'; '.join(errors)})" if errors else ""
         raise NotFound(f"no node that answers keeps hints for {target}{suffix}")
-    return dropped, errors
+    return result
 
 
 async def gossip_view(

@@ -55,6 +55,7 @@ _CHANGES: dict[str, Callable[[tuple[Any, ...]], AuditFields]] = {
     "kv.upgrade": _nothing,
     "gc.run": _nothing,
     "hints.drop": _nothing,
+    "hints.resolve": lambda args: {"values": len(args[0]), "restored": bool(args[1])},
     "auth.invite": lambda args: {"node": args[0].hex()},
     "auth.certify": lambda args: {"user": args[0].partition("/")[0]},
     "auth.operator": _nothing,

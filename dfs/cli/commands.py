@@ -106,7 +106,7 @@ SECTIONS = {
         "bench": ("monitoring.bench_cmd", "Measure throughput and latency from this machine."),
         "fsck": ("volumes.fsck_cmd", "Check the consistency of a volume, or repair it."),
         "gc": ("cluster.gc_cmd", "Inspect and control garbage collection."),
-        "hints": ("keys.hints_cmd", "List or drop the writes stored for unreachable nodes."),
+        "hints": ("keys.hints_cmd", "Manage the writes that have yet to reach their replicas."),
     },
     "Container commands": {
         "mount-service": (

@@ -35,7 +35,7 @@ journal must be confirmed on its new replicas, and each interim chunkserver must
 
 Every threshold is capped at the size of its set, which is below N while a cluster grows. Otherwise
 one dead member of A blocks nothing unless W = 1 or R = 1. Only copies on replicas count: a write
-that counted hints (PW < W) has no stronger guarantee than usual until its hints are delivered.
+that counted hints (PW < W) may be invisible until its hints are delivered.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -46,7 +46,7 @@ from dfs.base.hashing import PARTITIONS, digest, partition_of
 from dfs.base.ids import Scheme
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
 from dfs.cluster.node import Row
-from dfs.cluster.stand_ins import VETO
+from dfs.cluster.stand_ins import KEYS_VETO, VETO
 from dfs.errors import ConfigError, RemoteProtocolError
 
 BITMAP_SIZE = PARTITIONS // 8  # bytes
@@ -449,6 +449,13 @@ def _journals(
         if not m.old_replicas(METADATA, partition) and not m.is_redirected(partition):
             continue
         known = found[volume]
+        if volume.startswith(KEYS_VETO):
+            volumes.append(volume)
+            reasons.append(
+                f"KV entries on {_names(m, known)} are not handed over to their replicas yet:"
+                " if this lasts, see `dfs hints list` and `dfs hints doubtful`"
+            )
+            continue
         if volume.startswith(VETO):
             volumes.append(volume)
             reasons.append(

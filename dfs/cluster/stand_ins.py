@@ -15,6 +15,7 @@ from dfs.cluster.node import Row
 
 REACH = 3  # Holders are among the first REACH * N nodes, where readers of every release look.
 VETO = b"hinted blobs"  # how the volume ID in a `handoff_veto` begins
+KEYS_VETO = VETO + b" or keys"  # the same for a leaving node with KV entries to hand over
 
 
 def replicas_suffice(m: ClusterMap, partition: int, nodes: Collection[int]) -> bool:
@@ -57,7 +58,7 @@ def may_hide(m: ClusterMap, partition: int, silent: Collection[int]) -> bool:
     return _as_durable(m, partition, [x for x in silent if x in before or x in after])
 
 
-def handoff_veto(m: ClusterMap) -> tuple[tuple[bytes, Row, int, bool], ...]:
+def handoff_veto(m: ClusterMap, kind: bytes = VETO) -> tuple[tuple[bytes, Row, int, bool], ...]:
     """The journal report with which a holder delays a transition that empties any node.
 
     Only phase 1 waits, because later holders are in both tables. A cancelled move therefore ends
@@ -69,7 +70,7 @@ def handoff_veto(m: ClusterMap) -> tuple[tuple[bytes, Row, int, bool], ...]:
     before, after = _active(m)
     if m.phase(METADATA) != 1 or before <= after:
         return ()
-    names = (VETO + number.to_bytes(4, "big") for number in count())
+    names = (kind + number.to_bytes(4, "big") for number in count())
     name = next(x for x in names if m.old_replicas(METADATA, partition_of(digest(x))))
     return ((name, (), 0, False),)
 

@@ -35,6 +35,7 @@ class Health:
         """While `starting` is not empty, it is the only problem reported and no check runs."""
         self._clock = clock
         self._checks: list[tuple[HealthCheck, float, str]] = []
+        self._advisories: list[tuple[HealthCheck, str]] = []
         self._since: dict[HealthCheck, float] = {}
         self.starting = "starting: loading data from disk"
         self.exit_reason = ""  # of the previous process; it does not make this one unhealthy
@@ -51,6 +52,15 @@ class Health:
         `dfs.monitor.codes`.
         """
         self._checks.append((check, after, code))
+
+    def advise(self, check: HealthCheck, *, code: str) -> None:
+        """Register a check like `add`, for a finding that leaves the daemon healthy."""
+        self._advisories.append((check, code))
+
+    def _advice(self) -> list[tuple[str, str]]:
+        if self.disk_fault or self.starting:
+            return []
+        return [(code, text) for check, code in self._advisories if (text := check())]
 
     def reasons(self) -> list[str]:
         """Descriptions of all current problems."""
@@ -77,7 +87,7 @@ class Health:
         return {
             "time_ns": self._clock.time_ns(),
             "unhealthy": str(self),
-            "problems": (*self.problems(), *self.warnings),
+            "problems": (*self.problems(), *self.warnings, *self._advice()),
             "catching_up": self.catching_up(),
             "disk_fault": self.disk_fault,
             "exit_reason": self.exit_reason,

@@ -255,6 +255,16 @@ _TYPES = (
         " table until you delete its file `lsm/*.bad` and restart the node.",
     ),
     CheckType(
+        "KEYS_DOUBTFUL",
+        WARNING,
+        "A node keeps values that may have been deleted",
+        "The node was out of touch for more than a day, and has values that no replica knows."
+        " Either they were deleted and their tombstones are purged, or they are writes that never"
+        " reached a replica. Reads do not return them.",
+        "List them with `dfs hints doubtful`. Then run `dfs hints restore` or `dfs hints discard`.",
+        "kv.md#doubtful-values",
+    ),
+    CheckType(
         "DATA_UNCHECKED",
         WARNING,
         "It is not known yet whether all data exists",

@@ -1116,7 +1116,20 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             OPERATOR,
             (("target", COUNT),),
             "(dropped,)",
-            "Drops the hints for a node. Anti-entropy then repairs that node instead.",
+            "Drops those hints for a node that a majority of their replicas has or takes. Anti-entropy then repairs "
+            "that node instead.",
+        ),
+        "hints.doubtful": RpcMethod(
+            OPERATOR,
+            (("after", BYTES),),
+            "(({id, key, type, value, written}, ...),)",
+            "A page of the values that may have been deleted, by ID. An empty page is the last.",
+        ),
+        "hints.resolve": RpcMethod(
+            OPERATOR,
+            (("ids", many("ids", BYTES)), ("restore", FLAG)),
+            "(found,)",
+            "Removes doubtful values from this node. With `restore`, they become new writes.",
         ),
         "tomb.prepare": RpcMethod(
             NODE,

@@ -12,7 +12,7 @@ import trio
 from dfs.base.hashing import DIGEST_SIZE, digest, partition_of
 from dfs.cluster.joint_quorum import MetadataProgress
 from dfs.cluster.map import METADATA
-from dfs.cluster.stand_ins import handoff_veto
+from dfs.cluster.stand_ins import KEYS_VETO, handoff_veto
 from dfs.env import Env, Handler, Reply, RequestContext
 from dfs.errors import Busy, InvalidArgument
 from dfs.metadata.journal.host import JournalHost
@@ -48,8 +48,13 @@ class NodeMembership:
         is_gone: Callable[[int], bool],
         *,
         hints: Sized = (),
+        keeps_copies: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`hints` are those of the blobs that this node has yet to hand over."""
+        """`hints` are those of the blobs that this node has yet to hand over.
+
+        `keeps_copies` says whether it has KV entries outside its partitions.
+        """
+        self._keeps_copies = keeps_copies
         self._hints = hints
         self._number = number
         self._journals = journals
@@ -78,7 +83,20 @@ class NodeMembership:
         journals = await self.moves.progress()
         if self._hints:
             journals += handoff_veto(self.keeper())
+        if self._has_unsent_keys():
+            journals += handoff_veto(self.keeper(), KEYS_VETO)
         return MetadataProgress(fenced, pushed, journals, self.endings.complete(), confirmed)
+
+    def _has_unsent_keys(self) -> bool:
+        """Whether this node is being removed, and may still have the only copy of a write.
+
+        A push that fails does not count, so a dead replica or a bad disk blocks no removal.
+        """
+        current = self.keeper()
+        if self._number not in current.leaving or current.phase(METADATA) != 1:
+            return False
+        pending = self.rebalance.todo(current).keys() - self.rebalance.errors.keys()
+        return any(map(self.rebalance.is_up, pending)) or self._keeps_copies()
 
     def handlers(self) -> dict[str, Handler]:
         """`map.*`."""

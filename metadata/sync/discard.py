@@ -1,9 +1,9 @@
 """The `discard` worker, which removes the partitions that have moved away from this node.
 
-It runs after a transition is complete. A KV entry is discarded only when a majority of its replicas
-has it (`handover.py`), because a write at a weak level may exist nowhere else. That includes the
-writes that this node took while it reached no replica (`kv/coordinator.py`). A blob is
-discarded only when every current replica has it durably, and is sent to those that lack it.
+A KV entry is discarded only when a majority of each replica set has it (`handover.py`), because a
+write at a weak level may exist nowhere else. That includes the writes that this node took while it
+reached no replica (`kv/coordinator.py`). A blob is discarded only after a transition is complete,
+and when every current replica has it durably. It is sent to those that lack it.
 
 - The removal of a KV entry carries its map epoch, and is refused if the partition's replicas have
   changed since. The removal of blobs checks the map under the write lock.
@@ -25,6 +25,7 @@ from dfs.daemon.workers import Worker
 from dfs.env import Env, Priority
 from dfs.errors import Corrupt, DfsError
 from dfs.metadata.digests import BLOBS, REGISTERS, TABLES, rows_of
+from dfs.metadata.sync import doubtful
 from dfs.metadata.sync.antientropy import members
 from dfs.metadata.sync.handover import Handover
 from dfs.metadata.sync.steps import Steps, WriteLocal
@@ -57,7 +58,7 @@ class Discard(Worker):
 
     def map_changed(self, _old: ClusterMap, new: ClusterMap) -> None:
         """Wake the worker, because a transition may have ended."""
-        if self.rule_complete(new):
+        if self.rule_complete(new) or self._has_entries():
             self.wake()
 
     def expect_entries(self) -> None:
@@ -68,11 +69,23 @@ class Discard(Worker):
 
     def returned(self, _node: int) -> None:
         """Wake the worker if it has KV entries, because the node may be their replica."""
-        if any(table == REGISTERS for table, _ in self.foreign(self.sync.get_map())):
+        if self._has_entries():
             self.wake()
 
+    def keeps_copies(self) -> bool:
+        """Whether this node has KV entries outside its partitions, in any form."""
+        sync = self.sync
+        is_doubtful = bool(sync.store.scan(doubtful.PREFIX, b"", 1, skip_lost=True))
+        return bool(sync.hints.waiting()) or is_doubtful or self._has_entries()
+
+    def _has_entries(self) -> bool:
+        cluster, digests = self.sync.get_map(), self.sync.digests
+        return any(
+            digests.total(REGISTERS, p) and self.foreign_now(cluster, p) for p in range(PARTITIONS)
+        )
+
     def rule_complete(self, cluster: ClusterMap) -> bool:
-        """Nothing is discarded during a transition, while old replicas still serve and push."""
+        """No blob is discarded during a transition, while old replicas still serve and push."""
         return cluster.phase(METADATA) == 0
 
     def rule_everywhere(self, held: Sequence[bool]) -> bool:
@@ -98,13 +111,11 @@ class Discard(Worker):
         """Discard the rows that are safe to remove, and return their number."""
         sync = self.sync
         cluster = sync.get_map()
-        if not self.rule_complete(cluster):
-            self.progress = "replicas are moving; nothing is discarded until they have moved"
-            return 0
         if not all(sync.digests.built(table) for table in TABLES):
             self.progress = "waiting for the digests of this node"
             return 0
-        todo = list(self.foreign(cluster))
+        is_complete = self.rule_complete(cluster)
+        todo = [where for where in self.foreign(cluster) if is_complete or where[0] == REGISTERS]
         handover = sync.handover()
         problems: list[str] = []
         removed = 0
@@ -128,6 +139,8 @@ class Discard(Worker):
             f"{self.registers} KV entries and {self.blobs} blobs discarded, {self.pushed} blobs"
             f" handed over, {len(left)} partitions remaining"
         )
+        if not is_complete:
+            self.progress += "; replicas are moving, and keep their rows until they have moved"
         if REGISTERS in left and handover.obstacle:
             self.progress += f"; {handover.obstacle}"
         if problems:

@@ -35,12 +35,12 @@ from dfs.errors import (
 )
 from dfs.metadata.digests import REGISTERS, Op, OrderedRows, partition_of_row
 from dfs.metadata.kv import horizon, versions
-from dfs.metadata.sync.antientropy import members
+from dfs.metadata.sync.antientropy import MAX_CLOCK_SKEW, members
 from dfs.metadata.sync.exchange import BATCH_BYTES, BATCH_ITEMS
 from dfs.metadata.sync.handover import Handover, deliver
 from dfs.metadata.sync.steps import Merge, Pause, Steps, WriteLocal
 
-TTL = 3 * 3600_000_000  # us for which a hint may go straight to its target
+TTL = 3 * 3600_000_000  # us after which a receiver refuses a message with hints
 TARGET_BYTES = 1 << 30
 DISK_SHARE = 20  # a twentieth of the disk for all hints together
 PREFIX = b"h"
@@ -293,9 +293,8 @@ class HintStore:
 
     def rule_direct(self, hint: Hint, now: int) -> bool:
         """Whether a hint cannot hold a ghost, even if it takes hours to arrive."""
-        return now - hint.written <= self.ttl and not horizon.has_old_value(
-            versions.decode(hint.register), now
-        )
+        is_recent = now - hint.written <= self.ttl - MAX_CLOCK_SKEW  # also for the receiver
+        return is_recent and not horizon.has_old_value(versions.decode(hint.register), now)
 
     def _send(self, target: int, hints: Sequence[Hint], now: int) -> Steps[list[Hint]]:
         """Send the hints that may go straight to the target, and return them."""

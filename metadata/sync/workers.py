@@ -226,6 +226,9 @@ class HintDelivery(SyncWorker):
                 delivered += await sync.run(sync.hints.deliver(target, sync.now()), self._rest)
             except DfsError as e:
                 self.last_error = f"{sync.get_map().name_of(target)}: {e}"
+        if sync.me in cluster.leaving:  # Its hints cannot wait for their targets.
+            for target in sync.hints.waiting():
+                await sync.run(sync.hints.drop(target, sync.now()), self._rest)
         if self._env.clock.monotonic() >= self._expire_at:
             self._expire_at = self._env.clock.monotonic() + EXPIRY_INTERVAL
             await sync.run(sync.hints.expire(sync.now()), self._rest)

@@ -203,12 +203,10 @@ class KvSimProcess(KvRequestServer):
         return MetadataProgress(self.map.epoch, pushed)
 
     def discard(self) -> None:
-        """Discard the partitions that this node no longer replicates, if the map is stable."""
+        """Hand over and discard the partitions that this node no longer replicates."""
         m = self.map
-        if m.phase(METADATA):
-            return
         for partition in range(self.world.partitions):
-            if self.number in m.replicas(METADATA, partition) or not self.world.used(partition):
+            if self.number in members(m, partition) or not self.world.used(partition):
                 continue
             if self.digests.total(REGISTERS, partition):
                 handover = self.world.classes.handover(

@@ -1,6 +1,6 @@
 """Programs use keys through the real client, and are judged only by their calls and results.
 
-Three to five metadata nodes pause, crash and lose links, often in the middle of a write, so clients
+Three to nine metadata nodes pause, crash and lose links, often in the middle of a write, so clients
 resend their calls and abandoned attempts finish late. Clients pause too.
 
     K1  A read returns only values that a call has written to this key.
@@ -177,7 +177,12 @@ async def _play(seed: int) -> None:
     random, clock = Random(seed), SimClock()
     network = PausingNetwork(random, clock, reorder=0.05)
     async with network, trio.open_nursery() as nursery:
-        cluster = MetadataCluster(seed, network, nursery, nodes=random.choice((3, 3, 5)))
+        cluster = MetadataCluster(
+            seed,
+            network,
+            nursery,
+            nodes=random.choice((3, 3, 5)) if seed % 4 < 2 else 4 + seed // 4 % 6,
+        )
         cluster.clock = clock
         await cluster.start()
         await RawVolumeClient(cluster, "operator").call(1, "kv.upgrade")

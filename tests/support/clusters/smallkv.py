@@ -21,6 +21,9 @@ class KeepsHints:
         self.kept.append((row, register, target))
         return [(b"h%d" % len(self.kept), register)]
 
+    def retain(self, row, register):
+        return self.add(row, register, None, 0)
+
     def find(self, row):
         return [register for kept, register, _ in self.kept if kept == row]
 

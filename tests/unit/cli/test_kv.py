@@ -233,7 +233,7 @@ def test_lsm_reports_damage_full_disks_and_unresponsive_nodes(cluster):
 def kept(node, count, **more):
     return {
         "node": node, "count": count, "bytes": 2048 * count, "age": 12.0, "dirty": False,
-        "stored": 5, "delivered": 2, "dropped": 1, **more,
+        "stored": 5, "delivered": 2, "dropped": 1, "lasting": True, **more,
     }  # fmt: skip
 
 

@@ -8,7 +8,7 @@ from dfs.base.hashing import digest
 from dfs.cluster.map import METADATA
 from dfs.errors import Busy, Corrupt, InvalidArgument, StaleEpoch
 from dfs.metadata.digests import REGISTERS, PartitionDigests, recompute
-from dfs.metadata.kv import versions
+from dfs.metadata.kv import horizon, versions
 from dfs.metadata.kv.actors import ACTORS_ROW, CEILING_ROW, MAX_AHEAD
 from dfs.metadata.kv.replica import (
     GET,
@@ -43,7 +43,12 @@ class Node:
         self.digests.load()
         self.hints = KeepsHints()
         self.registers = KvReplica(
-            self.table, self.number, self.map, digests=self.digests, hints=self.hints
+            self.table,
+            self.number,
+            self.map,
+            digests=self.digests,
+            hints=self.hints,
+            now_us=lambda: self.now,
         )
 
     def run(self, *requests, epoch=None):
@@ -305,14 +310,18 @@ def test_requests_older_than_the_last_change_are_refused_with_the_map():
     assert isinstance(error, Busy)
 
 
-def test_hints_are_read_as_part_of_the_register():
-    n = Node()
-    mine = n.mint(b"mine")[0]
-    other = Node(number=n.map.read_replicas(METADATA, PARTITION)[1]).mint(b"other")[0]
-    assert n.run((HINT, ROW, other, 2, 0)) == [None]
+def test_a_fallback_answers_with_its_hints_unless_they_may_be_ghosts():
+    four = make_map(4)
+    replicas = four.read_replicas(METADATA, PARTITION)
+    (spare,) = {0, 1, 2, 3}.difference(replicas)
+    one, other = (Node(number=n, cluster_map=four).mint(b"%d" % n)[0] for n in replicas[:2])
+    n = Node(number=spare, cluster_map=four)
+    assert n.run((HINT, ROW, one, 2, 0), (HINT, ROW, other, 2, 0)) == [None, None]
     (both,) = n.run((GET, ROW))
-    assert both == versions.encode(versions.merge(versions.decode(mine), versions.decode(other)))
+    assert both == versions.encode(versions.merge(versions.decode(one), versions.decode(other)))
     assert n.registers.read(1, ROW) == both
+    n.now += horizon.KEEP + 1_000_000
+    assert n.run((GET, ROW)) == [b""]
 
 
 def test_only_the_exact_tombstone_is_purged():
@@ -324,7 +333,8 @@ def test_only_the_exact_tombstone_is_purged():
     assert n.run((PURGE, ROW, digest(b"something else"))) == [False]
     assert n.run((PURGE, ROW, digest(tombstone))) == [True]
     assert ROW not in n.table
-    assert n.digests.total(REGISTERS, PARTITION) == 0
+    purged = versions.decode(n.table.get(horizon.row_for(PARTITION)))
+    assert set(versions.decode(tombstone)[0]) < set(purged[0])
     assert n.registers.actors.forgotten == 0
     n.run((MERGE, ROW, tombstone))  # another node still had it
     assert n.registers.actors.forgotten == 0

@@ -1,4 +1,4 @@
-"""Hints: kept within limits, delivered in order and once, never older than they may be."""
+"""Hints: kept within limits, delivered in order and once, and removed only if replicas have them."""
 
 import pytest
 
@@ -123,20 +123,20 @@ def test_batches_are_bounded_in_bytes():
     assert len(calls) == 3
 
 
-def test_the_window_begins_with_the_first_undelivered_hint():
+def test_old_hints_go_to_the_other_replicas_and_stay_until_a_majority_answers():
     nodes, _ = make()
     node = nodes[1]
     row, data = register(node, b"k")
     keep(node, 3, row, data, NOW)
-    keep(node, 3, row, data, NOW + TTL - 1, NOW + TTL - 1)
     late = NOW + TTL + 1
     nodes[1] = node = SyncNode(1, node.get_map, rows=node.store.rows)  # it is persistent
-    with pytest.raises(Busy, match="oldest hint has waited"):
-        keep(node, 3, row, data, late, late)
+    assert run(nodes, 1, node.hints.expire(late), late, down=[2, 3]) == 0
+    keep(node, 3, row, data, late, late)
+    keep(node, 2, row, data, late, late)  # others are not concerned
+    assert run(nodes, 1, node.hints.expire(late), late, down=[3]) == 2
+    assert nodes[2].values(row) == [b"v"]
     with pytest.raises(Busy, match="anti-entropy will repair the node"):
         keep(node, 3, row, data, late, late)
-    keep(node, 2, row, data, late, late)  # others are not concerned
-    assert run(nodes, 1, node.hints.expire(late), late) == 2
     assert node.hints.dirty() == [3]
     assert node.hints.waiting() == [2]
     nodes[1] = node = SyncNode(1, node.get_map, rows=node.store.rows)
@@ -170,16 +170,16 @@ def test_hints_are_limited_in_bytes(monkeypatch):
     assert node.hints.targets[2].dirty == 0  # that one write only
 
 
-def test_both_sides_check_the_age():
+def test_an_old_hint_is_delivered_but_a_late_message_is_refused():
     nodes, _ = make()
     node = nodes[1]
     row, data = register(node, b"k")
     keep(node, 3, row, data, NOW)
     keep(node, 3, row, data, NOW + MINUTE, NOW + MINUTE)
     late = NOW + TTL + 1
-    assert deliver(nodes, 1, 3, late) == 1
-    assert node.hints.dirty() == [3]
-    assert hinted(node).keys() == {b"nhints\x00\x03"}
+    assert deliver(nodes, 1, 3, late) == 2
+    assert nodes[3].values(row) == [b"v"]
+    assert hinted(node) == {}
     # a message that was on its way for hours
     row, data = register(node, b"other")
     answer = nodes[3].hints.handle(1, nodes[1].get_map().epoch, ((row, data, NOW),), late)

@@ -1,0 +1,68 @@
+"""Lists and resolves the values that metadata nodes keep because they may have been deleted."""
+
+from collections.abc import AsyncIterator, Callable, Collection
+from pathlib import Path
+from typing import Any
+
+from dfs.admin.node_queries import metadata_addresses
+from dfs.client.connect import Cluster
+from dfs.client.diagnosis import reached
+from dfs.errors import DfsError, Forbidden, UnknownMethod
+
+TIMEOUT = 10.0  # seconds for one page
+
+
+async def _pages(
+    cluster: Cluster, name: str | None, errors: list[str]
+) -> AsyncIterator[tuple[str, str, tuple[dict[str, Any], ...]]]:
+    """Yield (node, address, values). A node that fails adds a message to `errors`."""
+    for node, address in metadata_addresses(cluster.get_map(), name).items():
+        after = b""
+        while True:
+            try:
+                (page,), _ = await cluster.rpc.call(
+                    address, "hints.doubtful", (after,), timeout=TIMEOUT
+                )
+            except UnknownMethod:  # COMPAT(0.4): its nodes keep no such values
+                break
+            except Forbidden:
+                raise
+            except DfsError as e:
+                errors.append(f"{node}: {e}")
+                break
+            if not page:
+                break
+            after = page[-1]["id"]
+            yield node, address, page
+
+
+async def list_doubtful(
+    file: Path, name: str | None, show: Callable[[dict[str, Any]], None]
+) -> list[str]:
+    """Pass each value of one node or of all to `show`, and return the errors of silent nodes."""
+    errors: list[str] = []
+    async with reached(file) as cluster:
+        async for node, _, page in _pages(cluster, name, errors):
+            for value in page:
+                show({"node": node, **value})
+    return errors
+
+
+async def resolve_doubtful(
+    file: Path, ids: Collection[bytes] | None, restore: bool
+) -> tuple[set[bytes], list[str]]:
+    """Restore or discard some values (None: all), and return their IDs and the nodes' errors.
+
+    A value that several nodes keep is restored once, and removed from all of them.
+    """
+    done: set[bytes] = set()
+    errors: list[str] = []
+    async with reached(file) as cluster:
+        async for _, address, page in _pages(cluster, None, errors):
+            chosen = {value["id"] for value in page if ids is None or value["id"] in ids}
+            for some, is_first in ((chosen - done, True), (chosen & done, False)):
+                if some:
+                    args = tuple(sorted(some)), restore and is_first
+                    await cluster.rpc.call(address, "hints.resolve", args, timeout=TIMEOUT)
+            done |= chosen
+    return done, errors

@@ -1,0 +1,83 @@
+"""Lets an operator list, restore and discard the doubtful values (`doubtful.py`) of this node."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from dfs.base.formatting import count
+from dfs.base.ids import USER_SPACE
+from dfs.cluster.keyspaces import KeyspaceCatalog
+from dfs.env import Handler, Reply, RequestContext
+from dfs.errors import InvalidArgument
+from dfs.metadata.digests import Op
+from dfs.metadata.kv import datatypes, ledger, versions
+from dfs.metadata.kv.replica import HEAD
+from dfs.metadata.sync.doubtful import ID_SIZE, PREFIX, DoubtfulValue
+from dfs.metadata.sync.exchange import BATCH_BYTES, BATCH_ITEMS
+from dfs.metadata.sync.steps import Steps, WriteLocal
+from dfs.metadata.sync.synchronise import Synchroniser
+
+
+class DoubtfulService:
+    """Serves `hints.doubtful` and `hints.resolve`."""
+
+    def __init__(self, sync: Synchroniser, catalog: Callable[[], KeyspaceCatalog]) -> None:
+        self._sync = sync
+        self._catalog = catalog
+
+    def handlers(self) -> dict[str, Handler]:
+        """For the node's dispatch table; see `dfs.wire.catalogue`."""
+        return {"hints.doubtful": self._list, "hints.resolve": self._resolve}
+
+    def warning(self) -> str:
+        """The text for `dfs health`, or "" if this node keeps no such value."""
+        found = self._sync.store.scan(
+            PREFIX, b"", BATCH_ITEMS, skip_lost=True, max_bytes=BATCH_BYTES
+        )
+        if not found:
+            return ""
+        return f"keeps at least {count(len(found), 'value')} that may have been deleted"
+
+    def _list(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        (after,) = args
+        rows = self._sync.store.scan(
+            PREFIX, PREFIX + after, BATCH_ITEMS, skip_lost=True, max_bytes=BATCH_BYTES
+        )
+        return (tuple(self._describe(DoubtfulValue.decode(data)) for _, data in rows),), b""
+
+    def _describe(self, kept: DoubtfulValue) -> dict[str, Any]:
+        key, value = kept.row[HEAD:], kept.value
+        kind = "plain" if kept.row[3] == USER_SPACE else "system"
+        if kept.row[3] == ledger.SPACE:
+            key, kind = kept.row[ledger.ID.stop :], "dropped"
+            if (keyspace := self._catalog().by_id.get(kept.row[ledger.ID])) is not None:
+                key, kind = keyspace.prefix + key, keyspace.type
+                (value,), _ = datatypes.contents(kind, kept.rewritten(kept.hlc))
+        return {"id": kept.id, "key": key, "type": kind, "value": value, "written": kept.hlc}
+
+    async def _resolve(
+        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        ids, restore = args
+        if len(ids) > BATCH_ITEMS or any(len(each) != ID_SIZE for each in ids):
+            raise InvalidArgument(f"give at most {BATCH_ITEMS} IDs of {ID_SIZE} bytes each")
+        return (await self._sync.run(self._remove(ids, restore=restore)),), b""
+
+    def _remove(self, ids: Sequence[bytes], *, restore: bool) -> Steps[int]:
+        """A restored value becomes a hint in the batch that removes it, so no crash loses it."""
+        sync, found = self._sync, 0
+
+        def make() -> list[Op]:
+            nonlocal found
+            ops: list[Op] = []
+            for key in dict.fromkeys(PREFIX + each for each in ids):
+                if (data := sync.store.get(key)) is None:
+                    continue
+                found += 1
+                if restore:
+                    kept, now = DoubtfulValue.decode(data), sync.now()
+                    ops += sync.hints.retain(kept.row, versions.encode(kept.rewritten(now)), now)
+                ops.append((key, None))
+            return ops
+
+        yield WriteLocal(make)
+        return found
