@@ -94,7 +94,8 @@ async def drop_safe_hints(file: Path, target: str, name: str | None) -> DroppedH
                     (now,), _ = await cluster.rpc.call(
                         addresses[node], "hints.list", timeout=TIMEOUT
                     )
-                    kept |= {node: t["count"] for t in now if t["node"] == number and t["count"]}
+                    if left := sum(each["count"] for each in now if each["node"] == number):
+                        kept[node] = left
     if not dropped:
         suffix = f" ({'; '.join(errors)})" if errors else ""
         raise NotFound(f"no node that answers keeps hints for {target}{suffix}")

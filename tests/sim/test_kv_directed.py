@@ -45,7 +45,9 @@ VIOLATED = {
     "copies": ("m3",),
     "liveness": ("nomap",),
     "unique": ("oldclock",),
-    "covered": ("sameactor",),
+    "covered": ("sameactor", "lastingguest"),
+    "kept": ("discards", "clears"),
+    "merged": ("allghosts",),
     "dead": (
         "purgeearly",
         "notall",
@@ -59,6 +61,9 @@ VIOLATED = {
         "mixesold",
         "expush",
         "keepsold",
+        "nohorizon",
+        "newestwrite",
+        "outdated",
     ),
 }
 

@@ -151,6 +151,12 @@ PINS = {
         "no_retry": (2, "K4:"),
         "short_receipt": (17, "K3:"),
     },
+    "partitions": {
+        "no_handover": (0, "P2:"),
+        "all_ghosts": (0, "P2:"),
+        "replicas_only": (0, "P1:"),
+        "no_horizon": (0, "P3:"),
+    },
     "keyspaces": {
         "late_expiry": (0, "T5:"),
         "blank_member": (2, "T7:"),
@@ -365,7 +371,7 @@ DIRECTED = {
 # One run of these scenarios takes many CPU seconds, so the full tier has only their first mutant.
 EXPENSIVE = {
     *("collect", "collect_stripes", "endings", "growth", "intents", "maps", "operator"),
-    *("redundancy", "sites"),
+    *("partitions", "redundancy", "sites"),
 }
 CASES = [
     pytest.param(name, mutant, marks=pytest.mark.slow if index and name in EXPENSIVE else ())

@@ -182,13 +182,6 @@ class _OldHints(HintStore):
         return True
 
 
-class _HintsExpire(HintStore):
-    def _drain_alone(self, target: int, now: int, *, is_reachable: bool) -> Any:
-        if old := [hint for hint in self._batch(target, b"") if now - hint.written > self.ttl]:
-            yield from self._remove(target, old)
-        return (yield from super()._drain_alone(target, now, is_reachable=is_reachable))
-
-
 class _Discards(Handover):
     def run(self, copies: Any) -> Any:
         yield steps.Pause(0)
@@ -495,7 +488,6 @@ CLASSES: dict[str, dict[str, Any]] = {
     "notall": {"tombstones": _NotAll},
     "mixesold": {"registers": _MixesOld},
     "keepsold": {"registers": _KeepsOld},
-    "hintsexpire": {"hints": _HintsExpire},
     "discards": {"handover": _Discards},
     "clears": {"registers": _ClearsForGood},
     "nohorizon": {"registers": _NoHorizon},

@@ -141,7 +141,7 @@ class KvSimClient:
         world, random, theme = self.world, self.world.random, self.world.theme
         row = random.choice(world.rows)
         options: dict[str, Any] = {}
-        side = tuple(sorted(world.island)) if random.random() < 0.5 else ()
+        side = tuple(sorted(world.island)) if world.island and random.random() < 0.5 else ()
         if side:
             options["level"] = "one"
         elif random.random() < theme.weak:

@@ -5,9 +5,10 @@ code.  Its assertions check that it has reached the intended state.
 """
 
 from collections.abc import Callable
+from math import inf
 
 from dfs.testing.kv.oracle import KvViolation
-from dfs.testing.kv.stage import stage
+from dfs.testing.kv.stage import KvStage, stage
 from dfs.testing.simulator import unsynced_start_mutant
 
 Schedule = Callable[[str | None], None]
@@ -304,6 +305,82 @@ def ghost_beside_a_new_value(mutant: str | None) -> None:
         s.check_quorums(s.row)
 
 
+def _written_while_out(s: KvStage) -> None:
+    """Node 3 takes a write without hints, and loses the partition for days before it returns."""
+    s.away(3)
+    s.process(3).hints.target_bytes = 0
+    assert s.ask_one(3, b"only here")
+    s.move(without=3)
+    s.hours(80)
+    s.back()
+    s.tell((3,))
+
+
+def only_on_a_former_replica(mutant: str | None) -> None:
+    """A former replica hands over a write that only it has, however old the write is."""
+    with stage(ONE, mutant) as s:
+        _written_while_out(s)
+        s.discard(3)
+
+
+def only_on_a_returning_replica(mutant: str | None) -> None:
+    """The same holds if the node becomes a replica again before it has discarded anything."""
+    with stage(ONE, mutant) as s:
+        _written_while_out(s)
+        s.move()
+
+
+def _purged_while_out(s: KvStage) -> None:
+    """Node 3 is cut off with a value that the others delete and purge."""
+    assert s.ask(2, b"value")
+    s.away(3)
+    s.move(without=3)
+    assert s.ask(2, None)
+    s.forget(2)
+
+
+def ghost_on_a_former_replica(mutant: str | None) -> None:
+    """A handover must not bring back a purged value."""
+    with stage(ONE, mutant) as s:
+        _purged_while_out(s)
+        s.back()
+        s.tell((3,))
+        s.discard(3)
+        s.check_quorums(s.row)
+
+
+def ghost_in_a_recent_hint(mutant: str | None) -> None:
+    """A node that is cut off writes beside a purged value, and puts both into a new hint."""
+    with stage(ONE, mutant) as s:
+        _purged_while_out(s)
+        assert s.ask_one(3, b"beside it")
+        s.run_for(10.0)
+        s.back()
+        s.tell((3,))
+        for _ in range(4):
+            s.deliver_hints(3)
+        s.check_quorums(s.row)
+
+
+def ghost_in_a_write_under_way(mutant: str | None) -> None:
+    """A node writes beside a purged value, and learns the new map only from the refusals."""
+    with stage(ONE, mutant) as s:
+        _purged_while_out(s)
+        s.back()
+        assert not s.ask(3, b"beside it", b"") or mutant
+        s.check_quorums(s.row)
+
+
+def guest_twice(mutant: str | None) -> None:
+    """A node without a replica in reach takes a write, hands it over, and takes another."""
+    with stage(ONE, mutant) as s:
+        for value in (b"first", b"second"):
+            s.process(0).suspects = dict.fromkeys((2, 3, 4), inf)
+            assert s.ask_one(0, value)
+            s.back()
+            s.discard(0)
+
+
 def early_reader(mutant: str | None) -> None:
     """In phase 1, members of B may still be empty, so they must not serve or coordinate reads."""
     with stage(SWAP, mutant) as s:
@@ -360,5 +437,9 @@ SCHEDULES: dict[str, Schedule] = {
     "settle0": a_push_on_its_way, "nograce": a_push_on_its_way,
     "grace0": restored_young, "mixesold": ghost_beside_a_new_value, "expush": former_home,
     "keepsold": several_homes_again,
+    "discards": only_on_a_former_replica, "allghosts": only_on_a_former_replica,
+    "clears": only_on_a_returning_replica,
+    "nohorizon": ghost_on_a_former_replica, "newestwrite": ghost_in_a_recent_hint,
+    "outdated": ghost_in_a_write_under_way, "lastingguest": guest_twice,
     unsynced_start_mutant.NAME: seen_in_the_cache,
 }  # fmt: skip

@@ -62,7 +62,4 @@ class FaultProfile:
             theme.faults["restore"] = 0.0
         for cause, cure in (("crash", "start"), ("stop", "continue")):
             theme.faults[cure] = max(theme.faults[cure], 1.5 * theme.faults[cause])
-        theme.splits = random.choice((0, 0, 1, 2))
-        if theme.splits:
-            theme.moves = theme.moves or 0.4
         return theme

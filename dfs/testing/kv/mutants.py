@@ -68,7 +68,6 @@ MUTANTS = {
     "pushwaiting": "a replica that waits says that it has pushed",
     "nodigest": "a change of a row leaves the digests as they are",
     "limitmerge": "a merge keeps at most three siblings",
-    "hintsexpire": "as in 0.4, hints are dropped after three hours",
     "discards": "as in 0.4, a former replica discards its rows without a handover",
     "clears": "as in 0.4, a node that becomes a replica again drops its old rows",
     "allghosts": "as in 0.4, every old value that no replica knows counts as deleted",

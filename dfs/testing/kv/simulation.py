@@ -35,6 +35,7 @@ from dfs.testing.kv.oracle import KvOracle, KvViolation, RecordedWrite
 from dfs.testing.kv.protocols import KvProcess
 
 FORMATS = (versions.FORMAT, versions.FORMAT_RECEIPTS)
+SPLITS = (0, 0, 1, 0, 0, 2, 0, 1, 0, 0)  # long partitions, by the last digit of the seed
 ROUNDS = 60  # of repair without faults
 
 
@@ -63,6 +64,9 @@ class KvSimulation:
         self.classes = Classes(mutant)
         self.partitions = PARTITIONS
         self.theme = theme = FaultProfile.random(random)
+        theme.splits = SPLITS[seed % len(SPLITS)]
+        if theme.splits:
+            theme.moves = theme.moves or 0.4
         self.chain = chain(seed % CHAINS)
         self.scheduler = Scheduler(random)
         self.network = KvSimNetwork(self.scheduler, NetworkConditions.random(random), self.deliver)

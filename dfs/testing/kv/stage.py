@@ -82,6 +82,18 @@ class KvStage(KvSimulation):
         operation = KvSimOperation(self.row, options, write, context, 4.0, floor, True, tries=9)
         return self._ask(via, operation)
 
+    def ask_one(self, via: int, value: bytes) -> bool:
+        """Put `value` blindly at level one; return whether it was acknowledged."""
+        write = self.oracle.write(self.row, value, (0, 0))
+        request = b"%016d" % self.clients[0].count
+        self.writes[request] = write
+        options, floor = {"level": "one", "request": request}, self.oracle.floor(self.row)
+        return self._ask(via, KvSimOperation(self.row, options, write, b"", 4.0, floor, False, 9))
+
+    def discard(self, number: int) -> None:
+        self.process(number).discard()
+        self.run_for()
+
     def _ask(self, via: int, operation: KvSimOperation) -> bool:
         client = self.clients[0]
         token = (0, client.count)
@@ -188,17 +200,18 @@ class KvStage(KvSimulation):
         self.commit()
         return True
 
-    def move(self) -> None:
-        """Run a whole transition without faults."""
+    def move(self, without: int | None = None) -> None:
+        """Run a whole transition without faults. The node `without` hears nothing of it."""
         assert self.advance()  # it begins in a stable map
+        told = [number for number in self.nodes if number != without]
         for _ in range(2):
             m = self.chain.at(self.committed)
-            self.tell(self.nodes)
-            self.push(m.old_replicas(METADATA, self.partition))
-            for number in self.nodes:
+            self.tell(told)
+            self.push(n for n in m.old_replicas(METADATA, self.partition) if n != without)
+            for number in told:
                 self.reports[number] = self.process(number).report()
             assert self.advance()  # everything was reported
-        self.tell(self.nodes)
+        self.tell(number for number in told if number in self.nodes)
 
 
 @contextmanager

@@ -1,0 +1,161 @@
+"""No copy of a write is removed before its replicas have it, and no deleted value returns."""
+
+from itertools import permutations
+from pathlib import Path
+
+import pytest
+
+from dfs.base.hashing import digest
+from dfs.errors import Corrupt
+from dfs.metadata.digests import REGISTERS, partition_of_row
+from dfs.metadata.kv import horizon, ledger, versions
+from dfs.metadata.kv.receipts import WriteOrigin
+from dfs.metadata.kv.replica import LONE_MINT, MERGE, PURGE
+from dfs.metadata.sync import doubtful
+from dfs.metadata.sync.doubtful import DoubtfulValue
+from dfs.metadata.sync.handover import Handover
+from dfs.metadata.sync.pull import pull_partition
+from dfs.testing.sync.model_nodes import row_in, run
+from dfs.testing.sync.small_maps import NOW, make, moved_row, transition
+
+DAY = 24 * 3600_000_000
+LATER = NOW + 30 * DAY
+DATA = Path(__file__).parents[3] / "data"
+BEFORE, MOVING, _, AFTER = transition()
+PARTITION = partition_of_row(REGISTERS, moved_row(MOVING, AFTER))  # from node 1 to node 4
+ROW, OTHER = row_in(PARTITION, b"key"), row_in(PARTITION, b"other")
+A, B = b"a" * 8, b"b" * 8
+
+
+def cluster():
+    """Four nodes that have run since `NOW`. Node 1 wrote `ROW` to all replicas."""
+    nodes, holder = make(4, BEFORE)
+    data = nodes[1].put(ROW, b"old", NOW)
+    for node in nodes.values():
+        node.write([(MERGE, ROW, data)], NOW)
+    return nodes, holder
+
+
+def delete_and_purge(nodes, row, replicas=(2, 3, 4)):
+    tombstone = nodes[2].put(row, None, NOW + DAY, nodes[2].context(row))
+    for number in replicas:
+        nodes[number].write([(MERGE, row, tombstone), (PURGE, row, digest(tombstone))], LATER)
+
+
+def empty(nodes, down=()):
+    handover = Handover(1, nodes[1].get_map, nodes[1].store, LATER)
+    return run(nodes, 1, handover.empty(AFTER, PARTITION), LATER, down=down)
+
+
+def doubts(node):
+    return [DoubtfulValue.decode(data).value for _, data in node.store.scan(doubtful.PREFIX)]
+
+
+def test_a_former_replica_hands_over_its_own_writes_and_sets_a_deleted_value_aside():
+    nodes, holder = cluster()
+    nodes[1].put(ROW, b"beside it", NOW + 1)
+    nodes[1].put(OTHER, b"only here", NOW + 2)
+    holder[0] = AFTER
+    delete_and_purge(nodes, ROW)
+    assert empty(nodes, down=[2, 3]) == 0
+    assert empty(nodes, down=[2]) == 1  # Node 2 might know the old value.
+    assert doubts(nodes[1]) == nodes[3].values(ROW) == []
+    assert empty(nodes) == 1
+    assert [nodes[n].values(ROW) for n in (1, 2, 3, 4)] == [[], *[[b"beside it"]] * 3]
+    assert nodes[3].values(OTHER) == nodes[4].values(OTHER) == [b"only here"]
+    assert doubts(nodes[1]) == [b"old"]
+
+
+def test_a_value_whose_tombstone_one_replica_still_has_is_dropped_without_a_doubt():
+    nodes, holder = cluster()
+    holder[0] = AFTER
+    delete_and_purge(nodes, ROW, replicas=(3, 4))
+    assert empty(nodes) == 1
+    assert [nodes[n].values(ROW) for n in nodes] == [[]] * 4
+    assert doubts(nodes[1]) == []
+
+
+def test_an_old_value_is_doubtful_if_a_node_of_release_04_may_have_purged_it():
+    nodes, holder = cluster()
+    nodes[1].put(OTHER, b"only here", NOW + 2)
+    nodes[1].store.apply([horizon.note_complete(LATER - DAY)])
+    holder[0] = AFTER
+    assert empty(nodes) == 2
+    assert doubts(nodes[1]) == [b"only here"]
+    assert nodes[2].values(ROW) == [b"old"]
+
+
+def test_a_waiting_replica_keeps_its_own_old_writes():
+    nodes, _ = cluster()
+    nodes[1].put(ROW, b"beside it", LATER)
+    nodes[1].put(OTHER, b"only here", NOW + 2)
+    nodes[1].put(row_in(PARTITION, b"deleted here"), None, NOW + 3)
+    delete_and_purge(nodes, ROW, replicas=(2, 3))
+    nodes[1].pull_first.begin([PARTITION])
+    assert run(nodes, 1, pull_partition(nodes[1].sync, PARTITION, LATER), LATER)
+    assert (nodes[1].values(ROW), nodes[1].values(OTHER)) == ([b"beside it"], [b"only here"])
+    assert nodes[1].context(row_in(PARTITION, b"deleted here"))
+    assert doubts(nodes[1]) == [b"old"]
+
+
+def test_dropping_hints_keeps_the_only_copy_of_a_write():
+    nodes, _ = make(4, BEFORE)
+    node, data = nodes[4], versions.encode(versions.put(versions.EMPTY, (), A, NOW, b"v"))
+    node.store.apply(node.hints.add(ROW, data, 1, NOW, NOW))
+    assert run(nodes, 4, node.hints.drop(1, NOW), NOW, down=[1, 2, 3]) == 0
+    assert run(nodes, 4, node.hints.expire(LATER), LATER, down=[1, 2]) == 0
+    assert run(nodes, 4, node.hints.drop(1, NOW), NOW, down=[1]) == 1
+    assert nodes[2].values(ROW) == nodes[3].values(ROW) == [b"v"]
+
+
+def test_a_guest_that_has_handed_over_a_write_does_not_supersede_it_later():
+    nodes, _ = make(4, AFTER)
+    for value in (b"first", b"second"):
+        nodes[1].write([(LONE_MINT, ROW, b"", value)], LATER)
+        assert empty(nodes) == 1
+    assert nodes[2].values(ROW) == [b"second", b"first"]
+
+
+def test_an_attempt_of_a_call_that_the_replicas_hold_is_not_doubtful():
+    first, resent = (
+        versions.put(versions.EMPTY, (), actor, NOW, b"v", WriteOrigin(b"same tag"))
+        for actor in (A, B)
+    )
+    purged = horizon.raised(versions.EMPTY, ((A, NOW + 1),))
+    assert horizon.doubtful(first, resent, purged, LATER) == ()
+    assert horizon.doubtful(first, versions.EMPTY, purged, LATER) == first[1]
+
+
+def test_the_horizon_is_bounded_covers_all_purges_and_ignores_their_order(monkeypatch):
+    monkeypatch.setattr(horizon, "MAX_ACTORS", 2)
+    dots = [(b"%8d" % number, hlc) for number, hlc in ((1, 5), (2, 7), (3, 7), (4, 9), (1, 11))]
+    results = set()
+    for order in permutations(dots):
+        purged = versions.EMPTY
+        for dot in order:
+            purged = horizon.raised(purged, (dot,))
+        results.add(purged)
+    (purged,) = results
+    assert len(purged[0]) == 4
+    for actor, hlc in dots:
+        copy = versions.put(versions.EMPTY, (), actor, hlc, b"v")
+        assert horizon.doubtful(copy, versions.EMPTY, purged, LATER)
+
+
+def test_an_expired_value_is_not_kept():
+    row = ROW[:3] + bytes([ledger.SPACE]) + b"keyspace" + b"key"
+    siblings = [(A, 1, NOW.to_bytes(8)), (B, 1, (LATER + 1).to_bytes(8))]
+    ((_, data),) = doubtful.keep_ops(row, siblings, LATER)
+    assert DoubtfulValue.decode(data).actor == B
+
+
+def test_formats():
+    value = DoubtfulValue(b"r\0\1\0key", A, 7, b"value")
+    assert value.encode() == (DATA / "doubtful-1.bin").read_bytes()
+    assert DoubtfulValue.decode(value.encode()) == value
+    for bad in (b"", b"\2" + value.encode()[1:], value.encode()[:-1]):
+        with pytest.raises(Corrupt):
+            DoubtfulValue.decode(bad)
+    purged = horizon.raised(versions.EMPTY, ((A, 7),))
+    assert versions.encode(purged) == (DATA / "horizon-1.bin").read_bytes()
+    assert versions.decode(versions.encode(purged)) == purged
