@@ -21,7 +21,7 @@ from dfs.metadata.kv.replica import KvReplica
 from dfs.metadata.kv.versions import Register, Vector
 from dfs.metadata.sync import steps, tombstones
 from dfs.metadata.sync.antientropy import AntiEntropy, members
-from dfs.metadata.sync.handover import Handover
+from dfs.metadata.sync.handover import Handover, deliver
 from dfs.metadata.sync.hints import HintStore
 from dfs.metadata.sync.rejoin import PullFirst
 from dfs.metadata.sync.tombstones import Tombstones
@@ -220,9 +220,12 @@ def _by_newest_write(register: Register, now: int) -> bool:
 
 
 class _HintSender(HintStore):
-    def rule_direct(self, hint: Any, now: int) -> bool:
-        hint.written = now
-        return True
+    def _send(self, target: int, hints: Any, now: int) -> Any:
+        cluster = self.get_map()
+        for hint in hints:
+            for node in members(cluster, registers.partition_of_row(hint.row)):
+                yield from deliver(self.me, node, [(hint.row, hint.register, now)], cluster.epoch)
+        return list(hints)
 
 
 class _HintReceiver(HintStore):
@@ -514,6 +517,7 @@ PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "oldclock": (registers, "Actors", _OldClock),
     "lastingguest": (registers, "Actors", _LastingGuest),
     "allghosts": (horizon, "doubtful", _unknown_is_ghost),
+    "mixesold": (horizon, "has_old_value", _by_newest_write),
     "newestwrite": (horizon, "has_old_value", _by_newest_write),
     "amnesia": (registers, "Actors", _NoNotice),
 }

@@ -246,6 +246,7 @@ def former_home(mutant: str | None) -> None:
         s.forget(5)
         for old in (2, 0, 1):
             s.exchange(old, 5)
+            s.exchange(5, old)
         s.check_quorums(s.row)
 
 
@@ -415,7 +416,7 @@ def seen_in_the_cache(mutant: str | None) -> None:
             s.nodes[number].fail()
             s.nodes[number].start()
         assert s.get(2)
-        for number in (3, 4):
+        for number in (3, 4, 0, 1):  # The fallbacks are still syncing their hints.
             s.nodes[number].crash()
             s.nodes[number].start()
         s.check_quorums(s.row)

@@ -8,6 +8,7 @@ operator drops hints. Clients keep writing while the sides meet. Only calls and 
     P2  Every acknowledged write is readable afterwards, without an operator.
     P3  What the larger side has deleted stays deleted.
     P4  Only deleted values are kept for the operator, and all copies are handed over in the end.
+    P5  A node warns of the values that it keeps, and an operator can restore them.
 """
 
 from collections import defaultdict
@@ -29,7 +30,7 @@ from dfs.cluster.settings import KEY, ClusterSettings
 from dfs.daemon.workers import Worker
 from dfs.errors import DfsError
 from dfs.testing.clusters.chunk_cluster import SimClock
-from dfs.testing.kv.keyspace_cluster import KeyspaceCluster, KeyspaceHost, OffsetClock
+from dfs.testing.kv.keyspace_cluster import KeyspaceCluster, KeyspaceHost
 from dfs.testing.kv.oracle import KvViolation
 from dfs.testing.kv.partition_mutants import BROKEN
 from dfs.testing.simulator.network import SimNetwork
@@ -39,6 +40,7 @@ from dfs.testing.simulator.wrapping import wrapped
 NAME = "partitions"
 MUTANTS = {name: about for name, (about, _) in BROKEN.items()}
 HOUR = 3600.0
+DURATIONS = ((25.0, 5.0), (4.0,), (50.0, 5.0, 25.0), (0.0,), (25.0, 5.0))  # hours between writes
 OUT_AFTER = 10.0  # seconds
 PATIENCE = 300.0  # seconds for anything that is awaited
 KEYS = 6  # of each kind
@@ -70,8 +72,7 @@ class _Run:
         hosts = cluster.hosts
         self.island = random.sample(hosts, random.choice((1, 1, (len(hosts) - 1) // 2)))
         self.mainland = [host for host in hosts if host not in self.island]
-        self.clock = OffsetClock(0.0)
-        self.clients = {name: cluster.connect(name, self.clock) for name in (SMALL, LARGE)}
+        self.clients = {name: cluster.connect(name) for name in (SMALL, LARGE)}
         self.operator = network.endpoint("operator")
         self.numbers = count()
         self.values: dict[bytes, set[bytes]] = defaultdict(set)  # acknowledged
@@ -81,7 +82,7 @@ class _Run:
     async def ask(self, host: KeyspaceHost, method: str, *args: Any) -> Any:
         return (await self.operator.call(host.address, method, args, timeout=30))[0]
 
-    async def play(self) -> None:
+    async def play(self, durations: tuple[float, ...]) -> None:
         random = self.random
         await self.prepare()
         sides = (SMALL, self.island), (LARGE, self.mainland)
@@ -92,7 +93,7 @@ class _Run:
         if len(self.island) <= RULES.most(len(self.cluster.hosts)):
             await _until("P1", self.not_marked_out)
         await self.delete_old_values()
-        for hours in random.choice(((0.0,), (4.0,), (25.0, 5.0), (50.0, 5.0, 25.0))):
+        for hours in durations:
             await self.pass_hours(hours)
             await self.write_on_both_sides(must_succeed=True)
         if random.random() < 0.3:
@@ -107,6 +108,8 @@ class _Run:
         await _until("P2", self.missing)
         await _until("P4", self.unsettled)
         await _until("P2", self.missing)
+        await self.restore_doubtful()
+        await _until("P5", self.missing)
 
     async def prepare(self) -> None:
         first, client = self.cluster.hosts[0], self.clients[LARGE]
@@ -165,9 +168,9 @@ class _Run:
             self.deleted |= set(entry.values)
 
     async def pass_hours(self, hours: float) -> None:
-        """All clocks jump, and the workers that wait for that time run."""
-        for clock in (self.clock, *(host.clock for host in self.cluster.hosts)):
-            clock.offset += hours * HOUR
+        """The nodes' clocks jump, and the workers that wait for that time run."""
+        for host in self.cluster.hosts:
+            host.clock.offset += hours * HOUR
         await trio.sleep(5)
         for host in self.cluster.hosts:
             assert host.node is not None  # Nodes crash only afterwards.
@@ -180,6 +183,17 @@ class _Run:
         for host in self.island:
             for target in (await self.ask(host, "hints.list"))[0]:
                 await _until("P4", partial(self.ask, host, "hints.drop", target["node"]))
+
+    async def restore_doubtful(self) -> None:
+        for host in self.cluster.hosts:
+            (values,) = await self.ask(host, "hints.doubtful", b"")
+            (status,) = await self.ask(host, "node.status")
+            if bool(values) != ("KEYS_DOUBTFUL" in dict(status["problems"])):
+                raise KvViolation(f"P5: {host.name} keeps {values}, and says {status['problems']}")
+            await self.ask(host, "hints.resolve", tuple(kept["id"] for kept in values), True)
+            for kept in values:
+                self.deleted.discard(kept["value"])
+                self.values[kept["key"]].add(kept["value"])
 
     async def not_marked_out(self) -> str:
         newest = self.cluster.newest
@@ -223,7 +237,7 @@ async def _play(seed: int) -> None:
     async with network, trio.open_nursery() as nursery:
         cluster = KeyspaceCluster(seed, network, nursery, 4 + seed % 6)
         await cluster.start()
-        await _Run(random, network, cluster).play()
+        await _Run(random, network, cluster).play(DURATIONS[seed % len(DURATIONS)])
         nursery.cancel_scope.cancel()
 
 

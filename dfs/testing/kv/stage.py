@@ -205,9 +205,9 @@ class KvStage(KvSimulation):
         assert self.advance()  # it begins in a stable map
         told = [number for number in self.nodes if number != without]
         for _ in range(2):
-            m = self.chain.at(self.committed)
+            old = self.chain.at(self.committed).old_replicas(METADATA, self.partition)
             self.tell(told)
-            self.push(n for n in m.old_replicas(METADATA, self.partition) if n != without)
+            self.push(old if without is None else told)
             for number in told:
                 self.reports[number] = self.process(number).report()
             assert self.advance()  # everything was reported

@@ -293,6 +293,38 @@ def test_hints_drop(cluster):
     run("hints", "drop", "node1", "--at", "nobody", fails=ConfigError)
 
 
+def test_hints_drop_says_what_it_keeps_and_what_an_older_node_may_lose(cluster):
+    held = {cluster.address("node1"): (kept(3, 2),)}
+    held[cluster.address("node2")] = (kept(3, 1, lasting=None),)
+    cluster.answers["hints.list"] = lambda address, _args: (held.get(address, ()),)
+    cluster.answers["hints.drop"] = lambda address, _args: (address == cluster.address("node2"),)
+    found = run("hints", "drop", "node3")
+    assert "kept 2 hints for node3 (2 at node1) that may be the only copies" in found.stdout
+    assert "node2 runs an older release" in found.stderr
+
+
+def test_a_doubtful_value_is_exported_and_restored_once(cluster):
+    value = {"id": b"i" * 12, "key": b"k", "type": "plain", "value": b"\xff", "written": 10**15}
+    name, resolved = value["id"].hex(), []
+
+    def resolve(_address, args):
+        resolved.append(args[1])
+        return (1,)
+
+    cluster.answers["hints.doubtful"] = lambda _address, args: (() if args[0] else (value,),)
+    cluster.answers["hints.resolve"] = resolve
+    assert run("hints", "doubtful").stdout.count(name) == 3
+    exported = json.loads(run("hints", "doubtful", "node2", "--json").stdout)
+    assert (exported["id"], exported["key"], exported["value"]) == (name, "k", {"hex": "ff"})
+    assert run("hints", "restore", name).stdout == "restored 1 value\n"
+    assert run("hints", "discard", "--all").stdout == "discarded 1 value\n"
+    assert resolved == [True] + [False] * 5
+    run("hints", "restore", "00", fails=NotFound)
+    run("hints", "restore", "no ID", fails=InvalidArgument)
+    cluster.down.add(cluster.address("node1"))
+    run("hints", "doubtful", fails=Unreachable)
+
+
 def test_a_cluster_that_cannot_be_reached(cluster):
     cluster.down |= {n.metadata_addr for n in cluster.map.nodes}
     error = CliRunner().invoke(cli, ["--timeout", "0.3", "kv", "get", "k"])

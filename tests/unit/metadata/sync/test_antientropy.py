@@ -6,7 +6,8 @@ from dfs.base.hashing import digest
 from dfs.cluster.map import ClusterMap
 from dfs.errors import Busy, InvalidArgument, NotHome, StaleEpoch
 from dfs.metadata.digests import BLOBS, REGISTERS, partition_of_row
-from dfs.metadata.kv.replica import MERGE
+from dfs.metadata.kv import versions
+from dfs.metadata.kv.replica import MERGE, PURGE
 from dfs.metadata.sync.antientropy import IN_FLIGHT_AGE, OLDEST
 from dfs.metadata.sync.pull import pull_partition
 from dfs.metadata.sync.repair import affected, rebuild, repair_lost
@@ -221,7 +222,7 @@ def test_a_waiting_node_pulls_and_gives_nothing_old_away():
     nodes, _ = make()
     ghost, kept, young = key_row(b"ghost"), key_row(b"kept"), key_row(b"young")
     partitions = sorted({partition_of_row(REGISTERS, r) for r in (ghost, kept, young)})
-    nodes[1].put(ghost, b"g", OLD)
+    purge_elsewhere(nodes, ghost, nodes[1].put(ghost, b"g", OLD))
     nodes[1].put(young, b"y", NOW - DAY // 2)
     for n in (2, 3):
         nodes[n].put(kept, b"k", OLD)
@@ -247,11 +248,19 @@ def test_a_waiting_node_pulls_and_gives_nothing_old_away():
     assert totals(nodes[1]) == totals(nodes[2]) == totals(nodes[3])
 
 
+def purge_elsewhere(nodes, row, data):
+    """Nodes 2 and 3 delete a value, and purge the tombstone."""
+    tombstone = nodes[2].put(row, None, OLD, versions.encode_context(versions.decode(data)[0]))
+    for n in (2, 3):
+        nodes[n].write([(MERGE, row, tombstone), (PURGE, row, digest(tombstone))], NOW)
+
+
 def ghost_that_met_a_new_value():
     """Node 1 waits and holds a value that was purged elsewhere; the others have a new value."""
     nodes, _ = make()
     row = key_row(b"again")
     ghost = nodes[1].put(row, b"ghost", OLD)
+    purge_elsewhere(nodes, row, ghost)
     new = nodes[2].put(row, b"new", NOW - DAY // 2)
     nodes[3].write([(MERGE, row, new)], NOW)
     p = partition_of_row(REGISTERS, row)

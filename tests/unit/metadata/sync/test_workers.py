@@ -11,6 +11,7 @@ from dfs.cluster.map import METADATA
 from dfs.env import Env
 from dfs.errors import Busy, Corrupt, DiskFull, InvalidArgument
 from dfs.metadata.digests import BLOBS, REGISTERS, partition_of_row
+from dfs.metadata.kv import horizon
 from dfs.metadata.kv.replica import HINT, MERGE, RAW
 from dfs.metadata.store.engine import Store
 from dfs.metadata.sync.rejoin import PullFirst
@@ -73,13 +74,14 @@ async def test_hints_are_delivered_and_survive_a_restart():
         await trio.sleep(10)
         assert await two.hints.run_once() == 1
         assert three.store.get(row) == register
-        # over the limit of age: dropped, and left to anti-entropy
+        # after three hours: handed to the other replicas, and left to anti-entropy
         row, register = await one.put(b"late")
         await two.writer.write([(HINT, row, register, 3, two.sync.now())])
         cluster.down.add(3)
         await trio.sleep(3 * 3600 + 10)
-        cluster.down.clear()
         assert await two.hints.run_once() == 0
+        assert (two.sync.hints.waiting(), two.store.get(row)) == ([], register)
+        cluster.down.clear()
         assert two.sync.hints.dirty() == [3]
         (refused,) = await two.writer.write([(HINT, row, register, 3, two.sync.now())])
         assert isinstance(refused, Busy)
@@ -124,7 +126,8 @@ async def test_deleted_registers_disappear_for_good():
                 await node.antientropy.run_once()
                 await node.purge.run_once()
         assert sum(n.sync.tombstones.purged for n in nodes) == 6
-        assert [list(n.rows()) for n in nodes] == [[key_row(b"stays")]] * 3
+        left = [[row for row in n.rows() if row[3] != horizon.SPACE] for n in nodes]
+        assert left == [[key_row(b"stays")]] * 3
         assert one.totals() == two.totals() == three.totals()
         nursery.cancel_scope.cancel()
 
