@@ -20,7 +20,7 @@ from dfs.cluster.keyspaces import REQUEST_ID_AGE, REQUEST_IDS
 
 MAX_SURPLUS = 1024  # entries of one actor that are kept beyond its limits
 _ENTRY = Struct(">8sqQ")
-_CALL = Struct(">16s8x")  # the tag and the amount of an entry
+_FIELDS = 3  # of an entry
 
 RequestLogs = Mapping[bytes, bytes]  # by actor
 
@@ -52,20 +52,17 @@ def surplus(
     """The actors and entries to subtract. `is_counted` says whether the totals include a dot."""
     if len(logs) < 2:
         return []
-    seen, repeated = set[tuple[bytes]](), set[tuple[bytes]]()
-    for log in logs.values():
-        calls = set(_CALL.iter_unpack(log))
-        repeated |= seen & calls
-        seen |= calls
-    if not repeated:
-        return []
+    # Every read compares thousands of tags, which is fastest if they are integers.
+    tags = {actor: memoryview(log).cast("Q")[::_FIELDS].tolist() for actor, log in logs.items()}
+    seen, repeated = set[int](), set[int]()
+    for own in tags.values():
+        repeated |= seen.intersection(own)
+        seen.update(own)
     twins = defaultdict[tuple[bytes, int], list[tuple[int, bytes]]](list)
-    for actor, log in logs.items():
-        for call, (tag, amount, hlc) in zip(
-            _CALL.iter_unpack(log), _ENTRY.iter_unpack(log), strict=True
-        ):
-            if call in repeated:
-                twins[tag, amount].append((hlc, actor))
+    for actor, log in logs.items() if repeated else ():
+        for position in [at for at, number in enumerate(tags[actor]) if number in repeated]:
+            tag, amount, hlc = _ENTRY.unpack_from(log, position * _ENTRY.size)
+            twins[tag, amount].append((hlc, actor))
     found = []
     for (tag, amount), dots in twins.items():
         counted = sorted((hlc, actor) for hlc, actor in dots if is_counted(actor, hlc))
