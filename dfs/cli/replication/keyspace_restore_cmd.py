@@ -67,7 +67,10 @@ def restore_keyspace(
         echo_json(
             {"policy": policy, "name": backup.name, "time": backup.time}
             | {"keyspace": to_json(keyspace.prefix), "volume": keyspace.volume or None}
-            | {outcome: outcomes[outcome] for outcome in (WRITTEN, EXPIRED, KEPT)}
+            | {
+                name: None if keyspace.volume else outcomes[name]
+                for name in (WRITTEN, EXPIRED, KEPT)
+            }
             | {"warnings": warnings, "errors": report.errors}
         )
     elif not report.errors:
