@@ -371,16 +371,21 @@ class KvCoordinator:
         The cluster's own keys are never served alone, because "absent" has a meaning there.
         """
         me = self.number
-        if me in plan.readers and not self._is_waiting(partition):
+        if me not in plan.readers or self._is_waiting(partition):
+            needed = [plan.readers]
+        elif plan.joint:  # A write also needs a copy for a set of replicas without this node.
+            needed = [members for members, _, _ in quotas if me not in members]
+        else:
             return False
         return (
             row[3] in (USER_SPACE, ledger.SPACE)
             and all(total == 1 and not homes for _, total, homes in quotas)
-            and all(
-                node == me or not self.is_up(node) or self._silent_until.get(node, -inf) > now
-                for node in plan.readers
-            )
+            and any(not any(self._reaches(now, node) for node in nodes) for nodes in needed)
         )
+
+    def _reaches(self, now: float, node: int) -> bool:
+        is_silent = self._silent_until.get(node, -inf) > now
+        return node != self.number and self.is_up(node) and not is_silent
 
     def _begin(
         self,

@@ -8,8 +8,9 @@ dots, because its own clock never goes backwards.
 
 The horizon is stored as a register in the space `SPACE`, so anti-entropy and transitions copy it
 like any row. A replica raises it in the batch that removes a tombstone. Its one sibling is a
-constant, which keeps the row from looking like a tombstone or like an old value. Beyond
-`MAX_ACTORS`, the oldest entries are folded into that of `_ANYONE`, which stands for all actors.
+constant, which keeps the row from looking like a tombstone or like an old value. Its vector
+has the bytes of each actor in reverse order. Beyond `MAX_ACTORS`, the oldest entries are folded
+into that of `_ANYONE`, which stands for all actors.
 
 COMPAT(0.4): its nodes purge without raising a horizon. The row `nhorizon` has the time (u64,
 microseconds) from which this node knows that no such node is left.
@@ -35,8 +36,18 @@ def row_for(partition: int) -> bytes:
 
 
 def raised(horizon: Register, purged: Vector) -> Register:
-    """The horizon that also covers a vector. The order of such steps does not matter."""
-    newest = dict(versions.join(horizon[0], purged))
+    """The horizon that also covers the vector of a tombstone."""
+    return joined(horizon, tuple(sorted((_entry_of(actor), hlc) for actor, hlc in purged)))
+
+
+def _entry_of(actor: bytes) -> bytes:
+    """COMPAT(0.4): its nodes would take their own actor in this row for a sign of lost data."""
+    return actor[::-1]
+
+
+def joined(horizon: Register, other: Vector) -> Register:
+    """The horizon that also covers another one. The order of such steps does not matter."""
+    newest = dict(versions.join(horizon[0], other))
     newest.pop(_MARK, None)
     floor = newest.pop(_ANYONE, 0)
     if len(newest) > MAX_ACTORS:
@@ -62,7 +73,7 @@ def with_unrecorded(horizon: Register, view: OrderedRows, now: int) -> Register:
     """COMPAT(0.4): the horizon that also covers whatever a node of that release may have purged."""
     since = view.get(SINCE_ROW)
     floor = (now if since is None else int.from_bytes(since)) - KEEP
-    return raised(horizon, ((_ANYONE, floor),)) if floor > 0 else horizon
+    return joined(horizon, ((_ANYONE, floor),)) if floor > 0 else horizon
 
 
 def doubtful(copy: Register, known: Register, horizon: Register, now: int) -> tuple[Sibling, ...]:
@@ -73,7 +84,8 @@ def doubtful(copy: Register, known: Register, horizon: Register, now: int) -> tu
     suspects = tuple(
         (actor, hlc, value)
         for actor, hlc, value in merged[1]
-        if seen.get(actor, 0) < hlc <= max(floor, purged.get(actor, 0)) and hlc < now - KEEP
+        if seen.get(actor, 0) < hlc <= max(floor, purged.get(_entry_of(actor), 0))
+        and hlc < now - KEEP
     )
     if len(without(merged, suspects)[1]) == len(merged[1]) - len(suspects):
         return suspects

@@ -432,7 +432,8 @@ class KvReplica:
             return
         register = versions.decode(data)
         if row[3] == horizon.SPACE:
-            self._raise_horizon(row, register[0], before)
+            joined = horizon.joined(versions.decode(old) if old else versions.EMPTY, register[0])
+            self._set(row, old, versions.encode(joined), before)
             return
         own = versions.EMPTY if old is None else versions.decode(old)
         self.actors.recognise(partition, register[0], own[0])

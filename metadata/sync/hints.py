@@ -102,7 +102,8 @@ class HintStore:
     """The hints that this node stores for others, and the receiver of hints for this node.
 
     `budget` returns the current limit for all hints, in bytes, and `alive` is gossip's view of a
-    node. The caller must write returned operations to the store at once, in order.
+    node. The caller must write returned operations to the store at once, in order. Only one task at
+    a time may deliver or drop hints, or each would count the removed ones.
     """
 
     ttl = TTL
@@ -122,7 +123,6 @@ class HintStore:
         self._budget = budget
         self._alive = alive
         self._number = 0
-        self._draining: set[int] = set()
         self.obstacle = ""  # why the last handover has left hints here
         self.refused = 0  # hints for us that were too old
         self.targets: dict[int, HintTarget] = {}
@@ -255,15 +255,6 @@ class HintStore:
         return self._drain(target, now, is_reachable=False)
 
     def _drain(self, target: int, now: int, *, is_reachable: bool) -> Steps[int]:
-        if target in self._draining:  # Two tasks would both count each removed hint.
-            raise Busy(f"the hints for node {target} are being delivered: try again")
-        self._draining.add(target)
-        try:
-            return (yield from self._drain_alone(target, now, is_reachable=is_reachable))
-        finally:
-            self._draining.remove(target)
-
-    def _drain_alone(self, target: int, now: int, *, is_reachable: bool) -> Steps[int]:
         handover = Handover(self.me, self.get_map, self._view, now, self._alive)
         done, left, after = 0, 0, b""
         # The cursor avoids passing the deleted hints again. Late arrivals may lie before it.

@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
+import trio
+
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import Busy, DeadlineExceeded, DfsError, DiskFull, InvalidArgument, from_wire
@@ -120,6 +122,7 @@ class Synchroniser:
         )
         self.pull_first = PullFirst(store)
         self.hints = HintStore(me, get_map, store, lambda: env.disk.usage()[0] // DISK_SHARE, alive)
+        self.hints_lock = trio.Lock()  # held while hints are delivered or dropped
         self.keeper = HintKeeper(self.hints, self.now, admit_move)
         self.antientropy = AntiEntropy(me, get_map, store, self.digests, self.pull_first, newest)
         self.tombstones = Tombstones(
@@ -414,4 +417,5 @@ class Synchroniser:
         if target not in self.hints.targets:
             known = ", ".join(map(str, sorted(self.hints.targets))) or "nobody"
             raise InvalidArgument(f"no hints for node {target!r} are kept here, only for {known}")
-        return (await self.run(self.hints.drop(target, self.now())),), b""
+        async with self.hints_lock:
+            return (await self.run(self.hints.drop(target, self.now())),), b""

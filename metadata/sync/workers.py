@@ -210,6 +210,10 @@ class HintDelivery(SyncWorker):
 
     async def run_once(self) -> int:
         """Deliver the hints that wait for no down replica, and return their number."""
+        async with self.sync.hints_lock:
+            return await self._deliver()
+
+    async def _deliver(self) -> int:
         sync = self.sync
         delivered = 0
         cluster = sync.get_map()

@@ -77,7 +77,7 @@ _PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "hasty_loss": (stand_ins, "may_hide", lambda *_: False),
     "no_delivery": (BlobHandoff, "_hand_over", _only_release),
     "early_discard": (Discard, "_blobs", _discard_despite_hints),
-    "no_veto": (membership, "handoff_veto", lambda _: ()),
+    "no_veto": (membership, "handoff_veto", lambda *_: ()),
 }
 
 

@@ -334,7 +334,7 @@ def test_only_the_exact_tombstone_is_purged():
     assert n.run((PURGE, ROW, digest(tombstone))) == [True]
     assert ROW not in n.table
     purged = versions.decode(n.table.get(horizon.row_for(PARTITION)))
-    assert set(versions.decode(tombstone)[0]) < set(purged[0])
+    assert horizon.doubtful(versions.decode(first), versions.EMPTY, purged, 2 * n.now)
     assert n.registers.actors.forgotten == 0
     n.run((MERGE, ROW, tombstone))  # another node still had it
     assert n.registers.actors.forgotten == 0

@@ -156,6 +156,6 @@ def test_formats():
     for bad in (b"", b"\2" + value.encode()[1:], value.encode()[:-1]):
         with pytest.raises(Corrupt):
             DoubtfulValue.decode(bad)
-    purged = horizon.raised(versions.EMPTY, ((A, 7),))
+    purged = horizon.raised(versions.EMPTY, ((b"abcdefgh", 7),))
     assert versions.encode(purged) == (DATA / "horizon-1.bin").read_bytes()
     assert versions.decode(versions.encode(purged)) == purged
