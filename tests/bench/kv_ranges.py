@@ -1,15 +1,15 @@
 """The part of `kv.py --ranges`: ranges of ten keys beside single gets, in an ordered `lww` keyspace.
 
 Half of the keys are in one group, and the others in groups of 100. They are written in random order
-straight into the stores of the stopped nodes, with the usual flushes and merges. One client then
-makes one call at a time, at quorum and for random keys. The operations take turns in short rounds,
-and a ratio is the median of the rounds' ratios to the get.
+straight into the store of a stopped node, with the usual flushes and merges, and the other nodes get
+a copy. One client then makes one call at a time, at quorum and for random keys. The operations take
+turns in short rounds, and a ratio is the median of the rounds' ratios to the get.
 """
 
 import random
+import shutil
 import statistics
 import time
-from pathlib import Path
 
 import trio
 
@@ -40,6 +40,24 @@ def key_of(number, count):
     return group_of(number, count) + b"%08d" % number
 
 
+async def open_store(folder):
+    rng = random.Random(2)
+    env = Env(SystemClock(), RealDisk(folder), None, SimProcesses(rng), rng)
+    return await Store.open(env, options=LsmOptions(own=OWN))
+
+
+async def copy_store(source, target):
+    """Replace a node's store, but keep the rows with its own state."""
+    store = await open_store(target)
+    own = dict(store.iterate(b"n"))
+    store.close()
+    shutil.rmtree(target / "lsm")
+    shutil.copytree(source / "lsm", target / "lsm")
+    store = await open_store(target)
+    await store.batch([*({key: None for key, _ in store.iterate(b"n")} | own).items()])
+    store.close()
+
+
 async def load(folder, keyspace, count):
     rng, now = random.Random(1), time.time_ns() // 1000
     write = datatypes.KeyspaceWrite(keyspace, PUT, (bytes(100),), now, stamp=1)
@@ -47,8 +65,7 @@ async def load(folder, keyspace, count):
     register = datatypes.apply(write, versions.EMPTY, (), origin, b"an actor", lambda: 1 << 50)
     head, _, tail = versions.encode(register).rpartition(bytes(100))
     numbers = rng.sample(range(count), count)
-    env = Env(SystemClock(), RealDisk(Path(folder)), None, SimProcesses(rng), random.Random(2))
-    store = await Store.open(env, options=LsmOptions(own=OWN))
+    store = await open_store(folder)
     digests = PartitionDigests(store, cache_bytes=1 << 30)
     digests.load()
     async with trio.open_nursery() as nursery:
@@ -123,8 +140,15 @@ def measure_ranges(cluster, count, processor_time):
 
     keyspace = trio.run(create)
     cluster.down()
-    for name in cluster.nodes:
-        trio.run(load, cluster.dir / name / "metadata", keyspace, count)
+    trio.run(load, cluster.dir / cluster.nodes[0] / "metadata", keyspace, count)
+    measure_loaded(cluster, count, processor_time)
+
+
+def measure_loaded(cluster, count, processor_time):
+    """Start a stopped cluster whose first node has the keys, and print the rows."""
+    first, *others = (cluster.dir / name / "metadata" for name in cluster.nodes)
+    for folder in others:
+        trio.run(copy_store, first, folder)
     cluster.up()
     for name in cluster.nodes:
         cluster.kill(name, ["chunkserver"])
