@@ -79,7 +79,9 @@ def _parse(number: int, line: str) -> JsonLine:
         raise invalid_line(number + text.count("\n", 0, e.start), why) from e
     except json.JSONDecodeError as e:
         why = f"it is not JSON ({e.msg.removesuffix(' at')} at column {e.colno})"
-        if not line.endswith("\n") and text.startswith("{"):
+        if "\r" in text and "\n" not in text:
+            why += "; end each line with LF or CRLF"
+        elif not line.endswith("\n") and text.startswith("{"):
             why += ", so the file may be cut off"
         raise invalid_line(number + e.lineno - 1, why) from e
     except (ValueError, RecursionError) as e:
