@@ -32,7 +32,7 @@ class KeyRange(NamedTuple):
                     f"the start {start!r:.60} is above the end {end!r:.60}: swap them, because the"
                     " start is the lower bound in either direction"
                 )
-            shared = os.path.commonprefix((start, end))  # noqa: RUF071 - keys are no paths
+            shared = os.path.commonprefix((start, end)) or b""  # noqa: RUF071 - keys are no paths
             if shared.startswith(prefix):
                 prefix = shared
         return cls(prefix, start, end, bool(reverse))
