@@ -98,8 +98,8 @@ class ExportReader:
             is_item = "key" in fields or "keyspace" in fields
             is_header = "format" in fields and not is_item
             if has_ended and not is_header:
-                why = f"it follows line {last}, which ends the export; {_AS_IT_IS}"
-                raise invalid_line(line.number, why)
+                extra = f"it follows line {last}, which ends the export; {_AS_IT_IS}"
+                raise invalid_line(line.number, extra)
             try:
                 if is_header:
                     self._begin(line, is_first=not last)
