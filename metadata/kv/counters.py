@@ -31,6 +31,7 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from dfs.base.codec import pack, unpack
+from dfs.base.hashing import digest
 from dfs.errors import InvalidArgument, RemoteProtocolError
 from dfs.metadata.kv import increment_ids, marks, versions
 from dfs.metadata.kv.increment_ids import LoggedIncrement
@@ -259,6 +260,22 @@ def context_of(register: Register) -> bytes:
         totals.setdefault((actor, hlc), payload)
     seen = [(dot[0], totals[dot]) for dot in register[0] if dot in totals]
     return _CONTEXT + pack((context, seen)) if seen else context
+
+
+def as_new_write(sibling: Sibling) -> Register:
+    """A register with only this sibling, whose runs count whatever was reset or purged before.
+
+    The runs get other actors, but the same ones each time, so two copies of a run still count once.
+    """
+    actor, hlc, value = sibling
+    vector: Vector = ((actor, hlc),)
+    if _has_runs(sibling):
+        setting, cut, runs = unpack(value[_TIME:])
+        renamed = sorted((digest(run[0])[: versions.ACTOR_SIZE], *run[1:]) for run in runs)
+        for other, _, last, _ in renamed:
+            vector = versions.join(vector, ((other, last),))
+        value = value[:_TIME] + pack((setting, cut, renamed))
+    return vector, ((actor, hlc, value),)
 
 
 def split_context(data: bytes) -> tuple[SeenTotals, bytes]:

@@ -5,11 +5,11 @@ from typing import Any
 
 from dfs.base.formatting import count
 from dfs.base.ids import USER_SPACE
-from dfs.cluster.keyspaces import KeyspaceCatalog
+from dfs.cluster.keyspaces import COUNTER, KeyspaceCatalog
 from dfs.env import Handler, Reply, RequestContext
 from dfs.errors import InvalidArgument
 from dfs.metadata.digests import Op
-from dfs.metadata.kv import datatypes, ledger, versions
+from dfs.metadata.kv import counters, datatypes, ledger, versions
 from dfs.metadata.kv.replica import HEAD
 from dfs.metadata.sync.doubtful import ID_SIZE, PREFIX, DoubtfulValue
 from dfs.metadata.sync.exchange import BATCH_BYTES, BATCH_ITEMS
@@ -62,6 +62,13 @@ class DoubtfulService:
             raise InvalidArgument(f"give at most {BATCH_ITEMS} IDs of {ID_SIZE} bytes each")
         return (await self._sync.run(self._remove(ids, restore=restore)),), b""
 
+    def _restored(self, kept: DoubtfulValue, now: int) -> bytes:
+        register, catalog = kept.rewritten(now), self._catalog()
+        keyspace = catalog.by_id.get(kept.row[ledger.ID]) if kept.row[3] == ledger.SPACE else None
+        if keyspace is not None and keyspace.type == COUNTER:
+            register = counters.as_new_write(register[1][0])
+        return versions.encode(register)
+
     def _remove(self, ids: Sequence[bytes], *, restore: bool) -> Steps[int]:
         """A restored value becomes a hint in the batch that removes it, so no crash loses it."""
         sync, found = self._sync, 0
@@ -75,7 +82,7 @@ class DoubtfulService:
                 found += 1
                 if restore:
                     kept, now = DoubtfulValue.decode(data), sync.now()
-                    ops += sync.hints.retain(kept.row, versions.encode(kept.rewritten(now)), now)
+                    ops += sync.hints.retain(kept.row, self._restored(kept, now), now)
                 ops.append((key, None))
             return ops
 

@@ -6,7 +6,7 @@ be wrong by days and can jump. Increments with a request ID are repeated by any 
 and on either side. A run has four to nine nodes, and three parts:
 
 1. A node may restart without one of its peers. Then the network splits, and the programs on both
-   sides write at the level `one`.
+   sides write at the level `one`, also on a side without a replica.
 2. Nodes pause, crash and lose links or replies, often during a write. Meanwhile a node may join or
    replace another, and an operator creates, drops and creates a keyspace, racing with plain writes.
 3. The faults end, and the replicas converge. A keyspace fills its quota, expires and is dropped.
@@ -55,7 +55,7 @@ from dfs.cluster.keyspaces import (
     KeyspaceCatalog,
 )
 from dfs.cluster.map import METADATA
-from dfs.errors import DfsError, InvalidArgument, NotFound, QuotaExceeded, WrongKeyspace
+from dfs.errors import DfsError, InvalidArgument, NoQuorum, NotFound, QuotaExceeded, WrongKeyspace
 from dfs.metadata.kv import ledger
 from dfs.metadata.kv.replica import PREFIX
 from dfs.testing.clusters.changing_cluster import member
@@ -203,11 +203,14 @@ class _Program:
     async def work_in_split(self, side: set[int]) -> None:
         for _ in range(SPLIT_CALLS):
             oracle = self.random.choice(self.run.oracles)
-            if side.isdisjoint(self.run.replicas(oracle.key)):
-                continue
+            if is_alone := side.isdisjoint(self.run.replicas(oracle.key)):
+                noticed = partial(self.run.has_noticed, side, oracle.key)
+                await _until("T6", "a side notices that it has no replica", noticed)
             try:
                 await self.write(oracle, "one", in_split=True)
-                await self.read(oracle, "one")
+                # Without a replica, a node cannot tell that a key which it lacks is absent.
+                with contextlib.suppress(*([NoQuorum] if is_alone else [])):
+                    await self.read(oracle, "one")
             except QuotaExceeded:
                 continue
             except DfsError as e:
@@ -271,6 +274,12 @@ class _Run:
 
     def replicas(self, key: bytes) -> tuple[int, ...]:
         return self.cluster.newest.read_replicas(METADATA, partition_of_key(key))
+
+    async def has_noticed(self, side: set[int], key: bytes) -> bool:
+        """Whether gossip has told the nodes of a side that all replicas of a key are down."""
+        await trio.lowlevel.checkpoint()
+        nodes = [host.node for host in self.cluster.hosts if host.number in side and host.node]
+        return not any(node.is_up(replica) for node in nodes for replica in self.replicas(key))
 
     async def ask(self, host: KeyspaceHost, method: str, *args: Any) -> Any:
         """Send a client's request to one particular node."""

@@ -189,6 +189,21 @@ def test_a_counter_of_release_04_keeps_its_value_and_can_be_reset(c):
     assert c.total(new, c.delete(EMPTY, C, old)) == 100
 
 
+def test_restored_siblings_count_each_run_once_and_can_be_reset_or_expire(c):
+    old = c.add(EMPTY, A, OLD, default=10)
+    siblings = merge(c.add(old, A, 1), c.add(old, B, 2))[1]
+    again = c.add(EMPTY, A, 7)
+    restored = [
+        counters.as_new_write((b"restore%d" % n, next(c.hlcs), value))
+        for n, (_, _, value) in enumerate(siblings)
+    ]
+    assert c.total(c.delete(again, A, again), *restored) == OLD + 3
+    read = merge(*restored)
+    assert c.total(c.add(read, B, 4), c.delete(read, C, read)) == 4
+    c.now = 50
+    assert c.total(read) is None
+
+
 @pytest.mark.parametrize("body", [b"", pack(1), pack((b"", ((A, b"x"),))), pack((b"", ((A, 1),)))])
 def test_a_damaged_context_is_refused(body):
     with pytest.raises(InvalidArgument, match="damaged context"):
