@@ -134,7 +134,8 @@ def _runs(siblings: Iterable[Sibling]) -> list[CounterRun]:
     for sibling in siblings:
         actor, hlc, value = sibling
         if _has_runs(sibling):
-            found += [CounterRun(*run[:3], int(run[3])) for run in unpack(value[_TIME:])[2]]
+            for other, first, last, total in unpack(value[_TIME:])[2]:
+                found.append(CounterRun(other, first, last, int(total)))
         else:
             found.append(CounterRun(actor, 0, hlc, int(value[_TIME:])))
     return list({(run.actor, run.first): run for run in sorted(found)}.values())

@@ -25,7 +25,7 @@ from dfs.cluster.keyspaces import (
     KeyspaceCatalog,
 )
 from dfs.cluster.map import METADATA
-from dfs.errors import DfsError
+from dfs.errors import DfsError, InvalidArgument
 from dfs.testing.clusters.chunk_cluster import SimClock
 from dfs.testing.kv.keyspace_cluster import KeyspaceCluster, OffsetClock
 from dfs.testing.kv.keyspace_oracle import SeenWrites, TypedKeyOracle
@@ -151,6 +151,14 @@ async def an_increment_is_repeated_on_the_other_side_of_a_partition(seed):
         await stage.connect("second", through=others).increment(KEY, request_id="order")
 
 
+async def a_request_id_is_used_for_another_amount(seed):
+    async with staged(COUNTER, seed) as stage:
+        store = stage.connect("client")
+        await stage.write(INCREMENT, b"1", store.increment(KEY, request_id="order"))
+        with contextlib.suppress(InvalidArgument):
+            await stage.write(INCREMENT, b"4", store.increment(KEY, 4, request_id="order"))
+
+
 async def two_writers_put_the_same_value(seed):
     async with staged(SIBLINGS, seed) as stage:
         store = stage.connect("client")
@@ -230,6 +238,7 @@ STORIES = {
     "old_total": (a_counter_is_deleted_beside_an_increment, "T3: the counter key"),
     "ignored_ttl": (an_old_counter_gets_a_time_to_live, "ignores the time to live"),
     "counted_twins": (an_increment_is_repeated_on_the_other_side_of_a_partition, "increment twice"),
+    "any_amount": (a_request_id_is_used_for_another_amount, "T2: the counter key"),
     "hidden_conflict": (two_writers_put_the_same_value, "hides a conflict"),
     "shown_attempts": (a_put_is_resent_to_another_node, "shows one call twice"),
     "removal_wins": (a_member_is_added_again_before_its_removal, "T2: the set key"),

@@ -163,7 +163,6 @@ PINS = {
         "single_scan": (48, "T8:"),
         "kept_rows": (7, "T9:"),
         "counted_tombstones": (7, "T9:"),
-        "any_amount": (0, "with another amount"),
     },
     "kv": {
         "allcontext": (0, "covered: "),
