@@ -61,6 +61,7 @@ BLIND = b""  # a context that has seen nothing
 TIMEOUT = 10.0  # seconds for a whole operation
 ATTEMPT_TIMEOUT = 1.5  # seconds to wait for the first coordinator before asking another
 SEARCH_AFTER = 2  # unresponsive nodes after which a call suspects a network partition
+SPLIT_MEMORY = 30.0  # seconds for which the nodes that answered such a call then come first
 SEARCH_TIMEOUT = 0.3  # seconds that each further node then gets at least
 QUORUM_SHARE = 0.25  # of the timeout, after which `get_or_stale` settles for one replica
 OLD_NODE_MEMORY = 60.0  # seconds for which a node that has refused the option `zone` gets none
@@ -202,6 +203,7 @@ class KV:
         self._zone = ClientZone(cluster, zone)
         self._timeout = timeout
         self._silence = unresponsive_nodes_of(cluster.rpc, cluster.clock)
+        self._split_until = -math.inf  # monotonic seconds
         self._epoch = -1  # of the map from which `_orders` was computed
         self._orders: dict[int, tuple[int, ...]] = {}  # partition -> coordinators, replicas first
         self._without_zones: dict[int, float] = {}  # COMPAT(0.4): node -> when to ask it again
@@ -429,6 +431,8 @@ class KV:
                     await self._cluster.refresh_map(self._cluster.get_map().address(METADATA, node))
                 elif self._note_failure(node, e):
                     silent.add(node)
+                    if len(silent) > SEARCH_AFTER:  # Later calls must not repeat the search.
+                        self._split_until = clock.monotonic() + SPLIT_MEMORY
                     tried = 0  # it is the last of the new order
             attempt += 1
             if attempt >= len(order):
@@ -535,6 +539,8 @@ class KV:
         return self._zone.nearest_first(nodes) if self._space == USER_SPACE else nodes
 
     def _order(self, nodes: Sequence[int]) -> Sequence[int]:
+        if self._cluster.clock.monotonic() < self._split_until:
+            return sorted(nodes, key=partial(self._silence.failed_at, METADATA))
         if not self._silence:
             return nodes
         return sorted(nodes, key=partial(self._silence.avoids, METADATA))

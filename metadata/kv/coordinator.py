@@ -43,10 +43,16 @@ TICK = 0.01  # seconds: how exact times are
 HEDGE = (0.01, 0.5)  # bounds of the hedge delay, in seconds
 _POLL_INTERVAL = 0.5  # seconds until an operation that waits for the own replica is looked at
 _ORDER_AGE = 0.5  # seconds that an order of nodes is kept
-SILENCE = 5.0  # seconds for which a node that did not answer a forwarded request counts as down
+SILENCE = 5.0  # seconds for which a node that did not answer a probe counts as down
 MEMORY_AGE = 600.0  # seconds a put is remembered
 MEMORY_COUNT = 100_000
 MEMORY_BYTES = 32 << 20  # registers of failed puts
+
+
+def _needs_any_one_node(row: bytes, quotas: tuple[Requirement, ...]) -> bool:
+    """The cluster's own keys always need a replica, because "absent" has a meaning there."""
+    is_user_key = row[3] in (USER_SPACE, ledger.SPACE)
+    return is_user_key and all(total == 1 and not homes for _, total, homes in quotas)
 
 
 class _Memory:
@@ -239,8 +245,13 @@ class KvCoordinator:
         else:
             self.latency[node] = usual * (1.05 if seconds > usual else 0.95)
 
+    def may_serve_alone(self, row: bytes, options: QuorumOptions, *, is_write: bool) -> bool:
+        """Whether this node would serve a request if it reached no replica."""
+        plan = self.plan(partition_of_row(row), options)
+        return _needs_any_one_node(row, plan.writes if is_write else plan.reads)
+
     def observe_silence(self, now: float, node: int) -> None:
-        """Record that a node did not answer a forwarded request. Gossip may not know it yet."""
+        """Record that a node did not answer a probe. Gossip may not know it yet."""
         self._silent_until[node] = now + SILENCE
 
     def statistics(self) -> dict[str, int]:
@@ -366,10 +377,7 @@ class KvCoordinator:
         plan: QuorumPlan,
         quotas: tuple[Requirement, ...],
     ) -> bool:
-        """Whether no replica within reach can serve the key, and any one node is enough.
-
-        The cluster's own keys are never served alone, because "absent" has a meaning there.
-        """
+        """Whether no replica within reach can serve the key, and any one node is enough."""
         me = self.number
         if me not in plan.readers or self._is_waiting(partition):
             needed = [plan.readers]
@@ -377,10 +385,8 @@ class KvCoordinator:
             needed = [members for members, _, _ in quotas if me not in members]
         else:
             return False
-        return (
-            row[3] in (USER_SPACE, ledger.SPACE)
-            and all(total == 1 and not homes for _, total, homes in quotas)
-            and any(not any(self._reaches(now, node) for node in nodes) for nodes in needed)
+        return _needs_any_one_node(row, quotas) and any(
+            not any(self._reaches(now, node) for node in nodes) for nodes in needed
         )
 
     def _reaches(self, now: float, node: int) -> bool:

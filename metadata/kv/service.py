@@ -37,6 +37,7 @@ from dfs.metadata.kv.keeper import KeyspaceKeeper
 from dfs.metadata.kv.operation import Ticket
 from dfs.metadata.kv.outbox import ERROR, Outbox
 from dfs.metadata.kv.peer_space import PeerSpace
+from dfs.metadata.kv.probing import PROBE_TIMEOUT, first_serving
 from dfs.metadata.kv.quorum import QuorumOptions
 from dfs.metadata.kv.ranges import RangeScanner, RowSpan, SpanSource
 from dfs.metadata.kv.replica import (
@@ -187,6 +188,8 @@ class KvService:
                 now, answer, row, options, _answer_by(now, ctx.deadline), typed
             )
         except NotHome as e:
+            if not rest and self.core.may_serve_alone(row, options, is_write=False):
+                return self._forward_or_serve(self._get, ctx, "kv.get", args, e.details)
             return self._forward(ctx, "kv.get", args, rest, e)
         self._do(now, effects)
         self._wake_ticker()
@@ -219,6 +222,8 @@ class KvService:
                 now, answer, row, context, write, options, _answer_by(now, ctx.deadline)
             )
         except NotHome as e:
+            if not rest and self.core.may_serve_alone(row, options, is_write=True):
+                return self._forward_or_serve(self._put, ctx, "kv.put", args, e.details)
             return self._forward(ctx, "kv.put", args, rest, e)
         self._do(now, effects)
         self._wake_ticker()
@@ -240,12 +245,28 @@ class KvService:
         """Fetch the caller's newer map, and then run the handler."""
         assert self._keeper is not None  # noqa: S101 - only a keeper is late
         await self._keeper.catch_up(ctx.epoch)
-        made = handler(ctx, args, memoryview(b""))
-        if isinstance(made, tuple):
-            return made
-        if isinstance(made, Deferred):
-            return await _wait(made)
-        return await made
+        return await _reply_of(handler(ctx, args, memoryview(b"")))
+
+    async def _forward_or_serve(
+        self,
+        handler: Callable[[RequestContext, tuple[Any, ...], memoryview], Answer],
+        ctx: RequestContext,
+        method: str,
+        args: tuple[Any, ...],
+        replicas: tuple[int, ...],
+    ) -> Reply:
+        """Forward a request if a replica is within reach, or else run its handler again."""
+        clock = self._env.clock
+        timeout = min((ctx.deadline - clock.monotonic()) / 2, PROBE_TIMEOUT)
+        if timeout <= 0:
+            raise DeadlineExceeded(f"{method} has waited until its deadline: try again")
+        first = await first_serving(self._env.rpc, self._get_map(), self._number, replicas, timeout)
+        if first is not None:
+            others = (node for node in self.core.order(replicas) if node != first)
+            return await self._forward_on(ctx, method, args, (first, *others))
+        for node in replicas:
+            self.core.observe_silence(clock.monotonic(), node)
+        return await _reply_of(handler(ctx, args, memoryview(b"")))
 
     async def _forward_on(
         self, ctx: RequestContext, method: str, args: tuple[Any, ...], replicas: tuple[int, ...]
@@ -253,7 +274,7 @@ class KvService:
         clock, core = self._env.clock, self.core
         cluster = self._get_map()
         error: DfsError = Unreachable("no replica of the partition is known")
-        for tried, node in enumerate(core.order(tuple(replicas))):
+        for tried, node in enumerate(replicas):
             left = min(ctx.deadline - clock.monotonic(), MAX_TIMEOUT)
             if left <= 0:
                 break
@@ -264,8 +285,6 @@ class KvService:
                 )  # fmt: skip
             except _ELSEWHERE as e:
                 error = e
-                if not isinstance(e, Busy):
-                    core.observe_silence(clock.monotonic(), node)
                 if method == "kv.put" and core.keeps_receipts():
                     args = (*args[:4], {**args[4], "resent": True})
             except (TooManySiblings, WrongKeyspace, InvalidArgument) as e:
@@ -292,7 +311,7 @@ class KvService:
         """Forward the operation to a replica, once. A second `NotHome` means the maps differ."""
         if rest:
             raise error
-        return self._forward_on(ctx, method, args, error.details)
+        return self._forward_on(ctx, method, args, self.core.order(tuple(error.details)))
 
     async def _scan(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         space, prefix, after, limit, given = args
@@ -482,6 +501,15 @@ def _encoded(replies: list[Any]) -> tuple[Any, ...]:
         else:
             found.append(reply)
     return tuple(found)
+
+
+async def _reply_of(answer: Answer) -> Reply:
+    """Await whatever a handler has returned."""
+    if isinstance(answer, tuple):
+        return answer
+    if isinstance(answer, Deferred):
+        return await _wait(answer)
+    return await answer
 
 
 async def _wait(answer: Deferred) -> Reply:

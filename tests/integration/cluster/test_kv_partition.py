@@ -67,7 +67,7 @@ def keys_by_reach(net, prefix):
 
 @pytest.mark.full
 def test_both_sides_of_a_firewall_take_writes_through_gateways_and_lose_none(tmp_path):
-    with NetCluster(tmp_path) as net:
+    with NetCluster(tmp_path, secure=True) as net:
         for name, kind in (("carts", "set"), ("votes", "counter"), ("notes", "lww")):
             net.dfs("kv", "create", f"app/{name}/", "--type", kind, "--level", "one")
         user = ":".join(add_user(net, "app", "--keys", "app/"))

@@ -12,14 +12,12 @@ from tests.unit.metadata.kv.service_cluster import running
 ONE = {"level": "one"}
 
 
-async def test_a_node_whose_forwarding_has_failed_takes_only_weak_writes_of_users():
+async def test_a_node_that_reaches_no_replica_takes_only_weak_writes_of_users():
     async with running(4) as world:
         replicas = world.replicas(b"key")
         (guest,) = {0, 1, 2, 3}.difference(replicas)
         for number in replicas:
             world.crash(number)
-        with pytest.raises(Unreachable):
-            await world.call(guest, "kv.get", 0, b"key", ONE)
         with pytest.raises(NoQuorum):  # "Absent" would be a guess.
             await world.call(guest, "kv.get", 0, b"key", ONE)
         assert (await world.call(guest, "kv.get", 0, b"key", {**ONE, "eventual": True}))[0] == ()
