@@ -25,10 +25,11 @@ from dfs.cluster.keyspaces import (
     KeyspaceCatalog,
 )
 from dfs.cluster.map import METADATA
-from dfs.errors import DfsError, InvalidArgument
+from dfs.errors import AlreadyExists, DfsError, InvalidArgument
 from dfs.testing.clusters.chunk_cluster import SimClock
 from dfs.testing.kv.keyspace_cluster import KeyspaceCluster, OffsetClock
 from dfs.testing.kv.keyspace_oracle import SeenWrites, TypedKeyOracle
+from dfs.testing.kv.oracle import KvViolation
 from dfs.testing.kv.pausing_network import PausingNetwork
 from dfs.testing.kv.scenario_keyspaces import DAYS
 
@@ -207,6 +208,28 @@ async def a_slow_clock_overwrites_a_value_that_its_coordinator_lacks(seed):
         await stage.write(PUT, b"2", call, seen=seen, strong=False)
 
 
+async def a_plain_key_is_written_just_before_its_prefix_is_reserved(seed):
+    async with staged(SIBLINGS, seed) as stage:
+        creator, writer = stage.connect("creator"), stage.connect("writer")
+        call, keys = creator.cluster.rpc.call, [b"race/1"]
+        written = trio.Event()
+
+        async def after_the_write(address, method, args=(), **options):
+            if method == "kv.define" and KeyspaceCatalog.decode(args[0]).find(b"race/"):
+                if keys:
+                    await writer.put(keys.pop(), b"v")
+                    written.set()
+                await written.wait()
+            return await call(address, method, args, **options)
+
+        creator.cluster.rpc.call = after_the_write
+        with contextlib.suppress(AlreadyExists):
+            await creator.create_keyspace(b"race/")
+        assert written.is_set()
+        if not (await writer.get(b"race/1")).values:
+            raise KvViolation("T8: the plain key b'race/1' is lost")
+
+
 async def a_coordinator_with_a_slow_clock_sets_an_expiry(seed):
     async with staged(SIBLINGS, seed) as stage:
         host = stage.replicas[0]
@@ -244,6 +267,7 @@ STORIES = {
     "removal_wins": (a_member_is_added_again_before_its_removal, "T2: the set key"),
     "second_addition": (an_addition_is_resent_to_another_node_after_its_removal, "T3: the set key"),
     "clock_only": (a_slow_clock_overwrites_a_value_that_its_coordinator_lacks, "T2: the lww key"),
+    "single_scan": (a_plain_key_is_written_just_before_its_prefix_is_reserved, "T8:"),
     "own_clock": (a_coordinator_with_a_slow_clock_sets_an_expiry, "T4:"),
     "two_clocks": (a_restarted_node_reaches_only_a_slow_clock, "T4:"),
 }

@@ -159,8 +159,7 @@ PINS = {
     },
     "keyspaces": {
         "late_expiry": (0, "T5:"),
-        "blank_member": (2, "T7:"),
-        "single_scan": (48, "T8:"),
+        "blank_member": (5, "T7:"),
         "kept_rows": (7, "T9:"),
         "counted_tombstones": (7, "T9:"),
     },
