@@ -53,7 +53,7 @@ class World:
 async def world(answer: Answer, serving: tuple[int, ...] = (1, 2, 3)) -> AsyncIterator[World]:
     clock = SimClock()
     async with SimNetwork(Random(1), clock) as network, trio.open_nursery() as nursery:
-        made = World(network, answer, max(3, *serving))
+        made = World(network, answer, max((3, *serving)))
         for number in serving:
             if number in {node.number for node in made.map.nodes}:
                 await nursery.start(made.serve, number)
