@@ -153,6 +153,10 @@ class _Program:
             entry = await self.send(operation, key, value, context, ttl, level, request_id)
         except DfsError as e:
             oracle.end_write(call, run.now(), e)
+            # The replicas that answer can lack what a weak read has seen, or a weak call needs.
+            is_weak = seen is not None and (level == "one" or not seen.strongly)
+            if operation == REMOVE and is_weak and isinstance(e, InvalidArgument):
+                return
             raise
         after = oracle.end_write(call, run.now(), None)
         if entry is not None and entry.type != kind:
