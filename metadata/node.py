@@ -55,6 +55,7 @@ from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.sums.service import CLEANING_JOB, SumsService
 from dfs.metadata.sums.stores import SumsInMemory, SumsOnDisk, SumsStore
 from dfs.metadata.sync.discard import Discard
+from dfs.metadata.sync.doubtful_service import DoubtfulService
 from dfs.metadata.sync.handoff import BlobHandoff
 from dfs.metadata.sync.repair import OWN
 from dfs.metadata.sync.scrub import StoreScrub
@@ -163,6 +164,7 @@ class MetadataNode:
             is_clearing=lambda partition: self.kv.registers.is_clearing(partition),
         )  # fmt: skip
         sync.load()
+        self._discard = Discard(env, sync)
         self.blobs = blobs = sync.blobs
         self._inflight = inflight = WriteBudget()
         self.kv = kv = KvService(
@@ -171,6 +173,7 @@ class MetadataNode:
             admit=self._admit, waiting=sync.pull_first.waiting, inflight=inflight,
             admit_user=self._admit_user,
             is_nearly_full=lambda: self._disk_watch.level() >= DiskLevel.NEAR,
+            on_lone_write=self._discard.expect_entries,
         )  # fmt: skip
         if self.serves_keyspaces:
             await kv.keyspaces.load(is_new=store.get(ACTORS_ROW) is None)
@@ -195,6 +198,8 @@ class MetadataNode:
         summing = WorkerProcesses(1)  # Checkpoints and GC cycles never wait for it.
         sums = self._sums_service(client, summing)
         self._watch_health()
+        doubtful = DoubtfulService(sync, kv.keyspaces.catalog)
+        self.health.advise(doubtful.warning, code="KEYS_DOUBTFUL")
         handlers: dict[str, Handler] = {
             "ping": self._ping,
             "map.get": self._map_get,
@@ -218,6 +223,7 @@ class MetadataNode:
             **Admission(env, self._get_map).handlers(),
             **kv.handlers(),
             **sync.handlers(),
+            **doubtful.handlers(),
         }
         keeper = self._get_map
         async with summing, trio.open_nursery() as nursery:
@@ -266,9 +272,10 @@ class MetadataNode:
         self.life = life = self.life_class(
             env, number, keeper, store, self.journals, self.homes, sync.push,
             self.is_up, self._chunkserver_is_gone, hints=sync.blobs.hints,
+            keeps_copies=self._discard.keeps_copies,
         )  # fmt: skip
         synchronising = sync_workers(env, sync, self._lost_registers)
-        discard = Discard(env, sync)
+        discard = self._discard
         handoff = BlobHandoff(env, sync, discard.wake)
         self.workers += (*life_loops(env.clock, life), *synchronising, handoff, discard)
         boot.begin()
@@ -282,6 +289,7 @@ class MetadataNode:
             entropy.returned(node)
             hints.returned(node)
             repair.returned(node)
+            discard.returned(node)
             handoff.wake()
 
         self.presence = presence = MetadataPresence(

@@ -106,7 +106,7 @@ SECTIONS = {
         "bench": ("monitoring.bench_cmd", "Measure throughput and latency from this machine."),
         "fsck": ("volumes.fsck_cmd", "Check the consistency of a volume, or repair it."),
         "gc": ("cluster.gc_cmd", "Inspect and control garbage collection."),
-        "hints": ("keys.hints_cmd", "List or drop the writes stored for unreachable nodes."),
+        "hints": ("keys.hints_cmd", "Manage the writes that have yet to reach their replicas."),
     },
     "Container commands": {
         "mount-service": (
@@ -215,7 +215,14 @@ def _version_option(ctx: click.Context, _option: click.Parameter, given: bool) -
     envvar="DFS_TIMEOUT",
     help="How long a command waits for a quorum. [default: 20s; env: DFS_TIMEOUT]",
 )
-def cli(cluster_path: str | None, timeout: float | None) -> None:
+@click.option(
+    "--zone",
+    envvar="DFS_ZONE",
+    metavar="ZONE",
+    help="The zone of this client, for `dfs kv`. [default: that of the nodes on this machine; env: "
+    "DFS_ZONE]",
+)
+def cli(cluster_path: str | None, timeout: float | None, zone: str | None) -> None:
     """Use and operate dfs, a distributed file system.
 
     Select the cluster with --cluster or the environment variable DFS_CLUSTER. Without either,

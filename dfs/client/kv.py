@@ -15,6 +15,7 @@ Each call chooses its consistency through `Options`. The design follows DeCandia
 """
 
 import contextlib
+import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -29,7 +30,8 @@ from dfs.base.hashing import digest, partition_of
 from dfs.base.ids import USER_SPACE
 from dfs.client.connect import Cluster
 from dfs.client.kv_contexts import seal, unseal
-from dfs.cluster.keyspaces import LEVELS, Keyspace
+from dfs.client.zones import ClientZone
+from dfs.cluster.keyspaces import LEVELS, LOCAL_QUORUM, Keyspace
 from dfs.cluster.map import METADATA
 from dfs.errors import (
     Busy,
@@ -58,7 +60,11 @@ MAX_VALUE = 1 << 20
 BLIND = b""  # a context that has seen nothing
 TIMEOUT = 10.0  # seconds for a whole operation
 ATTEMPT_TIMEOUT = 1.5  # seconds to wait for the first coordinator before asking another
+SEARCH_AFTER = 2  # unresponsive nodes after which a call suspects a network partition
+SPLIT_MEMORY = 30.0  # seconds for which the nodes that answered such a call then come first
+SEARCH_TIMEOUT = 0.3  # seconds that each further node then gets at least
 QUORUM_SHARE = 0.25  # of the timeout, after which `get_or_stale` settles for one replica
+OLD_NODE_MEMORY = 60.0  # seconds for which a node that has refused the option `zone` gets none
 PAGE = 500  # keys of a scan fetched at once
 _ELSEWHERE = (Unreachable, DeadlineExceeded, Busy, NotHome, StaleEpoch)
 _REFUSALS = (InvalidArgument, Forbidden, TooManySiblings, WrongKeyspace)  # Nothing was written.
@@ -67,7 +73,8 @@ _REFUSALS = (InvalidArgument, Forbidden, TooManySiblings, WrongKeyspace)  # Noth
 class Options(TypedDict, total=False):
     """The consistency options of a call. Explicit numbers override the level.
 
-    - `level`: "one", "quorum", "all", "local-quorum" or "each-zone".
+    - `level`: "one", "quorum", "all", "local-quorum" or "each-zone". "local-quorum" is a majority
+      of the replicas in the client's `zone`, or of all replicas if that zone has none.
     - `n`: the number of replicas that take part.
     - `r`, `w`: the replies that a read needs, and the durable copies that a write needs.
     - `pr`, `pw`: how many of those must be the key's own replicas and not fallback nodes.
@@ -86,7 +93,8 @@ class Options(TypedDict, total=False):
 class Entry(NamedTuple):
     """The state of a key.
 
-    - `values`: the distinct siblings, newest first. Empty if the key is absent or deleted.
+    - `values`: the siblings, newest first. Concurrent writes of one value are equal siblings.
+      It is empty if the key is absent or deleted.
     - `context`: pass it to the `put` or `delete` that replaces these values. It is valid only for
       this key.
     - `info`: diagnostic details on the nodes that took part.
@@ -173,26 +181,57 @@ def check_level(options: Options) -> None:
         )
 
 
+def _may_be_local(options: dict[str, Any]) -> bool:
+    """Whether a request has the level `local-quorum`, or that of a keyspace, which can change."""
+    level = options.get("level")
+    return level == LOCAL_QUORUM or (level is None and "keyspace" in options)
+
+
 class KV:
     """A client for plain keys, and for the cluster's own. Applications get a `KeyStore`."""
 
     def __init__(
-        self, cluster: Cluster, *, space: int = USER_SPACE, timeout: float = TIMEOUT
+        self, cluster: Cluster, *, space: int = USER_SPACE, timeout: float = TIMEOUT, zone: str = ""
     ) -> None:
-        """Use the connections of `cluster`. Every call returns or raises within `timeout` s."""
+        """Use the connections of `cluster`. Every call returns or raises within `timeout` s.
+
+        `zone` is as in `dfs.connect`, but does not default to the environment.
+        """
         self._guard = ForkGuard()
         self._cluster = cluster
         self._space = space
+        self._zone = ClientZone(cluster, zone)
         self._timeout = timeout
         self._silence = unresponsive_nodes_of(cluster.rpc, cluster.clock)
+        self._split_until = -math.inf  # monotonic seconds
         self._epoch = -1  # of the map from which `_orders` was computed
         self._orders: dict[int, tuple[int, ...]] = {}  # partition -> coordinators, replicas first
+        self._without_zones: dict[int, float] = {}  # COMPAT(0.4): node -> when to ask it again
+
+    @property
+    def zone(self) -> str:
+        """The client's zone, or "" if it is in none."""
+        return self._zone.name
 
     async def get(self, key: bytes, **options: Unpack[Options]) -> Entry:
         """Read a key. Raises `NoQuorum`, `Unreachable` or `InvalidArgument`."""
         key = checked_key(key, options)
         values, context, info = await self._read(key, options, self._deadline())
-        return Entry(key, tuple(dict.fromkeys(values)), seal(key, context), info)
+        return self._entry(key, values, context, info)
+
+    def _entry(
+        self, key: bytes, values: tuple[bytes, ...], context: bytes, info: dict[str, Any]
+    ) -> Entry:
+        """Equal values are attempts of one call, unless the node lists their `calls`.
+
+        The cluster's own records are states, so equal ones are no conflict.
+        """
+        calls = info.pop("calls", ())
+        if not calls or self._space != USER_SPACE:
+            return Entry(key, tuple(dict.fromkeys(values)), seal(key, context), info)
+        if "expires" in info:
+            info["expires"] = tuple(expires for _, expires in calls)
+        return Entry(key, tuple(values[at] for at, _ in calls), seal(key, context), info)
 
     async def get_or_stale(self, key: bytes) -> Entry:
         """Read a key by quorum, or else from any one replica, which may lack recent writes."""
@@ -264,17 +303,21 @@ class KV:
             listed, time = await self._call(KvCall("kv.keyspaces", (prefix,), self._deadline()))
         except UnknownMethod:  # COMPAT(0.3): no keyspace can exist beside such a node
             return [], 0
-        return [(Keyspace(*fields), usage) for fields, usage in listed], time
+        return [(Keyspace.from_record(record), usage) for record, usage in listed], time
 
     async def _page(
-        self, prefix: bytes, cursor: bytes, limit: int, options: Options
+        self, prefix: bytes, cursor: bytes, limit: int, options: Options, group: bytes = b""
     ) -> tuple[list[Entry], bytes]:
         args = (self._space, prefix, cursor, limit, dict(options))
-        items, cursor = await self._call(KvCall("kv.scan", args, self._deadline()))
+        items, cursor = await self._call(KvCall("kv.scan", args, self._deadline()), group)
         entries = []
-        for key, values, context, *expires in items:
-            info = {"expires": expires[0]} if expires else {}
-            entries.append(Entry(key, tuple(dict.fromkeys(values)), seal(key, context), info))
+        for key, values, context, *details in items:
+            info = dict(zip(("expires", "calls"), details, strict=False))
+            entry = self._entry(key, values, context, info)
+            # COMPAT(0.3): its clients accept no `calls` in the item of a plain key.
+            if len(entry.values) < len(values) and self._space == USER_SPACE:
+                entry = await KV.get(self, key, **options)
+            entries += [entry] if entry.values else []
         return entries, cursor
 
     def _deadline(self) -> float:
@@ -337,10 +380,11 @@ class KV:
         clock = self._cluster.clock
         now = clock.monotonic()
         deadline = call.deadline
-        partition = partition_of_key(key, self._space)
+        partition = partition_of_key(self._placed_by(key), self._space)
         attempt = 0
         tried = call.skipped
         without: set[int] = set()  # nodes that lack a quorum or disk space; others may succeed
+        silent: set[int] = set()
         error: DfsError | None = None
         while True:
             # the map may change between attempts
@@ -352,10 +396,18 @@ class KV:
                 raise error or DeadlineExceeded(
                     f"{call.method} did not finish within {self._timeout:g} s: try again"
                 )
+            # the timeout doubles only after every node has been tried
+            limit = backoff(attempt // len(order), ATTEMPT_TIMEOUT, left)
+            if len(silent) >= SEARCH_AFTER:
+                # The few nodes on this side must get a turn. The call outlasts the time for which a
+                # node is avoided, so the usual order would return to the first nodes for ever.
+                order = sorted(order, key=partial(self._silence.failed_at, METADATA))
+                if (untried := len(order) - attempt) > 1:
+                    limit = min(limit, max(SEARCH_TIMEOUT, left / (2 * untried)))
             node = order[tried % len(order)]
+            if key and self._silence and not attempt and not tried:
+                node = self._needed_replica(call, partition, order) or node
             try:
-                # the timeout doubles only after every node has been tried
-                limit = backoff(attempt // len(order), ATTEMPT_TIMEOUT, left)
                 return await self._send(node, call, limit)
             except (NoQuorum, DiskFull) as e:
                 if isinstance(e, DiskFull) and not e.details:  # Nothing was written.
@@ -378,11 +430,36 @@ class KV:
                 if isinstance(e, StaleEpoch):
                     await self._cluster.refresh_map(self._cluster.get_map().address(METADATA, node))
                 elif self._note_failure(node, e):
+                    silent.add(node)
+                    if len(silent) > SEARCH_AFTER:  # Later calls must not repeat the search.
+                        self._split_until = clock.monotonic() + SPLIT_MEMORY
                     tried = 0  # it is the last of the new order
             attempt += 1
             if attempt >= len(order):
                 await self._pause(attempt, deadline)
             now = clock.monotonic()
+
+    def _placed_by(self, key: bytes) -> bytes:
+        """See `Keyspace.placed_by`. It only selects a coordinator, because nodes place the keys."""
+        return key
+
+    def _needed_replica(self, call: KvCall, partition: int, order: Sequence[int]) -> int | None:
+        """The first replica in the client's zone, if the call has the level `local-quorum`.
+
+        In a zone that is cut off, a node seems unresponsive after any call that needed other zones.
+        Trying it last would make this call wait for the nodes that are really out of reach.
+        """
+        if not self._is_local(call.args[-1]):
+            return None
+        replicas = self._cluster.get_map().read_replicas(METADATA, partition)
+        return next((node for node in self._zone.among(order) if node in replicas), None)
+
+    def _is_local(self, options: dict[str, Any]) -> bool:
+        """Whether a request has the level `local-quorum`, as far as the client knows."""
+        level = options.get("level")
+        if level is None and "keyspace" in options:
+            level = self._default_level(options)
+        return level == LOCAL_QUORUM
 
     def _note_failure(self, node: int, error: DfsError) -> bool:
         """Try the node last for a while if it was unresponsive, and return whether it was."""
@@ -406,6 +483,32 @@ class KV:
         return await self._attempt(node, call.method, call.args, timeout)
 
     async def _attempt(self, node: int, method: str, args: tuple[Any, ...], timeout: float) -> Any:
+        """Send a request once, with the client's zone if its level can depend on that."""
+        *head, options = args
+        if not isinstance(options, dict) or not _may_be_local(options):
+            return await self._request(node, method, args, timeout)
+        now = self._cluster.clock.monotonic()
+        is_old = now < self._without_zones.get(node, -math.inf)
+        # COMPAT(0.4): its nodes refuse the option. Any other invalid argument is refused again.
+        if not is_old:
+            with contextlib.suppress(InvalidArgument):
+                located = {**options, "zone": self._zone.name}
+                return await self._request(node, method, (*head, located), timeout)
+        if self._is_local(options):
+            is_scan = method not in ("kv.get", "kv.put")
+            partition = None if is_scan else partition_of_key(self._placed_by(head[1]), self._space)
+            options = {**options, "level": self._zone.level_without_option(node, partition)}
+        left = max(now + timeout - self._cluster.clock.monotonic(), 0.001)
+        result = await self._request(node, method, (*head, options), left)
+        if not is_old:
+            self._without_zones[node] = now + OLD_NODE_MEMORY
+        return result
+
+    def _default_level(self, options: dict[str, Any]) -> str:
+        """The level of the keyspace that a request names."""
+        return ""
+
+    async def _request(self, node: int, method: str, args: tuple[Any, ...], timeout: float) -> Any:
         cluster_map = self._cluster.get_map()
         address = cluster_map.address(METADATA, node)
         result, _ = await self._cluster.rpc.call(
@@ -423,15 +526,21 @@ class KV:
         if found is None:
             replicas = cluster_map.read_replicas(METADATA, partition)
             rest = cluster_map.preference(METADATA, partition)
-            found = (*replicas, *(node for node in rest if node not in replicas))
+            others = [node for node in rest if node not in replicas]
+            found = (*self._nearest_first(replicas), *self._nearest_first(others))
             self._orders[partition] = found
         return found
 
     def _everybody(self) -> tuple[int, ...]:
         nodes = self._cluster.get_map().nodes
-        return tuple(node.number for node in nodes if node.metadata_addr)
+        return tuple(self._nearest_first([node.number for node in nodes if node.metadata_addr]))
+
+    def _nearest_first(self, nodes: Sequence[int]) -> Sequence[int]:
+        return self._zone.nearest_first(nodes) if self._space == USER_SPACE else nodes
 
     def _order(self, nodes: Sequence[int]) -> Sequence[int]:
+        if self._cluster.clock.monotonic() < self._split_until:
+            return sorted(nodes, key=partial(self._silence.failed_at, METADATA))
         if not self._silence:
             return nodes
         return sorted(nodes, key=partial(self._silence.avoids, METADATA))

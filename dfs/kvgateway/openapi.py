@@ -19,13 +19,16 @@ from dfs.kvgateway import routes
 from dfs.kvgateway.errors import STATUS
 from dfs.kvgateway.http import MAX_BODY
 from dfs.kvgateway.operations import EXPIRES, TYPE
+from dfs.kvgateway.read_conditions import ENTITY_TAGS
 from dfs.kvgateway.request import (
     BLIND_TEXT,
     CONTEXT,
     DEFAULT_PAGE,
     ENTITY_TAG,
+    IDEMPOTENCY_KEY,
     IF_MATCH,
     IF_NONE_MATCH,
+    REQUEST_ID,
 )
 from dfs.kvgateway.responses import BINARY, JSON
 from dfs.version import VERSION
@@ -58,8 +61,14 @@ def _response(text: str, content: _Json | None = None, headers: tuple[str, ...] 
     return response
 
 
+def _error_content(status: int) -> _Json:
+    codes = [code for code, own in STATUS.items() if own == status]
+    return {JSON: _object(code={**_TEXT, "enum": codes}, message=_TEXT)}
+
+
 _TEXT, _INTEGER, _BYTES = {"type": "string"}, {"type": "integer"}, _ref("Bytes")
 _VALUE = {"type": "string", "format": "binary"}
+_BOUND = {**_TEXT, "maxLength": MAX_KEY}
 _MEMBERS = _array(_BYTES, minItems=1, maxItems=MEMBERS_PER_CALL)
 _UPDATES = {
     INCREMENT: {**_INTEGER, "format": "int64", "minimum": -MAX_INCREMENT, "maximum": MAX_INCREMENT},
@@ -93,6 +102,10 @@ _SCHEMAS = {
         level=_nullable("string", "The default consistency level."),
         ttl=_nullable("number", "The default time to live, in seconds."),
         quota=_nullable("integer", "The limit, in bytes."),
+        separator={
+            "description": "Ends the group of a key; null unless the keyspace is ordered.",
+            "oneOf": [_BYTES, {"type": "null"}],
+        },
         used=_nullable("integer", "Bytes; null if unknown, or if the grant covers only a part."),
         entries=_nullable("integer", "The estimated number of keys; null as for `used`."),
     ),
@@ -107,7 +120,16 @@ _PARAMETERS: dict[str, tuple[str, _Json]] = {
         "The time to live: seconds, a duration such as `5m`, or `never`. It needs a keyspace.",
         {**_TEXT, "examples": ["90", "5m", "never"]},
     ),
-    "prefix": ("A grant must cover all keys with this prefix.", {**_TEXT, "maxLength": MAX_KEY}),
+    "prefix": (
+        "A grant must cover all keys with this prefix, or with what `start` and `end` share.",
+        _BOUND,
+    ),
+    "start": ("Omit the keys below this one. Only within a group.", _BOUND),
+    "end": ("Omit this key and those above it. Only within a group.", _BOUND),
+    "reverse": (
+        "Begin with the greatest key. Only within a group.",
+        {"type": "boolean", "default": False},
+    ),
     "cursor": ("The cursor of the previous page.", _TEXT),
     "limit": (
         "The maximum number of entries.",
@@ -119,11 +141,20 @@ _PARAMETERS: dict[str, tuple[str, _Json]] = {
         " returns now. In a strict keyspace, a context is a condition.",
         {**_TEXT, "pattern": "^[A-Za-z0-9_-]+$"},
     ),
+    IDEMPOTENCY_KEY: (
+        "A unique ID of an increment. All requests with this ID and key count once.",
+        {**_TEXT, "pattern": f"^(?:{REQUEST_ID.pattern})$"},
+    ),
     IF_MATCH: (
         "Require this ETag, or with `*` any value. Only for strict keyspaces.",
         {**_TEXT, "pattern": rf"^(\*|{ENTITY_TAG.pattern})$"},
     ),
     IF_NONE_MATCH: ("Require an absent key. Only for strict keyspaces.", {**_TEXT, "enum": ["*"]}),
+}
+_ETAGS = {**_TEXT, "pattern": rf"^(\*|{ENTITY_TAGS.pattern})$"}
+_READ_CONDITIONS = {
+    IF_MATCH: ("Answer 412 unless the key has one of these ETags. Only for strict keys.", _ETAGS),
+    IF_NONE_MATCH: ("Answer 304 if the key has one of these ETags. Only for strict keys.", _ETAGS),
 }
 _HEADERS = {
     CONTEXT: "Send it with the write that replaces these values.",
@@ -143,7 +174,7 @@ _ERRORS = {
     431: "The URL and the headers are too long.",
     500: "Stored data is damaged, or the gateway has a fault. A write may have been applied.",
     503: "The gateway is overloaded, or the cluster is unavailable. Nothing was written.",
-    504: "The write may or may not take effect. Repeating an increment can count twice.",
+    504: f"The write may or may not take effect. To repeat an increment, use {IDEMPOTENCY_KEY}.",
     507: "The keyspace is at its quota, or the disks are full. Nothing was written.",
 }
 _WRITE_ERRORS = (409, 412, 504)
@@ -162,19 +193,23 @@ _OPERATIONS: dict[routes.KvRoute, tuple[str, dict[int, _Json]]] = {
                 {JSON: _array(_BYTES)},
                 (*_HEADERS,),
             ),
+            304: _response(f"The key has an ETag of {IF_NONE_MATCH}.", None, (*_HEADERS,)),
+            412: _response(f"The key has no ETag of {IF_MATCH}.", _error_content(412), ("ETag",)),
         },
     ),
     routes.PUT: ("Write a value.", {204: _WRITTEN}),
     routes.DELETE: ("Delete a key of any type. An absent key is no error.", {204: _WRITTEN}),
     routes.UPDATE: (
-        "Change a counter or a set. Only `remove` takes a context, and it takes no `ttl`.",
+        "Change a counter or a set. Only `remove` takes a context, and it takes no `ttl`. Only"
+        f" `increment` takes an {IDEMPOTENCY_KEY}, and its `ttl` applies to the whole counter.",
         {
             200: _response("The counter's sum, as far as its coordinator knows.", {JSON: _INTEGER}),
             204: _response("The change of the set is durable."),
         },
     ),
     routes.SCAN: (
-        "List the keys with a prefix and their values, in no useful order.",
+        "List the keys with a prefix and their values. They are in key order only within one group"
+        " of an ordered keyspace.",
         {
             200: _response(
                 "A page. It can be empty before the end.",
@@ -240,13 +275,14 @@ def _operation(path: str, method: str, route: routes.KvRoute) -> _Json:
     if method == "HEAD":
         bare = successes | {status: _error(status) for status in errors}
         responses = {s: {k: v for k, v in r.items() if k != "content"} for s, r in bare.items()}
+    described = _READ_CONDITIONS if route is routes.GET else _PARAMETERS
     operation: _Json = {
         "operationId": "head" if method == "HEAD" else route.name,
         "summary": summary,
         "parameters": [
             *([_parameter("key", "path")] if path == routes.KEY_TEMPLATE else []),
             *(_parameter(name, "query") for name in route.parameters),
-            *(_parameter(name, "header") for name in route.headers),
+            *(_parameter(name, "header", described) for name in route.headers),
         ],
         "responses": {str(status): response for status, response in responses.items()},
     }
@@ -257,13 +293,13 @@ def _operation(path: str, method: str, route: routes.KvRoute) -> _Json:
     return operation
 
 
-def _parameter(name: str, place: str) -> _Json:
-    text, schema = _PARAMETERS[name]
+def _parameter(
+    name: str, place: str, described: dict[str, tuple[str, _Json]] = _PARAMETERS
+) -> _Json:
+    text, schema = described[name]
     required = place == "path"
     return {"name": name, "in": place, "required": required, "description": text, "schema": schema}
 
 
 def _error(status: int) -> _Json:
-    codes = [code for code, own in STATUS.items() if own == status]
-    content = {JSON: _object(code={**_TEXT, "enum": codes}, message=_TEXT)}
-    return _response(_ERRORS[status], content, (CONTEXT,) if status == 404 else ())
+    return _response(_ERRORS[status], _error_content(status), (CONTEXT,) if status == 404 else ())

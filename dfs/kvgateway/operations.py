@@ -17,10 +17,12 @@ from dfs.errors import InvalidArgument
 from dfs.kvgateway import routes
 from dfs.kvgateway.auth import KvCaller
 from dfs.kvgateway.errors import KvHttpError
-from dfs.kvgateway.request import CONTEXT, KvRequest, cursor_text, parse_update
+from dfs.kvgateway.read_conditions import ReadCondition
+from dfs.kvgateway.request import CONTEXT, IDEMPOTENCY_KEY, KvRequest, cursor_text, parse_update
 from dfs.kvgateway.responses import KvResponse, empty_response, json_response, value_response
 
 MAX_SCANS = 4  # pages that are read at once; each can take tens of MiB, and keeps all nodes busy
+MAX_RANGES = 16  # the same within one group, which must not queue behind the slow scans
 TYPE, EXPIRES = "Dfs-Type", "Dfs-Expires"
 
 
@@ -37,7 +39,8 @@ class KvOperations:
 
     def __init__(self, store: KeyStore) -> None:
         self._store = store
-        self._scans = trio.Semaphore(MAX_SCANS)
+        self._scans = trio.Semaphore(MAX_SCANS, max_value=MAX_SCANS)
+        self._ranges = trio.Semaphore(MAX_RANGES, max_value=MAX_RANGES)
         self._handlers = {
             routes.GET: self._get,
             routes.PUT: self._put,
@@ -57,12 +60,16 @@ class KvOperations:
         return await self._handlers[route](call)
 
     async def _get(self, call: KvHttpCall) -> KvResponse:
+        condition = ReadCondition.of(call.request)
         entry = await self._store.get(call.request.key, **call.request.options())
+        is_unchanged = condition.is_unchanged(entry)
         headers = _headers(entry)
         if not entry.values:
             raise KvHttpError("key_not_found", "The key has no value.", headers)
         if None not in entry.expires:
             headers[EXPIRES] = f"{max(filter(None, entry.expires)):.3f}"
+        if is_unchanged:
+            return empty_response(headers, 304)
         if entry.type == COUNTER:
             return json_response(int(entry.values[0]), headers)
         if entry.type == SET or len(entry.values) > 1:
@@ -109,9 +116,15 @@ class KvOperations:
             raise KvHttpError("invalid_parameter", "The operation remove takes no ttl.")
         if operation != REMOVE and context is not None:
             raise KvHttpError("invalid_header", f"The operation {operation} takes no {CONTEXT}.")
+        if (request_id := request.request_id()) is not None and operation != INCREMENT:
+            message = f"The operation {operation} takes no {IDEMPOTENCY_KEY}."
+            raise KvHttpError("invalid_header", message)
         async with self._explaining(key, operation):
             if operation == INCREMENT:
-                return json_response(await self._store.increment(key, operand, ttl=ttl, **options))
+                total = await self._store.increment(
+                    key, operand, ttl=ttl, request_id=request_id, **options
+                )
+                return json_response(total)
             if operation == ADD:
                 await self._store.add(key, *operand, ttl=ttl, **options)
             else:
@@ -138,29 +151,39 @@ class KvOperations:
 
     async def _scan(self, call: KvHttpCall) -> KvResponse:
         request = call.request
-        prefix, cursor, limit = request.prefix(), request.cursor(), request.limit()
-        options = request.options()
-        if not call.caller.may_read_all(b""):
-            # A strict scan passes over all keys, so its cursors are hashes of other users' keys.
-            keyspace = await self._store.keyspace_of(prefix)
-            if (
-                keyspace
-                and keyspace.type == STRICT
-                and not call.caller.may_read_all(keyspace.prefix)
-            ):
-                why = f"a scan needs a grant for the whole strict keyspace {keyspace.name}"
-                call.caller.refuse(routes.SCAN.name, prefix, why)
-        with trio.move_on_after(self._store.timeout) as waiting:
-            await self._scans.acquire()
-        if waiting.cancelled_caught:
-            message = f"The gateway is at its limit of {MAX_SCANS} concurrent scans: retry."
-            raise KvHttpError("overloaded", message)
-        try:
-            page = await self._store.page(prefix, cursor, limit, **options)
-        finally:
-            self._scans.release()
+        prefix, start, end, reverse = request.key_range()
+        cursor, limit, options = request.cursor(), request.limit(), request.options()
+        in_group = self._store.is_known_group(prefix)
+        await self._require_strict_grant(call.caller, prefix)
+        async with self._slot(self._ranges if in_group else self._scans):
+            page = await self._store.page(
+                prefix, cursor, limit, start=start, end=end, reverse=reverse, **options
+            )
+        if in_group:  # The page may have found a strict keyspace in place of the ordered one.
+            await self._require_strict_grant(call.caller, prefix)
         entries = [*map(_entry_json, page.entries)]
         return json_response({"entries": entries, "cursor": cursor_text(page.cursor) or None})
+
+    async def _require_strict_grant(self, caller: KvCaller, prefix: bytes) -> None:
+        """A strict scan passes over all keys, so its cursors are hashes of other users' keys."""
+        if caller.may_read_all(b"") or self._store.is_known_group(prefix):
+            return
+        keyspace = await self._store.keyspace_of(prefix)
+        if keyspace and keyspace.type == STRICT and not caller.may_read_all(keyspace.prefix):
+            why = f"a scan needs a grant for the whole strict keyspace {keyspace.name}"
+            caller.refuse(routes.SCAN.name, prefix, why)
+
+    @contextlib.asynccontextmanager
+    async def _slot(self, slots: trio.Semaphore) -> AsyncIterator[None]:
+        with trio.move_on_after(self._store.timeout) as waiting:
+            await slots.acquire()
+        if waiting.cancelled_caught:
+            message = f"The gateway is at its limit of {slots.max_value} concurrent scans: retry."
+            raise KvHttpError("overloaded", message)
+        try:
+            yield
+        finally:
+            slots.release()
 
     async def _keyspaces(self, call: KvHttpCall) -> KvResponse:
         caller = call.caller
@@ -200,6 +223,7 @@ def _keyspace_json(status: KeyspaceStatus, caller: KvCaller) -> dict[str, Any]:
         "level": keyspace.level or None,
         "ttl": keyspace.ttl or None,
         "quota": keyspace.quota or None,
+        "separator": to_json(keyspace.separator) or None,
         "used": status.used if whole else None,
         "entries": status.entries if whole else None,
     }

@@ -14,6 +14,7 @@ import h11
 from dfs.base import durations
 from dfs.base.json_bytes import from_json
 from dfs.client.keys.conditions import ANY_VERSION
+from dfs.client.keys.key_range import KeyRange
 from dfs.client.keys.operations import MAX_PAGE
 from dfs.client.kv import BLIND, MAX_KEY, Options
 from dfs.client.kv_contexts import from_text
@@ -22,6 +23,7 @@ from dfs.cluster.keyspaces import (
     INCREMENT,
     LEVELS,
     REMOVE,
+    REQUEST_ID_PATTERN,
     check_increment,
     check_members,
     check_ttl,
@@ -31,9 +33,11 @@ from dfs.kvgateway.errors import KvHttpError
 
 KEY_PATH = b"/v1/keys/"
 CONTEXT, IF_MATCH, IF_NONE_MATCH = "Dfs-Context", "If-Match", "If-None-Match"
+IDEMPOTENCY_KEY = "Idempotency-Key"
 BLIND_TEXT = "blind"  # the context that has seen nothing
 DEFAULT_PAGE = 100  # entries
 ENTITY_TAG = re.compile(r'"([!#-)+-~]+)"')  # without "*", which would match any version
+REQUEST_ID = re.compile(f'{REQUEST_ID_PATTERN}|"{REQUEST_ID_PATTERN}"')
 _BAD_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 
 
@@ -86,10 +90,18 @@ class KvRequest:
         return seconds
 
     def prefix(self) -> bytes:
-        """The prefix of a scan."""
-        if len(prefix := self.query.get("prefix", b"")) > MAX_KEY:
-            raise _invalid("prefix", f"at most {MAX_KEY} bytes", len(prefix))
-        return prefix
+        """What all keys of a scan begin with."""
+        return self.key_range().prefix
+
+    def key_range(self) -> KeyRange:
+        """The keys of a scan."""
+        if (reverse := self._text("reverse")) not in (None, "true", "false"):
+            raise _invalid("reverse", "true or false", reverse)
+        get = self.query.get
+        try:
+            return KeyRange.of(get("prefix", b""), get("start"), get("end"), reverse == "true")
+        except InvalidArgument as e:
+            raise KvHttpError("invalid_parameter", f"The scan is invalid: {e}.") from e
 
     def limit(self) -> int:
         """The size of a page."""
@@ -118,6 +130,15 @@ class KvRequest:
                 " the same key.",
             )
         return context
+
+    def request_id(self) -> str | None:
+        """The request ID of an increment. Clients send it with or without quotes."""
+        if (text := self.headers.get(IDEMPOTENCY_KEY.lower())) is None:
+            return None
+        if not REQUEST_ID.fullmatch(text):
+            message = f"{IDEMPOTENCY_KEY} must be one request ID, not {text!r:.60}."
+            raise KvHttpError("invalid_header", message)
+        return text.strip('"')
 
     def if_version(self) -> str | None:
         """The version that If-Match requires."""

@@ -402,7 +402,9 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
     },
     "Registers": {
         "kv.get": RpcMethod(
-            ANYBODY, (_SPACE, ("key", BYTES), _OPTIONS, ("forwarded", FLAG)), "(values, context, info)", needed=3
+            ANYBODY, (_SPACE, ("key", BYTES), _OPTIONS, ("forwarded", FLAG)), "(values, context, info)",
+            "If several calls wrote equal values, `calls` in `info` has (position in `values`, expiry) for each call.",
+            needed=3,
         ),
         "kv.put": RpcMethod(
             ANYBODY,
@@ -412,7 +414,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "A value of None deletes the key. In a keyspace, the option `keyspace` is its ID, and `write` is (operation, "
             "time to live or None, the client's clock in microseconds). The value of `increment` is an encoded integer, "
             "and its reply has the sum in place of the context. The value of `add` and `remove` is an encoded tuple of "
-            "members.",
+            "members. The option `request_id` is the caller's ID of an increment.",
             needed=5,
         ),
         "kv.scan": RpcMethod(
@@ -420,7 +422,9 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (_SPACE, ("prefix", BYTES), ("cursor", BYTES), ("limit", COUNT), _OPTIONS),
             "(((key, values, context), ...), cursor)",
             'The cursor b"" means the start in a request, and the end in a reply. A page before the end can be empty. '
-            "With the option `keyspace`, each item also has the expiries of its values.",
+            "With the option `keyspace`, each item also has the expiries of its values, and the `calls` of `kv.get`. "
+            "If the prefix begins with a group of an ordered keyspace, the items are in key order, and the option `range` "
+            "can be (start, end or None, reverse). The end is excluded.",
         ),
         "kv.keyspaces": RpcMethod(
             ANYBODY,
@@ -441,7 +445,8 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (("digest", HASH),),
             "(catalog, time, partitions, ((id, bytes, rows), ...))",
             'The catalog is b"" if it has the caller\'s digest, and None if the node has yet to fetch it. `partitions` is '
-            "the number that the node stores, or 0 until it has counted its rows.",
+            "the number that the node stores, or 0 until it has counted its rows. The tombstones of a keyspace have its ID "
+            'followed by b"-".',
         ),
         "kv.upgrade": RpcMethod(
             OPERATOR,
@@ -471,6 +476,12 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (_FROM, _SPACE, ("prefix", BYTES), ("place", many("partitions as u16s, the row before")),
              ("limit", COUNT)),
             '(((row, register), ...), last_row or b"")',
+        ),
+        "reg.range": RpcMethod(
+            NODE,
+            (_FROM, ("start", BYTES), ("end", BYTES), ("reverse", FLAG), ("limit", COUNT)),
+            "(((row, register), ...), has_more)",
+            "The first or the last rows in [start, end), which must be in one partition. Tombstones count for the limit.",
         ),
     },
     "Volumes": {
@@ -1105,7 +1116,20 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             OPERATOR,
             (("target", COUNT),),
             "(dropped,)",
-            "Drops the hints for a node. Anti-entropy then repairs that node instead.",
+            "Drops those hints for a node that a majority of their replicas has or takes. Anti-entropy then repairs "
+            "that node instead.",
+        ),
+        "hints.doubtful": RpcMethod(
+            OPERATOR,
+            (("after", BYTES),),
+            "(({id, key, type, value, written}, ...),)",
+            "A page of the values that may have been deleted, by ID. An empty page is the last.",
+        ),
+        "hints.resolve": RpcMethod(
+            OPERATOR,
+            (("ids", many("ids", BYTES)), ("restore", FLAG)),
+            "(found,)",
+            "Removes doubtful values from this node. With `restore`, they become new writes.",
         ),
         "tomb.prepare": RpcMethod(
             NODE,

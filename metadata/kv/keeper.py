@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import trio
 
 from dfs.base.hashing import PARTITIONS, digest
-from dfs.cluster.keyspaces import MAX_KEYSPACES, STATE_NAMES, STRICT, KeyspaceCatalog
+from dfs.cluster.keyspaces import ID_SIZE, MAX_KEYSPACES, STATE_NAMES, STRICT, KeyspaceCatalog
 from dfs.cluster.map import METADATA, ClusterMap, ClusterNode
 from dfs.env import Env, Reply, RequestContext
 from dfs.errors import (
@@ -29,6 +29,7 @@ from dfs.errors import (
     UnknownMethod,
 )
 from dfs.metadata.kv.cluster_time import ClusterTime
+from dfs.metadata.kv.format_switch import ORDERED, RECEIPTS
 from dfs.metadata.kv.ledger import KeyspaceLedger, RowUsage
 from dfs.metadata.kv.writer import KvWriter
 from dfs.rpc.mapkeeper import MapKeeper
@@ -57,9 +58,9 @@ class KeyspaceKeeper:
         number: int,
         get_map: Callable[[], ClusterMap],
         writer: KvWriter,
-        keeps_receipts: Callable[[], bool],
+        format_in_use: Callable[[], int],
     ) -> None:
-        self._keeps_receipts = keeps_receipts
+        self._format_in_use = format_in_use
         self._env = env
         self._number = number
         self._get_map = get_map
@@ -132,25 +133,34 @@ class KeyspaceKeeper:
 
     # -------------------------------------------------------------------------------------- usage
 
-    def usage(self, keyspace_id: bytes) -> RowUsage | None:
-        """Estimate one copy of a keyspace from the reachable nodes; None until one has counted.
+    def usage(self, account: bytes) -> RowUsage | None:
+        """Estimate one copy of an account from the reachable nodes; None until one has counted.
 
         Local changes since the last exchange are added as they are, which is too low unless the
         node has all partitions. Such a node takes growth from its own count instead, because a peer
         may already have reported the same write, and no write should be refused early.
+
+        One group can be most of an ordered keyspace, so the reachable nodes are no sample of it.
+        Its estimate is the least that their rows prove.
         """
         ledger, held = self.ledger, self._partitions()
-        own = ledger.of(keyspace_id)
-        then = self._own_then.get(keyspace_id, own) if self._reports else own
+        own = ledger.of(account)
+        then = self._own_then.get(account, own) if self._reports else own
         size, rows = then if ledger.counted else (0, 0)
-        partitions = held if ledger.counted else 0
+        partitions, largest = held if ledger.counted else 0, RowUsage(size, rows)
         for report in self._reports.values():
-            theirs = report.usage.get(keyspace_id, (0, 0))
+            theirs = report.usage.get(account, (0, 0))
             size, rows = size + theirs[0], rows + theirs[1]
             partitions += report.partitions
+            largest = max(largest, RowUsage(*theirs))
         if not partitions:
             return None
         scale, has_all = PARTITIONS / partitions, ledger.counted and held == PARTITIONS
+        keyspace = ledger.catalog.by_id.get(account[:ID_SIZE])
+        if keyspace is not None and keyspace.separator and not has_all:
+            scale = min(scale, 1 / self._get_map().params.n)
+            if largest.size > size * scale:
+                (size, rows), scale = largest, 1.0
 
         def estimate(total: int, now: int, before: int) -> int:
             if has_all:
@@ -171,7 +181,7 @@ class KeyspaceKeeper:
 
     def recounted(self) -> None:
         """Note that the ledger's numbers were corrected, which is no growth."""
-        self._own_then = {key: self.ledger.of(key) for key in self.ledger.catalog.by_id}
+        self._own_then = {key: self.ledger.of(key) for key in self.ledger.accounts()}
 
     def _partitions(self) -> int:
         current = self._get_map()
@@ -222,7 +232,7 @@ class KeyspaceKeeper:
                 log.debug("%s does not share its keyspaces: %s", node.name, e)
             else:
                 self.time.observe(node.number, time, asked_at)
-                counts = {keyspace_id: (size, rows) for keyspace_id, size, rows in usage}
+                counts = {account: (size, rows) for account, size, rows in usage}
                 answers[node.number] = data, _Report(partitions, counts) if partitions else None
 
         self.recounted()
@@ -260,7 +270,7 @@ class KeyspaceKeeper:
             self._unknown_since = min(self._unknown_since, self._env.clock.monotonic())
             if self._has_missed_keyspaces():
                 self._changed.set()
-        usage = tuple((key, *ledger.of(key)) for key in ledger.catalog.by_id)
+        usage = tuple((key, *ledger.of(key)) for key in ledger.accounts())
         time = self._env.clock.time_ns() // 1000
         partitions = self._partitions() if ledger.counted else 0
         return (data if self.complete else None, time, partitions, usage), b""
@@ -276,8 +286,10 @@ class KeyspaceKeeper:
                 for other in merged.overlapping(new.prefix):
                     if other.id != reserved:
                         raise AlreadyExists(f"keyspace {other.name} is in the way of {new.name}")
-                if not self._keeps_receipts():
-                    raise ConfigError("keyspaces need the newest format: run `dfs kv upgrade`")
+                if self._format_in_use() < (ORDERED if new.separator else RECEIPTS):
+                    raise ConfigError(
+                        f"keyspace {new.name} needs a newer format: run `dfs kv upgrade`"
+                    )
                 if len(merged.by_id) > MAX_KEYSPACES:
                     raise InvalidArgument(
                         f"the cluster has its limit of {MAX_KEYSPACES} keyspaces: drop one first"
@@ -285,7 +297,7 @@ class KeyspaceKeeper:
             await self._adopt(given)
         if reserved:  # The creator's scan must see the plain writes that were already accepted.
             await self._writer.write(())
-        return (self._encoded, self._get_map().epoch), b""
+        return (self.ledger.catalog.encode_for_clients(), self._get_map().epoch), b""
 
     def on_list(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         """Handle `kv.keyspaces`."""
@@ -293,5 +305,5 @@ class KeyspaceKeeper:
         readable = (b"",) if ctx.grants is None else tuple(ctx.grants.readable_keys)
         found = [k for k in found if any(map(k.overlaps, readable))]
         usages = (self.usage(k.id) if k.prefix.startswith(readable) else None for k in found)
-        listed = tuple((tuple(k), u and tuple(u)) for k, u in zip(found, usages, strict=True))
+        listed = tuple((k.record(), u and tuple(u)) for k, u in zip(found, usages, strict=True))
         return (listed, self.now() if found else 0), b""

@@ -7,7 +7,7 @@ after `PAGE_TIME`, even if it is empty, so that a slow scan makes progress befor
 
 Keys whose copies differ, or whose partition is moving, are read again with an ordinary get. A scan
 is not a snapshot. A key that exists throughout is returned once, and one that is created or deleted
-meanwhile may be missed.
+meanwhile may be missed. `ranges.py` has the scans within one group of an ordered keyspace.
 """
 
 from collections.abc import Awaitable, Callable
@@ -23,7 +23,7 @@ from dfs.cluster.keyspaces import ID_SIZE, Keyspace
 from dfs.cluster.map import METADATA, ClusterMap, Row
 from dfs.env import Rpc
 from dfs.errors import DfsError, InvalidArgument, NoQuorum, StaleEpoch
-from dfs.metadata.kv import datatypes, ledger, versions
+from dfs.metadata.kv import datatypes, ledger, readout, versions
 from dfs.metadata.kv.coordinator import KvCoordinator
 from dfs.metadata.kv.quorum import QuorumOptions, Requirement
 from dfs.metadata.kv.replica import HEAD, MAX_KEY, PREFIX, KvReplica
@@ -109,7 +109,7 @@ class Scanner:
             cut_at = max(until, trio.current_time() + PAGE_TIME / 2)
             for start in range(0, len(rows), PARALLEL_READS):
                 batch = {found: answers[found] for found in rows[start : start + PARALLEL_READS]}
-                agreed = await self._agree(batch, options, deadline, within)
+                agreed = await self.agree(batch, options, deadline, within)
                 for found in batch:
                     if values := agreed[found][0]:
                         key = within.key_of(found) if within else found[HEAD:]
@@ -122,14 +122,14 @@ class Scanner:
             window *= 2
         return tuple(items), row[1:]
 
-    async def _agree(
+    async def agree(
         self,
         copies: dict[bytes, list[bytes]],
         options: QuorumOptions,
         deadline: float,
         within: ScannedKeyspace | None,
     ) -> dict[bytes, tuple[Any, ...]]:
-        """Return the item of each row, without its key."""
+        """Turn the copies of each row from a read quorum into its item, without the key."""
         agreed: dict[bytes, tuple[Any, ...]] = {}
         errors: list[DfsError] = []
 
@@ -139,7 +139,8 @@ class Scanner:
             except DfsError as e:
                 errors.append(e)
             else:
-                agreed[row] = (values, context, info["expires"]) if within else (values, context)
+                typed = (info["expires"], info.get("calls", ())) if within else ()
+                agreed[row] = (values, context, *typed)
 
         doubtful = []
         for row, answers in copies.items():
@@ -148,12 +149,11 @@ class Scanner:
                 doubtful.append((row, plan.readers))
                 continue
             register = versions.decode(answers[0])
-            context = versions.encode_context(register[0])
             if within is None:
+                context = versions.encode_context(register[0])
                 agreed[row] = tuple([x[2] for x in register[1]]), context
             elif datatypes.settle(within.keyspace.type, register, within.now) is register:
-                values, expiries = datatypes.contents(within.keyspace.type, register)
-                agreed[row] = values, context, expiries
+                agreed[row] = tuple(readout.of_typed_key(within.keyspace.type, register))
             else:  # A get makes the expiry permanent.
                 doubtful.append((row, plan.readers))
         if doubtful:
@@ -176,7 +176,7 @@ class Scanner:
             typed = within and (within.keyspace.type, within.now)
             return await self._read(row, options, deadline, typed)
         given: dict[str, Any] = {} if options.level is None else {"level": options.level}
-        for name in ("n", "r", "w", "pr", "pw"):
+        for name in ("n", "r", "w", "pr", "pw", "zone"):
             if getattr(options, name) is not None:
                 given[name] = getattr(options, name)
         if options.eventual:

@@ -32,15 +32,18 @@ from dfs.errors import (
     to_wire,
 )
 from dfs.metadata.kv.coordinator import DONE, SEND, TICK, Effect, KvCoordinator
-from dfs.metadata.kv.format_switch import RECEIPTS, RegisterFormatSwitch
+from dfs.metadata.kv.format_switch import ORDERED, RECEIPTS, RegisterFormatSwitch
 from dfs.metadata.kv.keeper import KeyspaceKeeper
 from dfs.metadata.kv.operation import Ticket
 from dfs.metadata.kv.outbox import ERROR, Outbox
 from dfs.metadata.kv.peer_space import PeerSpace
+from dfs.metadata.kv.probing import PROBE_TIMEOUT, first_serving
 from dfs.metadata.kv.quorum import QuorumOptions
+from dfs.metadata.kv.ranges import RangeScanner, RowSpan, SpanSource
 from dfs.metadata.kv.replica import (
     GET,
     HINT,
+    LONE_MINT,
     MERGE,
     DigestUpdater,
     HintSink,
@@ -82,6 +85,7 @@ class KvService:
         inflight: WriteBudget | None = None,
         admit_user: Callable[[int], None] | None = None,
         is_nearly_full: Callable[[], bool] = lambda: False,
+        on_lone_write: Callable[[], None] = lambda: None,
     ) -> None:
         """Serve the registers in `store`.
 
@@ -90,8 +94,10 @@ class KvService:
         of that size are not taken now (deletes always are); `waiting` is for `KvReplica`.
         Copies on their way to other nodes are charged to `inflight`. `admit_user` replaces `admit`
         for the keys of users, and raises `DiskFull` already if the disk `is_nearly_full`.
+        `on_lone_write` is called when this node has stored a write that it must hand over.
         """
         self._env = env
+        self._on_lone_write = on_lone_write
         self._number = number
         self._get_map = get_map
         self._keeper = get_map if isinstance(get_map, MapKeeper) else None
@@ -102,21 +108,26 @@ class KvService:
         current = get_map()
         self.format = RegisterFormatSwitch(env.rpc, get_map, store)
         self.registers = KvReplica(
-            store, number, current, digests=digests, hints=hints, waiting=waiting
-        )
+            store, number, current, digests=digests, hints=hints, waiting=waiting,
+            all_keep_horizons=lambda: self.format.in_use >= ORDERED,
+            now_us=lambda: env.clock.time_ns() // 1000,
+        )  # fmt: skip
         self.replica = KvWriter(self.registers, store, env.clock, self._keeper)
         self.core = KvCoordinator(
-            number, current, is_up=is_up, keeps_receipts=lambda: self.format.in_use >= RECEIPTS
-        )
+            number, current, is_up=is_up, keeps_receipts=lambda: self.format.in_use >= RECEIPTS,
+            waiting=waiting,
+        )  # fmt: skip
         self.keyspaces = KeyspaceKeeper(
-            env, number, get_map, self.replica, self.core.keeps_receipts
+            env, number, get_map, self.replica, lambda: self.format.in_use
         )
-        self._router = KeyRouter(self.keyspaces, self._is_nearly_full)
+        self._router = KeyRouter(self.keyspaces, self._is_nearly_full, lambda: self.format.in_use)
         self._outbox = Outbox(
             env.rpc, env.clock, number, get_map, on_reply=self._on_reply,
             observe=self.core.observe, inflight=inflight, on_written=self._peer_space.note,
         )  # fmt: skip
         self._scanner = Scanner(env.rpc, number, self.core, get_map, self._offer, self._read)
+        self._spans = SpanSource(store, self.replica)
+        self._ranges = RangeScanner(env.rpc, self.core, self._scanner, self._spans, self._offer)
         self._ticker: Task | None = None  # parked: nothing is under way
 
     def handlers(self) -> dict[str, Handler]:
@@ -132,6 +143,7 @@ class KvService:
             "reg.format": self.format.on_survey,
             "reg.batch": self._batch,
             "reg.scan": self._scan_rows,
+            "reg.range": self._range_rows,
         }
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -176,6 +188,8 @@ class KvService:
                 now, answer, row, options, _answer_by(now, ctx.deadline), typed
             )
         except NotHome as e:
+            if not rest and self.core.may_serve_alone(row, options, is_write=False):
+                return self._forward_or_serve(self._get, ctx, "kv.get", args, e.details)
             return self._forward(ctx, "kv.get", args, rest, e)
         self._do(now, effects)
         self._wake_ticker()
@@ -208,6 +222,8 @@ class KvService:
                 now, answer, row, context, write, options, _answer_by(now, ctx.deadline)
             )
         except NotHome as e:
+            if not rest and self.core.may_serve_alone(row, options, is_write=True):
+                return self._forward_or_serve(self._put, ctx, "kv.put", args, e.details)
             return self._forward(ctx, "kv.put", args, rest, e)
         self._do(now, effects)
         self._wake_ticker()
@@ -229,12 +245,28 @@ class KvService:
         """Fetch the caller's newer map, and then run the handler."""
         assert self._keeper is not None  # noqa: S101 - only a keeper is late
         await self._keeper.catch_up(ctx.epoch)
-        made = handler(ctx, args, memoryview(b""))
-        if isinstance(made, tuple):
-            return made
-        if isinstance(made, Deferred):
-            return await _wait(made)
-        return await made
+        return await _reply_of(handler(ctx, args, memoryview(b"")))
+
+    async def _forward_or_serve(
+        self,
+        handler: Callable[[RequestContext, tuple[Any, ...], memoryview], Answer],
+        ctx: RequestContext,
+        method: str,
+        args: tuple[Any, ...],
+        replicas: tuple[int, ...],
+    ) -> Reply:
+        """Forward a request if a replica is within reach, or else run its handler again."""
+        clock = self._env.clock
+        timeout = min((ctx.deadline - clock.monotonic()) / 2, PROBE_TIMEOUT)
+        if timeout <= 0:
+            raise DeadlineExceeded(f"{method} has waited until its deadline: try again")
+        first = await first_serving(self._env.rpc, self._get_map(), self._number, replicas, timeout)
+        if first is not None:
+            others = (node for node in self.core.order(replicas) if node != first)
+            return await self._forward_on(ctx, method, args, (first, *others))
+        for node in replicas:
+            self.core.observe_silence(clock.monotonic(), node)
+        return await _reply_of(handler(ctx, args, memoryview(b"")))
 
     async def _forward_on(
         self, ctx: RequestContext, method: str, args: tuple[Any, ...], replicas: tuple[int, ...]
@@ -242,7 +274,7 @@ class KvService:
         clock, core = self._env.clock, self.core
         cluster = self._get_map()
         error: DfsError = Unreachable("no replica of the partition is known")
-        for tried, node in enumerate(core.order(tuple(replicas))):
+        for tried, node in enumerate(replicas):
             left = min(ctx.deadline - clock.monotonic(), MAX_TIMEOUT)
             if left <= 0:
                 break
@@ -279,13 +311,19 @@ class KvService:
         """Forward the operation to a replica, once. A second `NotHome` means the maps differ."""
         if rest:
             raise error
-        return self._forward_on(ctx, method, args, error.details)
+        return self._forward_on(ctx, method, args, self.core.order(tuple(error.details)))
 
     async def _scan(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         space, prefix, after, limit, given = args
         deadline = min(ctx.deadline, self._env.clock.monotonic() + MAX_TIMEOUT)
         keyspace = self._router.scanned(space, prefix, given)
         within = keyspace and ScannedKeyspace(keyspace, self.keyspaces.now())
+        if within is not None and within.keyspace.group_of(prefix):
+            now, given = self._env.clock.monotonic(), dict(given)
+            bounds = given.pop("range", None)
+            options, deadline = parse_options(given, keyspace), _answer_by(now, ctx.deadline)
+            page = await self._ranges.page(within, prefix, bounds, after, limit, options, deadline)
+            return page, b""
         items, cursor = await self._scanner.page(
             space, prefix, after, limit, parse_options(given, keyspace), deadline, within
         )
@@ -354,6 +392,14 @@ class KvService:
             await self.replica.write(())
         return await scan_rows(self.registers, ctx.epoch, space, prefix, wanted, limit), b""
 
+    async def _range_rows(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        _from_node, start, end, reverse, count = args
+        if self._keeper is not None and ctx.epoch > self._keeper.current.epoch:
+            await self._keeper.catch_up(ctx.epoch)
+        return tuple(await self._spans.read(ctx.epoch, RowSpan(start, end, reverse), count)), b""
+
     # ------------------------------------------------------------------------------------ effects
 
     def _do(self, now: float, effects: list[Effect]) -> None:
@@ -376,6 +422,8 @@ class KvService:
                         effects += core.on_reply(now, ticket, found)
                         continue
                 self.replica.submit(epoch, (request,), partial(self._on_own, ticket))
+                if request[0] == LONE_MINT:
+                    self.replica.submit(epoch, (), lambda _: self._on_lone_write())
             elif kind == DONE:
                 _, answer, result = effect
                 answer.answer(result if isinstance(result, DfsError) else (result, b""))
@@ -453,6 +501,15 @@ def _encoded(replies: list[Any]) -> tuple[Any, ...]:
         else:
             found.append(reply)
     return tuple(found)
+
+
+async def _reply_of(answer: Answer) -> Reply:
+    """Await whatever a handler has returned."""
+    if isinstance(answer, tuple):
+        return answer
+    if isinstance(answer, Deferred):
+        return await _wait(answer)
+    return await answer
 
 
 async def _wait(answer: Deferred) -> Reply:

@@ -1,14 +1,15 @@
 """The `discard` worker, which removes the partitions that have moved away from this node.
 
-It runs after a transition is complete. KV entries are discarded and never pushed: the current
-replicas have all acknowledged writes, and may have purged what only this node has. A blob is
-discarded only when every current replica has it durably, and is sent to those that lack it.
+A KV entry is discarded only when a majority of each replica set has it (`handover.py`), because a
+write at a weak level may exist nowhere else. That includes the writes that this node took while it
+reached no replica (`kv/coordinator.py`). A blob is discarded only after a transition is complete,
+and when every current replica has it durably. It is sent to those that lack it.
 
 - The removal of a KV entry carries its map epoch, and is refused if the partition's replicas have
   changed since. The removal of blobs checks the map under the write lock.
-- If the node regains a partition, leftover rows are cleared (`kv/regained.py`) or validated
+- If the node regains a partition, leftover rows become hints (`kv/regained.py`) or are validated
   (`rejoin.py`). The node then writes as a new actor (`kv/actors.py`), so forgotten dots are
-  harmless. Digests change in the same batch, and peers are not notified of discarded rows.
+  harmless. Digests change in the same batch.
 - The copies of a stand-in go in the same way, after `handoff.py` has removed their hints.
 - A waiting partition stops waiting once it is empty.
 - A node that is marked out keeps its blobs, because it will probably return soon.
@@ -17,18 +18,21 @@ discarded only when every current replica has it durably, and is sent to those t
 
 from collections.abc import Iterator, Sequence
 
-from dfs.base.hashing import PARTITIONS, digest
+from dfs.base.hashing import PARTITIONS
 from dfs.base.throttle import BandwidthLimit
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon.workers import Worker
 from dfs.env import Env, Priority
 from dfs.errors import Corrupt, DfsError
 from dfs.metadata.digests import BLOBS, REGISTERS, TABLES, rows_of
+from dfs.metadata.sync import doubtful
 from dfs.metadata.sync.antientropy import members
-from dfs.metadata.sync.steps import Pause, Purge, Steps, WriteLocal
+from dfs.metadata.sync.handover import Handover
+from dfs.metadata.sync.steps import Steps, WriteLocal
 from dfs.metadata.sync.synchronise import Synchroniser
 
 INTERVAL = 600.0
+RETRY_INTERVAL = 10.0  # seconds, while KV entries wait for their handover
 FIRST = 60.0  # seconds after the start
 ROWS = 256  # looked at in one step
 REPLY_TIMEOUT = 10.0  # seconds; the replica reads each blob to verify it
@@ -46,6 +50,7 @@ class Discard(Worker):
     ) -> None:
         super().__init__(env, interval, first=first)
         self.sync = sync
+        self._usual = interval
         self.bandwidth = BandwidthLimit(RATE)
         self.registers = 0  # removed since the start
         self.blobs = 0
@@ -53,11 +58,34 @@ class Discard(Worker):
 
     def map_changed(self, _old: ClusterMap, new: ClusterMap) -> None:
         """Wake the worker, because a transition may have ended."""
-        if self.rule_complete(new):
+        if self.rule_complete(new) or self._has_entries():
             self.wake()
 
+    def expect_entries(self) -> None:
+        """Note that this node has taken a write which it must hand over."""
+        if self._interval > RETRY_INTERVAL:
+            self._interval = RETRY_INTERVAL
+            self.wake()
+
+    def returned(self, _node: int) -> None:
+        """Wake the worker if it has KV entries, because the node may be their replica."""
+        if self._has_entries():
+            self.wake()
+
+    def keeps_copies(self) -> bool:
+        """Whether this node has KV entries outside its partitions, in any form."""
+        sync = self.sync
+        is_doubtful = bool(sync.store.scan(doubtful.PREFIX, b"", 1, skip_lost=True))
+        return bool(sync.hints.waiting()) or is_doubtful or self._has_entries()
+
+    def _has_entries(self) -> bool:
+        cluster, digests = self.sync.get_map(), self.sync.digests
+        return any(
+            digests.total(REGISTERS, p) and self.foreign_now(cluster, p) for p in range(PARTITIONS)
+        )
+
     def rule_complete(self, cluster: ClusterMap) -> bool:
-        """Nothing is discarded during a transition, while old replicas still serve and push."""
+        """No blob is discarded during a transition, while old replicas still serve and push."""
         return cluster.phase(METADATA) == 0
 
     def rule_everywhere(self, held: Sequence[bool]) -> bool:
@@ -83,13 +111,12 @@ class Discard(Worker):
         """Discard the rows that are safe to remove, and return their number."""
         sync = self.sync
         cluster = sync.get_map()
-        if not self.rule_complete(cluster):
-            self.progress = "replicas are moving; nothing is discarded until they have moved"
-            return 0
         if not all(sync.digests.built(table) for table in TABLES):
             self.progress = "waiting for the digests of this node"
             return 0
-        todo = list(self.foreign(cluster))
+        is_complete = self.rule_complete(cluster)
+        todo = [where for where in self.foreign(cluster) if is_complete or where[0] == REGISTERS]
+        handover = sync.handover()
         problems: list[str] = []
         removed = 0
         for i, (table, partition) in enumerate(todo):
@@ -98,7 +125,7 @@ class Discard(Worker):
                 break  # the next run uses the new map, and starts at once if the map is stable
             try:
                 if table == REGISTERS:
-                    removed += await self._registers(cluster, partition)
+                    removed += await self._registers(cluster, partition, handover)
                 else:
                     removed += await self._blobs(cluster, partition)
             except Corrupt as e:  # storage-repair's first
@@ -106,36 +133,35 @@ class Discard(Worker):
             except DfsError as e:
                 problems.append(f"partition {partition} keeps its rows for now: {e}")
         self.fraction = None
-        left = sum(1 for _ in self.foreign(sync.get_map())) if todo else 0
+        left = [table for table, _ in self.foreign(sync.get_map())]
+        self._interval = min(RETRY_INTERVAL, self._usual) if REGISTERS in left else self._usual
         self.progress = (
             f"{self.registers} KV entries and {self.blobs} blobs discarded, {self.pushed} blobs"
-            f" handed over, {left} partitions remaining"
+            f" handed over, {len(left)} partitions remaining"
         )
+        if not is_complete:
+            self.progress += "; replicas are moving, and keep their rows until they have moved"
+        if REGISTERS in left and handover.obstacle:
+            self.progress += f"; {handover.obstacle}"
         if problems:
             self.last_error = "; ".join(problems[:3])
         return removed
 
     # ---------------------------------------------------------------------------------- registers
 
-    async def _registers(self, cluster: ClusterMap, partition: int) -> int:
-        removed = await self.sync.run(self._purge(cluster, partition), self._rest)
+    async def _registers(self, cluster: ClusterMap, partition: int, handover: Handover) -> int:
+        sync = self.sync
+        if not any(map(handover.reaches, members(cluster, partition))):
+            return 0
+        removed = await sync.run(handover.empty(cluster, partition), self._rest)
         self.registers += removed
+        is_empty = not sync.digests.total(REGISTERS, partition)
+        if is_empty and sync.pull_first.waiting(partition) and sync.get_map() is cluster:
+            await sync.run(self._stop_waiting(partition))
         return removed
 
-    def _purge(self, cluster: ClusterMap, partition: int) -> Steps[int]:
-        sync = self.sync
-        removed = 0
-        after, more = b"", True
-        while more and sync.get_map().epoch == cluster.epoch:
-            rows, more = rows_of(sync.store, REGISTERS, partition, after, ROWS)
-            if rows:
-                after = rows[-1][0]
-                gone = yield Purge([(row, digest(v)) for row, v in rows], ghosts=True)
-                removed += sum(gone)
-                yield Pause(sum(len(v) for _, v in rows))
-        if sync.pull_first.waiting(partition) and not sync.digests.total(REGISTERS, partition):
-            yield WriteLocal(sync.pull_first.finish([partition]))
-        return removed
+    def _stop_waiting(self, partition: int) -> Steps[None]:
+        yield WriteLocal(self.sync.pull_first.finish([partition]))
 
     async def _rest(self, size: int, backlog: int) -> None:
         self.did(0, size)

@@ -4,7 +4,7 @@ from pkgutil import resolve_name
 
 from manual.pages import ROOT
 
-UNITS = {"KiB": 1 << 10, "MiB": 1 << 20, "min": 60, "days": 86400}
+UNITS = {"KiB": 1 << 10, "GiB": 1 << 30, "MiB": 1 << 20, "min": 60, "days": 86400}
 CONSTANTS = {
     ("Files", "File name"): "dfs.volume.items:MAX_NAME",
     ("Files", "Symbolic link target"): "dfs.volume.items:MAX_TARGET",
@@ -42,10 +42,14 @@ CONSTANTS = {
     ("Key-value store", "Value"): "dfs.metadata.kv.versions:MAX_VALUE",
     ("Key-value store", "Keyspaces"): "dfs.cluster.keyspaces:MAX_KEYSPACES",
     ("Key-value store", "Prefix of a keyspace"): "dfs.cluster.keyspaces:MAX_PREFIX",
+    ("Key-value store", "Separator of an ordered keyspace"): "dfs.cluster.keyspaces:MAX_SEPARATOR",
     ("Key-value store", "Key after its keyspace's prefix"): "dfs.cluster.keyspaces:MAX_SUFFIX",
     ("Key-value store", "Members of a set"): "dfs.cluster.keyspaces:MAX_MEMBERS",
     ("Key-value store", "Member of a set"): "dfs.cluster.keyspaces:MAX_MEMBER",
     ("Key-value store", "Members in one call"): "dfs.cluster.keyspaces:MEMBERS_PER_CALL",
+    ("Key-value store", "Request ID of an increment"): "dfs.cluster.keyspaces:MAX_REQUEST_ID",
+    ("Key-value store", "Request IDs that a counter remembers"): "dfs.cluster.keyspaces:REQUEST_IDS",
+    ("Key-value store", "Tombstones outside a keyspace's quota"): "dfs.cluster.keyspaces:FREE_TOMBSTONES",
     ("Key-value store", "Siblings of a key"): "dfs.metadata.kv.versions:MAX_SIBLINGS",
     ("Key-value store", "Recent puts that a key remembers"): "dfs.metadata.kv.receipts:FIRST_COUNT",
     ("Key-value store", "Resent puts that a key remembers"): "dfs.metadata.kv.receipts:RESENT_COUNT",
@@ -69,6 +73,7 @@ CONSTANTS = {
     ("Key-value gateway", "Bodies of all requests and responses in memory"): "dfs.kvgateway.memory:MAX_BUFFERED",
     ("Key-value gateway", "Keys in a page of a scan"): "dfs.client.keys.operations:MAX_PAGE",
     ("Key-value gateway", "Pages that are read at once"): "dfs.kvgateway.operations:MAX_SCANS",
+    ("Key-value gateway", "Pages within one group that are read at once"): "dfs.kvgateway.operations:MAX_RANGES",
     ("Backups", "Parts of one backup"): "dfs.admin.backups.catalog:MAX_PARTS",
     ("Dashboard", "Events"): "dfs.monitor.poller:MAX_EVENTS",
     ("Dashboard", "Names that are sorted together"): "dfs.dashboard.files:PART",

@@ -151,15 +151,21 @@ PINS = {
         "no_retry": (2, "K4:"),
         "short_receipt": (17, "K3:"),
     },
+    "partitions": {
+        "no_handover": (0, "P2:"),
+        "all_ghosts": (0, "P2:"),
+        "replicas_only": (0, "P1:"),
+        "no_horizon": (0, "P3:"),
+    },
     "keyspaces": {
         "late_expiry": (0, "T5:"),
-        "blank_member": (2, "T7:"),
-        "single_scan": (48, "T8:"),
+        "blank_member": (5, "T7:"),
         "kept_rows": (7, "T9:"),
+        "counted_tombstones": (7, "T9:"),
     },
     "kv": {
         "allcontext": (0, "covered: "),
-        "amnesia": (24, "fresh: "),
+        "amnesia": (26, "fresh: "),
         "hasty": (0, "copies: "),
         "limitmerge": (1, "covered: "),
         "m3": (4, "copies: "),
@@ -171,7 +177,7 @@ PINS = {
         "nodigest": (0, "converged: "),
         "nodot": (3, "unique: "),
         "nofence": (4, "fresh: "),
-        "nopr": (14, "fresh: "),
+        "nopr": (24, "fresh: "),
         "nopull": (26, "fresh: "),
         "nopw": (1, "copies: "),
         "noreadfence": (4, "fresh: "),
@@ -182,7 +188,7 @@ PINS = {
         "repair1": (3, "fresh: "),
         "repairpw": (58, "fresh: "),
         "resend": (0, "resend: "),
-        "showsold": (24, "fresh: "),
+        "showsold": (26, "fresh: "),
         "w-1": (0, "copies: "),
         "writea": (1, "copies: "),
         "writeb": (1, "copies: "),
@@ -256,6 +262,10 @@ PINS = {
     "recovery": {
         "drops_undecided": (0, "has lost commit"),
         "heeds_excluded": (0, "has seen forks"),
+    },
+    "ranges": {
+        "first_copy": (0, "R3:"),
+        "whole_replies": (1, "R2:"),
     },
     "redundancy": {
         "hasty": (0, "was not away for"),
@@ -359,7 +369,7 @@ DIRECTED = {
 # One run of these scenarios takes many CPU seconds, so the full tier has only their first mutant.
 EXPENSIVE = {
     *("collect", "collect_stripes", "endings", "growth", "intents", "maps", "operator"),
-    *("redundancy", "sites"),
+    *("partitions", "redundancy", "sites"),
 }
 CASES = [
     pytest.param(name, mutant, marks=pytest.mark.slow if index and name in EXPENSIVE else ())

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from dfs.cli.common.invocation import F, cluster_file, quorum_timeout, run_async
+from dfs.cli.common.invocation import F, chosen_zone, cluster_file, quorum_timeout, run_async
 from dfs.cli.common.units import duration
 from dfs.cli.keys.entries import key_text
 from dfs.cluster.keyspaces import LEVELS
@@ -45,7 +45,7 @@ def quorum_options(*names: str) -> Callable[[F], F]:
             "--level",
             type=levels,
             help="Consistency level: how many replicas must answer. local-quorum is a majority in "
-            "the coordinator's zone; each-zone is a majority in every zone. [default: that of the "
+            "the client's zone; each-zone is a majority in every zone. [default: that of the "
             "keyspace, or quorum]",
         )(command)
 
@@ -56,7 +56,8 @@ hex_option = click.option(
     "--hex",
     "as_hex",
     is_flag=True,
-    help="Read and print keys and values as hexadecimal, for binary data.",
+    help="Read and print keys and values as hexadecimal, for binary data. JSON output marks "
+    "binary data by itself.",
 )
 
 
@@ -83,13 +84,13 @@ def _lifetime(text: str) -> float:
     return duration(text) or math.inf
 
 
-def ttl_option(what: str) -> Callable[[F], F]:
+def ttl_option(what: str, default: str = "as the keyspace") -> Callable[[F], F]:
     """Add --ttl to a command that writes `what`."""
     return click.option(
         "--ttl",
         type=_lifetime,
         metavar="TIME|never",
-        help=f"Let {what} expire after this time, such as 90s or 7d. [default: as the keyspace]",
+        help=f"Let {what} expire after this time, such as 90s or 7d. [default: {default}]",
     )
 
 
@@ -101,7 +102,7 @@ def with_store(cluster_path: str | None, work: Callable[["KeyStore"], Awaitable[
     async def main() -> T:
         async with (
             reached(cluster_file(cluster_path)) as cluster,
-            open_store(cluster, timeout=quorum_timeout()) as store,
+            open_store(cluster, timeout=quorum_timeout(), zone=chosen_zone()) as store,
         ):
             return await work(store)
 

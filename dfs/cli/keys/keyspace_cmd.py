@@ -1,6 +1,7 @@
 """The `dfs kv` commands that create, list, change and drop keyspaces."""
 
 import os
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -19,11 +20,14 @@ from dfs.cli.common.invocation import (
 from dfs.cli.common.units import duration, limit_of_bytes
 from dfs.cli.display.tables import print_table
 from dfs.cli.keys.arguments import with_store
+from dfs.cli.keys.entries import key_text
+from dfs.cli.keys.zone_output import warn_of_single_replicas
 from dfs.cluster.keyspaces import ACTIVE, LEVELS, SIBLINGS, STATE_NAMES, STRICT, TYPES, Keyspace
 from dfs.errors import NotFound
 
 if TYPE_CHECKING:
     from dfs.client.keys.keyspace_client import KeyspaceStatus
+    from dfs.client.keys.store import KeyStore
 
 _level_option = click.option(
     "--level",
@@ -67,6 +71,12 @@ _prefix_argument = click.argument("prefix", callback=lambda _c, _p, text: os.fse
     help="For a strict keyspace, take over this restored, cloned or promoted volume with its keys. "
     "From then on, `dfs kv drop` deletes it.",
 )
+@click.option(
+    "--separator",
+    metavar="TEXT",
+    help="Order the keyspace. Keys that are equal up to the first TEXT after PREFIX form a group, "
+    "which is stored in one partition, in key order. It cannot be changed later.",
+)
 @_prefix_argument
 def create(
     cluster_path: str | None,
@@ -75,6 +85,7 @@ def create(
     ttl: float | None,
     quota: int | None,
     volume: str,
+    separator: str | None,
     prefix: bytes,
 ) -> JsonObject:
     """Create a keyspace for the keys that begin with PREFIX.
@@ -93,10 +104,13 @@ def create(
     Examples:
       dfs kv create carts/ --type set --level one --ttl 30d --quota 1G
       dfs kv create locks/ --type strict
+      dfs kv create chats/ --type lww --separator /
     """
+    if separator == "":
+        raise click.UsageError("--separator needs at least one character")
     settings: dict[str, Any] = {"level": level or "", "ttl": ttl or 0, "quota": quota or 0}
-    settings["volume"] = volume
-    new = with_store(cluster_path, lambda store: store.create_keyspace(prefix, kind, **settings))
+    settings |= {"volume": volume, "separator": os.fsencode(separator or "")}
+    new = _define(cluster_path, lambda store: store.create_keyspace(prefix, kind, **settings))
     click.echo(f"created keyspace {new.name}" + (new.volume and f" in volume {new.volume}"))
     return _as_json(new)
 
@@ -115,7 +129,7 @@ def set_(cluster_path: str | None, prefix: bytes, **settings: Any) -> JsonObject
     """
     if all(value is None for value in settings.values()):
         raise click.UsageError("nothing to change: give --level, --ttl or --quota")
-    new = with_store(cluster_path, lambda store: store.change_keyspace(prefix, **settings))
+    new = _define(cluster_path, lambda store: store.change_keyspace(prefix, **settings))
     click.echo(f"changed keyspace {new.name}")
     return _as_json(new)
 
@@ -150,8 +164,8 @@ def drop(cluster_path: str | None, yes: bool, prefix: bytes) -> JsonObject:
 def list_(cluster_path: str | None, as_json: bool) -> None:
     """List the keyspaces with their settings and usage.
 
-    Outside strict keyspaces, the usage is an estimate that includes the tombstones of deleted and
-    expired keys. To list keys, use `dfs kv scan`.
+    Outside strict keyspaces, the usage is an estimate. Deleted and expired keys do not count. To
+    list keys, use `dfs kv scan`.
     """
     found = with_store(cluster_path, lambda store: store.keyspaces())
     if as_json:
@@ -166,15 +180,27 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
 def _row(status: "KeyspaceStatus") -> tuple[str, ...]:
     keyspace, used, entries = status
     state = "" if keyspace.state == ACTIVE else f" ({STATE_NAMES[keyspace.state]})"
+    order = f", separator {key_text(keyspace.separator)}" if keyspace.separator else ""
     return (
         keyspace.name,
-        keyspace.type + state,
+        keyspace.type + order + state,
         "-" if keyspace.type == STRICT else keyspace.level or "quorum",
         format_duration(keyspace.ttl) if keyspace.ttl else "never",
         "?" if entries is None else str(entries),
         "?" if used is None else human_size(used),
         human_size(keyspace.quota) if keyspace.quota else "none",
     )
+
+
+def _define(
+    cluster_path: str | None, change: Callable[["KeyStore"], Awaitable[Keyspace]]
+) -> Keyspace:
+    async def work(store: "KeyStore") -> Keyspace:
+        keyspace = await change(store)
+        warn_of_single_replicas(store.cluster, keyspace)
+        return keyspace
+
+    return with_store(cluster_path, work)
 
 
 def _as_json(keyspace: Keyspace) -> JsonObject:
@@ -186,6 +212,7 @@ def _as_json(keyspace: Keyspace) -> JsonObject:
         "ttl": keyspace.ttl or None,
         "quota": keyspace.quota or None,
         "volume": keyspace.volume or None,
+        "separator": to_json(keyspace.separator) or None,
     }
 
 

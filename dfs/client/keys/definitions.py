@@ -44,6 +44,7 @@ from dfs.errors import (
     UnknownMethod,
     Unreachable,
     VolumeNotFound,
+    WrongVersion,
 )
 from dfs.rpc.hedging import all_answers
 from dfs.volume.parameters import KEYSPACE
@@ -80,7 +81,7 @@ class KeyspaceAdmin:
             )
         await self._require_empty(new)  # first, because a reservation blocks the existing keys
         if has_new_volume := new.type == STRICT and not new.volume:
-            new = new._replace(volume=_volume_name(new))
+            new = new._replace(volume=volume_name(new))
         elif new.volume:
             await self._check_volume(new, known, is_known=bool(wanted.id))
         try:
@@ -228,7 +229,7 @@ class KeyspaceAdmin:
                     node.metadata_addr, "kv.define", (catalog.encode(), reserved),
                     timeout=timeout,
                 )  # fmt: skip
-            except UnknownMethod:  # COMPAT(0.3)
+            except (UnknownMethod, WrongVersion):  # COMPAT(0.3), COMPAT(0.4)
                 raise ConfigError(
                     f"{node.name} runs an older release: upgrade all metadata nodes, and run `dfs"
                     " kv upgrade`"
@@ -288,7 +289,8 @@ def _find(catalog: KeyspaceCatalog, prefix: bytes) -> Keyspace:
     raise NotFound(f"no keyspace has the prefix {prefix!r:.140}: `dfs kv list` shows them")
 
 
-def _volume_name(keyspace: Keyspace) -> str:
+def volume_name(keyspace: Keyspace) -> str:
+    """A name for the volume of a strict keyspace."""
     words = re.findall(rb"[A-Za-z0-9]+", keyspace.prefix[:40])
     return "-".join(("kv", *(word.decode() for word in words), keyspace.id.hex()[:8]))
 

@@ -40,7 +40,7 @@ class KeyspaceStatus(NamedTuple):
     """A keyspace and its usage, which is None while it is unknown.
 
     `used` is the bytes that count towards the quota. Outside strict keyspaces, both numbers are
-    estimates that include the tombstones of deleted and expired keys.
+    estimates. Deleted and expired keys do not count.
     """
 
     keyspace: Keyspace
@@ -48,14 +48,28 @@ class KeyspaceStatus(NamedTuple):
     entries: int | None
 
 
+def refuse_quorum_options(keyspace: Keyspace, options: Options) -> None:
+    """Raise `InvalidArgument` for the options that a strict keyspace would ignore."""
+    if options.get("level") not in (None, "quorum") or options.keys() - {"level"}:
+        raise InvalidArgument(
+            f"keyspace {keyspace.name} is strict, and so always linearizable: omit the level"
+            " and the quorum options"
+        )
+
+
 class KeyspaceClient(KV):
     """The base of `KeyStore`, which adds the operations on keys."""
 
     def __init__(
-        self, cluster: Cluster, nursery: trio.Nursery, *, timeout: float = kv.TIMEOUT
+        self,
+        cluster: Cluster,
+        nursery: trio.Nursery,
+        *,
+        timeout: float = kv.TIMEOUT,
+        zone: str = "",
     ) -> None:
         """`nursery` runs the sessions of strict keyspaces, until `close`."""
-        super().__init__(cluster, timeout=timeout)
+        super().__init__(cluster, timeout=timeout, zone=zone)
         self.cluster, self.timeout = cluster, timeout
         self._nursery = nursery
         self._known = KeyspaceCatalog()
@@ -78,13 +92,26 @@ class KeyspaceClient(KV):
                 if e.outcome_unknown and not e.details:  # Its keyspace was dropped meanwhile.
                     self._learn(key, [])
                     raise
-                self._learn(key, [Keyspace(*e.details)] if e.details else [])
+                self._learn(key, [Keyspace.from_record(e.details)] if e.details else [])
             except VolumeDeleted:
                 before = self._known.find(key)
                 await self.find_keyspaces(key)
                 if self._known.find(key) == before:
                     raise
         raise Busy(f"the keyspace of {key!r:.60} keeps changing: try again")
+
+    def _placed_by(self, key: bytes) -> bytes:
+        keyspace = self._known.find(key)
+        return key if keyspace is None else keyspace.placed_by(key)
+
+    def _default_level(self, options: dict[str, Any]) -> str:
+        keyspace = self._known.by_id.get(options["keyspace"])
+        return keyspace.level if keyspace else ""
+
+    def is_known_group(self, prefix: bytes) -> bool:
+        """Whether a prefix is within one group, by the keyspaces that earlier calls have met."""
+        keyspace = self._known.find(prefix)
+        return keyspace is not None and bool(keyspace.group_of(prefix))
 
     def _learn(self, prefix: bytes, found: list[Keyspace]) -> None:
         """Replace what is known about the keys with a prefix."""
@@ -99,21 +126,17 @@ class KeyspaceClient(KV):
             try:  # This waits for a node that can serve the key, which names its keyspace.
                 await self._read(key, {"level": "one"}, self._deadline())
             except WrongKeyspace as e:
-                found = Keyspace(*e.details)
+                found = Keyspace.from_record(e.details)
             else:
                 found = None
         if (found and found.id) != (assumed and assumed.id):
-            raise WrongKeyspace("", *found or ())
+            raise WrongKeyspace("", *found.record() if found else ())
         where = f"keyspace {found.name} of the type {found.type}" if found else "no keyspace"
         raise InvalidArgument(f"{why}, but {key!r:.60} is in {where}: see `dfs kv create --help`")
 
     async def _current(self, keyspace: Keyspace, options: Options) -> Keyspace:
         """A strict keyspace with its recent settings. Raises `WrongKeyspace` if it is gone."""
-        if options.get("level") not in (None, "quorum") or options.keys() - {"level"}:
-            raise InvalidArgument(
-                f"keyspace {keyspace.name} is strict, and so always linearizable: omit the level"
-                " and the quorum options"
-            )
+        refuse_quorum_options(keyspace, options)
         now = self.cluster.clock.monotonic()
         if now < self._refreshed.get(keyspace.id, -math.inf) + STRICT_REFRESH:
             return keyspace
@@ -178,6 +201,7 @@ class KeyspaceClient(KV):
         ttl: float = 0,
         quota: int = 0,
         volume: str = "",
+        separator: bytes = b"",
     ) -> Keyspace:
         """Create a keyspace. It needs operator access, and all metadata nodes must be running.
 
@@ -185,12 +209,16 @@ class KeyspaceClient(KV):
         the defaults of its calls, and `quota` is in bytes. A strict keyspace can take over a
         `volume` that has its keys, such as a promoted mirror.
 
+        A `separator` makes a keyspace of any other type ordered. Keys that are equal up to its
+        first occurrence after the prefix form a group, of which `scan` can read ranges.
+
         Raises `AlreadyExists` if the prefix has keys or overlaps another keyspace, `NoQuorum`,
         `ConfigError` or `InvalidArgument`.
         """
         from dfs.client.keys.definitions import KeyspaceAdmin  # slow to import
 
         wanted = Keyspace(b"", 0, as_bytes(prefix, "prefix"), type, level, ttl, quota, volume)
+        wanted = wanted._replace(separator=as_bytes(separator, "separator"))
         return await KeyspaceAdmin(self.cluster, self.timeout).create(wanted)
 
     async def change_keyspace(

@@ -5,11 +5,13 @@ import math
 from collections.abc import AsyncGenerator, Iterable
 from typing import NamedTuple, Unpack, cast
 
+from dfs.base.backoff import backoff
 from dfs.base.codec import pack, unpack
 from dfs.base.ids import USER_SPACE
 from dfs.client import kv
 from dfs.client.keys.conditions import WriteCondition
-from dfs.client.keys.keyspace_client import REDIRECTS, KeyspaceClient
+from dfs.client.keys.key_range import KeyRange
+from dfs.client.keys.keyspace_client import REDIRECTS, KeyspaceClient, refuse_quorum_options
 from dfs.client.kv import KV, Entry, KvCall, Options, as_bytes, checked_key, checked_value
 from dfs.client.kv_contexts import covers, seal, unseal
 from dfs.cluster.keyspaces import (
@@ -23,8 +25,10 @@ from dfs.cluster.keyspaces import (
     REMOVE,
     STRICT,
     Keyspace,
+    KeyspaceCatalog,
     check_increment,
     check_members,
+    check_request_id,
 )
 from dfs.errors import (
     Busy,
@@ -40,7 +44,14 @@ from dfs.errors import (
 )
 
 MAX_PAGE = 1000  # entries
+PAGE_BYTES = 4 << 20  # of keys and values, at which the page of a range ends
+_OPTIONS = {*Options.__annotations__, "resent"}  # An import asks for the room of a resend.
 _NOT_APPLIED = (Busy, NotHome, StaleEpoch)  # errors that a coordinator raises only before a write
+_REFUSED = (
+    InvalidArgument,
+    Forbidden,
+    WrongKeyspace,
+)  # likewise, but no other node would accept it
 
 
 class KeyPage(NamedTuple):
@@ -60,7 +71,7 @@ class TypedKeyClient(KeyspaceClient):
 
         Raises `NoQuorum`, `Unreachable`, `Forbidden` or `InvalidArgument`.
         """
-        key = checked_key(key, options)
+        key = checked_key(key, _public(options))
 
         async def read(keyspace: Keyspace | None) -> Entry:
             if keyspace is not None and keyspace.type == STRICT:
@@ -74,18 +85,38 @@ class TypedKeyClient(KeyspaceClient):
         return await self._routed(key, read)
 
     async def scan(
-        self, prefix: bytes = b"", **options: Unpack[Options]
+        self,
+        prefix: bytes = b"",
+        *,
+        start: bytes | None = None,
+        end: bytes | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        **options: Unpack[Options],
     ) -> AsyncGenerator[Entry, None]:
-        """Yield the entries whose keys start with `prefix`, in hash order and not in key order.
+        """Yield the entries whose keys start with `prefix`, but at most `limit`.
+
+        Within one group of an ordered keyspace, the entries are in key order and come from one
+        partition. Any other scan is in hash order, and raises `InvalidArgument` for these:
+
+        - `start`, `end`: whole keys. The scan covers `start <= key < end`, in either direction. If
+          both begin with the group, the prefix can be omitted.
+        - `reverse`: begin with the greatest key.
 
         A key that exists during the whole scan is returned exactly once.
         """
-        cursor = b""
+        if limit is not None and (type(limit) is not int or limit < 1):
+            raise InvalidArgument(f"a limit must be at least 1, not {limit!r:.60}")
+        cursor, left = b"", limit or math.inf
         while True:
-            entries, cursor = await self.page(prefix, cursor, **options)
+            size = int(min(left, kv.PAGE))
+            entries, cursor = await self.page(
+                prefix, cursor, size, start=start, end=end, reverse=reverse, **options
+            )
             for entry in entries:
                 yield entry
-            if not cursor:
+            left -= len(entries)
+            if not cursor or not left:
                 return
 
     async def page(
@@ -93,26 +124,68 @@ class TypedKeyClient(KeyspaceClient):
         prefix: bytes = b"",
         cursor: bytes = b"",
         limit: int = kv.PAGE,
+        *,
+        start: bytes | None = None,
+        end: bytes | None = None,
+        reverse: bool = False,
         **options: Unpack[Options],
     ) -> KeyPage:
-        """Return up to `limit` entries of a `scan`, after the `cursor` of the previous page."""
-        prefix = as_bytes(prefix, "prefix")
+        """Return up to `limit` entries of a `scan`, after the `cursor` of the previous page.
+
+        Within a group, only the last page is short, unless a page reaches 4 MiB or spends half the
+        timeout on passing over deleted keys.
+        """
+        wanted = KeyRange.of(prefix, start, end, reverse)
         if type(limit) is not int or not 0 < limit <= MAX_PAGE:
             raise InvalidArgument(f"a page must have 1 to {MAX_PAGE} keys, not {limit!r:.60}")
-        if len(prefix) > kv.MAX_KEY:
-            raise InvalidArgument(f"a prefix must be at most {kv.MAX_KEY} bytes, not {len(prefix)}")
-        kv.check_level(options)
+        kv.check_level(_public(options))
         for _ in range(REDIRECTS):
-            with contextlib.suppress(WrongKeyspace, VolumeDeleted):  # a keyspace has come or gone
-                return await self._page_of_part(prefix, cursor, limit, options)
-        return await self._page_of_part(prefix, cursor, limit, options)
+            try:
+                return await self._page_of(wanted, cursor, limit, options)
+            except (WrongKeyspace, VolumeDeleted):  # A keyspace has come or gone.
+                self._learn(wanted.prefix, [])
+        return await self._page_of(wanted, cursor, limit, options)
+
+    async def _page_of(
+        self, wanted: KeyRange, cursor: bytes, limit: int, options: Options
+    ) -> KeyPage:
+        prefix = wanted.prefix
+        keyspace = self._known.find(prefix)
+        if keyspace is None or not keyspace.group_of(prefix):
+            found = [k for k in await self.find_keyspaces(prefix) if k.state != DROPPING]
+            keyspace = KeyspaceCatalog(found).find(prefix)
+            if keyspace is None or not keyspace.group_of(prefix):
+                if wanted.needs_order:
+                    raise wanted.refusal(keyspace)
+                return await self._page_of_part(prefix, found, cursor, limit, options)
+        return await self._page_of_group(keyspace, wanted, cursor, limit, options)
+
+    async def _page_of_group(
+        self, keyspace: Keyspace, wanted: KeyRange, cursor: bytes, limit: int, options: Options
+    ) -> KeyPage:
+        """A node bounds the work of a request, so a page may need several to pass dead keys."""
+        bounds = wanted.start or b"", wanted.end, wanted.reverse
+        given = cast("Options", {**_naming(keyspace, options), "range": bounds})
+        prefix, group, clock = wanted.prefix, keyspace.group_of(wanted.prefix), self.cluster.clock
+        _, after = _parse_cursor(cursor)
+        entries: list[Entry] = []
+        size, until = 0, clock.monotonic() + self.timeout / 2
+        while True:
+            more, after = await self._page(prefix, after, limit - len(entries), given, group)
+            for entry in more:
+                entry.info["type"] = keyspace.type
+                size += len(entry.key) + sum(map(len, entry.values))
+            entries += more
+            if not after:
+                return KeyPage(entries, b"")
+            if len(entries) == limit or size >= PAGE_BYTES or clock.monotonic() >= until:
+                return KeyPage(entries, pack((keyspace.prefix, after)))
 
     async def _page_of_part(
-        self, prefix: bytes, cursor: bytes, limit: int, options: Options
+        self, prefix: bytes, found: list[Keyspace], cursor: bytes, limit: int, options: Options
     ) -> KeyPage:
         """A scan visits the plain keys, and then each keyspace. The cursor names the part."""
         start, after = _parse_cursor(cursor)
-        found = [k for k in await self.find_keyspaces(prefix) if k.state != DROPPING]
         parts: dict[bytes, Keyspace | None] = {keyspace.prefix: keyspace for keyspace in found}
         if not any(prefix.startswith(k.prefix) and k.state == ACTIVE for k in found):
             parts[b""] = None
@@ -120,6 +193,8 @@ class TypedKeyClient(KeyspaceClient):
         if not left:
             return KeyPage([], b"")
         keyspace, after = parts[left[0]], after if left[0] == start else b""
+        if keyspace is not None and keyspace.type == STRICT and prefix.startswith(keyspace.prefix):
+            refuse_quorum_options(keyspace, options)  # In a wider scan, they apply to the rest.
         prefix = max(prefix, left[0], key=len)
         if keyspace is not None and keyspace.type == STRICT:
             entries, after = await self._strict().page(keyspace, prefix, after, limit)
@@ -178,7 +253,7 @@ class TypedKeyClient(KeyspaceClient):
         condition: WriteCondition | None,
         options: Options,
     ) -> Entry:
-        key = checked_key(key, options)
+        key = checked_key(key, _public(options))
         operation = DELETE if value is None else PUT
 
         async def write(keyspace: Keyspace | None) -> Entry:
@@ -201,16 +276,32 @@ class TypedKeyClient(KeyspaceClient):
         return await self._routed(key, write)
 
     async def increment(
-        self, key: bytes, amount: int = 1, *, ttl: float | None = None, **options: Unpack[Options]
+        self,
+        key: bytes,
+        amount: int = 1,
+        *,
+        ttl: float | None = None,
+        request_id: str | None = None,
+        **options: Unpack[Options],
     ) -> int:
         """Add to a counter, and return the sum that the coordinator knows afterwards.
 
-        Concurrent calls can return the same sum. `ttl` applies only if the call creates the
-        counter. The call is applied at most once: after an error with `outcome_unknown`, repeating
-        it can count twice. Raises the errors of `put`.
+        Concurrent calls can return the same sum. Raises the errors of `put`.
+
+        - `ttl`: the seconds from now until the whole counter expires. Without it, a new counter
+          gets the keyspace's default, and an existing one keeps its expiry.
+        - `request_id`: a unique text, such as a UUID. All calls with this ID and key count once,
+          so the client resends the call, and you can repeat it after an error. Another amount with
+          the same ID raises `InvalidArgument`.
+
+        Without an ID, the call is applied at most once, and repeating it after an error with
+        `outcome_unknown` can count twice.
         """
-        key = checked_key(key, options)
+        key = checked_key(key, _public(options))
         check_increment(amount)
+        if request_id is not None:
+            check_request_id(request_id)
+            options = cast("Options", {**options, "request_id": request_id})
 
         async def write(keyspace: Keyspace | None) -> int:
             given = await self._writing(key, keyspace, INCREMENT, ttl, options)
@@ -219,32 +310,42 @@ class TypedKeyClient(KeyspaceClient):
         return await self._routed(key, write)
 
     async def _increment(self, key: bytes, amount: int, options: Options) -> int:
-        """The read finds a live coordinator, and shows it the deletes that it has missed."""
+        """Send an increment until it is done. After an unknown outcome, that needs a request ID."""
         deadline, clock, full = self._deadline(), self.cluster.clock, set[int]()
-        failures = 0
+        may_resend, failures, unanswered = "request_id" in options, 0, 0
         while True:
-            read = KvCall("kv.get", (USER_SPACE, key, {**options, "eventual": True}), deadline)
-            read.skipped = failures
-            _, seen, info = await self._call(read, key)
-            node, request = info["coordinator"], self.cluster.random.randbytes(16)
-            args = (USER_SPACE, key, pack(amount), seen, {**options, "request": request})
+            node = None
             try:
+                node, seen = await self._coordinator_of_increment(key, options, failures, deadline)
+                given = {**options, "request": self.cluster.random.randbytes(16)}
+                args = (USER_SPACE, key, pack(amount), seen, given)
                 left = max(deadline - clock.monotonic(), 0.001)
-                return int((await self._attempt(node, "kv.put", args, left))[0])
+                limit = backoff(unanswered // 2, kv.ATTEMPT_TIMEOUT, left) if may_resend else left
+                return int((await self._attempt(node, "kv.put", args, limit))[0])
             except DfsError as e:
-                refused = isinstance(e, DiskFull) and not e.details
-                if not refused and not isinstance(e, _NOT_APPLIED):
-                    e.outcome_unknown = not isinstance(
-                        e, InvalidArgument | Forbidden | WrongKeyspace
-                    )
-                    self._note_failure(node, e)
+                is_full = isinstance(e, DiskFull) and not e.details
+                is_unknown = not (node is None or is_full or isinstance(e, _NOT_APPLIED + _REFUSED))
+                unanswered += is_unknown
+                e.outcome_unknown = unanswered > 0
+                if node is None or isinstance(e, _REFUSED) or (is_full and node in full):
                     raise
-                if refused and node in full:
+                self._note_failure(node, e)
+                if is_unknown and not may_resend:
                     raise
-                full |= {node} if refused else set()
+                full |= {node} if is_full else set()
                 await self._pause(failures := failures + 1, deadline)
                 if clock.monotonic() >= deadline:
                     raise
+
+    async def _coordinator_of_increment(
+        self, key: bytes, options: Options, skipped: int, deadline: float
+    ) -> tuple[int, bytes]:
+        """A read finds a live coordinator, and shows it the writes that it has missed."""
+        given = {name: value for name, value in options.items() if name != "request_id"}
+        read = KvCall("kv.get", (USER_SPACE, key, {**given, "eventual": True}), deadline)
+        read.skipped = skipped
+        _, seen, info = await self._call(read, key)
+        return info["coordinator"], seen
 
     async def add(
         self, key: bytes, *members: bytes, ttl: float | None = None, **options: Unpack[Options]
@@ -273,7 +374,7 @@ class TypedKeyClient(KeyspaceClient):
         ttl: float | None,
         options: Options,
     ) -> None:
-        key = checked_key(key, options)
+        key = checked_key(key, _public(options))
         listed = tuple(as_bytes(member, "member") for member in members)
         check_members(listed)
         earlier = b"" if context is None else unseal(key, as_bytes(context, "context"))
@@ -307,6 +408,16 @@ class TypedKeyClient(KeyspaceClient):
         cast("Keyspace", keyspace).lifetime(ttl)
         write = operation, ttl, self.cluster.clock.time_ns() // 1000
         return cast("Options", {**_naming(keyspace, options), "write": write})
+
+
+def _public(options: Options) -> Options:
+    """Refuse what is no option of a caller. A node might take it for a part of the protocol."""
+    if unknown := options.keys() - _OPTIONS:
+        raise InvalidArgument(
+            f"this operation has no option {min(unknown)!r:.60}; the consistency options are"
+            f" {', '.join(Options.__annotations__)}"
+        )
+    return options
 
 
 def _naming(keyspace: Keyspace | None, options: Options) -> Options:

@@ -8,6 +8,7 @@ from click.testing import CliRunner
 from dfs.cli.commands import cli
 from dfs.cli.runner import run as run_to_end
 from dfs.errors import ConfigError, InvalidArgument, NoQuorum, NotFound, UnknownMethod, Unreachable
+from dfs.metadata.kv.format_switch import NEWEST
 from tests.support.clusters.fakecluster import FakeCluster
 
 
@@ -42,6 +43,11 @@ def test_put_get_delete(cluster):
     error = run("kv", "get", "colour", fails=NotFound)
     assert str(error.exception) == "the key colour has no value"
     assert json.loads(run("kv", "get", "colour", "--json").stdout)["values"] == []
+
+
+def test_a_scan_for_keys_leaves_the_values_out_of_its_json(cluster):
+    run("kv", "put", "colour", "blue")
+    assert json.loads(run("kv", "scan", "--keys", "--json").stdout) == [{"key": "colour"}]
 
 
 def test_a_missing_key_is_one_line_and_status_one(cluster, capsys):
@@ -177,10 +183,12 @@ LSM = {
 
 
 def test_upgrade_prints_the_format_or_names_an_older_node(cluster):
-    cluster.answers["kv.upgrade"] = (2,)
-    assert json.loads(run("kv", "upgrade", "--json").stdout) == {"format": 2}
-    cluster.answers["kv.upgrade"] = UnknownMethod("kv.upgrade")
-    assert "node1 runs an older release" in str(run("kv", "upgrade", fails=ConfigError).exception)
+    cluster.answers["kv.upgrade"] = (NEWEST,)
+    assert json.loads(run("kv", "upgrade", "--json").stdout) == {"format": 3}
+    for answer in ((NEWEST - 1,), UnknownMethod("kv.upgrade")):
+        cluster.answers["kv.upgrade"] = answer
+        refused = run("kv", "upgrade", fails=ConfigError)
+        assert "node1 runs an older release" in str(refused.exception)
 
 
 def test_lsm_shows_every_node_or_one(cluster):
@@ -225,7 +233,7 @@ def test_lsm_reports_damage_full_disks_and_unresponsive_nodes(cluster):
 def kept(node, count, **more):
     return {
         "node": node, "count": count, "bytes": 2048 * count, "age": 12.0, "dirty": False,
-        "stored": 5, "delivered": 2, "dropped": 1, **more,
+        "stored": 5, "delivered": 2, "dropped": 1, "lasting": True, **more,
     }  # fmt: skip
 
 
@@ -283,6 +291,38 @@ def test_hints_drop(cluster):
     found = run("hints", "drop", "node3")
     assert "not asked: node1: " in found.stderr
     run("hints", "drop", "node1", "--at", "nobody", fails=ConfigError)
+
+
+def test_hints_drop_says_what_it_keeps_and_what_an_older_node_may_lose(cluster):
+    held = {cluster.address("node1"): (kept(3, 2),)}
+    held[cluster.address("node2")] = (kept(3, 1, lasting=None),)
+    cluster.answers["hints.list"] = lambda address, _args: (held.get(address, ()),)
+    cluster.answers["hints.drop"] = lambda address, _args: (address == cluster.address("node2"),)
+    found = run("hints", "drop", "node3")
+    assert "kept 2 hints for node3 (2 at node1) that may be the only copies" in found.stdout
+    assert "node2 runs an older release" in found.stderr
+
+
+def test_a_doubtful_value_is_exported_and_restored_once(cluster):
+    value = {"id": b"i" * 12, "key": b"k", "type": "plain", "value": b"\xff", "written": 10**15}
+    name, resolved = value["id"].hex(), []
+
+    def resolve(_address, args):
+        resolved.append(args[1])
+        return (1,)
+
+    cluster.answers["hints.doubtful"] = lambda _address, args: (() if args[0] else (value,),)
+    cluster.answers["hints.resolve"] = resolve
+    assert run("hints", "doubtful").stdout.count(name) == 3
+    exported = json.loads(run("hints", "doubtful", "node2", "--json").stdout)
+    assert (exported["id"], exported["key"], exported["value"]) == (name, "k", {"hex": "ff"})
+    assert run("hints", "restore", name).stdout == "restored 1 value\n"
+    assert run("hints", "discard", "--all").stdout == "discarded 1 value\n"
+    assert resolved == [True] + [False] * 5
+    run("hints", "restore", "00", fails=NotFound)
+    run("hints", "restore", "no ID", fails=InvalidArgument)
+    cluster.down.add(cluster.address("node1"))
+    run("hints", "doubtful", fails=Unreachable)
 
 
 def test_a_cluster_that_cannot_be_reached(cluster):

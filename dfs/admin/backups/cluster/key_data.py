@@ -4,6 +4,7 @@ The keys of a strict keyspace are not among these records, because its volume ha
 """
 
 from contextlib import aclosing
+from operator import attrgetter
 
 from dfs.admin import restore_marks
 from dfs.admin.backups.catalog import StoredBackup
@@ -30,7 +31,7 @@ async def capture(cluster: Cluster, timeout: float, out: RecordWriter) -> None:
     async with open_store(cluster, timeout=timeout) as store:
         for keyspace in await store.find_keyspaces():
             if keyspace.state == ACTIVE:
-                await out.add(records.KEYSPACE, keyspace.prefix, pack(tuple(keyspace)))
+                await out.add(records.KEYSPACE, keyspace.prefix, pack(keyspace.record()))
                 if keyspace.type != STRICT:
                     await _capture_keys(store, keyspace, out)
 
@@ -44,7 +45,8 @@ async def _capture_keys(store: KeyStore, keyspace: Keyspace, out: RecordWriter) 
                 await out.add(records.TYPED_DATA, key, kind.encode(), pack(expires), *values)
 
 
-def _saved(record: ClusterRecord) -> SavedEntry:
+def saved_entry(record: ClusterRecord) -> SavedEntry:
+    """The key in a record of one of the `DATA_KINDS`."""
     if record.kind == records.KV_DATA:
         return SavedEntry(record.key, "", record.values, (0,) * len(record.values))
     kind, expires, *values = record.values
@@ -63,7 +65,9 @@ class KeyDataRestore:
         self._report = report
         (origin,) = index[records.ORIGIN]
         self._whole = f"data/{origin.hex()}".encode()
-        self._keyspaces = [Keyspace(*unpack(data)) for (data,) in index[records.KEYSPACE].values()]
+        self._keyspaces = [
+            Keyspace.from_record(unpack(data)) for (data,) in index[records.KEYSPACE].values()
+        ]
         self._skipped: tuple[bytes, ...] = ()  # the prefixes of keyspaces that are not restored
         self._different = 0
 
@@ -130,8 +134,8 @@ class KeyDataRestore:
 
     async def _existing(self, keyspace: Keyspace) -> Keyspace | None:
         found = await self._data.keyspace_of(keyspace.prefix)
-        same = (ACTIVE, keyspace.prefix, keyspace.type, keyspace.volume)
-        if found is not None and (found.state, found.prefix, found.type, found.volume) == same:
+        permanent = attrgetter("prefix", "type", "volume", "separator")
+        if found is not None and found.state == ACTIVE and permanent(found) == permanent(keyspace):
             return found
         return None
 
@@ -153,7 +157,7 @@ class KeyDataRestore:
         if record.key.startswith(self._skipped):
             return
         try:
-            outcome = await write_saved(self._data, _saved(record), replace=False)
+            outcome = await write_saved(self._data, saved_entry(record), replace=False)
         except (TooManySiblings, InvalidArgument) as e:  # Merges can exceed a writer's limits.
             self._report.errors.append(f"key {record.key!r:.100}: {e}")
         else:

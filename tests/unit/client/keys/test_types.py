@@ -8,15 +8,25 @@ import trio
 
 from dfs.base.ids import CLUSTER_SPACE, ROOT_INO
 from dfs.client.keys.store import open_store
-from dfs.client.kv import BLIND, KV
+from dfs.client.kv import BLIND, KV, partition_of_key
 from dfs.cluster.keyspaces import MAX_MEMBERS, MAX_SUFFIX, TYPES
+from dfs.cluster.map import METADATA
 from dfs.errors import DiskFull, InvalidArgument, NoQuorum, QuotaExceeded
-from dfs.metadata.kv import versions
+from dfs.metadata.kv import routing, versions
 from dfs.metadata.kv.keeper import KeyspaceKeeper
+from dfs.metadata.sync.tombstones import GRACE
 from tests.unit.client.keys.world import running, stored
 
 full = pytest.mark.full
 LEADERLESS = TYPES[:-1]
+
+
+def live(world):
+    """The rows with values on each running node."""
+    return [
+        {row: data for row, data in rows.items() if not versions.is_encoded_tombstone(data)}
+        for rows in stored(world)
+    ]
 
 
 async def write(keys, key, **options):
@@ -95,6 +105,70 @@ async def test_an_increment_whose_reply_is_lost_counts_once_and_says_so():
 
 
 @full
+async def test_an_increment_with_a_request_id_is_resent_until_a_reply_arrives():
+    async with running("counter", machines=4) as (world, keys):
+        attempt, asked = keys._attempt, []
+
+        async def first_is_cut_off(node, method, *rest):
+            if method == "kv.put":
+                asked.append(node)
+                for other in ("client", "m1", "m2", "m3", "m4") if len(asked) == 1 else ():
+                    world.network.block(f"m{node}", other)
+            return await attempt(node, method, *rest)
+
+        keys._attempt = first_is_cut_off
+        assert await keys.increment(b"counter/k", 10, request_id="order") == 10
+        world.network.heal()
+        await trio.sleep(5)
+        assert len(set(asked)) == 2
+        assert (await keys.get(b"counter/k", level="all")).values == (b"10",)
+
+
+@full
+async def test_the_tombstone_of_a_reset_counter_is_not_purged_while_any_node_is_away():
+    async with running("counter", machines=4, level="all") as (world, keys):
+        await keys.increment(b"counter/k")
+        await keys.delete(b"counter/k")
+        partition = partition_of_key(b"counter/k")
+        replicas = world.map.replicas(METADATA, partition)
+        sync = world.machines[replicas[0] - 1].services[METADATA].sync
+        for alive, prepared in ((replicas, 0), (range(1, 5), 1)):
+            sync.alive = alive.__contains__  # This cluster has no gossip.
+            steps = sync.tombstones.prepare(partition, sync.now() + 2 * GRACE)
+            assert await sync.run(steps) == prepared
+
+
+@full
+async def test_equal_concurrent_values_are_siblings_in_gets_and_scans():
+    async with running("siblings") as (_, keys):
+        for key in (b"plain", b"siblings/k"):
+            read = await keys.put(key, b"5")
+            *_, second = [await keys.put(key, b"4", context=read.context) for _ in range(2)]
+            (scanned,) = [entry async for entry in keys.scan(key)]
+            for entry in (scanned, await keys.get(key)):
+                assert (entry.values, entry.expires) == ((b"4", b"4"), (None, None))
+            await keys.put(key, b"3", context=second.context)
+            assert (await keys.get(key)).values == (b"3", b"4")
+
+
+@full
+async def test_tombstones_count_towards_a_quota_only_beyond_their_own_limit(monkeypatch):
+    monkeypatch.setattr(routing, "FREE_TOMBSTONES", 5000)
+    async with running("siblings", quota=1000) as (world, keys):
+
+        async def churn():
+            for n in range(200):
+                await keys.put(b"siblings/%d" % n, bytes(300), level="all")
+                await keys.delete(b"siblings/%d" % n, level="all")
+
+        with pytest.raises(QuotaExceeded, match="of their tombstones count; wait"):
+            await churn()
+        await trio.sleep(5)
+        assert [status[1:] for status in await keys.keyspaces()] == [(0, 0)]
+        assert 5000 < sum(len(row) + len(data) for row, data in stored(world)[0].items()) <= 6000
+
+
+@full
 async def test_a_removal_with_the_context_of_a_dropped_keyspace_is_refused_at_once():
     async with running("set") as (_, keys):
         await keys.add(b"set/k", b"a")
@@ -162,9 +236,9 @@ async def test_a_keyspace_at_its_quota_refuses_growth_but_not_deletes_or_volumes
         async with world.filesystem(world.connect("mount"), "v") as fs:
             await fs.mkdir(ROOT_INO, b"writable", 0o755)
         await keys.change_keyspace(f"{kind}/".encode(), quota=95_000)
-        before = stored(world)
+        before = live(world)
         await keys.delete(names[9])
-        assert stored(world) == before
+        assert live(world) == before
         await keys.put(names[2], bytes(10_899 if kind != "strict" else 1))
         await keys.delete(names[0])
         await keys.put(names[1], b"smaller")
