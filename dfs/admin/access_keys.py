@@ -1,5 +1,6 @@
 """Creates, finds and removes the access keys of users. All of this requires operator access."""
 
+from dfs.admin.newest_records import NewestRecords
 from dfs.admin.restore_marks import prevent_revival
 from dfs.auth.access_keys import KEY_ID, PREFIX, AccessKey, KeyState
 from dfs.auth.grants import PREFIX as USER_PREFIX
@@ -19,10 +20,11 @@ class AccessKeyStore:
         """Use an open connection. `timeout` limits each request, in seconds.
 
         With `without_quorum`, `find` and `grants` settle for one replica if no quorum answers.
+        They never return an older state than they have returned before.
         """
         self._clock = cluster.clock
         self._kv = KV(cluster, space=CLUSTER_SPACE, timeout=timeout)
-        self._read = self._kv.get_or_stale if without_quorum else self._kv.get
+        self._read = NewestRecords(cluster, timeout).get if without_quorum else self._kv.get
 
     async def add(self, user: str) -> AccessKey:
         """Create a key for a user; raises `NotFound`, or `InvalidArgument` after the expiry."""

@@ -5,9 +5,12 @@ key's record or of its user's. The gateway then uses what it has last read, for 
 
 `run` reads the records in the background, for two reasons. Requests need not wait for reads that
 time out. And an idle key that was revoked long before a partition must not work again during it.
+
+The store must never return an older record after a newer one (`NewestRecords`).
 """
 
 import logging
+import math
 from dataclasses import dataclass
 
 import trio
@@ -30,9 +33,8 @@ _OUT_OF_REACH = (NoQuorum, Unreachable, DeadlineExceeded, Busy, NotHome, StaleEp
 @dataclass(slots=True)
 class _KnownKey:
     key: AccessKey
-    grants: Grants | None
-    read_at: float  # when the last read of both records began
-    checked_at: float  # the same, or when a later read gave up
+    read_at: float = -math.inf  # when the last read of both records began
+    checked_at: float = -math.inf  # the same, or when a later read gave up
     is_used: bool = False  # since the last read began
     reading: trio.Event | None = None
 
@@ -48,6 +50,7 @@ class KnownAccessKeys:
         self._store = store
         self._clock = clock
         self._known: dict[str, _KnownKey] = {}
+        self._grants: dict[str, Grants | None] = {}  # by user, so a change reaches all their keys
 
     async def lookup(self, key_id: str) -> tuple[AccessKey, Grants | None] | None:
         """Return a key in any state and its user's record, or None if there is no such key.
@@ -59,18 +62,26 @@ class KnownAccessKeys:
         while (known := self._known.get(key_id)) and now < known.read_at + GRACE:
             known.is_used = True
             if now < known.checked_at + MAX_AGE:
-                return known.key, known.grants
+                return known.key, self._grants[known.key.user]
             await self._refresh(known)
         try:
-            key = await self._store.find(key_id)
-            grants = None if key is None else await self._store.grants(key.user)
+            return await self._learn(key_id)
         except DfsError as e:
             log.warning("cannot read access key %s: %s", key_id, e)
             raise
-        if key is None:
+
+    async def _learn(self, key_id: str) -> tuple[AccessKey, Grants | None] | None:
+        began = self._clock.monotonic()
+        if (key := await self._store.find(key_id)) is None:
+            self._known.pop(key_id, None)
             return None
-        if not self._is_revoked(key, grants):
-            self._known[key_id] = _KnownKey(key, grants, now, now)
+        # Another task may see the key's removal during the next read. It then drops this entry.
+        known = self._known.setdefault(key_id, _KnownKey(key))
+        grants = self._grants[key.user] = await self._store.grants(key.user)
+        if self._is_revoked(key, grants):
+            self._known.pop(key_id, None)
+        elif began > known.read_at:
+            known.read_at = known.checked_at = began
         return key, grants
 
     async def run(self) -> None:
@@ -111,8 +122,8 @@ class KnownAccessKeys:
         async def read(*, of_user: bool) -> None:
             try:
                 if of_user:
-                    known.grants = await self._store.grants(key.user)
-                    is_valid = not self._is_revoked(key, known.grants)
+                    grants = self._grants[key.user] = await self._store.grants(key.user)
+                    is_valid = not self._is_revoked(key, grants)
                 else:
                     is_valid = await self._store.find(key.id) == key
             except _OUT_OF_REACH as e:

@@ -105,3 +105,24 @@ async def test_many_idle_keys_cause_a_bounded_load_and_are_read_before_their_nex
         await trio.sleep(MAX_AGE + 0.5)
         assert records.reads <= 2 * IDLE_READS * MAX_AGE
         assert await keys.lookup(many[-1].id) is None
+
+
+async def test_a_key_that_is_removed_during_its_first_lookup_does_not_become_known():
+    keys = KnownAccessKeys(records := Records(), SimClock())
+
+    async def slow_grants(_user):
+        del records.stored[KEY.id]
+        assert await keys.lookup(KEY.id) is None
+        return GRANTS
+
+    records.grants = slow_grants
+    await keys.lookup(KEY.id)
+    assert await keys.lookup(KEY.id) is None
+
+
+async def test_a_change_that_one_key_has_revealed_applies_to_all_keys_of_the_user():
+    keys = KnownAccessKeys(records := Records(), SimClock())
+    await keys.lookup(KEY.id)
+    records.stored |= {"other": replace(KEY, id="other"), KEY.user: None}
+    await keys.lookup("other")
+    assert await keys.lookup(KEY.id) == (KEY, None)
