@@ -74,6 +74,8 @@ async def import_keys(
 
     async def write(line: tuple[int, SavedEntry]) -> None:
         number, saved = line
+        if target := targets.find(saved.key):
+            saved = saved.with_default_ttl(target.ttl, store.now())
         try:
             outcome = await write_saved(store, saved, replace=True)
         except (InvalidArgument, TooManySiblings, ConditionFailed) as e:  # Other keys may work.

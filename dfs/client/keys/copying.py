@@ -44,6 +44,12 @@ class SavedEntry(NamedTuple):
         expires = entry.info.get("expires") or (0,) * len(entry.values)
         return cls(entry.key, entry.type, entry.values, tuple(expires))
 
+    def with_default_ttl(self, ttl: float, now: int) -> "SavedEntry":
+        """Give the values of a plain key that moves into a keyspace their time to live there."""
+        if self.type or not ttl:
+            return self
+        return self._replace(expires=tuple(t or now + round(ttl * 1e6) for t in self.expires))
+
     def check_fits(self, target: str) -> None:
         """Raise `InvalidArgument` unless a key of the type `target` can hold all of it."""
         if target != self.type and {target, self.type} & {COUNTER, SET}:
@@ -78,8 +84,8 @@ def _oldest_first(saved: SavedEntry, now: int = 0) -> dict[_Sibling, int]:
 async def write_saved(store: TypedKeyClient, saved: SavedEntry, *, replace: bool) -> str:
     """Give a key its saved values, and return `WRITTEN`, `UNCHANGED`, `KEPT` or `EXPIRED`.
 
-    Without `replace`, a key that has other values is `KEPT`. If anything expires, the store must
-    have listed its keyspaces, so that it knows the time.
+    Without `replace`, a key that has other values is `KEPT`, and present values keep their expiry.
+    If anything expires, the store must have listed its keyspaces, so that it knows the time.
     """
     now = store.now()
     wanted = _oldest_first(saved, now)
@@ -95,19 +101,17 @@ async def write_saved(store: TypedKeyClient, saved: SavedEntry, *, replace: bool
     begun = entry.type == SET or present.keys() == {*[*wanted][: len(present)]}
     if not replace and (extra or not begun):
         return KEPT
-    # A plain key that moves into a keyspace gets that keyspace's default time to live.
-    checks_expiry = replace and bool(saved.type)
     missing = {
         value: expires
         for value, expires in wanted.items()
-        if value not in present or (checks_expiry and abs(present[value] - expires) > SAME_EXPIRY)
+        if value not in present or (replace and abs(present[value] - expires) > SAME_EXPIRY)
     }
     if not extra and not missing:
         return UNCHANGED
     writer = _EntryWriter(store, saved, entry)
     if entry.type == COUNTER:
         total, expires = wanted.popitem()
-        await writer.count(total.value, expires, checks_expiry=checks_expiry)
+        await writer.count(total.value, expires, checks_expiry=replace)
     elif entry.type == SET:
         await writer.change_set([member.value for member in extra], missing)
     elif present and not extra and missing.keys().isdisjoint(present):

@@ -193,6 +193,21 @@ async def test_plain_keys_move_into_a_keyspace_unless_that_would_lose_siblings()
         assert (await keys.get(b"p/1")).expires != (None,)
 
 
+@pytest.mark.parametrize("default", [0, pytest.param(500, marks=pytest.mark.full)])
+async def test_a_plain_line_gives_an_equal_value_its_own_or_the_default_expiry(default):
+    kinds = ("lww", "siblings", "set", "counter")
+    async with running(*kinds, ttl=default) as (_, keys):
+        for ttl in (1000, 100, None):
+            await keys.find_keyspaces()
+            now = keys.now() / 1e6
+            lines = ({"key": f"{k}/k", "value": 1, "expires": ttl and now + ttl} for k in kinds)
+            file = "\n".join(map(json.dumps, lines)).encode()
+            assert (await keys.import_keys(io.BytesIO(file))).written == len(kinds)
+            assert (await keys.import_keys(io.BytesIO(file))).unchanged == len(kinds)
+            wanted = pytest.approx(now + (ttl or default), abs=2) if ttl or default else None
+            assert [entry.expires async for entry in keys.scan()] == [(wanted,)] * len(kinds)
+
+
 @pytest.mark.full
 async def test_an_import_corrects_the_expiry_of_an_equal_value():
     async with running("lww", "set", "counter", "strict") as (_, keys):
