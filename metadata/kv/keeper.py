@@ -30,7 +30,7 @@ from dfs.errors import (
 )
 from dfs.metadata.kv.cluster_time import ClusterTime
 from dfs.metadata.kv.format_switch import ORDERED, RECEIPTS
-from dfs.metadata.kv.ledger import KeyspaceLedger, RowUsage
+from dfs.metadata.kv.ledger import KeyspaceLedger, RowUsage, foreign_of
 from dfs.metadata.kv.writer import KvWriter
 from dfs.rpc.mapkeeper import MapKeeper
 
@@ -47,6 +47,9 @@ class _Report(NamedTuple):
 
     partitions: int
     usage: dict[bytes, tuple[int, int]]
+
+    def of(self, account: bytes) -> RowUsage:
+        return RowUsage(*self.usage.get(account, (0, 0)))
 
 
 class KeyspaceKeeper:
@@ -75,7 +78,10 @@ class KeyspaceKeeper:
         self._unknown_since = math.inf  # when a peer first had keyspaces while this node had none
         self._reports: dict[int, _Report] = {}  # of the peers that answered the last exchange
         self._own_then: dict[bytes, RowUsage] = {}  # the local usage at that exchange
-        self._held = (0, 0)  # a map epoch, and the number of local partitions in it
+        self._held = (0, frozenset[int]())  # a map epoch, and the local partitions in it
+        self._reach = (0, frozenset[int](), 0.0)  # a map epoch, some nodes, and their share in it
+        # By account, from the last exchange in which every partition had a reachable replica.
+        self._complete_usage: dict[bytes, RowUsage] | None = None
 
     async def load(self, *, is_new: bool) -> None:
         """Read the file. `is_new` says that the node has never run. Raises `WrongVersion`."""
@@ -140,27 +146,40 @@ class KeyspaceKeeper:
         node has all partitions. Such a node takes growth from its own count instead, because a peer
         may already have reported the same write, and no write should be refused early.
 
+        The rows in the nodes' own partitions are a sample of all rows. Their other rows are not,
+        but the estimate is never below what one node stores. Partitions without a reachable
+        replica keep their share of the last complete estimate, and grow by the lone writes.
+
         One group can be most of an ordered keyspace, so the reachable nodes are no sample of it.
         Its estimate is the least that their rows prove.
         """
-        ledger, held = self.ledger, self._partitions()
+        ledger, held, foreign = self.ledger, self._partitions(), foreign_of(account)
         own = ledger.of(account)
         then = self._own_then.get(account, own) if self._reports else own
-        size, rows = then if ledger.counted else (0, 0)
-        partitions, largest = held if ledger.counted else 0, RowUsage(size, rows)
-        for report in self._reports.values():
-            theirs = report.usage.get(account, (0, 0))
-            size, rows = size + theirs[0], rows + theirs[1]
-            partitions += report.partitions
-            largest = max(largest, RowUsage(*theirs))
-        if not partitions:
+        reports = [*self._reports.values()]
+        if ledger.counted:
+            outside = self._own_then.get(foreign, RowUsage()) if reports else ledger.of(foreign)
+            reports.append(_Report(held, {account: then, foreign: outside}))
+        if not (partitions := sum(report.partitions for report in reports)):
             return None
+        size, rows, largest, lone = 0, 0, RowUsage(), RowUsage()
+        for report in reports:
+            stored, outside = report.of(account), report.of(foreign)
+            size += max(0, stored.size - outside.size)
+            rows += max(0, stored.rows - outside.rows)
+            lone = RowUsage(lone.size + outside.size, lone.rows + outside.rows)
+            largest = max(largest, stored)
         scale, has_all = PARTITIONS / partitions, ledger.counted and held == PARTITIONS
         keyspace = ledger.catalog.by_id.get(account[:ID_SIZE])
         if keyspace is not None and keyspace.separator and not has_all:
             scale = min(scale, 1 / self._get_map().params.n)
-            if largest.size > size * scale:
-                (size, rows), scale = largest, 1.0
+        elif self._complete_usage is not None and (share := self._share_in_reach()) < 1:
+            last = self._complete_usage.get(account, RowUsage())
+            size = round(size * scale * share + last.size * (1 - share)) + lone.size
+            rows = round(rows * scale * share + last.rows * (1 - share)) + lone.rows
+            scale = 1.0
+        if largest.size > size * scale and not has_all:
+            (size, rows), scale = largest, 1.0
 
         def estimate(total: int, now: int, before: int) -> int:
             if has_all:
@@ -183,11 +202,25 @@ class KeyspaceKeeper:
         """Note that the ledger's numbers were corrected, which is no growth."""
         self._own_then = {key: self.ledger.of(key) for key in self.ledger.accounts()}
 
-    def _partitions(self) -> int:
+    def own_partitions(self) -> frozenset[int]:
+        """The partitions of which this node is a replica."""
         current = self._get_map()
         if self._held[0] != current.epoch:
-            self._held = current.epoch, len(current.written_to(METADATA, self._number))
+            self._held = current.epoch, frozenset(current.written_to(METADATA, self._number))
         return self._held[1]
+
+    def _share_in_reach(self) -> float:
+        """The fraction of the partitions that the nodes with known usage have."""
+        current = self._get_map()
+        nodes = frozenset([*self._reports, self._number] if self.ledger.counted else self._reports)
+        if self._reach[:2] != (current.epoch, nodes):
+            reached = {p for node in nodes for p in current.written_to(METADATA, node)}
+            self._reach = current.epoch, nodes, len(reached) / PARTITIONS
+        return self._reach[2]
+
+    def _partitions(self) -> int:
+        """The size of the local sample. Until a recount, it has the rows of lost partitions."""
+        return max(len(self.own_partitions()), len(self.ledger.partitions))
 
     # ----------------------------------------------------------------------------------- exchange
 
@@ -240,6 +273,9 @@ class KeyspaceKeeper:
             for node in peers:
                 nursery.start_soon(ask, node)
         self._reports = {node: report for node, (_, report) in answers.items() if report}
+        if self._share_in_reach() == 1:
+            usages = {key: self.usage(key) for key in self.ledger.whole_accounts()}
+            self._complete_usage = {key: usage for key, usage in usages.items() if usage}
         known = [data for data, _ in answers.values() if data is not None]
         if known or (len(answers) == len(peers) and not self._is_damaged):
             async with self._lock:

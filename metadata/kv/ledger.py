@@ -5,7 +5,8 @@ prefix. Its partition is that of `Keyspace.placed_by`. A keyspace thus never sha
 keys, or with an earlier keyspace of the same prefix.
 
 The ledger has two *accounts* for a keyspace: its ID for the rows with values, and `tombstones_of`
-the ID for the others.
+the ID for the others. `foreign_of` an account is the part of it outside the node's own partitions:
+writes that the node took alone, and rows that it has yet to hand over.
 """
 
 from collections.abc import Iterable
@@ -32,6 +33,11 @@ def tombstones_of(keyspace_id: bytes) -> bytes:
     return keyspace_id + b"-"
 
 
+def foreign_of(account: bytes) -> bytes:
+    """The account that repeats the rows of another one that are outside the node's partitions."""
+    return account + b"?"
+
+
 def account_of(row: bytes, data: bytes) -> bytes:
     """The account of a stored row."""
     return tombstones_of(row[ID]) if is_encoded_tombstone(data) else row[ID]
@@ -44,11 +50,23 @@ class KeyspaceLedger:
         self.catalog = KeyspaceCatalog()
         self.usage: dict[bytes, RowUsage] = {}  # by account; only the changes until `counted`
         self.counted = False
+        self.partitions: frozenset[int] = frozenset()  # the node's own, when the last count began
         self.next_expiry = NEVER  # no later than that of any stored value
 
-    def accounts(self) -> list[bytes]:
-        """The accounts of all keyspaces in the catalog."""
+    def whole_accounts(self) -> list[bytes]:
+        """The two accounts of each keyspace in the catalog."""
         return [account for key in self.catalog.by_id for account in (key, tombstones_of(key))]
+
+    def accounts(self) -> list[bytes]:
+        """The `whole_accounts`, and their foreign parts that have rows."""
+        whole = self.whole_accounts()
+        return whole + [part for part in map(foreign_of, whole) if self.of(part).rows]
+
+    def accounts_of(self, row: bytes, data: bytes) -> tuple[bytes, ...]:
+        """The accounts in which a stored row counts."""
+        account = account_of(row, data)
+        is_own = int.from_bytes(row[1:3]) in self.partitions
+        return (account,) if is_own else (account, foreign_of(account))
 
     def of(self, account: bytes) -> RowUsage:
         """The local usage of an account."""
@@ -68,9 +86,11 @@ class KeyspaceLedger:
         for _, _, row, old, new in changes:
             if row[3] == SPACE:
                 if old is not None:
-                    self.add(account_of(row, old), -len(row) - len(old), -1)
+                    for account in self.accounts_of(row, old):
+                        self.add(account, -len(row) - len(old), -1)
                 if new is not None:
-                    self.add(account_of(row, new), len(row) + len(new), 1)
+                    for account in self.accounts_of(row, new):
+                        self.add(account, len(row) + len(new), 1)
 
     def expect_expiry(self, register: Register) -> None:
         """Note the expiries of a register that is being stored."""

@@ -16,7 +16,7 @@ from dfs.errors import DfsError
 from dfs.metadata.digests import Op
 from dfs.metadata.kv import datatypes, versions
 from dfs.metadata.kv.keeper import KeyspaceKeeper
-from dfs.metadata.kv.ledger import ID, SPACE, RowUsage, account_of
+from dfs.metadata.kv.ledger import ID, SPACE, RowUsage
 from dfs.metadata.kv.replica import PREFIX, RAW, SETTLE, Request
 from dfs.metadata.kv.writer import KvWriter
 from dfs.metadata.store.engine import Store
@@ -65,6 +65,8 @@ class KeyspaceSweep(Worker):
         if not ledger.counted or any(map(ledger.has_rows, catalog.discarded)):
             return 0.0
         due = self._ended + RECOUNT_INTERVAL
+        if ledger.partitions != self._keeper.own_partitions():  # Other rows are foreign now.
+            due = now
         if self._keeper.knows_time():
             due = min(due, now + (ledger.next_expiry - self._keeper.time.now()) / 1e6)
         pause = HURRIED_PAUSE if due <= now and self._is_room_scarce() else MIN_PAUSE
@@ -81,10 +83,11 @@ class KeyspaceSweep(Worker):
     async def run_once(self) -> int:
         """Sweep all partitions, and return the number of rows that have changed."""
         ledger, clock = self._ledger, self._env.clock
-        began, expiry = clock.monotonic(), ledger.next_expiry
+        began, expiry, partitions = clock.monotonic(), ledger.next_expiry, ledger.partitions
         taken: list[tuple[StoreSnapshot, dict[bytes, RowUsage]]] = []
 
         def between_batches() -> list[Op]:
+            ledger.partitions = self._keeper.own_partitions()
             taken.append((self._store.snapshot(), dict(ledger.usage)))
             return []
 
@@ -95,6 +98,7 @@ class KeyspaceSweep(Worker):
                 return await self._sweep(snapshot, taken[0][1])
         except DfsError:
             ledger.next_expiry = min(ledger.next_expiry, expiry)
+            ledger.partitions = partitions  # so that the count is repeated
             raise
         finally:
             self._ended = clock.monotonic()
@@ -102,7 +106,7 @@ class KeyspaceSweep(Worker):
 
     async def _sweep(self, snapshot: StoreSnapshot, believed: dict[bytes, RowUsage]) -> int:
         sizes, counts, changed = Counter[bytes](), Counter[bytes](), 0
-        since_rest, self._queue = 0, []
+        entries, since_rest, self._queue = 0, 0, []
         await self._flush()
         for partition in _occupied(snapshot):
             self.fraction = partition / PARTITIONS
@@ -111,9 +115,10 @@ class KeyspaceSweep(Worker):
             while rows := snapshot.scan(prefix, after, PAGE, skip_lost=True, max_bytes=PAGE_BYTES):
                 after = rows[-1][0]
                 for row, data in rows:
-                    account = account_of(row, data)
-                    sizes[account] += len(row) + len(data)
-                    counts[account] += 1
+                    for account in self._ledger.accounts_of(row, data):
+                        sizes[account] += len(row) + len(data)
+                        counts[account] += 1
+                    entries += 1
                     self._inspect(row, data)
                     since_rest += 1 + len(data) * PAGE // PAGE_BYTES
                 if since_rest >= PAGE:
@@ -126,7 +131,7 @@ class KeyspaceSweep(Worker):
             self._ledger.add(key, sizes[key] - size, counts[key] - number)
         self._ledger.counted = True
         self._keeper.recounted()
-        self.progress = f"{counts.total()} entries, of which {changed} had expired or were dropped"
+        self.progress = f"{entries} entries, of which {changed} had expired or were dropped"
         return changed
 
     def _inspect(self, row: bytes, data: bytes) -> None:
