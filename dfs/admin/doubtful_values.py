@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator, Callable, Collection
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from dfs.admin.node_queries import metadata_addresses
 from dfs.client.connect import Cluster
@@ -10,6 +10,14 @@ from dfs.client.diagnosis import reached
 from dfs.errors import DfsError, Forbidden, UnknownMethod
 
 TIMEOUT = 10.0  # seconds for one page
+
+
+class DoubtfulOutcome(NamedTuple):
+    """The IDs of the resolved values, and the errors of silent nodes."""
+
+    done: set[bytes]
+    refused: set[bytes]  # the cluster's own records, which cannot be restored
+    errors: list[str]
 
 
 async def _pages(
@@ -50,19 +58,23 @@ async def list_doubtful(
 
 async def resolve_doubtful(
     file: Path, ids: Collection[bytes] | None, restore: bool
-) -> tuple[set[bytes], list[str]]:
-    """Restore or discard some values (None: all), and return their IDs and the nodes' errors.
+) -> DoubtfulOutcome:
+    """Restore or discard some values (None: all).
 
     A value that several nodes keep is restored once, and removed from all of them.
     """
     done: set[bytes] = set()
+    refused: set[bytes] = set()
     errors: list[str] = []
     async with reached(file) as cluster:
         async for _, address, page in _pages(cluster, None, errors):
             chosen = {value["id"] for value in page if ids is None or value["id"] in ids}
+            if restore:
+                refused |= chosen & {value["id"] for value in page if value["type"] == "system"}
+                chosen -= refused
             for some, is_first in ((chosen - done, True), (chosen & done, False)):
                 if some:
                     args = tuple(sorted(some)), restore and is_first
                     await cluster.rpc.call(address, "hints.resolve", args, timeout=TIMEOUT)
             done |= chosen
-    return done, errors
+    return DoubtfulOutcome(done, refused, errors)

@@ -1129,7 +1129,8 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             OPERATOR,
             (("ids", many("ids", BYTES)), ("restore", FLAG)),
             "(found,)",
-            "Removes doubtful values from this node. With `restore`, they become new writes.",
+            "Removes doubtful values from this node. With `restore`, they become new writes, and"
+            " those of the type `system` stay as they are.",
         ),
         "tomb.prepare": RpcMethod(
             NODE,

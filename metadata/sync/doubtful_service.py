@@ -1,4 +1,8 @@
-"""Lets an operator list, restore and discard the doubtful values (`doubtful.py`) of this node."""
+"""Lets an operator list, restore and discard the doubtful values (`doubtful.py`) of this node.
+
+The cluster's own records are only named, and cannot be restored. They hold secrets, and deleting
+one is how access is revoked.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -15,6 +19,10 @@ from dfs.metadata.sync.doubtful import ID_SIZE, PREFIX, DoubtfulValue
 from dfs.metadata.sync.exchange import BATCH_BYTES, BATCH_ITEMS
 from dfs.metadata.sync.steps import Steps, WriteLocal
 from dfs.metadata.sync.synchronise import Synchroniser
+
+
+def _is_users(kept: DoubtfulValue) -> bool:
+    return kept.row[3] in (USER_SPACE, ledger.SPACE)
 
 
 class DoubtfulService:
@@ -45,8 +53,8 @@ class DoubtfulService:
         return (tuple(self._describe(DoubtfulValue.decode(data)) for _, data in rows),), b""
 
     def _describe(self, kept: DoubtfulValue) -> dict[str, Any]:
-        key, value = kept.row[HEAD:], kept.value
-        kind = "plain" if kept.row[3] == USER_SPACE else "system"
+        key = kept.row[HEAD:]
+        kind, value = ("plain", kept.value) if _is_users(kept) else ("system", b"")
         if kept.row[3] == ledger.SPACE:
             key, kind = kept.row[ledger.ID.stop :], "dropped"
             if (keyspace := self._catalog().by_id.get(kept.row[ledger.ID])) is not None:
@@ -79,10 +87,12 @@ class DoubtfulService:
             for key in dict.fromkeys(PREFIX + each for each in ids):
                 if (data := sync.store.get(key)) is None:
                     continue
-                found += 1
                 if restore:
                     kept, now = DoubtfulValue.decode(data), sync.now()
+                    if not _is_users(kept):
+                        continue
                     ops += sync.hints.retain(kept.row, self._restored(kept, now), now)
+                found += 1
                 ops.append((key, None))
             return ops
 

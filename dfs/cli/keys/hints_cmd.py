@@ -170,7 +170,8 @@ def restore(cluster_path: str | None, ids: tuple[str, ...], everything: bool) ->
     """Write doubtful values to their keys again.
 
     Each value is merged like a concurrent write, and replaces nothing. It is readable within
-    seconds. `dfs hints doubtful` shows the IDs.
+    seconds. `dfs hints doubtful` shows the IDs. The cluster's own records, which have the type
+    `system`, are never restored, because that could undo a revocation.
     """
     number = _resolve(cluster_path, ids, everything=everything, restore=True)
     return {"restored": number}
@@ -200,9 +201,19 @@ def _resolve(
         wanted = {bytes.fromhex(text) for text in ids}
     except ValueError:
         raise InvalidArgument("an ID is hexadecimal, as `dfs hints doubtful` shows it") from None
-    done, errors = run_async(resolve_doubtful, cluster_file(cluster_path), wanted or None, restore)
+    file = cluster_file(cluster_path)
+    done, refused, errors = run_async(resolve_doubtful, file, wanted or None, restore)
     click.echo(f"{'restored' if restore else 'discarded'} {count(len(done), 'value')}")
     _require_answers(errors)
+    if refused:
+        text = (
+            f"did not restore {count(len(refused), 'record')} of the cluster itself, such as"
+            f" {min(refused).hex()}, because that could undo a revocation: create again what you"
+            " miss, and then run `dfs hints discard`"
+        )
+        if wanted:
+            raise InvalidArgument(text)
+        click.echo(f"warning: {text}", err=True)
     if missing := sorted(wanted - done):
         raise NotFound(f"no node keeps the value {missing[0].hex()}: see `dfs hints doubtful`")
     return len(done)

@@ -325,6 +325,17 @@ def test_a_doubtful_value_is_exported_and_restored_once(cluster):
     run("hints", "doubtful", fails=Unreachable)
 
 
+def test_a_doubtful_record_of_the_cluster_can_only_be_discarded(cluster):
+    value = {"id": b"i" * 12, "key": b"user/a", "type": "system", "value": b"", "written": 10**15}
+    cluster.answers["hints.doubtful"] = lambda _address, args: (() if args[0] else (value,),)
+    cluster.answers["hints.resolve"] = lambda _address, _args: (1,)
+    restored = run("hints", "restore", "--all")
+    assert restored.stdout == "restored 0 values\n"
+    assert "did not restore 1 record of the cluster itself" in restored.stderr
+    run("hints", "restore", value["id"].hex(), fails=InvalidArgument)
+    assert run("hints", "discard", "--all").stdout == "discarded 1 value\n"
+
+
 def test_a_cluster_that_cannot_be_reached(cluster):
     cluster.down |= {n.metadata_addr for n in cluster.map.nodes}
     error = CliRunner().invoke(cli, ["--timeout", "0.3", "kv", "get", "k"])
