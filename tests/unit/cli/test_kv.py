@@ -15,7 +15,7 @@ from tests.support.clusters.fakecluster import FakeCluster
 @pytest.fixture
 def cluster(monkeypatch, tmp_path):
     made = FakeCluster()
-    made.patch(monkeypatch, "dfs.admin.node_queries")
+    made.patch(monkeypatch, "dfs.admin.node_queries", "dfs.admin.doubtful_values")
     (tmp_path / "cluster.json").write_text("{}")
     monkeypatch.setenv("DFS_CLUSTER", str(tmp_path))
     return made

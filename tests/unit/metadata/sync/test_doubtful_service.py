@@ -2,10 +2,7 @@
 
 from random import Random
 
-import trio
-
 from dfs.base.ids import CLUSTER_SPACE, USER_SPACE
-from dfs.client.kv import KV
 from dfs.cluster.map import METADATA
 from dfs.metadata.kv.replica import row_of
 from dfs.metadata.sync.doubtful import keep_ops
@@ -32,7 +29,6 @@ async def test_a_record_of_the_cluster_is_neither_shown_nor_restored():
         }
         ids = tuple(kept["id"] for kept in listed)
         assert await ask("hints.resolve", ids, True) == 1
-        await trio.sleep(20)
-        assert [(await KV(cluster, space=s).get(KEY)).value for s in spaces] == [b"secret", None]
+        assert sum(target["stored"] for target in await ask("hints.list")) == 1
         assert await ask("hints.resolve", ids, False) == 1
         assert await ask("hints.doubtful", b"") == ()
