@@ -118,6 +118,8 @@ def size(register: Register) -> int:
 
 def settle(kind: str, register: Register, now: int) -> Register:
     """The register without the values that no read may return any more."""
+    if kind == COUNTER:
+        return counters.settle(register, now)
     siblings, time = register[1], now.to_bytes(_TIME)
     if kind == LWW and siblings:
         winner = _stamp(register[0]).to_bytes(_TIME)
@@ -126,8 +128,6 @@ def settle(kind: str, register: Register, now: int) -> Register:
         kept = [s for s in siblings if s[2][_TIME:] == winner and s[2][:_TIME] > time]
     else:
         kept = [s for s in siblings if s[2][:_TIME] > time]
-    if kind == COUNTER:
-        return counters.settle(register, tuple(kept))
     return versions.keeping(register, tuple(kept))
 
 

@@ -5,7 +5,9 @@ signed amount and the hlc of the increment, as 8 big-endian bytes each. A coordi
 tag in any log does not count again.
 
 Coordinators that cannot see each other both count. Their entries are *twins*, and every read
-subtracts the *surplus* ones. The oldest twin counts. If a reset has removed one twin, none does.
+subtracts the *surplus* ones. The oldest twin counts until it expires, whatever becomes of the later
+ones. Only a reset of any twin removes them all, because its caller has seen the increment.
+
 A surplus amount stays in its actor's total, because a concurrent reset may subtract that total, and
 would then take the amount away a second time. Twins therefore stay in the logs for as long as one
 of them is surplus. Only an actor with more than `MAX_SURPLUS` corrects its total, for the oldest.
@@ -47,9 +49,11 @@ def _find(log: bytes, start: bytes) -> Iterator[LoggedIncrement]:
 
 
 def surplus(
-    logs: RequestLogs, is_counted: Callable[[bytes, int], bool]
+    logs: RequestLogs,
+    is_in_run: Callable[[bytes, int], bool],
+    is_reset: Callable[[bytes, int], bool],
 ) -> list[tuple[bytes, LoggedIncrement]]:
-    """The actors and entries to subtract. `is_counted` says whether the totals include a dot."""
+    """The actors and entries to subtract. The two functions take an actor and an hlc."""
     if len(logs) < 2:
         return []
     # Every read compares thousands of tags, which is fastest if they are integers.
@@ -65,9 +69,10 @@ def surplus(
             twins[tag, amount].append((hlc, actor))
     found = []
     for (tag, amount), dots in twins.items():
-        counted = sorted((hlc, actor) for hlc, actor in dots if is_counted(actor, hlc))
-        extra = counted[1:] if len(counted) == len(dots) else counted
-        found += [(actor, LoggedIncrement(tag, amount, hlc)) for hlc, actor in extra]
+        left = sorted((hlc, actor) for hlc, actor in dots if not is_reset(actor, hlc))
+        for hlc, actor in left[1:] if len(left) == len(dots) else left:
+            if is_in_run(actor, hlc):
+                found.append((actor, LoggedIncrement(tag, amount, hlc)))
     return found
 
 

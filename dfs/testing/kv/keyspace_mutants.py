@@ -8,6 +8,7 @@ from dfs.cluster.keyspaces import REMOVE
 from dfs.errors import DfsError
 from dfs.metadata.kv import counters, datatypes, increment_ids, ledger, receipts
 from dfs.metadata.kv.cluster_time import ClusterTime
+from dfs.metadata.kv.counter_lifetime import CounterLifetime
 from dfs.metadata.kv.keeper import KeyspaceKeeper
 from dfs.metadata.kv.ledger import KeyspaceLedger
 from dfs.metadata.kv.routing import KeyRouter
@@ -79,6 +80,10 @@ BROKEN: dict[str, tuple[str, Wrapper]] = {
     "ignored_ttl": (
         "the time to live of an increment applies only to a new counter, as in release 0.4",
         (KeyRouter, "write", _without_renewal),
+    ),
+    "partial_expiry": (
+        "a renewal does not apply to the increments that it has not seen",
+        (CounterLifetime, "renews", lambda *_: False),
     ),
     "hidden_conflict": (
         "equal values of concurrent calls show as one, as in release 0.4",

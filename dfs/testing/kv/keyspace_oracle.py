@@ -73,6 +73,7 @@ class TypedKeyOracle:
         self._removed: set[TypedWrite] = set()
         self._acknowledged: set[TypedWrite] = set()  # at any level
         self._superseded: set[TypedWrite] = set()  # likewise
+        self._renewed: set[TypedWrite] = set()  # returned by a strong read beside a renewal
 
     def begin_write(
         self,
@@ -147,6 +148,8 @@ class TypedKeyOracle:
             raise self._violation("T2", "lost values", _names(lost))
         self._check_expiry(entry, start.stored & visible)
         self._stored |= surely
+        if any(write.renews for write in surely):
+            self._renewed |= surely
         if not self._may_revive(start.stored - visible):
             self._removed |= start.stored - visible
         return SeenWrites(visible, surely | start.stored, surely | start.stored)
@@ -246,6 +249,9 @@ class TypedKeyOracle:
         """The earliest expiry of a write. An increment expires with the counter that it finds."""
         if write.operation != INCREMENT:
             return write.began + write.ttl
+        changes = [w for w in self.writes if (w.renews or w.removes) and not w.refused]
+        if write in self._renewed and len(changes) == 1:  # The counter expires as a whole.
+            return changes[0].began + changes[0].ttl
         alive = (w for w in self.writes if write.began < self._latest_expiry(w) and not w.removes)
         return max(write.began, min(other.began + other.ttl for other in alive))
 

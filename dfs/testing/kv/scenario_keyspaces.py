@@ -19,7 +19,7 @@ and on either side. A run has four to nine nodes, and three parts:
         lose against any other, except one that it has seen. Equal values do not replace each other.
     T3  What was removed or has expired stays gone. Only a counter that was renewed in time can
         return from an expiry.
-    T4  No value expires early, and the time to live of an increment takes effect.
+    T4  No value expires early, and the time to live of an increment applies to the whole counter.
     T5  No read returns an expired value.
     T6  Both sides of a partition accept writes. Without faults, calls succeed and replicas agree.
     T7  No node, not even one that is joining, treats a key of a keyspace as a plain key.

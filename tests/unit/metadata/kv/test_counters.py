@@ -56,10 +56,15 @@ class Counting:
         return readout.of_typed_key(COUNTER, self.settled(register))
 
     def total(self, *registers):
-        """The value after the registers have met, which must not depend on their order."""
+        """The value after the registers have met, which must not depend on their order.
+
+        Nor must it matter whether they have expired before they met.
+        """
         orders = permutations(map(self.settled, registers))
         (merged,) = {encode(reduce(merge, order)) for order in orders}
-        return next(map(int, self.read(decode(merged)).values), None)
+        values = self.read(decode(merged)).values
+        assert self.read(reduce(merge, registers)).values == values
+        return next(map(int, values), None)
 
 
 @pytest.fixture
@@ -119,14 +124,92 @@ def test_a_replica_that_missed_a_renewal_does_not_erase_the_counter(c):
 
 def test_an_expired_total_does_not_return_from_a_side_that_knows_no_expiry(c):
     old = c.add(EMPTY, A, OLD)
-    shortened, cut_off = c.add(old, B, 1, ttl=10), c.add(old, A, 2)
+    shortened, early = c.add(old, B, 1, ttl=10), c.add(old, A, 2)
     c.now = 50
+    assert c.total(shortened, early) is None
+    cut_off = c.add(old, A, 2)
     assert counters.guards_reset(c.settled(shortened))
     assert c.total(shortened, cut_off) == 2
     again = c.add(shortened, B, 4, default=10)
     assert c.total(again, cut_off) == 6
+    assert c.read(merge(again, cut_off)).expires == (60,)
     c.now = 100
-    assert c.total(again, cut_off) == 2
+    assert c.total(again, cut_off) is None
+
+
+@pytest.mark.parametrize(("first", "lone", "later"), [(10, 100, 101), (NEVER, 10, None)])
+def test_a_lone_increment_sets_the_expiry_of_the_whole_counter(c, first, lone, later):
+    old = c.add(EMPTY, A, 100, ttl=first)
+    c.now = 2
+    new = c.add(EMPTY, B, 1, ttl=lone)
+    assert c.read(merge(old, new)).expires == (2 + lone,)
+    c.now = 50
+    assert c.total(old, new) == c.total(old, merge(old, new)) == later
+    c.now = 200
+    assert c.total(old, new) is None
+
+
+def test_a_lone_increment_lives_as_long_as_its_counter(c):
+    old, lone = c.add(EMPTY, A, 10, ttl=NEVER), c.add(EMPTY, B, 5, default=10)
+    c.now = 50
+    assert c.total(old, lone) == 15
+    read = merge(old, c.settled(lone))
+    assert c.total(c.add(read, B, 1), lone) == 16
+    assert c.total(c.add(read, B, 1), c.delete(read, C, read)) == 1
+
+
+def test_a_renewal_keeps_the_increments_beside_it(c):
+    old = c.add(EMPTY, A, 10, ttl=10)
+    renewed, beside = c.add(old, B, 1, ttl=100), c.add(old, A, 500)
+    c.now = 50
+    assert c.total(renewed, beside) == 511
+    merged = merge(renewed, c.add(beside, A, 2, default=10))
+    assert c.total(merged) == 513
+    again = c.add(EMPTY, C, 4, ttl=1000)
+    c.now = 80
+    assert c.total(merged) == 513
+    c.now = 500
+    assert c.total(renewed, beside, again) == 515
+
+
+@pytest.mark.parametrize("ttl", [None, 100])
+def test_a_counter_that_begins_after_an_expiry_neither_ends_with_it_nor_renews_it(c, ttl):
+    old = c.add(EMPTY, A, OLD, ttl=10)
+    c.now = 50
+    assert c.total(old, c.add(EMPTY, B, 1, ttl=ttl)) == 1
+    expired = c.settled(old)
+    c.now = 9  # The next coordinator's clock is behind.
+    assert c.total(c.add(expired, B, 1, ttl=ttl)) == 1
+
+
+def test_the_expiry_of_deleted_increments_does_not_end_the_others(c):
+    old, beside = c.add(EMPTY, A, OLD, ttl=10), c.add(EMPTY, B, 1)
+    deleted = c.delete(old, A, old)
+    c.now = 50
+    assert c.total(old, deleted, beside) == 1
+
+
+def test_a_stale_copy_of_an_expired_window_does_not_end_the_next_one(c):
+    first, lone = c.add(EMPTY, A, 1, default=10), c.add(EMPTY, B, 2, default=20)
+    c.now = 15
+    second = c.add(merge(first, lone), A, 4, default=20)
+    c.now = 30
+    assert c.total(second, lone) == 4
+    assert c.total(merge(merge(first, lone), second)) == 4
+
+
+def test_an_expired_repeat_does_not_cancel_the_increment(c):
+    counted = c.add(c.add(EMPTY, A, 100, ttl=NEVER), A, 7, request=b"id")
+    repeat = c.add(EMPTY, B, 7, default=10, request=b"id")
+    for c.now in (20, 50):
+        assert c.total(counted, repeat) == 107
+        repeat = c.add(repeat, B, 0, default=10)  # Its next expiry replaces the marks.
+
+
+def test_a_repeat_does_not_bring_back_an_expired_increment(c):
+    counted = c.add(EMPTY, A, 7, ttl=10, request=b"id")
+    c.now = 50
+    assert c.total(counted, c.add(EMPTY, B, 7, request=b"id")) == 0
 
 
 def test_an_ordinary_expiry_does_not_delay_the_purge(c):
