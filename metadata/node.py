@@ -54,6 +54,7 @@ from dfs.metadata.store.engine import DEFAULTS, Store
 from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.sums.service import CLEANING_JOB, SumsService
 from dfs.metadata.sums.stores import SumsInMemory, SumsOnDisk, SumsStore
+from dfs.metadata.sync.copies import CopyService
 from dfs.metadata.sync.discard import Discard
 from dfs.metadata.sync.doubtful_service import DoubtfulService
 from dfs.metadata.sync.handoff import BlobHandoff
@@ -224,6 +225,7 @@ class MetadataNode:
             **kv.handlers(),
             **sync.handlers(),
             **doubtful.handlers(),
+            **CopyService(sync, self._discard.foreign_entries).handlers(),
         }
         keeper = self._get_map
         async with summing, trio.open_nursery() as nursery:

@@ -14,6 +14,7 @@ from dfs.base import codec
 from dfs.base.formatting import count
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.connect import Cluster
+from dfs.client.handover_wait import await_handover
 from dfs.client.kv import KV
 from dfs.client.stranded_fragments import homes_without_copy
 from dfs.cluster.address import is_nowhere
@@ -38,6 +39,7 @@ from dfs.cluster.edits import (
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.cluster.settings import KEY, ClusterSettings
 from dfs.cluster.settings import decode as decode_settings
+from dfs.cluster.stand_ins import handoff_veto
 from dfs.errors import (
     Busy,
     ConfigError,
@@ -162,6 +164,7 @@ class Membership:
         await self._check_releases(present, new)
         await self._check_single(present, new)
         await self._check_lost(present, staged.edits)
+        await self._await_handovers(present, new, staged.edits)
         # Do this first: the new map's first phase needs quorums of old and new replicas.
         changed = await self._store((), staged.context)
         try:
@@ -176,6 +179,7 @@ class Membership:
         new = apply_edits(present, edits)
         await self._check_releases(present, new)
         await self._check_single(present, new)
+        await self._await_handovers(present, new, edits)
         await self._agree(new, edits)
 
     async def admit(self, present: ClusterMap, node: NewNode, note: str) -> ClusterMap:
@@ -218,7 +222,7 @@ class Membership:
 
     async def _check_lost(self, present: ClusterMap, edits: Sequence[Edit]) -> None:
         """Raise `ConfigError` if a chunkserver that the edits declare lost answers."""
-        lost = {e.name for e in edits if isinstance(e, SetAddress) and is_nowhere(e.chunk_addr)}
+        lost = _declared_lost(edits)
         for node in (node for node in present.nodes if node.name in lost):
             try:
                 status = await self._status(node.chunk_addr)
@@ -229,6 +233,19 @@ class Membership:
                     f"{node.name} is not lost, because its chunkserver answers: stop it, or run"
                     " `dfs cluster node reset` and remove the node without --lost"
                 )
+
+    async def _await_handovers(
+        self, present: ClusterMap, new: ClusterMap, edits: Sequence[Edit]
+    ) -> None:
+        """Wait for the KV entries of the departing nodes, unless the transition does that."""
+        if handoff_veto(new):
+            return
+        staying = {node.number for node in new.nodes}.difference(new.leaving)
+        lost = _declared_lost(edits)
+        for node in present.nodes:
+            departs = node.number not in staying and node.number not in present.leaving
+            if departs and node.metadata_addr and node.name not in lost:
+                await await_handover(self._cluster, node, present.epoch, self._timeout)
 
     async def _check_releases(self, present: ClusterMap, new: ClusterMap) -> None:
         """Refuse a change that a running program of an older release would not understand."""
@@ -366,6 +383,10 @@ class Membership:
         value: Any = (FORMAT, tuple(edit_fields(edit) for edit in edits))
         entry = await self._kv.put(STAGED, codec.pack(value), context=context)
         return Staged(tuple(edits), entry.context)
+
+
+def _declared_lost(edits: Sequence[Edit]) -> set[str]:
+    return {e.name for e in edits if isinstance(e, SetAddress) and is_nowhere(e.chunk_addr)}
 
 
 def _decode(value: bytes) -> tuple[Edit, ...]:

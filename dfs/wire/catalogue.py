@@ -1119,6 +1119,19 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "Drops those hints for a node that a majority of their replicas has or takes. Anti-entropy then repairs "
             "that node instead.",
         ),
+        "hints.find": RpcMethod(
+            OPERATOR,
+            (("prefix", BYTES),),
+            "(key, is_doubtful)",
+            'A plain key with this prefix that has a value in any row, hint or doubtful value of this node, or b"".',
+        ),
+        "hints.backlog": RpcMethod(
+            OPERATOR,
+            (),
+            "(node, partitions, hints, has_doubtful)",
+            "What this node has yet to hand over. `partitions` counts the waiting ones, and those with KV entries of "
+            "which it is no replica.",
+        ),
         "hints.doubtful": RpcMethod(
             OPERATOR,
             (("after", BYTES),),

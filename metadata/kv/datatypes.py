@@ -111,6 +111,11 @@ def earliest_expiry(register: Register) -> int:
     return int.from_bytes(min(s[2][:_TIME] for s in siblings)) if siblings else NEVER
 
 
+def stamp_of(sibling: receipts.Sibling) -> int:
+    """The timestamp of a last-writer-wins value."""
+    return int.from_bytes(sibling[2][_TIME : 2 * _TIME])
+
+
 def size(register: Register) -> int:
     """The bytes of all siblings."""
     return sum(len(sibling[2]) for sibling in register[1])

@@ -6,6 +6,9 @@ value has never reached them, or it is a *ghost*: they have deleted it and purge
 A dot beyond the horizon is no ghost, however old it is. A node that is cut off writes only such
 dots, because its own clock never goes backwards.
 
+A last-writer-wins tombstone also beats values that it has never seen. The horizon therefore keeps
+the greatest `STAMP` too, which is on another scale than the dots and is never folded.
+
 The horizon is stored as a register in the space `SPACE`, so anti-entropy and transitions copy it
 like any row. A replica raises it in the batch that removes a tombstone. Its one sibling is a
 constant, which keeps the row from looking like a tombstone or like an old value. Its vector
@@ -17,7 +20,8 @@ microseconds) from which this node knows that no such node is left.
 """
 
 from dfs.metadata.digests import Op, OrderedRows
-from dfs.metadata.kv import versions
+from dfs.metadata.kv import datatypes, versions
+from dfs.metadata.kv.datatypes import STAMP
 from dfs.metadata.kv.receipts import Sibling
 from dfs.metadata.kv.versions import Register, Vector
 
@@ -49,13 +53,15 @@ def joined(horizon: Register, other: Vector) -> Register:
     """The horizon that also covers another one. The order of such steps does not matter."""
     newest = dict(versions.join(horizon[0], other))
     newest.pop(_MARK, None)
-    floor = newest.pop(_ANYONE, 0)
+    floor, stamp = newest.pop(_ANYONE, 0), newest.pop(STAMP, 0)
     if len(newest) > MAX_ACTORS:
         floor = max(floor, sorted(newest.values())[-MAX_ACTORS - 1])
     entries = [(actor, hlc) for actor, hlc in newest.items() if hlc > floor]
     entries.append((_MARK, versions.MAX_HLC))
     if floor:
         entries.append((_ANYONE, floor))
+    if stamp:
+        entries.append((STAMP, stamp))
     return tuple(sorted(entries)), _SIBLINGS
 
 
@@ -81,18 +87,30 @@ def doubtful(copy: Register, known: Register, horizon: Register, now: int) -> tu
     seen, purged = dict(known[0]), dict(horizon[0])
     floor = purged.get(_ANYONE, 0)
     merged = versions.merge(copy, known)
-    suspects = tuple(
-        (actor, hlc, value)
-        for actor, hlc, value in merged[1]
-        if seen.get(actor, 0) < hlc <= max(floor, purged.get(_entry_of(actor), 0))
-        and hlc < now - KEEP
-    )
+
+    def may_be_deleted(sibling: Sibling) -> bool:
+        actor, hlc, _ = sibling
+        if not seen.get(actor, 0) < hlc < now - KEEP:
+            return False
+        is_covered = hlc <= max(floor, purged.get(_entry_of(actor), 0))
+        return is_covered or _may_have_lost(sibling, merged, known, purged.get(STAMP, 0))
+
+    suspects = tuple(filter(may_be_deleted, merged[1]))
     if len(without(merged, suspects)[1]) == len(merged[1]) - len(suspects):
         return suspects
     # A resent call has several dots, and removing one removes all (`receipts.py`). If one of them
     # is no ghost, the call was never deleted.
     cleared = set(merged[1]).difference(suspects)
     return tuple(s for s in suspects if cleared.issubset(without(merged, (s,))[1]))
+
+
+def _may_have_lost(sibling: Sibling, merged: Register, known: Register, purged: int) -> bool:
+    """Whether a last-writer-wins value would win now, but not against the timestamp `purged`."""
+    stamp = datatypes.stamp_of(sibling)
+    if not 0 < dict(merged[0]).get(STAMP, 0) <= stamp <= purged:
+        return False
+    # A delete that beats this value would also have removed every earlier one from the replicas.
+    return not any(s[1] <= sibling[1] and datatypes.stamp_of(s) <= stamp for s in known[1])
 
 
 def without(register: Register, siblings: tuple[Sibling, ...]) -> Register:

@@ -121,6 +121,55 @@ class KeyspaceAdmin:
                 raise Busy(f"keyspace {new.name} is not created: nodes are changing; try again")
 
     async def _require_empty(self, new: Keyspace) -> None:
+        """Refuse if any node has a value under the prefix, because the keyspace would hide it.
+
+        The replicas are scanned last, so a copy that is handed over meanwhile is found there. A
+        copy that the scan lacks may be outdated, and gets some time to go away.
+        """
+        deadline, attempt = trio.current_time() + self._timeout, 0
+        while True:
+            copy = await self._find_copy(new)
+            await self._require_no_keys(new)
+            if copy is None:
+                return
+            if trio.current_time() >= deadline:
+                raise Busy(
+                    f"keyspace {new.name} is not created, because {copy} that it has yet to hand"
+                    " over to the key's replicas: try again in a minute"
+                )
+            await trio.sleep(backoff(attempt := attempt + 1, 0.2, 2.0))
+
+    async def _find_copy(self, new: Keyspace) -> str | None:
+        """Describe a plain value under the prefix that some node stores, in whatever form."""
+        nodes = {node.name: node for node in self._nodes()}
+
+        async def find(name: str) -> Any:
+            found, _ = await self._cluster.rpc.call(
+                nodes[name].metadata_addr, "hints.find", (new.prefix,),
+                timeout=max(NODE_TIMEOUT, self._timeout),
+            )  # fmt: skip
+            return found
+
+        copy = None
+        for name, answer in sorted((await all_answers(nodes, find, enough=len(nodes))).items()):
+            if isinstance(answer, UnknownMethod):  # COMPAT(0.4)
+                continue
+            if isinstance(answer, Unreachable | DeadlineExceeded | Busy):
+                raise _incomplete(f"keyspace {new.name} is not created", {name: answer})
+            if isinstance(answer, DfsError):
+                raise answer
+            key, is_doubtful = answer
+            if is_doubtful:
+                raise AlreadyExists(
+                    f"a keyspace must begin empty, but {name} keeps a doubtful value of the key"
+                    f" {key!r:.80}: choose another prefix, or see `dfs hints doubtful` and run `dfs"
+                    " hints discard`"
+                )
+            if key:
+                copy = f"{name} has a value of the key {key!r:.80}"
+        return copy
+
+    async def _require_no_keys(self, new: Keyspace) -> None:
         plain = KV(self._cluster, timeout=self._timeout).scan(new.prefix, level="all")
         async with contextlib.aclosing(plain) as entries:
             async for entry in entries:

@@ -6,9 +6,10 @@ from pathlib import Path
 import pytest
 
 from dfs.base.hashing import digest
+from dfs.cluster.keyspaces import ACTIVE, DELETE, LWW, PUT, Keyspace
 from dfs.errors import Corrupt
 from dfs.metadata.digests import REGISTERS, partition_of_row
-from dfs.metadata.kv import horizon, ledger, versions
+from dfs.metadata.kv import datatypes, horizon, ledger, versions
 from dfs.metadata.kv.receipts import WriteOrigin
 from dfs.metadata.kv.replica import LONE_MINT, MERGE, PURGE
 from dfs.metadata.sync import doubtful
@@ -124,6 +125,29 @@ def test_an_attempt_of_a_call_that_the_replicas_hold_is_not_doubtful():
     purged = horizon.raised(versions.EMPTY, ((A, NOW + 1),))
     assert horizon.doubtful(first, resent, purged, LATER) == ()
     assert horizon.doubtful(first, versions.EMPTY, purged, LATER) == first[1]
+
+
+def lww(operation, actor, time, own=versions.EMPTY):
+    keyspace, stamp = Keyspace(bytes(8), ACTIVE, b"k/", LWW), time - datatypes.STAMP_EPOCH
+    write = datatypes.KeyspaceWrite(keyspace, operation, (b"v",), time, stamp=stamp)
+    return datatypes.apply(write, own, (), WriteOrigin(), actor, lambda: time)
+
+
+def test_a_value_that_a_purged_later_delete_would_beat_is_doubtful():
+    start = datatypes.STAMP_EPOCH + DAY
+    now, first = start + 30 * DAY, lww(PUT, B, start)
+    purged = horizon.raised(versions.EMPTY, lww(DELETE, B, start + 20, first)[0])
+    folded = horizon.joined(purged, ((horizon._ANYONE, start - 1),))
+    earlier, later = (lww(PUT, A, start + delay, first) for delay in (10, 30))
+    emptied = horizon.without(other := lww(PUT, b"c" * 8, start + 5), other[1])
+    for each in (purged, folded):
+        assert horizon.doubtful(earlier, versions.EMPTY, each, now) == earlier[1]
+        assert horizon.doubtful(earlier, emptied, each, now) == earlier[1]
+        assert horizon.doubtful(later, versions.EMPTY, each, now) == ()
+        assert horizon.doubtful(earlier, first, each, now) == ()  # Another key was deleted.
+        assert horizon.doubtful(earlier, lww(PUT, B, now), each, now) == ()  # It loses anyway.
+        plain = versions.put(versions.EMPTY, (), A, start, earlier[1][0][2])
+        assert horizon.doubtful(plain, versions.EMPTY, each, now) == ()
 
 
 def test_the_horizon_is_bounded_covers_all_purges_and_ignores_their_order(monkeypatch):

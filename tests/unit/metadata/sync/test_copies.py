@@ -1,0 +1,148 @@
+"""No command hides or removes a write that is only outside its replicas."""
+
+import contextlib
+from itertools import count
+from random import Random
+
+import pytest
+import trio
+
+from dfs.base.ids import USER_SPACE
+from dfs.client import handover_wait
+from dfs.client.keys.definitions import KeyspaceAdmin
+from dfs.client.kv import partition_of_key
+from dfs.client.membership import Membership
+from dfs.cluster.edits import Drain, Remove
+from dfs.cluster.keyspaces import Keyspace
+from dfs.cluster.map import METADATA
+from dfs.errors import AlreadyExists, Busy, ConfigError
+from dfs.metadata.kv import versions
+from dfs.metadata.kv.replica import row_of
+from dfs.metadata.sync import doubtful
+from dfs.metadata.sync.steps import WriteLocal
+from dfs.testing.clusters.chunk_cluster import SimClock
+from dfs.testing.kv.keyspace_cluster import KeyspaceCluster
+from dfs.testing.simulator.network import SimNetwork
+from dfs.testing.simulator.seeded import run_seeded
+
+VALUE = versions.put(versions.EMPTY, (), b"a" * 8, 1, b"value")
+
+
+class FourNodes:
+    """`host` is no replica of `key`. The operator reaches all nodes."""
+
+    def __init__(self, cluster):
+        self.cluster, self.host = cluster, cluster.machines[4]
+        self.operator = cluster.connect("operator")
+        self.members = Membership(self.operator.cluster)
+        keys = (b"app/%d" % number for number in count())
+        replicas = cluster.newest.read_replicas
+        self.key = next(k for k in keys if 4 not in replicas(METADATA, partition_of_key(k)))
+        self.row = row_of(USER_SPACE, self.key)
+
+    async def ask(self, method, *args):
+        return (await self.operator.cluster.rpc.call(self.host.address, method, args, timeout=5))[0]
+
+    async def store(self, ops):
+        await self.host.node.sync.run(effect for effect in [WriteLocal(ops)])
+
+    async def write_alone(self):
+        for other in self.cluster.hosts[:3]:
+            for name in (self.host.name, "writer"):
+                self.cluster.network.block(name, other.name)
+                self.cluster.network.block(other.name, name)
+        await trio.sleep(15)
+        await self.cluster.connect("writer").put(self.key, b"alone", level="one")
+
+    async def change(self, edit):
+        await self.members.change(await self.members.newest(), [edit(self.host.name)])
+
+    async def settle(self, seconds=120):
+        """Return whether the transition ends in time."""
+        for _ in range(seconds):
+            await trio.sleep(1)
+            if self.cluster.newest.transition is None:
+                return True
+        return False
+
+    def is_member(self):
+        return any(node.number == 4 for node in self.cluster.newest.nodes)
+
+
+def play(story):
+    async def main():
+        async with SimNetwork(Random(1), SimClock()) as network, trio.open_nursery() as nursery:
+            cluster = KeyspaceCluster(1, network, nursery, 4)
+            await cluster.start()
+            await trio.sleep(3)
+            await story(FourNodes(cluster))
+            nursery.cancel_scope.cancel()
+
+    run_seeded(main, seed=1)
+
+
+def test_a_keyspace_is_not_created_over_a_copy_outside_the_replicas(monkeypatch):
+    async def replicas_are_empty(_admin, _new):
+        await trio.lowlevel.checkpoint()
+
+    monkeypatch.setattr(KeyspaceAdmin, "_require_no_keys", replicas_are_empty)  # a costly scan
+
+    async def story(nodes):
+        admin = KeyspaceAdmin(nodes.operator.cluster, 1.0)
+        await nodes.write_alone()
+        hints, now = nodes.host.node.sync.hints, nodes.host.node.sync.now()
+        for key, register in ((b"hinted/", VALUE), (b"deleted/1", (VALUE[0], ()))):
+            await nodes.store(hints.retain(row_of(USER_SPACE, key), versions.encode(register), now))
+        await nodes.store(doubtful.keep_ops(row_of(USER_SPACE, b"old/1"), VALUE[1], now))
+        for prefix, error in ((b"app/", Busy), (b"hinted/", Busy), (b"old/", AlreadyExists)):
+            with pytest.raises(error, match=f"node4 .* of the key b'{prefix.decode()}"):
+                await admin.create(Keyspace(b"", 0, prefix, "siblings"))
+        for prefix in (b"deleted/", b"apq/", nodes.key + b"/"):
+            assert await nodes.ask("hints.find", prefix) == (b"", False)
+        assert await nodes.ask("hints.find", nodes.key) == (nodes.key, False)
+
+    play(story)
+
+
+def test_a_node_without_partitions_is_removed_only_after_its_handover(monkeypatch):
+    async def story(nodes):
+        await nodes.change(Drain)
+        assert await nodes.settle()
+        await nodes.write_alone()
+        with monkeypatch.context() as patch:
+            patch.setattr(handover_wait, "PATIENCE", 2.0)
+            with pytest.raises(ConfigError, match="only copy"):
+                await nodes.change(Remove)
+        nodes.cluster.network.heal()
+        await nodes.change(Remove)
+        nodes.host.crash()
+        assert not nodes.is_member()
+        assert (await nodes.operator.get(nodes.key, level="all")).values == (b"alone",)
+
+    play(story)
+
+
+@pytest.mark.parametrize("has_partitions", [True, False])
+def test_a_node_with_a_doubtful_value_is_not_removed(has_partitions):
+    async def story(nodes):
+        await nodes.store(doubtful.keep_ops(nodes.row, VALUE[1], 1))
+        if not has_partitions:
+            await nodes.change(Drain)
+            assert await nodes.settle()
+        refusal = pytest.raises(ConfigError, match="dfs hints doubtful")
+        with contextlib.nullcontext() if has_partitions else refusal:
+            await nodes.change(Remove)
+        if has_partitions:
+            assert not await nodes.settle(4)
+            (waiting,) = {host.node.life.driver.waiting for host in nodes.cluster.hosts} - {()}
+            assert [reason[:19] for reason in waiting] == ["KV entries on node4"]
+        assert nodes.is_member()
+        ((kept,),) = await nodes.ask("hints.doubtful", b"")
+        await nodes.ask("hints.resolve", (kept["id"],), True)
+        if not has_partitions:
+            await nodes.change(Remove)
+        assert await nodes.settle()
+        assert not nodes.is_member()
+        assert (await nodes.operator.get(nodes.key, level="all")).values == (b"value",)
+
+    play(story)
