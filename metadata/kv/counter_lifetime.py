@@ -4,8 +4,7 @@ The newest *setting*, a caller's choice of the expiry, decides for all siblings.
 default is no such choice, so a node that creates the counter a second time does not prolong it.
 
 Each replica expires what it has, and may not know the newest setting. So it only sets the totals
-aside, and the lifetimes say what becomes of them when the replicas meet. The result is the same
-whether they meet before or after the expiry.
+aside, and the lifetimes say what becomes of them when the replicas meet.
 """
 
 from collections.abc import Iterable
