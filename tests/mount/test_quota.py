@@ -265,7 +265,9 @@ def test_commands_show_quotas_and_explain_quota_errors(sides):
 def test_a_mounted_directory_shows_and_obeys_its_quota(sides, limited, tmp_path):
     cluster, whole = sides.cluster, limited("q-directory")
     (whole / "team").mkdir()
-    (whole / "team" / "old").write_bytes(bytes(MIB))
+    with (whole / "team" / "old").open("wb", buffering=0) as old:
+        old.write(bytes(MIB))
+        os.fsync(old.fileno())  # The statvfs of another mount counts only committed data.
     cluster.dfs("quota", "set", "q-directory:/team", "--bytes", "2MiB", "--files", "10")
     team = cluster.mount("q-directory:/team", sides.base / "quota-team")
     try:
