@@ -472,7 +472,10 @@ async def test_a_node_with_undelivered_key_value_writes_must_not_be_erased(dropp
         assert await stage.costs(1, role=METADATA) == set()
         assert await stage.costs(1, role=METADATA, erase=True) == {("data", "cluster")}
         await trio.sleep(30)
-        await (AntiEntropyWorker if dropped else HintDelivery)(node._env, node.sync).run_once()
+        if dropped:  # The node has kept the hints that no majority could take.
+            assert node.sync.hints.waiting()
+            await AntiEntropyWorker(node._env, node.sync).run_once()
+        await HintDelivery(node._env, node.sync).run_once()
         assert await stage.costs(1, role=METADATA, erase=True) == set()
         first.crash()
         assert [*(await KV(stage.connect()).get(b"key")).values] == [b"the only copy"]
