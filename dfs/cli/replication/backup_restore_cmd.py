@@ -78,7 +78,7 @@ def restore(
     keyspace: str | None,
     old_access: bool,
 ) -> None:
-    """Restore a backup of POLICY as NEW_VOLUME, a keyspace, or a whole cluster.
+    """Restore a backup as NEW_VOLUME, a keyspace, or a whole cluster.
 
     With --from, nothing is needed from the cluster that made the backup. The volume appears only
     when it is complete and verified. If the command is interrupted, repeat it to resume.
