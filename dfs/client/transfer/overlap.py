@@ -83,7 +83,9 @@ async def refuse_link_to_itself(
     with job.reading(original.path):
         text = await job.source.readlink(original)
     # A link means one thing in the source, another in the target, and a third on a mount.
-    meanings = [(job.source, original.path), (job.target, os.path.join(slot.directory.path, text))]
+    meanings = [(job.source, original.path)]
+    if text.startswith((b"/", b"../")):  # Otherwise, it names an entry that is being copied too.
+        meanings.append((job.target, os.path.join(slot.directory.path, text)))
     if os.path.isabs(text):
         meanings.append((LocalTree(b"/"), text))
     replaced = _Operand(job.target, present.path, present)
