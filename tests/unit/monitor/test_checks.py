@@ -87,6 +87,7 @@ def audited(**fields):
 LOST = {"c1": {"lost": 1, "lost_ids": (b"x",)}}
 STUCK = {"status": {"transition": "moving chunks"}, "m1": {"map_age": 601}}
 OWN = ("DISK_FAILED", "DISK_MISPLACED", "DAEMON_STARTING", "MAP_BEHIND", "WORKER_FAILED", "FORKED")
+OWN += ("KEYS_DOUBTFUL",)
 CASES = [
     ("", {}),
     ("NODE_DOWN node4", {"m4": DOWN, "c4": DOWN, "m1": {"unreachable": ((4, CHUNK, "dead", 9),)}}),
