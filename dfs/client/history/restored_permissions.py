@@ -95,7 +95,7 @@ class ChosenPermissions(NamedTuple):
 
 
 class _InodeAccess(NamedTuple):
-    """All that decides who may use an inode."""
+    """The owner, mode and ACLs of an inode."""
 
     permissions: FilePermissions
     default_acl: bytes | None

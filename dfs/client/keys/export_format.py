@@ -76,7 +76,7 @@ def read_export(file: BinaryIO) -> Iterator[Keyspace | SavedEntry]:
 class ExportReader:
     """Reads one file once. Lines without a type suit their keyspace in `targets`.
 
-    `now` is the time by which values expire. `warn` is told if `jq` has changed an export's keys.
+    `now` is the time by which values expire. `warn` gets a message if `jq` changed the keys.
     """
 
     def __init__(

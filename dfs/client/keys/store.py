@@ -57,7 +57,7 @@ class KeyStore(TypedKeyClient):
 
         A damaged file raises `Corrupt`, and a repeated key or one that does not fit its keyspace
         `InvalidArgument`, before anything is written. After any other error, repeat the call.
-        `warn` is told if a program has changed an export. By default, that is logged.
+        `warn` gets a message if a program has changed an export. The default logs it.
         """
         from dfs.client.keys.bulk import import_keys
 
