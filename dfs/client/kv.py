@@ -474,7 +474,7 @@ class KV:
 
     async def _send(self, node: int, call: KvCall, timeout: float) -> Any:
         call.attempts += 1
-        if call.method == "kv.put" and call.attempts > 1:
+        if call.method == "kv.put" and call.attempts - call.unsent > 1:
             *args, options = call.args
             # COMPAT(0.3): its nodes refuse the option. Any other invalid argument is refused again.
             with contextlib.suppress(InvalidArgument):

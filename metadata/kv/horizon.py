@@ -9,6 +9,12 @@ dots, because its own clock never goes backwards.
 A last-writer-wins tombstone also beats values that it has never seen. The horizon therefore keeps
 the greatest `STAMP` too, which is on another scale than the dots and is never folded.
 
+A dot is also deleted if another attempt of its call was (`receipts.py`), and that attempt may have
+run on the other side of a partition. The horizon therefore names the purged calls too. A resend's
+tag counts as one more actor. First attempts are far more common, but only a resend can repeat one.
+Their entries begin with `_CALL`, and are folded into `_ANY_RESEND` beyond `MAX_CALLS`, so that they
+cast no doubt on other writes.
+
 The horizon is stored as a register in the space `SPACE`, so anti-entropy and transitions copy it
 like any row. A replica raises it in the batch that removes a tombstone. Its one sibling is a
 constant, which keeps the row from looking like a tombstone or like an old value. Its vector
@@ -20,15 +26,19 @@ microseconds) from which this node knows that no such node is left.
 """
 
 from dfs.metadata.digests import Op, OrderedRows
-from dfs.metadata.kv import datatypes, versions
+from dfs.metadata.kv import datatypes, receipts, versions
 from dfs.metadata.kv.datatypes import STAMP
-from dfs.metadata.kv.receipts import Sibling
+from dfs.metadata.kv.receipts import CallReceipt, Logs, Sibling
 from dfs.metadata.kv.versions import Register, Vector
 
 SPACE = 254
 KEEP = 23 * 3600_000_000  # us: grace of tombstones less an hour of clock skew
 MAX_ACTORS = 256
+MAX_CALLS = 64
+CALL_SPAN = 2 * 3600_000_000  # us between the attempts of a call, with an hour of clock skew
 SINCE_ROW = b"nhorizon"
+_CALL = b"\xff\xff\xff\xfe"  # followed by half of a tag
+_ANY_RESEND = b"\xff" * 7 + b"\xfc"
 _ANYONE = b"\xff" * 7 + b"\xfd"
 _MARK = b"\xff" * 7 + b"\xfe"
 _SIBLINGS = ((_MARK, versions.MAX_HLC, b""),)
@@ -39,9 +49,28 @@ def row_for(partition: int) -> bytes:
     return b"r" + partition.to_bytes(2) + bytes((SPACE,)) + b"purged"
 
 
-def raised(horizon: Register, purged: Vector) -> Register:
-    """The horizon that also covers the vector of a tombstone."""
-    return joined(horizon, tuple(sorted((_entry_of(actor), hlc) for actor, hlc in purged)))
+def raised(horizon: Register, purged: Vector, logs: Logs = ()) -> Register:
+    """The horizon that also covers the vector and the receipts of a tombstone."""
+    entries = [(_entry_of(actor), hlc) for actor, hlc in purged]
+    for receipt in receipts.entries(logs):
+        name = _call_entry(receipt.tag) if receipt.is_first else receipt.tag
+        entries.append((name, _end_of_call(receipt.hlc)))
+    # Of the entries with one name, the dictionary keeps the last, which is the newest.
+    return joined(horizon, tuple(dict(sorted((*entries, *_trimmed_calls(logs)))).items()))
+
+
+def _call_entry(tag: bytes) -> bytes:
+    return _CALL + tag[: versions.ACTOR_SIZE - len(_CALL)]
+
+
+def _end_of_call(hlc: int) -> int:
+    return min(hlc + CALL_SPAN, versions.MAX_HLC)
+
+
+def _trimmed_calls(logs: Logs) -> Vector:
+    """The entries that cover the calls whose receipts a register may have dropped."""
+    times = zip((_ANY_RESEND, _ANYONE), receipts.trimmed_until(logs), strict=True)
+    return tuple((name, _end_of_call(hlc)) for name, hlc in times if hlc)
 
 
 def _entry_of(actor: bytes) -> bytes:
@@ -53,16 +82,22 @@ def joined(horizon: Register, other: Vector) -> Register:
     """The horizon that also covers another one. The order of such steps does not matter."""
     newest = dict(versions.join(horizon[0], other))
     newest.pop(_MARK, None)
-    floor, stamp = newest.pop(_ANYONE, 0), newest.pop(STAMP, 0)
-    if len(newest) > MAX_ACTORS:
-        floor = max(floor, sorted(newest.values())[-MAX_ACTORS - 1])
-    entries = [(actor, hlc) for actor, hlc in newest.items() if hlc > floor]
-    entries.append((_MARK, versions.MAX_HLC))
-    if floor:
-        entries.append((_ANYONE, floor))
-    if stamp:
+    entries = [(_MARK, versions.MAX_HLC)]
+    if stamp := newest.pop(STAMP, 0):
         entries.append((STAMP, stamp))
+    names = [name for name in newest if name.startswith(_CALL) or name == _ANY_RESEND]
+    entries += _folded({name: newest.pop(name) for name in names}, _ANY_RESEND, MAX_CALLS)
+    entries += _folded(newest, _ANYONE, MAX_ACTORS)
     return tuple(sorted(entries)), _SIBLINGS
+
+
+def _folded(newest: dict[bytes, int], rest: bytes, limit: int) -> list[tuple[bytes, int]]:
+    """At most `limit` entries, and the entry `rest` with the time of all others."""
+    floor = newest.pop(rest, 0)
+    if len(newest) > limit:
+        floor = max(floor, sorted(newest.values())[-limit - 1])
+    entries = [(name, hlc) for name, hlc in newest.items() if hlc > floor]
+    return [*entries, (rest, floor)] if floor else entries
 
 
 def has_old_value(register: Register, now: int) -> bool:
@@ -87,11 +122,16 @@ def doubtful(copy: Register, known: Register, horizon: Register, now: int) -> tu
     seen, purged = dict(known[0]), dict(horizon[0])
     floor = purged.get(_ANYONE, 0)
     merged = versions.merge(copy, known)
+    # A dot's own receipt follows the one that it has added for a replaced call, and overrides it.
+    calls = {(each.actor, each.hlc): each for each in receipts.entries(versions.logs_of(copy))}
+    forgotten = dict(versions.join(horizon[0], _trimmed_calls(versions.logs_of(known))))
 
     def may_be_deleted(sibling: Sibling) -> bool:
         actor, hlc, _ = sibling
         if not seen.get(actor, 0) < hlc < now - KEEP:
             return False
+        if (call := calls.get((actor, hlc))) and _may_repeat(call, forgotten):
+            return True
         is_covered = hlc <= max(floor, purged.get(_entry_of(actor), 0))
         return is_covered or _may_have_lost(sibling, merged, known, purged.get(STAMP, 0))
 
@@ -102,6 +142,15 @@ def doubtful(copy: Register, known: Register, horizon: Register, now: int) -> tu
     # is no ghost, the call was never deleted.
     cleared = set(merged[1]).difference(suspects)
     return tuple(s for s in suspects if cleared.issubset(without(merged, (s,))[1]))
+
+
+def _may_repeat(call: CallReceipt, forgotten: dict[bytes, int]) -> bool:
+    """Whether the replicas may have lost the receipt of another attempt of a call."""
+    if call.tag in forgotten or call.hlc <= forgotten.get(_ANYONE, 0):
+        return True
+    return not call.is_first and (
+        _call_entry(call.tag) in forgotten or call.hlc <= forgotten.get(_ANY_RESEND, 0)
+    )
 
 
 def _may_have_lost(sibling: Sibling, merged: Register, known: Register, purged: int) -> bool:

@@ -8,9 +8,12 @@ attempt supersedes another, and the rule removes only values that some writer ha
 Each actor keeps its receipts in a log that only the actor changes, so a merge takes the newer log.
 A receipt is a tag and a big-endian hlc, of 8 bytes each. The receipt of a first attempt must last
 until the client has resent the call. That of a resend must last until a stopped coordinator has
-returned with an earlier attempt, so resends have a longer list of their own.
+returned with an earlier attempt, so resends have a longer list of their own. No receipt expires,
+because another attempt may wait behind a network partition of any length. `horizon.py` accounts for
+the receipts that a full list or a purged tombstone has lost.
 """
 
+from collections.abc import Iterator
 from struct import Struct
 from typing import NamedTuple
 
@@ -18,8 +21,8 @@ from dfs.base.hashing import digest
 
 TAG_SIZE = 8
 SIZE = 16  # bytes of a receipt
-FIRST_COUNT, FIRST_AGE = 64, 600.0  # receipts and seconds that a log keeps of first attempts
-RESENT_COUNT, RESENT_AGE = 1024, 30 * 86400.0
+FIRST_COUNT = 64  # receipts that a log keeps of first attempts
+RESENT_COUNT = 1024
 _NO_DOT = 1 << 63  # set in the hlc of a receipt that only declares its call superseded
 _RECEIPT = Struct(">8sQ")  # tag, hlc
 _FEW = 8  # siblings up to which searching the logs for each is faster than indexing them
@@ -35,6 +38,15 @@ class WriteOrigin(NamedTuple):
     tag: bytes = b""  # b"" if the write gets no receipt
     resent: bool = False  # whether an earlier attempt may exist
     replaces: bytes = b""  # the tag of an earlier call that this write supersedes
+
+
+class CallReceipt(NamedTuple):
+    """One entry of a log."""
+
+    tag: bytes
+    actor: bytes
+    hlc: int
+    is_first: bool  # of a first attempt, so that any other attempt of the call is a resend
 
 
 def tag_of(request: bytes) -> bytes:
@@ -57,20 +69,41 @@ def record(
     elif origin.tag:
         first += _RECEIPT.pack(origin.tag, hlc)
     live = {sibling[1] for sibling in siblings if sibling[0] == actor}
-    first = _trimmed(first, FIRST_COUNT, hlc - FIRST_AGE * 1e6, live)
-    resent = resent and _trimmed(resent, RESENT_COUNT, hlc - RESENT_AGE * 1e6, live)
+    first = _trimmed(first, FIRST_COUNT, live)
+    resent = _trimmed(resent, RESENT_COUNT, live)
     return join(logs, ((actor, hlc, first, resent),))
 
 
-def _trimmed(receipts: bytes, count: int, oldest: float, live: set[int]) -> bytes:
-    kept, at, excess = [], 0, len(receipts) - count * SIZE
-    for _, hlc in _RECEIPT.iter_unpack(receipts):
-        if at >= excess and hlc & ~_NO_DOT >= oldest:
-            break
-        if hlc in live:
-            kept.append(receipts[at : at + SIZE])
-        at += SIZE
-    return b"".join(kept) + receipts[at:]
+def _trimmed(receipts: bytes, count: int, live: set[int]) -> bytes:
+    excess = len(receipts) - count * SIZE
+    if excess <= 0:
+        return receipts
+    older = _RECEIPT.iter_unpack(receipts[:excess])
+    return (
+        b"".join(_RECEIPT.pack(tag, hlc) for tag, hlc in older if hlc in live) + receipts[excess:]
+    )
+
+
+def trimmed_until(logs: Logs) -> tuple[int, int]:
+    """The times up to which receipts of first attempts, and of resends, may be missing, or 0."""
+
+    def oldest(receipts: bytes, count: int) -> int:
+        excess = len(receipts) - count * SIZE
+        return 0 if excess < 0 else int(_RECEIPT.unpack_from(receipts, excess)[1]) & ~_NO_DOT
+
+    return (
+        max((oldest(first, FIRST_COUNT) for _, _, first, _ in logs), default=0),
+        max((oldest(resent, RESENT_COUNT) for _, _, _, resent in logs), default=0),
+    )
+
+
+def entries(logs: Logs) -> Iterator[CallReceipt]:
+    """All receipts, including those without a dot."""
+    for actor, _, first, resent in logs:
+        for tag, hlc in _RECEIPT.iter_unpack(first):
+            yield CallReceipt(tag, actor, hlc & ~_NO_DOT, is_first=hlc < _NO_DOT)
+        for tag, hlc in _RECEIPT.iter_unpack(resent):
+            yield CallReceipt(tag, actor, hlc, is_first=False)
 
 
 def join(a: Logs, b: Logs) -> Logs:

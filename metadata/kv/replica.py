@@ -586,16 +586,17 @@ class KvReplica:
         if kind == PURGE:
             if not versions.is_tombstone(tombstone := versions.decode(old)):
                 raise InvalidArgument(f"only tombstones are purged, and {row!r:.60} has a value")
-            self._raise_horizon(horizon.row_for(partition), tombstone[0], before)
+            self._raise_horizon(horizon.row_for(partition), tombstone, before)
         self.actors.end_guest(partition)
         self._set(row, old, None, before)
         return True
 
     def _raise_horizon(
-        self, row: bytes, purged: versions.Vector, before: dict[bytes, bytes | None]
+        self, row: bytes, tombstone: versions.Register, before: dict[bytes, bytes | None]
     ) -> None:
         old = self._current(row)
-        raised = horizon.raised(versions.decode(old) if old else versions.EMPTY, purged)
+        purged = versions.decode(old) if old else versions.EMPTY
+        raised = horizon.raised(purged, tombstone[0], versions.logs_of(tombstone))
         self._set(row, old, versions.encode(raised), before)
 
     # -------------------------------------------------------------------------------------- fence

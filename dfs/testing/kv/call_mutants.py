@@ -4,6 +4,7 @@ from typing import Any
 
 from dfs.client import kv
 from dfs.metadata.kv import receipts, versions
+from dfs.metadata.kv.coordinator import MEMORY_AGE
 from dfs.testing.simulator.wrapping import Wrapper
 
 
@@ -24,8 +25,16 @@ def _tag_of_attempt(
     return real(logs, actor, hlc, origin, siblings)
 
 
-def _never_resent(real: Any, logs: Any, actor: bytes, hlc: int, origin: Any, siblings: Any) -> Any:
-    return real(logs, actor, hlc, origin._replace(resent=False), siblings)
+def _expiring(real: Any, logs: Any, actor: bytes, hlc: int, origin: Any, siblings: Any) -> Any:
+    live = {sibling[1] for sibling in siblings}
+
+    def recent(kept: bytes) -> bytes:
+        each = (kept[at : at + receipts.SIZE] for at in range(0, len(kept), receipts.SIZE))
+        dated = ((receipt, int.from_bytes(receipt[receipts.TAG_SIZE :])) for receipt in each)
+        return b"".join(r for r, time in dated if time in live or time >= hlc - MEMORY_AGE * 1e6)
+
+    logs = tuple((*log[:2], *map(recent, log[2:])) if log[0] == actor else log for log in logs)
+    return real(logs, actor, hlc, origin, siblings)
 
 
 def _whole_vector(_real: Any, register: versions.Register, *_: Any) -> bytes:
@@ -62,7 +71,7 @@ BROKEN: dict[str, tuple[str, Wrapper]] = {
         (kv.KV, "_write", _no_retry),
     ),
     "short_receipt": (
-        "the receipt of a resend is dropped as early as that of a first attempt",
-        (receipts, "record", _never_resent),
+        "a receipt is dropped after ten minutes",
+        (receipts, "record", _expiring),
     ),
 }

@@ -19,7 +19,7 @@ from dfs.client.connect import Cluster
 from dfs.client.kv import BLIND, KV, partition_of_key
 from dfs.cluster.map import METADATA
 from dfs.errors import DfsError, InvalidArgument
-from dfs.metadata.kv.receipts import FIRST_AGE
+from dfs.metadata.kv.coordinator import MEMORY_AGE
 from dfs.metadata.kv.versions import MAX_SIBLINGS
 from dfs.rpc.blobs import BlobClient
 from dfs.testing.clusters.chunk_cluster import SimClock
@@ -70,7 +70,7 @@ class _Run:
                             self.program, f"client{half}.{n}", CALLS // programs, faults
                         )
                 if not half and self.random.random() < 0.3:
-                    await trio.sleep(FIRST_AGE + 1)
+                    await trio.sleep(MEMORY_AGE + 1)
         self.network.drop = 0.0
         await trio.sleep(15)
         try:
@@ -152,7 +152,7 @@ class _Run:
         if node.number in self.faulty or len(self.faulty) >= random.choice((1, 1, 2)):
             return
         long = not self.faulty and random.random() < 0.1
-        seconds = FIRST_AGE + 200 if long else random.uniform(1.0, 10.0)
+        seconds = MEMORY_AGE + 200 if long else random.uniform(1.0, 10.0)
         kind = random.choice(("pause", "pause", "pause", "crash", "replies", "peers", "client"))
         self.faulty.add(node.number)
         if kind == "crash":

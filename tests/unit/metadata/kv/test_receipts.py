@@ -64,7 +64,7 @@ def test_receipts_are_bounded_and_that_of_a_resend_outlasts_many_writes():
         register = put(register, register[0], B, hlc, b"new", WriteOrigin(hlc.to_bytes(8)))
     assert len(encode(register)) < receipts.FIRST_COUNT * receipts.SIZE + 100
     register = put(register, register[0], B, 86400 * 10**6, b"new", WriteOrigin(b"next day"))
-    assert len(encode(register)) < 150
+    assert len(encode(register)) < receipts.FIRST_COUNT * receipts.SIZE + 100
     assert values(merge(register, FIRST)) == [b"new"]
 
 

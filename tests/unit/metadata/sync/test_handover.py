@@ -9,9 +9,9 @@ from dfs.base.hashing import digest
 from dfs.cluster.keyspaces import ACTIVE, DELETE, LWW, PUT, Keyspace
 from dfs.errors import Corrupt
 from dfs.metadata.digests import REGISTERS, partition_of_row
-from dfs.metadata.kv import datatypes, horizon, ledger, versions
+from dfs.metadata.kv import datatypes, horizon, ledger, receipts, versions
 from dfs.metadata.kv.receipts import WriteOrigin
-from dfs.metadata.kv.replica import LONE_MINT, MERGE, PURGE
+from dfs.metadata.kv.replica import LONE_MINT, MERGE, MINT, PURGE
 from dfs.metadata.sync import doubtful
 from dfs.metadata.sync.doubtful import DoubtfulValue
 from dfs.metadata.sync.handover import Handover
@@ -125,6 +125,89 @@ def test_an_attempt_of_a_call_that_the_replicas_hold_is_not_doubtful():
     purged = horizon.raised(versions.EMPTY, ((A, NOW + 1),))
     assert horizon.doubtful(first, resent, purged, LATER) == ()
     assert horizon.doubtful(first, versions.EMPTY, purged, LATER) == first[1]
+
+
+def attempt(node, kind, tag, *, resent=False, context=b"", value=b"v", now=NOW):
+    ((data, _, _),) = node.write([(kind, ROW, context, value, tag, resent)], now)
+    return data
+
+
+def spread(nodes, data):
+    for number in (2, 3, 4):
+        nodes[number].write([(MERGE, ROW, data)], NOW)
+
+
+@pytest.mark.parametrize("is_resend_alone", [False, True])
+@pytest.mark.parametrize("overwrites", [0, 2, receipts.FIRST_COUNT + 1])
+@pytest.mark.parametrize("is_purged", [False, True])
+def test_an_attempt_that_was_cut_off_does_not_revive_its_call(
+    is_resend_alone, overwrites, is_purged
+):
+    nodes, _ = make(4, AFTER)
+    attempt(nodes[1], LONE_MINT, b"same tag", resent=is_resend_alone)
+    spread(nodes, attempt(nodes[2], MINT, b"same tag", resent=not is_resend_alone))
+    for number in range(overwrites):
+        tag, context = number.to_bytes(8), nodes[2].context(ROW)
+        spread(nodes, attempt(nodes[2], MINT, tag, context=context, now=LATER + number * DAY))
+    now = LATER + 100 * DAY
+    tombstone = nodes[2].put(ROW, None, now, nodes[2].context(ROW))
+    spread(nodes, tombstone)
+    for number in (2, 3, 4) if is_purged else ():
+        nodes[number].write([(PURGE, ROW, digest(tombstone))], now)
+    assert empty(nodes) == 1
+    assert nodes[2].values(ROW) == []
+    is_forgotten = is_resend_alone and overwrites > receipts.FIRST_COUNT
+    assert doubts(nodes[1]) == ([b"v"] if is_purged or is_forgotten else [])
+
+
+def test_a_lone_write_that_was_deleted_by_its_tag_is_doubtful_after_the_purge():
+    nodes, _ = make(4, AFTER)
+    attempt(nodes[1], LONE_MINT, b"same tag")
+    context = versions.FORMAT_RECEIPTS + b"same tag"
+    spread(nodes, attempt(nodes[2], MINT, b"", context=context, value=None))
+    delete_and_purge(nodes, ROW)
+    assert empty(nodes) == 1
+    assert (nodes[2].values(ROW), doubts(nodes[1])) == ([], [b"v"])
+
+
+@pytest.mark.parametrize("resent", [False, True])
+def test_the_purge_of_other_calls_makes_no_attempt_doubtful(resent):
+    nodes, _ = make(4, AFTER)
+    attempt(nodes[1], LONE_MINT, b"own call", resent=resent)
+    attempt(nodes[2], MINT, b"a first!")
+    spread(nodes, attempt(nodes[2], MINT, b"a resend", resent=True))
+    delete_and_purge(nodes, ROW)
+    assert empty(nodes) == 1
+    assert (nodes[2].values(ROW), doubts(nodes[1])) == ([b"v"], [])
+
+
+@pytest.mark.parametrize("resent", [False, True])
+def test_calls_beyond_the_limits_are_still_covered(resent, monkeypatch):
+    for module, limit in ((horizon, "MAX_ACTORS"), (horizon, "MAX_CALLS")):
+        monkeypatch.setattr(module, limit, 2)
+    monkeypatch.setattr(receipts, "RESENT_COUNT", 2)
+    calls = [WriteOrigin(b"%d's call" % number, resent) for number in range(4)]
+    tombstones = [
+        horizon.without(each := versions.put(versions.EMPTY, (), B, NOW + at, b"v", call), each[1])
+        for at, call in enumerate(calls)
+    ]
+    results = set()
+    for order in permutations(tombstones):
+        purged = versions.EMPTY
+        for tombstone in order:
+            purged = horizon.raised(purged, tombstone[0], versions.logs_of(tombstone))
+        results.add(purged)
+    (purged,) = results
+    assert len(purged[0]) <= 5
+    stranded = versions.put(versions.EMPTY, (), A, NOW + 9, b"v", calls[0]._replace(resent=True))
+    assert horizon.doubtful(stranded, versions.EMPTY, purged, LATER)
+    other = versions.put(versions.EMPTY, (), A, NOW + 9, b"v", WriteOrigin(b"own call"))
+    assert bool(horizon.doubtful(other, versions.EMPTY, purged, LATER)) == resent
+    known = versions.EMPTY
+    for at, call in enumerate(calls):
+        known = versions.put(known, known[0], B, NOW + at, b"new", call)
+    unused = horizon.raised(versions.EMPTY, ())
+    assert bool(horizon.doubtful(stranded, known, unused, LATER)) == resent
 
 
 def lww(operation, actor, time, own=versions.EMPTY):
