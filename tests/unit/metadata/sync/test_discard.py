@@ -244,8 +244,17 @@ async def test_discarding_waits_for_the_digests():
         assert await one.discard.run_once() == 0
         assert "digests" in one.discard.progress
         assert one.store.get(rows[0])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("has_entries", [False, True])
+async def test_a_map_within_a_transition_wakes_only_a_node_with_entries_to_hand_over(has_entries):
+    async with moved(MOVING, READING, AFTER, keys=1) as (cluster, _, _):
+        one = cluster.nodes[1]
+        if not has_entries:
+            await one.discard.run_once()
         one.discard.map_changed(BEFORE, MOVING)
-        assert not one.discard._woken.is_set()
+        assert one.discard._woken.is_set() == has_entries
         one.discard.map_changed(READING, AFTER)
         assert one.discard._woken.is_set()
 
