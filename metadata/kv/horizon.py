@@ -22,9 +22,11 @@ has the bytes of each actor in reverse order. Beyond `MAX_ACTORS`, the oldest en
 into that of `_ANYONE`, which stands for all actors.
 
 COMPAT(0.4): its nodes purge without raising a horizon. The row `nhorizon` has the time (u64,
-microseconds) from which this node knows that no such node is left.
+microseconds) from which this node knows that no such node is left. It is 0 if the node had no
+copy by then.
 """
 
+from dfs.errors import Corrupt
 from dfs.metadata.digests import Op, OrderedRows
 from dfs.metadata.kv import datatypes, receipts, versions
 from dfs.metadata.kv.datatypes import STAMP
@@ -103,6 +105,14 @@ def _folded(newest: dict[bytes, int], rest: bytes, limit: int) -> list[tuple[byt
 def has_old_value(register: Register, now: int) -> bool:
     """Whether a sibling is old enough to be a ghost. A new one beside it proves nothing."""
     return bool(register[1]) and register[1][-1][1] < now - KEEP
+
+
+def has_copies(view: OrderedRows) -> bool:
+    """COMPAT(0.4): whether the node has a row or a hint, whose deletion it may have missed."""
+    try:
+        return any(view.scan(prefix, limit=1) for prefix in (b"r", b"h"))
+    except Corrupt:  # The damaged block may hold one.
+        return True
 
 
 def note_complete(now: int) -> Op:

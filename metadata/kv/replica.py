@@ -288,7 +288,7 @@ class KvReplica:
             self._clear(work, before, ops)
         if not self._has_noted_horizons and self._all_keep_horizons():
             self._has_noted_horizons = True
-            ops.append(horizon.note_complete(now_us))
+            ops.append(horizon.note_complete(now_us if horizon.has_copies(self._table) else 0))
         for epoch, request in work:
             try:
                 replies.append(self._one(now_us, epoch, request, before, ops))

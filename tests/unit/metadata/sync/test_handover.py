@@ -86,6 +86,16 @@ def test_an_old_value_is_doubtful_if_a_node_of_release_04_may_have_purged_it():
     assert nodes[2].values(ROW) == [b"old"]
 
 
+def test_a_node_without_copies_from_the_time_of_release_04_doubts_no_unknown_value():
+    nodes, holder = make(4, BEFORE)
+    nodes[1].write([], LATER)  # Its clock is a month ahead when it notes the format.
+    nodes[1].put(OTHER, b"only here", NOW)
+    holder[0] = AFTER
+    assert empty(nodes) == 1
+    assert doubts(nodes[1]) == []
+    assert nodes[2].values(OTHER) == [b"only here"]
+
+
 def test_a_waiting_replica_keeps_its_own_old_writes():
     nodes, _ = cluster()
     nodes[1].put(ROW, b"beside it", LATER)
