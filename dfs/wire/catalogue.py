@@ -1098,6 +1098,13 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "(((row, value), ...), answered)",
             "`answered` is the number of requested rows that the reply covers. Absent rows have no item.",
         ),
+        "sync.salvage": RpcMethod(
+            NODE,
+            (_FROM, _TABLE, ("rows", many("rows", BYTES))),
+            "(((row, value), ...), answered)",
+            "Like `sync.items`, but with the old rows of a waiting partition. A node asks for them if no "
+            "replica of the partition is complete.",
+        ),
         "sync.push": RpcMethod(
             NODE,
             (_FROM, _TABLE, ("items", many("(row, value)")), ("sent", COUNT)),

@@ -66,6 +66,8 @@ class ExchangeSide(Protocol):
 class Exchange:
     """Compares and exchanges the rows of one table in a few partitions."""
 
+    fetch_method = "sync.items"
+
     def __init__(
         self,
         node: ExchangeSide,
@@ -175,7 +177,7 @@ class Exchange:
 
     def _fetch(self, rows: list[bytes]) -> Steps[None]:
         while rows:
-            items, taken = yield self._call("sync.items", tuple(rows[:BATCH_ITEMS]))
+            items, taken = yield self._call(self.fetch_method, tuple(rows[:BATCH_ITEMS]))
             yield from self._take(items)
             yield Pause(_size(items))
             del rows[: max(1, taken)]

@@ -5,10 +5,14 @@ have purged. While a partition waits, an entry with a value older than 23 h (`ho
 sent and not merged into. `KvReplica` refuses such merges with `Busy`, and the pull sets the peers'
 copies aside.
 
-When enough replicas have answered, each such row becomes the merge of their copies and the local
-one. A value that they do not know, and that their purge horizon covers (`kv/horizon.py`), is left
-out and kept for the operator (`doubtful.py`). That needs the answers of all other replicas. If one
-of them is waiting too, its answer is incomplete, and every value stays.
+Only a *witness* can show that a value may be deleted: another replica that is complete, because it
+neither waits nor is still being filled. A value that no witness knows, and that their purge horizon
+covers (`kv/horizon.py`), is left out and kept for the operator (`doubtful.py`). That needs the
+answers of all other replicas. The rest of the row is merged with their copies.
+
+Without a witness, every copy of the partition is outdated or damaged, and a missing value says
+nothing. The node then merges all that is left, including the rows that its peers withhold. It must
+take those too, because it becomes their witness when it stops waiting.
 
 The functions yield the effects of `steps.py`. `now` is wall time in microseconds.
 """
@@ -19,7 +23,7 @@ from functools import partial
 from typing import Any
 
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.errors import Busy, DeadlineExceeded, NotHome, StaleEpoch, Unreachable
+from dfs.errors import Busy, Corrupt, DeadlineExceeded, DfsError, NotHome, StaleEpoch, Unreachable
 from dfs.metadata.digests import REGISTERS, Op, value_digest
 from dfs.metadata.kv import horizon, versions
 from dfs.metadata.sync import doubtful
@@ -38,8 +42,9 @@ class PullAnswers:
 
     answered: list[int] = field(default_factory=list)
     aside: dict[bytes, list[bytes]] = field(default_factory=dict)  # row -> what others have of it
-    # row -> number of replicas with a different copy
+    # row -> number of witnesses with a different copy
     unknown: dict[bytes, int] = field(default_factory=dict)
+    witnesses: list[int] = field(default_factory=list)
 
 
 class Pull(Exchange):
@@ -48,12 +53,14 @@ class Pull(Exchange):
     def __init__(self, asked: PullAnswers, *args: Any) -> None:
         super().__init__(*args)
         self.asked = asked
+        if not asked.witnesses:
+            self.fetch_method = "sync.salvage"
 
     def _reconcile(
         self, mine: Sequence[Key], theirs: Sequence[Key], pull: bool, push: bool
     ) -> Steps[None]:
         node, others, unknown = self.node, dict(theirs), self.asked.unknown
-        for row, digest in mine:
+        for row, digest in mine if self.peer in self.asked.witnesses else ():
             if others.get(row) != digest:
                 own = node.view.get(row)
                 if own is not None and node.holds_back(REGISTERS, row, own, self.now):
@@ -87,10 +94,10 @@ def pull_partition(
     told = [] if told is None else told
     away = set() if away is None else away
     asked = PullAnswers()
-    for peer in others:
-        if peer in away:
-            told.append(f"partition {partition}: {cluster.name_of(peer)} is down")
-            continue
+    reached = yield from _survey(node, partition, others, asked, told, away)
+    if not asked.witnesses and len(reached) < len(others):  # A silent replica may be a witness.
+        return False
+    for peer in reached:
         try:
             outcome = yield from node.exchange(
                 peer,
@@ -102,9 +109,7 @@ def pull_partition(
                 kind=partial(Pull, asked),
             )
         except _ABSENT as e:
-            if isinstance(e, (Unreachable, DeadlineExceeded)):
-                away.add(peer)
-            told.append(f"partition {partition}, {cluster.name_of(peer)}: {e}")
+            told.append(_absence(cluster, partition, peer, e, away))
             continue
         told += outcome.errors
         if not outcome.errors:
@@ -114,8 +119,9 @@ def pull_partition(
         return False
     if not enough(cluster, partition, node.me, [*asked.answered, *gone]):
         return False
-    certain = len(others) == len(members(cluster, partition)) - 1
-    judged = yield from _validate_old_rows(node, partition, others, asked, certain, now)
+    if not set(asked.witnesses or others).issubset(asked.answered):
+        return False
+    judged = yield from _validate_old_rows(node, partition, others, asked, now)
     if judged is None:
         told.append(
             f"partition {partition}: this node has old KV entries that not all replicas can"
@@ -134,6 +140,45 @@ def pull_partition(
     return node.get_map().last_change(METADATA, partition) == last
 
 
+def _survey(
+    node: AntiEntropy,
+    partition: int,
+    others: Sequence[int],
+    asked: PullAnswers,
+    told: list[str],
+    away: set[int],
+) -> Steps[list[int]]:
+    """Note the witnesses in `asked`, and return the replicas that have responded."""
+    cluster = node.get_map()
+    filled = {
+        *cluster.read_replicas(METADATA, partition),
+        *cluster.old_replicas(METADATA, partition),
+    }
+    reached = []
+    for peer in others:
+        if peer in away:
+            told.append(f"partition {partition}: {cluster.name_of(peer)} is down")
+            continue
+        try:
+            is_waiting = yield from _waits(peer, partition, cluster.epoch)
+        except (*_ABSENT, Corrupt) as e:
+            told.append(_absence(cluster, partition, peer, e, away))
+            continue
+        reached.append(peer)
+        if peer in filled and not is_waiting:
+            asked.witnesses.append(peer)
+    return reached
+
+
+def _absence(
+    cluster: ClusterMap, partition: int, peer: int, error: DfsError, away: set[int]
+) -> str:
+    """Describe why a replica has not answered, and add it to `away` if it is unresponsive."""
+    if isinstance(error, Unreachable | DeadlineExceeded):
+        away.add(peer)
+    return f"partition {partition}, {cluster.name_of(peer)}: {error}"
+
+
 def enough(cluster: ClusterMap, partition: int, me: int, answered: Sequence[int]) -> bool:
     """Whether every acknowledged write is on one of the other replicas that answered."""
     for replicas in cluster.write_sets(METADATA, partition):
@@ -149,13 +194,9 @@ def _validate_old_rows(
     partition: int,
     others: Sequence[int],
     asked: PullAnswers,
-    certain: bool,
     now: int,
 ) -> Steps[dict[bytes, tuple[bytes, bytes, bytes]] | None]:
-    """Return the replacements of old rows as {row: item of `ReplaceRows`}, or None if undecided.
-
-    Values are set aside only if `certain`, which means that `others` are all other replicas.
-    """
+    """Return the replacements of old rows as {row: item of `ReplaceRows`}, or None if undecided."""
     yield Merge(REGISTERS, ())  # what is read must be durable
     suspects: set[bytes] = set()
     judged = {}
@@ -165,12 +206,16 @@ def _validate_old_rows(
             continue
         own, known = versions.decode(value), merge_all(asked.aside.get(row, ()))
         is_unknown = any(not versions.covers(known[0], actor, hlc) for actor, hlc, _ in own[1])
-        if is_unknown and asked.unknown.get(row, 0) == len(asked.answered):
+        if is_unknown and 0 < len(asked.witnesses) == asked.unknown.get(row):
             suspects.add(row)
         judged[row] = own, known, value
     purged = versions.EMPTY
-    if suspects and certain and not (yield from _any_waits(node, partition, asked.answered)):
-        purged = yield from _horizon(node, partition, asked.answered, now)
+    if suspects:
+        for peer in asked.witnesses:
+            # It may have lost rows, or been restored, since the survey.
+            if (yield from _waits(peer, partition, node.get_map().epoch)):
+                return None
+        purged = yield from _horizon(node, partition, asked.witnesses, now)
     items: dict[bytes, tuple[bytes, bytes, bytes]] = {}
     kept: list[Op] = []
     for row, (own, known, value) in judged.items():
@@ -196,11 +241,6 @@ def _horizon(
     return horizon.with_unrecorded(merge_all(found), node.view, now)
 
 
-def _any_waits(node: AntiEntropy, partition: int, peers: Sequence[int]) -> Steps[bool]:
-    """Whether a peer is waiting too. Ask this last, because it may have restarted meanwhile."""
-    epoch = node.get_map().epoch
-    for peer in peers:
-        _, (waits,) = yield Call(peer, "sync.buckets", (REGISTERS, (partition,)), epoch)
-        if waits:
-            return True
-    return False
+def _waits(peer: int, partition: int, epoch: int) -> Steps[bool]:
+    _, (waits,) = yield Call(peer, "sync.buckets", (REGISTERS, (partition,)), epoch)
+    return bool(waits)

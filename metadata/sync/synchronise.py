@@ -341,8 +341,8 @@ class Synchroniser:
             "hints.drop": self._drop_hints,
             "hints.deliver": self._serve(self._take_hints),
         }
-        for name in ("sync.totals", "sync.buckets", "sync.keys", "sync.items", "sync.push"):
-            found[name] = self._serve(partial(self._answer, name))
+        for name in ("totals", "buckets", "keys", "items", "salvage", "push"):
+            found[f"sync.{name}"] = self._serve(partial(self._answer, f"sync.{name}"))
         for name in ("tomb.prepare", "tomb.purge"):
             found[name] = self._serve(partial(self._purge, name))
         return found

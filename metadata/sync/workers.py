@@ -25,7 +25,7 @@ from dfs.metadata.digests import BLOBS, REGISTERS, TABLES, OrderedRows
 from dfs.metadata.store.engine import Store
 from dfs.metadata.sync.antientropy import members
 from dfs.metadata.sync.exchange import ExchangeResult
-from dfs.metadata.sync.pull import enough, pull_partition
+from dfs.metadata.sync.pull import pull_partition
 from dfs.metadata.sync.renewals import Loss, renew_once
 from dfs.metadata.sync.repair import ROW as REBUILD
 from dfs.metadata.sync.repair import rebuild, recall, remember, repair_lost
@@ -499,7 +499,7 @@ class StorageRepair(SyncWorker):
             self.wake()
 
     async def _finish_equal(self, away: set[int], gone: set[int]) -> int:
-        """Release the waiting partitions that are equal on enough replicas, with one call per peer.
+        """Release the waiting partitions that are equal on all replicas, with one call per peer.
 
         This is the usual case for a returning node that has missed nothing.
         """
@@ -530,7 +530,7 @@ class StorageRepair(SyncWorker):
             p
             for p in waiting
             if sync.me in replicas[p]
-            and enough(cluster, p, sync.me, [*equal[p], *gone])
+            and {sync.me, *equal[p], *gone}.issuperset(replicas[p])
             and changed.last_change(METADATA, p) == cluster.last_change(METADATA, p)
         ]
         if done:

@@ -1,5 +1,7 @@
 """Anti-entropy makes replicas equal with little traffic, and only replicas push KV entries."""
 
+from itertools import permutations
+
 import pytest
 
 from dfs.base.hashing import digest
@@ -8,7 +10,9 @@ from dfs.errors import Busy, InvalidArgument, NotHome, StaleEpoch
 from dfs.metadata.digests import BLOBS, REGISTERS, partition_of_row
 from dfs.metadata.kv import versions
 from dfs.metadata.kv.replica import MERGE, PURGE
+from dfs.metadata.sync import doubtful
 from dfs.metadata.sync.antientropy import IN_FLIGHT_AGE, OLDEST
+from dfs.metadata.sync.doubtful import DoubtfulValue
 from dfs.metadata.sync.pull import pull_partition
 from dfs.metadata.sync.repair import affected, rebuild, repair_lost
 from dfs.metadata.sync.steps import Call, WriteLocal
@@ -208,11 +212,12 @@ def test_late_and_malformed_pushes_are_refused():
 # -- rejoining
 
 
-def rejoin(nodes, number, *, down=()):
+def rejoin(nodes, number, *, down=(), gone=()):
     node = nodes[number]
     complete = []
     for partition in node.pull_first.partitions():
-        if run(nodes, number, pull_partition(node.sync, partition, NOW), NOW, down=down):
+        steps = pull_partition(node.sync, partition, NOW, gone=gone)
+        if run(nodes, number, steps, NOW, down=down):
             node.store.apply(node.pull_first.finish([partition]))
             complete.append(partition)
     return complete
@@ -282,11 +287,39 @@ def test_a_purged_value_is_distinguished_from_a_new_sibling():
     assert totals(nodes[1]) == totals(nodes[3])
 
 
-def test_no_value_counts_as_purged_while_another_replica_waits():
-    nodes, row, p, _ = ghost_that_met_a_new_value()
+def doubts(node):
+    return [DoubtfulValue.decode(data).value for _, data in node.store.scan(doubtful.PREFIX)]
+
+
+@pytest.mark.parametrize("third", ["waits", "waits with the same ghost", "is gone"])
+def test_one_complete_replica_keeps_a_deleted_value_from_returning(third):
+    nodes, row, p, ghost = ghost_that_met_a_new_value()
+    if third == "waits with the same ghost":
+        nodes[3].write([(MERGE, row, ghost)], NOW)
     nodes[3].store.apply(nodes[3].pull_first.begin([p]))
-    assert rejoin(nodes, 1) == [p]
-    assert sorted(nodes[1].values(row)) == [b"ghost", b"new"]
+    gone = [3] if third == "is gone" else []
+    assert rejoin(nodes, 1, down=gone, gone=gone) == [p]
+    assert nodes[1].values(row) == [b"new"]
+    assert doubts(nodes[1]) == [b"ghost"]
+    assert rejoin(nodes, 3) == [p]
+    assert nodes[3].values(row) == [b"new"]
+
+
+@pytest.mark.parametrize("order", list(permutations((1, 2, 3))))
+def test_replicas_that_all_wait_keep_a_value_that_two_of_them_have_lost(order):
+    nodes, _ = make()
+    row = key_row(b"only")
+    p = partition_of_row(REGISTERS, row)
+    nodes[1].put(row, b"v", OLD)
+    later = row_in(p, b"later")
+    purge_elsewhere(nodes, later, nodes[1].put(later, b"x", OLD + 1))  # Its horizon covers `row`.
+    for node in nodes.values():
+        node.store.apply(node.pull_first.begin([p]))
+    assert rejoin(nodes, order[0], down=order[1:2]) == []
+    for number in order:
+        assert rejoin(nodes, number) == [p]
+    assert [node.values(row) for node in nodes.values()] == [[b"v"]] * 3
+    assert not any(map(doubts, nodes.values()))
 
 
 def test_an_old_value_that_one_other_replica_knows_is_kept():
