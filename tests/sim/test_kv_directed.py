@@ -62,6 +62,7 @@ VIOLATED = {
         "expush",
         "keepsold",
         "nohorizon",
+        "nowitness",
         "newestwrite",
         "outdated",
     ),

@@ -19,7 +19,7 @@ from dfs.metadata.kv.quorum import QuorumPlan, Requirement
 from dfs.metadata.kv.regained import RegainedPartitions
 from dfs.metadata.kv.replica import KvReplica
 from dfs.metadata.kv.versions import Register, Vector
-from dfs.metadata.sync import steps, tombstones
+from dfs.metadata.sync import pull, steps, tombstones
 from dfs.metadata.sync.antientropy import AntiEntropy, members
 from dfs.metadata.sync.handover import Handover, deliver
 from dfs.metadata.sync.hints import HintStore
@@ -208,6 +208,11 @@ class _SendsOutdated(KvOperation):
 class _LastingGuest(Actors):
     def end_guest(self, partition: int) -> None:
         pass
+
+
+def _always_waits(_peer: int, _partition: int, _epoch: int) -> steps.Steps[bool]:
+    yield from ()
+    return True
 
 
 def _unknown_is_ghost(copy: Register, known: Register, _horizon: Register, now: int) -> Any:
@@ -517,6 +522,7 @@ PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "oldclock": (registers, "Actors", _OldClock),
     "lastingguest": (registers, "Actors", _LastingGuest),
     "allghosts": (horizon, "doubtful", _unknown_is_ghost),
+    "nowitness": (pull, "_waits", _always_waits),
     "mixesold": (horizon, "has_old_value", _by_newest_write),
     "newestwrite": (horizon, "has_old_value", _by_newest_write),
     "amnesia": (registers, "Actors", _NoNotice),

@@ -306,6 +306,23 @@ def ghost_beside_a_new_value(mutant: str | None) -> None:
         s.check_quorums(s.row)
 
 
+def ghost_on_two_restored_replicas(mutant: str | None) -> None:
+    """The one complete replica shows that a value is deleted, although the other two have it."""
+    with stage(ONE, mutant) as s:
+        assert s.ask(2, b"value")
+        for number in (3, 4):
+            s.back_up(number)
+        assert s.ask(2, None)
+        s.forget(2)
+        for number in (3, 4):
+            s.restore(number)
+        s.run_for()
+        for number in (3, 4):
+            s.pull(number)
+            assert not s.process(number).pull_first.waiting(s.partition)
+            s.check_quorums(s.row)
+
+
 def _written_while_out(s: KvStage) -> None:
     """Node 3 takes a write without hints, and loses the partition for days before it returns."""
     s.away(3)
@@ -437,6 +454,7 @@ SCHEDULES: dict[str, Schedule] = {
     "hintsender": a_hint_at_a_new_home,
     "settle0": a_push_on_its_way, "nograce": a_push_on_its_way,
     "grace0": restored_young, "mixesold": ghost_beside_a_new_value, "expush": former_home,
+    "nowitness": ghost_on_two_restored_replicas,
     "keepsold": several_homes_again,
     "discards": only_on_a_former_replica, "allghosts": only_on_a_former_replica,
     "clears": only_on_a_returning_replica,

@@ -73,6 +73,7 @@ MUTANTS = {
     "allghosts": "as in 0.4, every old value that no replica knows counts as deleted",
     "newestwrite": "as in 0.4, a new value makes the old ones beside it look recent",
     "outdated": "as in 0.4, a returning coordinator sends its old row to the new replicas",
+    "nowitness": "a waiting replica merges its old values although another replica is complete",
     "nohorizon": "a purge does not raise the horizon",
     "lastingguest": "a node keeps its guest actor after it has discarded that actor's writes",
     "nomap": "an operation goes on by the old map",
