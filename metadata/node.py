@@ -165,7 +165,7 @@ class MetadataNode:
             is_clearing=lambda partition: self.kv.registers.is_clearing(partition),
         )  # fmt: skip
         sync.load()
-        self._discard = Discard(env, sync)
+        self._discard = Discard(env, sync, lambda: self.kv.keyspaces.catalog())
         self.blobs = blobs = sync.blobs
         self._inflight = inflight = WriteBudget()
         self.kv = kv = KvService(

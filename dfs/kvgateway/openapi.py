@@ -201,7 +201,8 @@ _OPERATIONS: dict[routes.KvRoute, tuple[str, dict[int, _Json]]] = {
     routes.DELETE: ("Delete a key of any type. An absent key is no error.", {204: _WRITTEN}),
     routes.UPDATE: (
         "Change a counter or a set. Only `remove` takes a context, and it takes no `ttl`. Only"
-        f" `increment` takes an {IDEMPOTENCY_KEY}, and its `ttl` applies to the whole counter.",
+        f" `increment` takes an {IDEMPOTENCY_KEY}, and the counter expires at the latest after"
+        " its `ttl`.",
         {
             200: _response("The counter's sum, as far as its coordinator knows.", {JSON: _INTEGER}),
             204: _response("The change of the set is durable."),

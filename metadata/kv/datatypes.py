@@ -60,7 +60,7 @@ class KeyspaceWrite(NamedTuple):
     - `operands`: the value, the decimal increment, or the members.
     - `stamp`: the client's clock at the start of the call, less `STAMP_EPOCH`.
     - `room`: the bytes by which the entry may grow.
-    - `renews`: whether the caller named the time to live, so that it applies to an old counter too.
+    - `names_ttl`: whether the caller named the time to live, which then limits an old counter too.
     - `request_tag`: the tag of an increment's request ID.
     - `totals`: those in the context of a counter.
     - `may_mark`: whether all nodes know format 3.
@@ -74,7 +74,7 @@ class KeyspaceWrite(NamedTuple):
     expires: int = NEVER
     stamp: int = 0
     room: float = float("inf")
-    renews: bool = False
+    names_ttl: bool = False
     request_tag: bytes = b""
     totals: SeenTotals = ()
     may_mark: bool = True
@@ -145,7 +145,8 @@ def contents(kind: str, register: Register) -> tuple[tuple[bytes, ...], tuple[in
             value = data[start:]
             found[value] = max(found.get(value, 0), int.from_bytes(data[:_TIME]))
     elif register[1]:
-        found[b"%d" % CounterState(register).total()] = counters.expiry(register)
+        state = CounterState(register)
+        found[b"%d" % state.total()] = state.expiry()
     values = tuple(sorted(found) if kind == SET else found)
     return values, tuple([found[value] % NEVER for value in values])
 
@@ -242,7 +243,7 @@ def _change_counter(
         amount=int(write.operands[0]),
         now=write.now,
         expires=write.expires,
-        renews=write.renews,
+        names_ttl=write.names_ttl,
         tag=write.request_tag,
         limit=_room(origin) * MAX_INCREMENT,
     )

@@ -6,7 +6,7 @@ tag in any log does not count again.
 
 Coordinators that cannot see each other both count. Their entries are *twins*, and every read
 subtracts the *surplus* ones. The oldest twin counts until it expires, whatever becomes of the later
-ones. Only a reset of any twin removes them all, because its caller has seen the increment.
+ones. Only a delete of any twin removes them all, because its caller has seen the increment.
 
 A surplus amount stays in its actor's total, because a concurrent reset may subtract that total, and
 would then take the amount away a second time. Twins therefore stay in the logs for as long as one
@@ -50,8 +50,8 @@ def _find(log: bytes, start: bytes) -> Iterator[LoggedIncrement]:
 
 def surplus(
     logs: RequestLogs,
-    is_in_run: Callable[[bytes, int], bool],
-    is_reset: Callable[[bytes, int], bool],
+    counts: Callable[[bytes, int], bool],
+    is_deleted: Callable[[bytes, int], bool],
 ) -> list[tuple[bytes, LoggedIncrement]]:
     """The actors and entries to subtract. The two functions take an actor and an hlc."""
     if len(logs) < 2:
@@ -69,9 +69,9 @@ def surplus(
             twins[tag, amount].append((hlc, actor))
     found = []
     for (tag, amount), dots in twins.items():
-        left = sorted((hlc, actor) for hlc, actor in dots if not is_reset(actor, hlc))
+        left = sorted((hlc, actor) for hlc, actor in dots if not is_deleted(actor, hlc))
         for hlc, actor in left[1:] if len(left) == len(dots) else left:
-            if is_in_run(actor, hlc):
+            if counts(actor, hlc):
                 found.append((actor, LoggedIncrement(tag, amount, hlc)))
     return found
 

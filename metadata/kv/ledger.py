@@ -9,10 +9,10 @@ the ID for the others. `foreign_of` an account is the part of it outside the nod
 writes that the node took alone, and rows that it has yet to hand over.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from dfs.cluster.keyspaces import ID_SIZE, KeyspaceCatalog
+from dfs.cluster.keyspaces import COUNTER, ID_SIZE, KeyspaceCatalog
 from dfs.metadata.digests import Change
 from dfs.metadata.kv.datatypes import NEVER, earliest_expiry
 from dfs.metadata.kv.versions import Register, is_encoded_tombstone
@@ -41,6 +41,12 @@ def foreign_of(account: bytes) -> bytes:
 def account_of(row: bytes, data: bytes) -> bytes:
     """The account of a stored row."""
     return tombstones_of(row[ID]) if is_encoded_tombstone(data) else row[ID]
+
+
+def is_counter(catalog: Callable[[], KeyspaceCatalog], row: bytes) -> bool:
+    """Whether a row holds a counter. Only the row of a keyspace needs the catalog."""
+    keyspace = catalog().by_id.get(row[ID]) if row[3] == SPACE else None
+    return keyspace is not None and keyspace.type == COUNTER
 
 
 class KeyspaceLedger:

@@ -5,7 +5,7 @@ and a merge keeps the greater one. Marks therefore grow only with the version ve
 the purged tombstone. Only counters have marks, and `counters.py` gives them their meaning.
 """
 
-RESET, LAPSED, REQUESTS = KINDS = range(3)
+RESET, EXPIRED, REQUESTS, SHORTENED = KINDS = range(4)
 
 Mark = tuple[bytes, int, int, bytes]  # actor, kind, hlc, payload
 Marks = tuple[Mark, ...]  # ascending

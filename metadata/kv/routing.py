@@ -118,7 +118,8 @@ class KeyRouter:
         expires = NEVER if lifetime == math.inf else now + math.ceil(lifetime * 1e6)
         write = KeyspaceWrite(keyspace, operation, operands, now, expires, stamp - STAMP_EPOCH)
         if keyspace.type == COUNTER or "request_id" in given:
-            write = self._counting(write._replace(renews=ttl is not None), given.get("request_id"))
+            write = write._replace(names_ttl=ttl is not None)
+            write = self._counting(write, given.get("request_id"))
         if write.removes and self._is_nearly_full():
             return write._replace(room=0)
         return self._within_quota(write) if keyspace.quota else write

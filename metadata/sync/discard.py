@@ -16,20 +16,23 @@ and when every current replica has it durably. It is sent to those that lack it.
 - `maps/journalmoves.py` handles journals.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 from dfs.base.hashing import PARTITIONS
 from dfs.base.throttle import BandwidthLimit
+from dfs.cluster.keyspaces import KeyspaceCatalog
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon.workers import Worker
 from dfs.env import Env, Priority
 from dfs.errors import Corrupt, DfsError
 from dfs.metadata.digests import BLOBS, REGISTERS, TABLES, rows_of
+from dfs.metadata.kv import ledger
 from dfs.metadata.sync import doubtful
 from dfs.metadata.sync.antientropy import members
 from dfs.metadata.sync.handover import Handover
 from dfs.metadata.sync.steps import Steps, WriteLocal
-from dfs.metadata.sync.synchronise import Synchroniser
+from dfs.metadata.sync.synchronise import ATTEMPTS, Synchroniser
 
 INTERVAL = 600.0
 RETRY_INTERVAL = 10.0  # seconds, while KV entries wait for their handover
@@ -46,10 +49,17 @@ class Discard(Worker):
     name = "discard"
 
     def __init__(
-        self, env: Env, sync: Synchroniser, *, interval: float = INTERVAL, first: float = FIRST
+        self,
+        env: Env,
+        sync: Synchroniser,
+        catalog: Callable[[], KeyspaceCatalog] = KeyspaceCatalog,
+        *,
+        interval: float = INTERVAL,
+        first: float = FIRST,
     ) -> None:
         super().__init__(env, interval, first=first)
         self.sync = sync
+        self._catalog = catalog
         self._usual = interval
         self.bandwidth = BandwidthLimit(RATE)
         self.registers = 0  # removed since the start
@@ -119,7 +129,7 @@ class Discard(Worker):
             return 0
         is_complete = self.rule_complete(cluster)
         todo = [where for where in self.foreign(cluster) if is_complete or where[0] == REGISTERS]
-        handover = sync.handover()
+        handover = sync.handover(partial(ledger.is_counter, self._catalog))
         problems: list[str] = []
         removed = 0
         for i, (table, partition) in enumerate(todo):
@@ -156,7 +166,7 @@ class Discard(Worker):
         sync = self.sync
         if not any(map(handover.reaches, members(cluster, partition))):
             return 0
-        removed = await sync.run(handover.empty(cluster, partition), self._rest)
+        removed = await sync.run(handover.empty(cluster, partition), self._rest, attempts=ATTEMPTS)
         self.registers += removed
         is_empty = not sync.digests.total(REGISTERS, partition)
         if is_empty and sync.pull_first.waiting(partition) and sync.get_map() is cluster:

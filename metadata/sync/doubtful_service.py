@@ -9,7 +9,7 @@ from typing import Any
 
 from dfs.base.formatting import count
 from dfs.base.ids import USER_SPACE
-from dfs.cluster.keyspaces import COUNTER, KeyspaceCatalog
+from dfs.cluster.keyspaces import KeyspaceCatalog
 from dfs.env import Handler, Reply, RequestContext
 from dfs.errors import InvalidArgument
 from dfs.metadata.digests import Op
@@ -71,9 +71,8 @@ class DoubtfulService:
         return (await self._sync.run(self._remove(ids, restore=restore)),), b""
 
     def _restored(self, kept: DoubtfulValue, now: int) -> bytes:
-        register, catalog = kept.rewritten(now), self._catalog()
-        keyspace = catalog.by_id.get(kept.row[ledger.ID]) if kept.row[3] == ledger.SPACE else None
-        if keyspace is not None and keyspace.type == COUNTER:
+        register = kept.rewritten(now)
+        if ledger.is_counter(self._catalog, kept.row):
             register = counters.as_new_write(register[1][0])
         return versions.encode(register)
 

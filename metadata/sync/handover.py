@@ -8,6 +8,8 @@ such copy is removed on an assumption. The handover of a batch has three steps:
    answered. Any other value is either known to the replicas, or provably no ghost.
 3. It sends the merge of the copy and the answers to each replica that differs.
 
+A counter that this node took for new first gets the expiry of the replicas' (`counters.joining`).
+
 A copy is *settled* once a majority of each write set has it durably. The judgement stays valid
 while the message travels. A tombstone that the read quorum lacked is not purged for four hours,
 and the receiver refuses a message after three.
@@ -22,13 +24,23 @@ from dfs.base.hashing import digest
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Busy, DeadlineExceeded, DfsError, Unreachable
 from dfs.metadata.digests import REGISTERS, Op, OrderedRows, partition_of_row, rows_of
-from dfs.metadata.kv import horizon, versions
+from dfs.metadata.kv import counters, horizon, versions
 from dfs.metadata.kv.quorum import majority
 from dfs.metadata.kv.versions import Register
 from dfs.metadata.sync import doubtful
 from dfs.metadata.sync.antientropy import members
 from dfs.metadata.sync.exchange import BATCH_ITEMS
-from dfs.metadata.sync.steps import Call, Item, Merge, Pause, Purge, ReadRows, Steps, WriteLocal
+from dfs.metadata.sync.steps import (
+    Call,
+    Item,
+    Merge,
+    Pause,
+    Purge,
+    ReadRows,
+    ReplaceRows,
+    Steps,
+    WriteLocal,
+)
 
 ROWS = 15  # read at once; with the horizon, the reply fits into a message even if all are large
 
@@ -66,13 +78,15 @@ class Handover:
         view: OrderedRows,
         now: int,
         alive: Callable[[int], bool] = lambda _: True,
+        is_counter: Callable[[bytes], bool] = lambda _: False,
     ) -> None:
-        """`alive` is gossip's view of a node."""
+        """`alive` is gossip's view of a node. `is_counter` takes a row, and is not for hints."""
         self._me = me
         self._get_map = get_map
         self._view = view
         self._now = now
         self._alive = alive
+        self._is_counter = is_counter
         self._silent: set[int] = set()  # Each costs one timeout in a round.
         self.obstacle = ""
 
@@ -117,7 +131,9 @@ class Handover:
     def _batch(self, partition: int, copies: Sequence[Item]) -> Steps[list[bool]]:
         cluster = self._get_map()
         answers = yield from self._read(cluster, partition, [row for row, _ in copies])
-        merged, kept = self._judge(cluster, partition, copies, answers)
+        merged, kept, joined = self._judge(cluster, partition, copies, answers)
+        if joined:
+            yield ReplaceRows(joined)
         if kept:
             yield WriteLocal(kept)
         holders: dict[int, set[int]] = {index: set() for index in merged}
@@ -152,24 +168,33 @@ class Handover:
 
     def _judge(
         self, cluster: ClusterMap, partition: int, copies: Sequence[Item], answers: _Answers
-    ) -> tuple[dict[int, bytes], list[Op]]:
-        """Return what the replicas must get, by index, and the operations that keep the rest."""
+    ) -> tuple[dict[int, bytes], list[Op], list[tuple[bytes, bytes, bytes]]]:
+        """Return what the replicas must get, by index, and the operations that keep the rest.
+
+        Also return the lone counters that get another expiry, and then wait for the next round.
+        """
         replicas = len(cluster.read_replicas(METADATA, partition))
         purged = merge_all([answer[-1] for answer in answers.values()])
         purged = horizon.with_unrecorded(purged, self._view, self._now)
         merged: dict[int, bytes] = {}
         kept: list[Op] = []
+        joined: list[tuple[bytes, bytes, bytes]] = []
         for index, (row, data) in enumerate(copies):
-            copy = versions.decode(data)
-            if len(answers) < majority(replicas) and horizon.has_old_value(copy, self._now):
+            copy, is_counter = versions.decode(data), self._is_counter(row)
+            needs_quorum = is_counter or horizon.has_old_value(copy, self._now)
+            if needs_quorum and len(answers) < majority(replicas):
                 continue
             known = merge_all([answer[index] for answer in answers.values()])
             doubts = horizon.doubtful(copy, known, purged, self._now)
             if doubts and len(answers) < replicas:  # The silent replica may know the value.
                 continue
+            may_join = is_counter and not doubts
+            if may_join and (changed := counters.joining(copy, known, self._now)) != copy:
+                joined.append((row, digest(data), versions.encode(changed)))
+                continue
             kept += doubtful.keep_ops(row, doubts, self._now)
             merged[index] = versions.encode(horizon.without(versions.merge(copy, known), doubts))
-        return merged, kept
+        return merged, kept, joined
 
     def _send(
         self, cluster: ClusterMap, node: int, items: Sequence[tuple[bytes, bytes, int]]

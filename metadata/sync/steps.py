@@ -65,7 +65,7 @@ class Purge:
 
 @dataclass(frozen=True, slots=True)
 class ReplaceRows:
-    """Durably replace old registers of a waiting partition by validated ones; see `pull.py`.
+    """Durably replace registers that have not changed; see `pull.py` and `handover.py`.
 
     An item is (row, digest of the old value, new register or b"" to delete). The result says for
     each row whether it matched and was replaced.

@@ -203,11 +203,11 @@ class Synchroniser:
         if not versions.is_tombstone(register):
             return False
         others = (n.number for n in self.get_map().nodes if n.metadata_addr and n.number != self.me)
-        return not counters.guards_reset(register) or all(map(self.alive, others))
+        return not counters.guards_reset(register, self.now()) or all(map(self.alive, others))
 
-    def handover(self) -> Handover:
-        """Begin a round of handovers."""
-        return Handover(self.me, self.get_map, self.store, self.now(), self.alive)
+    def handover(self, is_counter: Callable[[bytes], bool]) -> Handover:
+        """Begin a round of handovers of this node's rows."""
+        return Handover(self.me, self.get_map, self.store, self.now(), self.alive, is_counter)
 
     # -- driving
 

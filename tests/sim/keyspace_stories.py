@@ -138,24 +138,16 @@ async def an_old_counter_gets_a_time_to_live(seed):
         store = stage.connect("client")
         await stage.write(INCREMENT, b"1", store.increment(KEY))
         await stage.write(INCREMENT, b"4", store.increment(KEY, 4, ttl=600), ttl=600)
-        stage.oracle.writes[-1].renews = True
+        stage.oracle.writes[-1].names_ttl = True
 
 
-async def a_counter_is_renewed_beside_an_increment(seed):
+async def each_increment_has_a_time_to_live(seed):
     async with staged(COUNTER, seed) as stage:
-        alone, *others = stage.replicas
-        for other in others:
-            stage.cut(alone.name, other.name)
-        first = stage.connect("first", through=[alone])
-        second = stage.connect("second", through=others)
-        await stage.write(INCREMENT, b"1", second.increment(KEY, ttl=15), ttl=15)
-        call = first.increment(KEY, 4, ttl=600, level="one")
-        await stage.write(INCREMENT, b"4", call, ttl=600, strong=False)
-        stage.oracle.writes[-1].renews = True
-        stage.network.heal()
-        await trio.sleep(3)
-        await stage.read(second, "all")
-        await trio.sleep(15)
+        store = stage.connect("client")
+        for amount in (1, 4):
+            call = store.increment(KEY, amount, ttl=600 * amount)
+            await stage.write(INCREMENT, b"%d" % amount, call, ttl=600 * amount)
+            stage.oracle.writes[-1].names_ttl = True
 
 
 async def an_increment_is_repeated_on_the_other_side_of_a_partition(seed):
@@ -277,7 +269,7 @@ STORIES = {
     "certain_failure": (the_reply_to_an_increment_is_lost, "has a value that was refused"),
     "old_total": (a_counter_is_deleted_beside_an_increment, "T3: the counter key"),
     "ignored_ttl": (an_old_counter_gets_a_time_to_live, "ignores the time to live"),
-    "partial_expiry": (a_counter_is_renewed_beside_an_increment, "T4: the counter key"),
+    "postponed_expiry": (each_increment_has_a_time_to_live, "ignores the time to live"),
     "counted_twins": (an_increment_is_repeated_on_the_other_side_of_a_partition, "increment twice"),
     "any_amount": (a_request_id_is_used_for_another_amount, "T2: the counter key"),
     "hidden_conflict": (two_writers_put_the_same_value, "hides a conflict"),

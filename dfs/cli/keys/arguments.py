@@ -84,13 +84,15 @@ def _lifetime(text: str) -> float:
     return duration(text) or math.inf
 
 
-def ttl_option(what: str, default: str = "as the keyspace") -> Callable[[F], F]:
+def ttl_option(
+    what: str, default: str = "as the keyspace", when: str = "after"
+) -> Callable[[F], F]:
     """Add --ttl to a command that writes `what`."""
     return click.option(
         "--ttl",
         type=_lifetime,
         metavar="TIME|never",
-        help=f"Let {what} expire after this time, such as 90s or 7d. [default: {default}]",
+        help=f"Let {what} expire {when} this time, such as 90s or 7d. [default: {default}]",
     )
 
 

@@ -23,7 +23,9 @@ _members_argument = click.argument("members", nargs=-1, required=True, metavar="
 @json_option
 @quorum_options("n", "w", "pw", "r")
 @click.option("--by", type=int, default=1, show_default=True, help="The amount; may be negative.")
-@ttl_option("the whole counter", default="as before, and for a new counter as the keyspace")
+@ttl_option(
+    "the counter", "as before, and for a new counter as the keyspace", "at the latest after"
+)
 @click.option(
     "--request-id",
     metavar="ID",

@@ -288,8 +288,8 @@ class TypedKeyClient(KeyspaceClient):
 
         Concurrent calls can return the same sum. Raises the errors of `put`.
 
-        - `ttl`: the seconds from now until the whole counter expires. Without it, a new counter
-          gets the keyspace's default, and an existing one keeps its expiry.
+        - `ttl`: the counter expires at the latest after these seconds. It replaces the keyspace's
+          default for a new counter, and never postpones the expiry of an existing one.
         - `request_id`: a unique text, such as a UUID. All calls with this ID and key count once,
           so the client resends the call, and you can repeat it after an error. Another amount with
           the same ID raises `InvalidArgument`.

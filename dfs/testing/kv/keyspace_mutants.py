@@ -8,7 +8,7 @@ from dfs.cluster.keyspaces import REMOVE
 from dfs.errors import DfsError
 from dfs.metadata.kv import counters, datatypes, increment_ids, ledger, receipts
 from dfs.metadata.kv.cluster_time import ClusterTime
-from dfs.metadata.kv.counter_lifetime import CounterLifetime
+from dfs.metadata.kv.datatypes import NEVER
 from dfs.metadata.kv.keeper import KeyspaceKeeper
 from dfs.metadata.kv.ledger import KeyspaceLedger
 from dfs.metadata.kv.routing import KeyRouter
@@ -44,8 +44,15 @@ def _ignore_stamp(real: Any, write: Any, own: Any, seen: Any, *rest: Any) -> Any
     return real(write, own, tuple(entry for entry in seen if entry[0] != datatypes.STAMP), *rest)
 
 
-def _without_renewal(real: Any, *args: Any) -> Any:
-    return real(*args)._replace(renews=False)
+def _only_when_new(real: Any, *args: Any) -> Any:
+    return real(*args)._replace(names_ttl=False)
+
+
+def _renew(real: Any, call: Any, own: Any, *rest: Any) -> Any:
+    if call.names_ttl:
+        lasting = [(*s[:2], counters._value(NEVER, None, counters._runs([s]))) for s in own[1]]
+        own = (own[0], tuple(lasting), *own[2:])
+    return real(call, own, *rest)
 
 
 def _count_tombstones(real: Any, usage: KeyspaceLedger, account: bytes) -> ledger.RowUsage:
@@ -79,11 +86,11 @@ BROKEN: dict[str, tuple[str, Wrapper]] = {
     ),
     "ignored_ttl": (
         "the time to live of an increment applies only to a new counter, as in release 0.4",
-        (KeyRouter, "write", _without_renewal),
+        (KeyRouter, "write", _only_when_new),
     ),
-    "partial_expiry": (
-        "a renewal does not apply to the increments that it has not seen",
-        (CounterLifetime, "renews", lambda *_: False),
+    "postponed_expiry": (
+        "the time to live of an increment postpones the expiry of its counter",
+        (counters, "increment", _renew),
     ),
     "hidden_conflict": (
         "equal values of concurrent calls show as one, as in release 0.4",

@@ -46,7 +46,8 @@ class TypedWrite:
     stored_before: frozenset["TypedWrite"]
     ended: float = math.inf
     refused: bool = False
-    renews: bool = False  # whether an increment names its time to live
+    names_ttl: bool = False  # whether an increment has a time to live of its own
+    has_request_id: bool = False
     running: int = 1  # calls
     possible: bool = False  # whether a call that has ended may have taken effect
 
@@ -73,7 +74,6 @@ class TypedKeyOracle:
         self._removed: set[TypedWrite] = set()
         self._acknowledged: set[TypedWrite] = set()  # at any level
         self._superseded: set[TypedWrite] = set()  # likewise
-        self._renewed: set[TypedWrite] = set()  # returned by a strong read beside a renewal
 
     def begin_write(
         self,
@@ -146,12 +146,9 @@ class TypedKeyOracle:
             if all(write.ttl < math.inf for write in lost):
                 raise self._violation("T4", "lost values before their expiry", _names(lost))
             raise self._violation("T2", "lost values", _names(lost))
-        self._check_expiry(entry, start.stored & visible)
+        self._check_expiry(entry, visible)
         self._stored |= surely
-        if any(write.renews for write in surely):
-            self._renewed |= surely
-        if not self._may_revive(start.stored - visible):
-            self._removed |= start.stored - visible
+        self._removed |= {write for write in start.stored - visible if not self._may_revive(write)}
         return SeenWrites(visible, surely | start.stored, surely | start.stored)
 
     def _check_equal_values(self, entry: Entry, stored: frozenset[TypedWrite], now: float) -> None:
@@ -170,15 +167,16 @@ class TypedKeyOracle:
             if shown < len(due):
                 raise self._violation("T2", "hides a conflict between equal values", [value])
 
-    def _check_expiry(self, entry: Entry, stored: frozenset[TypedWrite]) -> None:
-        """A counter expires as its last increment with a time to live says, if that is clear."""
-        renewals = [write for write in self.writes if write.renews and not write.refused]
-        if not renewals or (last := renewals[-1]) not in stored:
-            return
-        if all(w in last.stored_before and w.ended + LATE < last.began for w in renewals[:-1]):
-            expires = entry.expires[0] or math.inf
-            if not last.began + last.ttl - SLACK <= expires <= last.ended + LATE + last.ttl:
-                raise self._violation("T4", "ignores the time to live of", [last.value])
+    def _check_expiry(self, entry: Entry, visible: frozenset[TypedWrite]) -> None:
+        """A counter expires no later than the time to live of its increments says.
+
+        A time to live can be forgotten with an earlier one whose increment no longer counts.
+        """
+        named = [write for write in self.writes if write.names_ttl and not write.refused]
+        for write in visible.intersection(named):
+            earlier = {other for other in named if other.began < write.ended + LATE}
+            if earlier <= visible and (entry.expires[0] or math.inf) > _own_expiry(write):
+                raise self._violation("T4", "ignores the time to live of", [write.value])
 
     def _values(self, entry: Entry) -> Iterable[bytes]:
         """The values of the calls that an entry contains."""
@@ -213,16 +211,12 @@ class TypedKeyOracle:
             return set(seen)
         return {other for other in seen if self.kind == SET and other.value == write.value}
 
-    def _may_revive(self, gone: frozenset[TypedWrite]) -> bool:
-        """Whether increments that a read has missed may have expired only for its replicas.
+    def _may_revive(self, gone: TypedWrite) -> bool:
+        """Whether only a repeat of an increment may have expired, and not its first attempt."""
+        return gone.has_request_id and any(write.ttl < math.inf for write in self._increments())
 
-        Another increment can have renewed them, or have come just before the expiry by its clock.
-        """
-        increments = [w for w in self.writes if w.operation == INCREMENT and not w.refused]
-        pending = any(w not in gone and w not in self._removed for w in increments)
-        return any(w.ttl < math.inf for w in increments) and (
-            pending or any(w.renews for w in increments)
-        )
+    def _increments(self) -> list[TypedWrite]:
+        return [w for w in self.writes if w.operation == INCREMENT and not w.refused]
 
     def _explained(self, visible: Iterable[TypedWrite], now: float) -> set[TypedWrite]:
         """The writes from which a chain of writes leads to a value, a removal or an expiry."""
@@ -249,18 +243,26 @@ class TypedKeyOracle:
         """The earliest expiry of a write. An increment expires with the counter that it finds."""
         if write.operation != INCREMENT:
             return write.began + write.ttl
-        changes = [w for w in self.writes if (w.renews or w.removes) and not w.refused]
-        if write in self._renewed and len(changes) == 1:  # The counter expires as a whole.
-            return changes[0].began + changes[0].ttl
-        alive = (w for w in self.writes if write.began < self._latest_expiry(w) and not w.removes)
-        return max(write.began, min(other.began + other.ttl for other in alive))
+        alive = (other for other in self._increments() if write.began < _own_expiry(other))
+        return max(write.began, min((w.began + w.ttl for w in alive), default=write.began))
 
     def _latest_expiry(self, write: TypedWrite) -> float:
-        """An increment can live as long as any other one with a time to live says."""
-        return max(w.ended + LATE + w.ttl for w in self.writes if w is write or w.renews)
+        """An increment without a time to live can live as long as the counter that it joins.
+
+        That of a node without a replica joins the counter when it is handed over.
+        """
+        if write.operation != INCREMENT or write.names_ttl:
+            return _own_expiry(write)
+        joins = write.ended + LATE if write.strong else _own_expiry(write)
+        return max(_own_expiry(other) for other in self._increments() if other.began < joins)
 
     def _violation(self, rule: str, text: str, values: Iterable[bytes]) -> KvViolation:
         return KvViolation(f"{rule}: the {self.kind} key {self.key!r} {text}: {sorted(values)}")
+
+
+def _own_expiry(write: TypedWrite) -> float:
+    """The latest time that a write's own time to live can stand for."""
+    return write.ended + LATE + write.ttl
 
 
 def _names(writes: Iterable[TypedWrite]) -> list[bytes]:

@@ -17,9 +17,9 @@ and on either side. A run has four to nine nodes, and three parts:
     T2  An acknowledged write disappears only if a call that may have seen it removed it. An
         addition thus wins over a concurrent removal. In a last-writer-wins keyspace, a write can
         lose against any other, except one that it has seen. Equal values do not replace each other.
-    T3  What was removed or has expired stays gone. Only a counter that was renewed in time can
-        return from an expiry.
-    T4  No value expires early, and the time to live of an increment applies to the whole counter.
+    T3  What was removed or has expired stays gone. Only the expiry of a repeated increment does
+        not apply to its first attempt.
+    T4  No value expires early, and a counter expires no later than an increment has said.
     T5  No read returns an expired value.
     T6  Both sides of a partition accept writes. Without faults, calls succeed and replicas agree.
     T7  No node, not even one that is joining, treats a key of a keyspace as a plain key.
@@ -134,7 +134,7 @@ class _Program:
                 return
             if done == MAX_INCREMENTS - 1:
                 run.oracles.append(TypedKeyOracle(key + b"+", kind))
-            value, ttl = b"%d" % 4**done, ttl if random.random() < run.renewals else None
+            value, ttl = b"%d" % 4**done, ttl if random.random() < run.named_ttls else None
         context: bytes | None = None
         seen: SeenWrites | None = None
         # A removal with a context needs a replica that has everything which the context covers.
@@ -145,9 +145,9 @@ class _Program:
         call = oracle.begin_write(
             operation, value, lifetime, seen, run.now(), strong=level != "one"
         )
-        call.renews, request_id = operation == INCREMENT and ttl is not None, None
+        call.names_ttl, request_id = operation == INCREMENT and ttl is not None, None
         if operation == INCREMENT and random.random() < run.request_ids:
-            request_id = value.decode()
+            call.has_request_id, request_id = True, value.decode()
             run.repeatable.setdefault(key, []).append((call, ttl))
         try:
             entry = await self.send(operation, key, value, context, ttl, level, request_id)
@@ -262,7 +262,7 @@ class _Run:
         self.deletes = random.choice((0.0, 0.1, 0.3))
         self.equal_values = random.choice((0.0, 0.0, 0.6))
         self.request_ids = random.choice((0.0, 0.5, 1.0))
-        self.renewals = random.choice((0.0, 0.1, 0.5))
+        self.named_ttls = random.choice((0.0, 0.1, 0.5))
         self.repeatable: dict[bytes, list[tuple[TypedWrite, float | None]]] = {}
         self.levels = random.choice((["quorum"], ["quorum"] * 6 + ["one", "one", "all"]))
         self.fault_rate = random.choice((0.1, 0.4))

@@ -45,7 +45,7 @@ class Counting:
         return datatypes.apply(write, self.settled(own), seen, WriteOrigin(), actor, tick)
 
     def add(self, own, actor, amount, *, ttl=None, default=NEVER, request=b""):
-        fields = {"expires": min(self.now + (ttl or default), NEVER), "renews": bool(ttl)}
+        fields = {"expires": min(self.now + (ttl or default), NEVER), "names_ttl": bool(ttl)}
         tag = request and tag_of(request)
         return self.apply(own, actor, INCREMENT, (b"%d" % amount,), request_tag=tag, **fields)
 
@@ -100,86 +100,94 @@ def test_a_late_tombstone_does_not_affect_a_counter_that_began_after_its_purge(c
     old = c.add(EMPTY, A, OLD)
     tombstone = c.delete(old, B, old)
     assert versions.is_tombstone(tombstone)
-    assert counters.guards_reset(tombstone)
+    assert counters.guards_reset(tombstone, c.now)
     assert c.total(c.add(EMPTY, A, 1), tombstone) == 1
 
 
-def test_the_default_expiry_is_set_once_and_a_named_one_each_time(c):
-    register = c.add(EMPTY, A, 1, default=10)
+def test_a_time_to_live_overrides_the_default_and_never_postpones_the_expiry(c):
+    register = c.add(EMPTY, A, 1, ttl=100, default=10)
     c.now = 5
-    register = c.add(merge(register, c.add(EMPTY, C, 1, default=10)), B, 1, default=10)
-    assert c.read(register).expires == (11,)
-    for ttl, expires in ((10, 15), (2, 7), (NEVER, 0)):
-        register = c.add(register, A, 1, ttl=ttl)
+    for ttl, expires in ((None, 101), (100, 101), (NEVER, 101), (2, 7), (10, 7)):
+        register = c.add(register, B, 1, ttl=ttl, default=10)
         assert c.read(register).expires == (expires,)
-
-
-def test_a_replica_that_missed_a_renewal_does_not_erase_the_counter(c):
-    stale = c.add(c.add(c.add(EMPTY, A, OLD), B, 1, ttl=10), C, 2)
-    renewed = c.add(stale, A, 4, ttl=100)
-    c.now = 50
-    assert c.total(stale) is None
-    assert c.total(stale, renewed) == OLD + 7
+    c.now = 7
+    assert c.total(register) is None
+    assert c.read(c.add(register, A, 1, ttl=100)).expires == (107,)
 
 
 def test_an_expired_total_does_not_return_from_a_side_that_knows_no_expiry(c):
     old = c.add(EMPTY, A, OLD)
-    shortened, early = c.add(old, B, 1, ttl=10), c.add(old, A, 2)
+    shortened = c.add(old, B, 1, ttl=10)
     c.now = 50
-    assert c.total(shortened, early) is None
     cut_off = c.add(old, A, 2)
-    assert counters.guards_reset(c.settled(shortened))
     assert c.total(shortened, cut_off) == 2
     again = c.add(shortened, B, 4, default=10)
     assert c.total(again, cut_off) == 6
-    assert c.read(merge(again, cut_off)).expires == (60,)
     c.now = 100
-    assert c.total(again, cut_off) is None
+    assert c.total(again, cut_off) == 2
+    assert counters.guards_reset(c.settled(again), c.now)
 
 
-@pytest.mark.parametrize(("first", "lone", "later"), [(10, 100, 101), (NEVER, 10, None)])
-def test_a_lone_increment_sets_the_expiry_of_the_whole_counter(c, first, lone, later):
-    old = c.add(EMPTY, A, 100, ttl=first)
-    c.now = 2
-    new = c.add(EMPTY, B, 1, ttl=lone)
-    assert c.read(merge(old, new)).expires == (2 + lone,)
+def test_the_next_increment_extends_a_time_to_live_to_the_increments_beside_it(c):
+    old = c.add(EMPTY, A, OLD)
+    merged = merge(c.add(old, A, 2), c.add(EMPTY, B, 1, ttl=10))
+    assert c.read(merged).expires == (11,)
+    later = c.add(merged, C, 4)
     c.now = 50
-    assert c.total(old, new) == c.total(old, merge(old, new)) == later
-    c.now = 200
-    assert c.total(old, new) is None
+    assert c.total(old, later) is None
+
+
+def test_the_default_of_a_second_creation_does_not_end_the_counter(c):
+    old, second = c.add(EMPTY, A, OLD, ttl=NEVER), c.add(EMPTY, B, 5, default=10)
+    later = c.add(merge(old, second), B, 1, default=10)
+    c.now = 50
+    assert c.total(later) == c.total(later, old, second) == OLD + 1
+
+
+def test_the_time_to_live_of_a_deleted_counter_does_not_end_the_next_one(c):
+    old = c.add(EMPTY, A, 1, ttl=10)
+    imported = c.add(c.delete(old, B, old), B, OLD, ttl=100)
+    later = c.add(merge(imported, c.add(old, A, 2, ttl=10)), C, 4)
+    assert c.read(later).expires == (101,)
+    c.now = 50
+    assert c.total(later, old) == OLD + 4
 
 
 def test_a_lone_increment_lives_as_long_as_its_counter(c):
     old, lone = c.add(EMPTY, A, 10, ttl=NEVER), c.add(EMPTY, B, 5, default=10)
+    joined = counters.joining(lone, old, c.now)
+    assert counters.joining(joined, old, c.now) == joined
     c.now = 50
-    assert c.total(old, lone) == 15
-    read = merge(old, c.settled(lone))
-    assert c.total(c.add(read, B, 1), lone) == 16
-    assert c.total(c.add(read, B, 1), c.delete(read, C, read)) == 1
+    assert c.total(old, joined) == 15
+    read = merge(old, joined)
+    assert c.total(c.add(joined, B, 1), c.delete(read, C, read)) == 1
 
 
-def test_a_renewal_keeps_the_increments_beside_it(c):
-    old = c.add(EMPTY, A, 10, ttl=10)
-    renewed, beside = c.add(old, B, 1, ttl=100), c.add(old, A, 500)
-    c.now = 50
-    assert c.total(renewed, beside) == 511
-    merged = merge(renewed, c.add(beside, A, 2, default=10))
-    assert c.total(merged) == 513
-    again = c.add(EMPTY, C, 4, ttl=1000)
-    c.now = 80
-    assert c.total(merged) == 513
-    c.now = 500
-    assert c.total(renewed, beside, again) == 515
+def test_no_other_copy_gets_a_later_expiry_in_a_handover(c):
+    first = c.add(EMPTY, C, 1, default=10)
+    old = c.add(EMPTY, A, 10, ttl=NEVER)
+    lone, named = c.add(EMPTY, B, 5, default=10), c.add(EMPTY, B, 5, ttl=10)
+    for copy, known, now in (
+        (first, old, 1),  # the older counter
+        (named, old, 1),
+        (lone, merge(old, lone), 1),
+        (lone, old, 11),
+        (lone, EMPTY, 1),
+        (c.delete(lone, B, lone), old, 1),
+    ):
+        assert counters.joining(copy, known, now) == copy
 
 
 @pytest.mark.parametrize("ttl", [None, 100])
-def test_a_counter_that_begins_after_an_expiry_neither_ends_with_it_nor_renews_it(c, ttl):
+def test_a_counter_that_begins_after_an_expiry_does_not_end_with_it(c, ttl):
     old = c.add(EMPTY, A, OLD, ttl=10)
     c.now = 50
     assert c.total(old, c.add(EMPTY, B, 1, ttl=ttl)) == 1
     expired = c.settled(old)
     c.now = 9  # The next coordinator's clock is behind.
-    assert c.total(c.add(expired, B, 1, ttl=ttl)) == 1
+    new = c.add(merge(c.add(expired, B, 1, ttl=ttl), c.add(old, A, 2)), B, 4)
+    c.now = 50
+    assert c.total(new) == 5
 
 
 def test_the_expiry_of_deleted_increments_does_not_end_the_others(c):
@@ -191,7 +199,7 @@ def test_the_expiry_of_deleted_increments_does_not_end_the_others(c):
 
 def test_a_stale_copy_of_an_expired_window_does_not_end_the_next_one(c):
     first, lone = c.add(EMPTY, A, 1, default=10), c.add(EMPTY, B, 2, default=20)
-    c.now = 15
+    c.now = 25
     second = c.add(merge(first, lone), A, 4, default=20)
     c.now = 30
     assert c.total(second, lone) == 4
@@ -203,7 +211,7 @@ def test_an_expired_repeat_does_not_cancel_the_increment(c):
     repeat = c.add(EMPTY, B, 7, default=10, request=b"id")
     for c.now in (20, 50):
         assert c.total(counted, repeat) == 107
-        repeat = c.add(repeat, B, 0, default=10)  # Its next expiry replaces the marks.
+        repeat = c.add(repeat, B, 0, default=10)
 
 
 def test_a_repeat_does_not_bring_back_an_expired_increment(c):
@@ -212,10 +220,13 @@ def test_a_repeat_does_not_bring_back_an_expired_increment(c):
     assert c.total(counted, c.add(EMPTY, B, 7, request=b"id")) == 0
 
 
-def test_an_ordinary_expiry_does_not_delay_the_purge(c):
-    register = c.add(c.add(EMPTY, A, 1, default=10), B, 1, ttl=20)
+def test_an_expiry_delays_the_purge_only_until_the_one_that_it_has_replaced(c):
+    ordinary = c.add(c.add(EMPTY, A, 1, default=10), B, 1, ttl=20)
+    shortened = c.add(c.add(c.add(EMPTY, A, 1, default=100), B, 1, ttl=20), B, 1, ttl=10)
     c.now = 50
-    assert not counters.guards_reset(c.settled(register))
+    assert not counters.guards_reset(c.settled(ordinary), 50)
+    assert counters.guards_reset(c.settled(shortened), 100)
+    assert not counters.guards_reset(c.settled(shortened), 101)
 
 
 def test_a_request_id_counts_once_also_after_a_delete_and_refuses_another_amount(c):
@@ -270,6 +281,16 @@ def test_a_counter_of_release_04_keeps_its_value_and_can_be_reset(c):
     new = c.add(old, A, 100)
     assert c.total(old, new, c.add(old, B, 400)) == OLD + 523
     assert c.total(new, c.delete(EMPTY, C, old)) == 100
+
+
+def test_a_counter_of_release_04_keeps_its_window_until_the_format_changes(c):
+    c.may_mark = False
+    old = c.add(c.add(EMPTY, A, OLD, ttl=100), B, 1, ttl=10)
+    assert c.read(old).expires == (101,)
+    c.may_mark = True
+    shortened = c.add(old, C, 2, ttl=10)
+    c.now = 50
+    assert c.total(old, shortened) is None
 
 
 def test_restored_siblings_count_each_run_once_and_can_be_reset_or_expire(c):

@@ -9,7 +9,7 @@ from dfs.base.hashing import digest
 from dfs.cluster.keyspaces import ACTIVE, DELETE, LWW, PUT, Keyspace
 from dfs.errors import Corrupt
 from dfs.metadata.digests import REGISTERS, partition_of_row
-from dfs.metadata.kv import datatypes, horizon, ledger, receipts, versions
+from dfs.metadata.kv import counters, datatypes, horizon, ledger, receipts, versions
 from dfs.metadata.kv.receipts import WriteOrigin
 from dfs.metadata.kv.replica import LONE_MINT, MERGE, MINT, PURGE
 from dfs.metadata.sync import doubtful
@@ -276,3 +276,27 @@ def test_formats():
     purged = horizon.raised(versions.EMPTY, ((b"abcdefgh", 7),))
     assert versions.encode(purged) == (DATA / "horizon-1.bin").read_bytes()
     assert versions.decode(versions.encode(purged)) == purged
+
+
+def test_a_lone_counter_gets_the_expiry_of_the_older_one_before_it_leaves_its_node():
+    def created(actor, hlc, expires):
+        call = counters.CounterIncrement(1, hlc, expires, names_ttl=False, tag=b"", limit=9)
+        return versions.encode(counters.increment(call, versions.EMPTY, actor, lambda: hlc))
+
+    def expiries(number):
+        register = versions.decode(nodes[number].store.get(ROW))
+        return [datatypes.earliest_expiry(((), (sibling,))) for sibling in register[1]]
+
+    def hand_over(down=()):
+        handover = Handover(1, nodes[1].get_map, nodes[1].store, NOW, is_counter=lambda _: True)
+        return run(nodes, 1, handover.empty(AFTER, PARTITION), NOW, down=down)
+
+    nodes, holder = make(4, BEFORE)
+    nodes[1].write([(MERGE, ROW, created(A, NOW, NOW + DAY))], NOW)
+    holder[0] = AFTER
+    for number in (2, 3):
+        nodes[number].write([(MERGE, ROW, created(B, NOW - 1, LATER + DAY))], NOW)
+    assert hand_over(down=[2, 3]) == hand_over() == 0
+    assert (expiries(1), nodes[4].store.get(ROW)) == ([LATER + DAY], None)
+    assert hand_over() == 1
+    assert expiries(4) == [LATER + DAY] * 2
