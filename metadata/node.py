@@ -225,7 +225,7 @@ class MetadataNode:
             **kv.handlers(),
             **sync.handlers(),
             **doubtful.handlers(),
-            **CopyService(sync, self._discard.foreign_entries).handlers(),
+            **CopyService(sync, kv.registers.seal).handlers(),
         }
         keeper = self._get_map
         async with summing, trio.open_nursery() as nursery:

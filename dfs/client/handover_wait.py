@@ -6,13 +6,17 @@ write. `metadata/sync/README.md` describes the handover of such copies.
 
 import logging
 import math
+from typing import Any
 
 import trio
 
 from dfs.base.formatting import count
 from dfs.client.connect import Cluster
-from dfs.cluster.map import ClusterNode
-from dfs.errors import Busy, ConfigError, DeadlineExceeded, UnknownMethod, Unreachable
+from dfs.cluster.address import is_nowhere
+from dfs.cluster.map import METADATA, ClusterNode
+from dfs.errors import Busy, ConfigError, DeadlineExceeded, DfsError, UnknownMethod, Unreachable
+from dfs.rpc.hedging import all_answers
+from dfs.rpc.transport import REFUSED
 
 log = logging.getLogger(__name__)
 
@@ -21,19 +25,25 @@ POLL_INTERVAL = 0.5
 
 
 async def await_handover(cluster: Cluster, node: ClusterNode, epoch: int, timeout: float) -> None:
-    """Wait until the node has no KV entries to hand over under the map of `epoch`.
+    """Wait until the node has no KV entries to hand over under the map of `epoch`, and seal it.
 
-    An unresponsive node counts as dead. Raises `ConfigError` if the handover makes no progress.
+    It then takes no lone writes or hints until the next map, which must be the one that removes it.
+    A node that the cluster cannot reach counts as dead. Raises `ConfigError` without progress.
     """
     give_up = f"to give this data up, stop {node.name} and remove it with --lost"
     least, deadline = math.inf, trio.current_time() + PATIENCE
     while True:
         try:
             (number, partitions, hints, is_doubtful), _ = await cluster.rpc.call(
-                node.metadata_addr, "hints.backlog", timeout=timeout, epoch=epoch
+                node.metadata_addr, "hints.seal", (node.number,), timeout=timeout, epoch=epoch
             )
-        except (Unreachable, DeadlineExceeded, UnknownMethod):  # COMPAT(0.4): the last one
+        except UnknownMethod:  # COMPAT(0.4)
             return
+        except (Unreachable, DeadlineExceeded) as e:
+            is_stopped = REFUSED in e.details or is_nowhere(node.metadata_addr)
+            if is_stopped or not await _others_reach(cluster, node, timeout):
+                return
+            obstacle = f"other nodes reach it, but this command does not: {e}"
         except Busy as e:
             obstacle = str(e)
         else:
@@ -59,3 +69,18 @@ async def await_handover(cluster: Cluster, node: ClusterNode, epoch: int, timeou
                 f" the command; {give_up}"
             )
         await trio.sleep(POLL_INTERVAL)
+
+
+async def _others_reach(cluster: Cluster, node: ClusterNode, timeout: float) -> bool:
+    """Whether the node is up in the gossip of most other metadata nodes that answer."""
+
+    async def is_up_at(address: str) -> bool:
+        status: dict[str, Any]
+        (status,), _ = await cluster.rpc.call(address, "node.status", timeout=timeout)
+        silent = {(number, role) for number, role, _, _ in status.get("unreachable", ())}
+        return "unreachable" in status and (node.number, METADATA) not in silent
+
+    others = [x.metadata_addr for x in cluster.get_map().nodes if x.number != node.number]
+    answers = await all_answers(list(filter(None, others)), is_up_at)
+    views = [answer for answer in answers.values() if not isinstance(answer, DfsError)]
+    return 2 * sum(views) > len(views)

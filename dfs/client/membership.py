@@ -242,8 +242,10 @@ class Membership:
             return
         staying = {node.number for node in new.nodes}.difference(new.leaving)
         lost = _declared_lost(edits)
+        # An amendment can end the phase that was waiting for the nodes of an earlier removal.
+        awaited = () if handoff_veto(present) else present.leaving
         for node in present.nodes:
-            departs = node.number not in staying and node.number not in present.leaving
+            departs = node.number not in staying and node.number not in awaited
             if departs and node.metadata_addr and node.name not in lost:
                 await await_handover(self._cluster, node, present.epoch, self._timeout)
 

@@ -453,7 +453,7 @@ def _journals(
             volumes.append(volume)
             reasons.append(
                 f"KV entries on {_names(m, known)} are not handed over to their replicas yet:"
-                " if this lasts, see `dfs hints list` and `dfs hints doubtful`"
+                " if this lasts, see `dfs hints list`, `dfs hints doubtful` and `dfs node workers`"
             )
             continue
         if volume.startswith(VETO):

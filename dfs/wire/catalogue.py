@@ -1132,12 +1132,13 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "(key, is_doubtful)",
             'A plain key with this prefix that has a value in any row, hint or doubtful value of this node, or b"".',
         ),
-        "hints.backlog": RpcMethod(
+        "hints.seal": RpcMethod(
             OPERATOR,
-            (),
+            (("node", COUNT),),
             "(node, partitions, hints, has_doubtful)",
             "What this node has yet to hand over. `partitions` counts the waiting ones, and those with KV entries of "
-            "which it is no replica.",
+            "which it is no replica. If that is nothing and the number is its own, the node takes no more lone writes or "
+            "hints until it has a newer map than the caller.",
         ),
         "hints.doubtful": RpcMethod(
             OPERATOR,

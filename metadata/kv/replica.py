@@ -15,6 +15,10 @@ a row, and the reader queues behind the batch.
 
 The epoch fence is checked when a request is applied, however long it has waited. A request older
 than the last change of its partition's replicas is refused.
+
+A node that is being removed takes no lone writes and no hints, so that it stays empty once it has
+reported that. If the removal takes one step, the node may learn of it late, so the command *seals*
+it first. The row `nsealed` has the epoch (u64) of the map that the removal is about to replace.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -41,6 +45,7 @@ from dfs.metadata.kv.receipts import WriteOrigin
 from dfs.metadata.kv.regained import RegainedPartitions
 
 PREFIX = b"r"
+SEALED_ROW = b"nsealed"
 KEEP = horizon.KEEP
 MAX_KEY = 1024  # bytes of a user's key
 HEAD = 4  # bytes of a row before the key: prefix, partition, space
@@ -159,6 +164,7 @@ class KvReplica:
         self._now_us = now_us
         self._all_keep_horizons = all_keep_horizons
         self._has_noted_horizons = table.get(horizon.SINCE_ROW) is not None
+        self._sealed_epoch = int.from_bytes(table.get(SEALED_ROW) or b"")
         self._table = table
         self._number = number
         self._map = cluster_map
@@ -189,6 +195,11 @@ class KvReplica:
             self._map = cluster_map
             self.actors.follow(cluster_map)
             self.regained.follow(cluster_map)
+
+    def seal(self, epoch: int) -> list[Op]:
+        """Refuse lone writes and hints until a map after `epoch`. Returns what must be stored."""
+        self._sealed_epoch = max(self._sealed_epoch, epoch)
+        return [(SEALED_ROW, self._sealed_epoch.to_bytes(8))]
 
     # -------------------------------------------------------------------------------------- reads
 
@@ -389,15 +400,14 @@ class KvReplica:
             return self._answer(row, partition, self._current(row))
         if kind == LONE_GET:
             return self._current(row) or b""
-        if kind in {MINT, LONE_MINT}:
-            self._minting_alone = now_us if kind == LONE_MINT else None
-            if kind == MINT:
-                self._check_shown(partition)
-            _, _, context, value, *call = request
-            if value.__class__ is KeyspaceWrite:
-                return self._mint_typed(now_us, row, partition, context, value, before, *call)
-            return self._mint(now_us, row, partition, context, value, before, *call)
+        if kind == MINT:
+            self._minting_alone = None
+            self._check_shown(partition)
+            return self._mint_any(now_us, partition, request, before)
+        if kind == LONE_MINT:
+            return self._mint_alone(now_us, partition, request, before, ops)
         if kind == HINT:
+            self._check_staying()
             _, _, register, target, written = request
             versions.decode(register)
             ops += self._hints.add(row, register, target, written)
@@ -408,6 +418,43 @@ class KvReplica:
             _, _, wanted, register = request
             return self._replace(row, partition, wanted, register, before)
         raise InvalidArgument(f"no request {kind!r}; is the caller of another version?")
+
+    def _check_staying(self) -> None:
+        """Raise `Busy` if this node is being removed, or may be gone without knowing it."""
+        current, me = self._map, self._number
+        is_gone = current.host_of(me) is None
+        if is_gone or me in current.leaving or current.epoch <= self._sealed_epoch:
+            raise Busy(
+                f"{current.name_of(me)} is being removed from the cluster, and keeps no write for"
+                " other nodes: use another node"
+            )
+
+    def _mint_alone(
+        self,
+        now_us: int,
+        partition: int,
+        request: Request,
+        before: dict[bytes, bytes | None],
+        ops: list[Op],
+    ) -> tuple[bytes, bytes, int]:
+        self._check_staying()
+        self._minting_alone = now_us
+        minted = self._mint_any(now_us, partition, request, before)
+        register = minted[0]
+        # The push of a moving partition may be over, and its rows do not count as foreign yet. Only
+        # a hint makes a removal wait for this write.
+        is_moving = bool(self._map.old_replicas(METADATA, partition))
+        if register and is_moving and self.regained.holds(partition):
+            ops += self._hints.retain(request[1], register)
+        return minted
+
+    def _mint_any(
+        self, now_us: int, partition: int, request: Request, before: dict[bytes, bytes | None]
+    ) -> tuple[bytes, bytes, int]:
+        _, row, context, value, *call = request
+        if value.__class__ is KeyspaceWrite:
+            return self._mint_typed(now_us, row, partition, context, value, before, *call)
+        return self._mint(now_us, row, partition, context, value, before, *call)
 
     def _current(self, row: bytes) -> bytes | None:
         overlay = self._unstored

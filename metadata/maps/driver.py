@@ -13,6 +13,7 @@ from typing import Any
 
 import trio
 
+from dfs.cluster.address import is_nowhere
 from dfs.cluster.joint_quorum import (
     RULES,
     ChunkProgress,
@@ -23,6 +24,7 @@ from dfs.cluster.joint_quorum import (
 from dfs.cluster.lost_nodes import LostNodes
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
 from dfs.cluster.node import ClusterNode
+from dfs.cluster.stand_ins import handoff_veto
 from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import Busy, DeadlineExceeded, DfsError, RemoteProtocolError
 from dfs.metadata.maps.agreement import MapService
@@ -54,8 +56,14 @@ class MapDriver:
         maps: MapService,
         report: Report,
         is_gone: Callable[[int], bool],
+        *,
+        is_up: Callable[[int], bool] = lambda _: False,
     ) -> None:
-        """`report` returns this node's progress; `is_gone` is gossip's view of a chunkserver."""
+        """`report` returns this node's progress.
+
+        `is_gone` is gossip's view of a chunkserver, and `is_up` that of a metadata node.
+        """
+        self._is_up = is_up
         self._env = env
         self._number = number
         self._keeper = keeper
@@ -133,8 +141,9 @@ class MapDriver:
             gone = frozenset(node.number for node in current.nodes if self.is_gone(node.number))
             lost = self._silence.lost(current, CHUNK, self._env.clock.monotonic())
             missing = blockers_of(current, role, reports, self.rules, gone, lost)
-            if missing:
-                reasons += missing.reasons
+            unaware = self._unaware(current, reports) if role == METADATA else []
+            if missing or unaware:
+                reasons += (*missing.reasons, *unaware)
                 continue
             new = current.step(role)
             done = _describe_step(current, new, role)
@@ -147,6 +156,25 @@ class MapDriver:
         self._log_waiting()
         # The node whose report is missing may have had the next map chosen just before it died.
         await self._maps.finish_pending()
+
+    def _unaware(self, current: ClusterMap, reports: Mapping[int, MetadataProgress]) -> list[str]:
+        """Describe the running nodes that may not know that they are being removed.
+
+        Such a node still takes writes that only it has, and does not delay the phase for them.
+        """
+
+        def is_unaware(number: int) -> bool:
+            if number in reports:
+                return reports[number].epoch < current.epoch
+            address = current.address(METADATA, number)
+            return bool(address) and not is_nowhere(address) and self._is_up(number)
+
+        return [
+            f"{current.name_of(number)} is running, but has not confirmed its removal: if this"
+            " lasts, see its log, or stop it to give up the KV writes that only it has"
+            for number in (current.leaving if handoff_veto(current) else ())
+            if is_unaware(number)
+        ]
 
     def _log_waiting(self) -> None:
         text = "; ".join(self.waiting[:5])

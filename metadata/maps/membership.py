@@ -4,7 +4,9 @@ These are `agreement`, `journalmoves`, `deleted_moves`, `rebalance` and `driver`
 how they work together.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Sized
+from itertools import chain
 from typing import Any
 
 import trio
@@ -63,7 +65,9 @@ class NodeMembership:
         self.moves = self.moves_class(env, number, keeper, journals, volumes)
         self.endings = self.endings_class(env, number, keeper, journals)
         self.rebalance = self.rebalance_class(env, number, keeper, store, push, is_up)
-        self.driver = self.driver_class(env, number, keeper, self.maps, self.progress, is_gone)
+        self.driver = self.driver_class(
+            env, number, keeper, self.maps, self.progress, is_gone, is_up=is_up
+        )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run all parts until cancelled."""
@@ -90,13 +94,19 @@ class NodeMembership:
     def _has_unsent_keys(self) -> bool:
         """Whether this node is being removed, and may still have the only copy of a write.
 
-        A push that fails does not count, so a dead replica or a bad disk blocks no removal.
+        From this map on it takes no new ones (`kv/replica.py`). A push that fails counts only if no
+        majority has the partition, so one dead replica or bad disk blocks no removal.
         """
         current = self.keeper()
         if self._number not in current.leaving or current.phase(METADATA) != 1:
             return False
-        pending = self.rebalance.todo(current).keys() - self.rebalance.errors.keys()
-        return any(map(self.rebalance.is_up, pending)) or self._keeps_copies()
+        rebalance = self.rebalance
+        todo = rebalance.todo(current)
+        if any(map(rebalance.is_up, todo.keys() - rebalance.errors.keys())):
+            return True
+        lacking = Counter(chain.from_iterable(todo.values()))
+        spare = (current.copies(METADATA) - 1) // 2
+        return max(lacking.values(), default=0) > spare or self._keeps_copies()
 
     def handlers(self) -> dict[str, Handler]:
         """`map.*`."""

@@ -5,18 +5,22 @@ partitions. A command that would hide or remove such a copy asks here first.
 """
 
 from collections.abc import Callable, Iterator
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
 import trio
 
+from dfs.base.hashing import PARTITIONS
 from dfs.base.ids import USER_SPACE
+from dfs.cluster.map import METADATA
 from dfs.env import Handler, Reply, RequestContext
 from dfs.errors import Busy
-from dfs.metadata.digests import REGISTERS, OrderedRows
+from dfs.metadata.digests import REGISTERS, Op, OrderedRows
 from dfs.metadata.kv import versions
 from dfs.metadata.kv.replica import HEAD
 from dfs.metadata.sync import doubtful, hints
 from dfs.metadata.sync.exchange import BATCH_BYTES, BATCH_ITEMS
+from dfs.metadata.sync.steps import Steps, WriteLocal
 from dfs.metadata.sync.synchronise import Synchroniser
 from dfs.rpc.mapkeeper import MapKeeper
 
@@ -24,17 +28,25 @@ _ROWS = b"r"
 _SPACE_AT = HEAD - 1  # in a row, after the partition
 
 
-class CopyService:
-    """Serves `hints.find` and `hints.backlog`."""
+class _UnsettledCopies(NamedTuple):
+    """What this node has yet to hand over."""
 
-    def __init__(self, sync: Synchroniser, foreign: Callable[[], set[int]]) -> None:
-        """`foreign` returns the partitions with KV entries of which this node is no replica."""
+    partitions: int
+    hints: int
+    has_doubtful: bool
+
+
+class CopyService:
+    """Serves `hints.find` and `hints.seal`."""
+
+    def __init__(self, sync: Synchroniser, seal: Callable[[int], list[Op]]) -> None:
+        """`seal` is that of `KvReplica`."""
         self._sync = sync
-        self._foreign = foreign
+        self._seal = seal
 
     def handlers(self) -> dict[str, Handler]:
         """For the node's dispatch table; see `dfs.wire.catalogue`."""
-        return {"hints.find": self._find, "hints.backlog": self._backlog}
+        return {"hints.find": self._find, "hints.seal": self._on_seal}
 
     async def _find(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         """Search one snapshot, because a copy can move between rows, hints and doubtful values."""
@@ -46,18 +58,36 @@ class CopyService:
                 await trio.lowlevel.checkpoint()
         return (b"", False), b""
 
-    async def _backlog(
-        self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview
+    async def _on_seal(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Reply:
+        """Seal only an empty node, so that a removal which gives up costs no availability.
+
+        A write may be queued ahead of the seal, so only the second count is final.
+        """
         sync = self._sync
         if isinstance(sync.get_map, MapKeeper):  # An old map may still show it as a replica.
             await sync.get_map.catch_up(ctx.epoch)
         if not sync.digests.built(REGISTERS):
             raise Busy("this node is still building its digests")
-        partitions = self._foreign().union(sync.pull_first.partitions())
-        kept = sum(target.count for target in sync.hints.targets.values())
-        is_doubtful = bool(sync.store.scan(doubtful.PREFIX, b"", 1, skip_lost=True))
-        return (sync.me, len(partitions), kept, is_doubtful), b""
+        if args[0] == sync.me and not any(self._unsettled()):  # A replacement reuses the address.
+            await sync.run(self._sealing(ctx.epoch))
+        return (sync.me, *self._unsettled()), b""
+
+    def _sealing(self, epoch: int) -> Steps[None]:
+        yield WriteLocal(partial(self._seal, epoch))
+
+    def _unsettled(self) -> _UnsettledCopies:
+        """A partition that is still moving away counts, because its push may have been skipped."""
+        sync = self._sync
+        cluster = sync.get_map()
+        stored = (p for p in range(PARTITIONS) if sync.digests.total(REGISTERS, p))
+        foreign = {p for p in stored if sync.me not in cluster.replicas(METADATA, p)}
+        return _UnsettledCopies(
+            partitions=len(foreign.union(sync.pull_first.partitions())),
+            hints=sum(target.count for target in sync.hints.targets.values()),
+            has_doubtful=bool(sync.store.scan(doubtful.PREFIX, b"", 1, skip_lost=True)),
+        )
 
 
 def _values(view: OrderedRows, wanted: bytes) -> Iterator[tuple[bytes, bool]]:

@@ -89,13 +89,10 @@ class Discard(Worker):
         return bool(sync.hints.waiting()) or is_doubtful or self._has_entries()
 
     def _has_entries(self) -> bool:
-        return bool(self.foreign_entries())
-
-    def foreign_entries(self) -> set[int]:
-        """The partitions in which this node has KV entries although it is not a replica."""
+        """Whether this node has KV entries in a partition of which it is not a replica."""
         cluster, digests = self.sync.get_map(), self.sync.digests
         stored = (p for p in range(PARTITIONS) if digests.total(REGISTERS, p))
-        return {p for p in stored if self.foreign_now(cluster, p)}
+        return any(self.foreign_now(cluster, p) for p in stored)
 
     def rule_complete(self, cluster: ClusterMap) -> bool:
         """No blob is discarded during a transition, while old replicas still serve and push."""

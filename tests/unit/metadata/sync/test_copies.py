@@ -13,11 +13,13 @@ from dfs.client.keys.definitions import KeyspaceAdmin
 from dfs.client.kv import partition_of_key
 from dfs.client.membership import Membership
 from dfs.cluster.edits import Drain, Remove
+from dfs.cluster.joint_quorum import Blockers
 from dfs.cluster.keyspaces import Keyspace
 from dfs.cluster.map import METADATA
-from dfs.errors import AlreadyExists, Busy, ConfigError
+from dfs.errors import AlreadyExists, Busy, ConfigError, DfsError
 from dfs.metadata.kv import versions
-from dfs.metadata.kv.replica import row_of
+from dfs.metadata.kv.replica import HINT, LONE_MINT, row_of
+from dfs.metadata.maps import driver
 from dfs.metadata.sync import doubtful
 from dfs.metadata.sync.steps import WriteLocal
 from dfs.testing.clusters.chunk_cluster import SimClock
@@ -46,13 +48,27 @@ class FourNodes:
     async def store(self, ops):
         await self.host.node.sync.run(effect for effect in [WriteLocal(ops)])
 
-    async def write_alone(self):
+    def cut(self):
         for other in self.cluster.hosts[:3]:
             for name in (self.host.name, "writer"):
                 self.cluster.network.block(name, other.name)
                 self.cluster.network.block(other.name, name)
+
+    async def isolate(self):
+        self.cut()
         await trio.sleep(15)
+
+    async def write_alone(self):
+        await self.isolate()
         await self.cluster.connect("writer").put(self.key, b"alone", level="one")
+
+    async def takes(self):
+        """Whether the host takes a lone write, and a hint."""
+        now = self.host.node.sync.now()
+        hinted = versions.put(versions.EMPTY, (), b"h" * 8, now, b"hinted")
+        hint = HINT, self.row, versions.encode(hinted), 1, now
+        replies = await self.host.node.kv.submit([(LONE_MINT, self.row, b"", b"late"), hint])
+        return [not isinstance(reply, DfsError) for reply in replies]
 
     async def change(self, edit):
         await self.members.change(await self.members.newest(), [edit(self.host.name)])
@@ -118,6 +134,125 @@ def test_a_node_without_partitions_is_removed_only_after_its_handover(monkeypatc
         nodes.host.crash()
         assert not nodes.is_member()
         assert (await nodes.operator.get(nodes.key, level="all")).values == (b"alone",)
+
+    play(story)
+
+
+def test_a_node_takes_no_write_between_the_check_and_its_removal(monkeypatch):
+    async def story(nodes):
+        await nodes.change(Drain)
+        assert await nodes.settle()
+        propose = nodes.members.propose
+
+        async def late(new, note):
+            assert await nodes.takes() == [False, False]
+            nodes.host.crash()
+            await nodes.host.start()
+            await trio.sleep(3)
+            nodes.cut()
+            await propose(new, note)
+
+        monkeypatch.setattr(nodes.members, "propose", late)
+        await nodes.change(Remove)
+        assert not nodes.is_member()
+        assert nodes.host.node.kv.registers.map.epoch < nodes.cluster.newest.epoch
+        assert await nodes.takes() == [False, False]
+
+    play(story)
+
+
+@pytest.mark.full
+def test_a_node_takes_writes_again_if_another_map_comes_instead_of_its_removal():
+    async def story(nodes):
+        await nodes.change(Drain)
+        assert await nodes.settle()
+        present = await nodes.members.newest()
+        await handover_wait.await_handover(
+            nodes.operator.cluster, present.node(4), present.epoch, 5
+        )
+        await nodes.members.propose(present.with_operators(present.operators), "")
+        await nodes.host.node.life.keeper.wait_for(present.epoch + 1)
+        assert await nodes.takes() == [True, True]
+
+    play(story)
+
+
+@pytest.mark.full
+def test_a_node_that_only_the_operator_cannot_reach_is_not_taken_for_dead(monkeypatch):
+    async def story(nodes):
+        await nodes.change(Drain)
+        assert await nodes.settle()
+        nodes.cluster.network.block("operator", nodes.host.name)
+        monkeypatch.setattr(handover_wait, "PATIENCE", 2.0)
+        with pytest.raises(ConfigError, match="other nodes reach it"):
+            await nodes.change(Remove)
+        await nodes.isolate()
+        await nodes.change(Remove)
+        assert not nodes.is_member()
+
+    play(story)
+
+
+def test_a_leaving_node_takes_no_write_and_is_awaited_while_its_pushes_fail(monkeypatch):
+    async def story(nodes):
+        rebalance = nodes.host.node.life.rebalance
+
+        async def fail(*_):
+            await trio.lowlevel.checkpoint()
+            raise Busy("not now")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(rebalance, "push", fail)
+            await nodes.change(Remove)
+            assert not await nodes.settle(4)
+        assert await nodes.takes() == [False, False]
+        assert await nodes.settle()
+
+    play(story)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("answers", [True, False])
+def test_a_running_node_is_not_removed_before_it_knows(answers, monkeypatch):
+    async def story(nodes):
+        life = nodes.host.node.life
+
+        async def no_report():
+            await trio.lowlevel.checkpoint()
+            raise Busy("not now")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(life.keeper, "offer", lambda _new: False)
+            if not answers:
+                patch.setattr(life.driver, "_report", no_report)
+            await nodes.change(Remove)
+            assert not await nodes.settle(5)
+            assert await nodes.takes() == [True, True]
+        assert await nodes.settle()
+        found = await nodes.operator.get(nodes.key, level="all")
+        assert set(found.values) == {b"late", b"hinted"}
+
+    play(story)
+
+
+@pytest.mark.full
+def test_a_lone_write_in_a_partition_that_was_already_pushed_is_awaited(monkeypatch):
+    async def story(nodes):
+        replicas = nodes.cluster.newest.read_replicas
+        keys = (b"own/%d" % number for number in count())
+        key = next(k for k in keys if 4 in replicas(METADATA, partition_of_key(k)))
+        with monkeypatch.context() as patch:
+            patch.setattr(driver, "blockers_of", lambda *_: Blockers((), (), ("held",)))
+            await nodes.change(Drain)
+            await trio.sleep(4)
+            assert nodes.host.node.life.rebalance.pushed
+            await nodes.host.node.kv.submit([(LONE_MINT, row_of(USER_SPACE, key), b"", b"alone")])
+            await nodes.change(Remove)
+        life = nodes.cluster.hosts[0].node.life
+        while nodes.is_member():
+            await life.keeper.wait_for(life.keeper().epoch + 1)
+        nodes.host.crash()
+        assert (await nodes.operator.get(key, level="all")).values == (b"alone",)
 
     play(story)
 
