@@ -130,20 +130,21 @@ def with_unrecorded(horizon: Register, view: OrderedRows, now: int) -> Register:
 def doubtful(copy: Register, known: Register, horizon: Register, now: int) -> tuple[Sibling, ...]:
     """The siblings of a copy that may be ghosts, given what a read quorum of replicas has."""
     seen, purged = dict(known[0]), dict(horizon[0])
-    floor = purged.get(_ANYONE, 0)
     merged = versions.merge(copy, known)
+    kept_since = _kept_since(copy, known, purged)
     # A dot's own receipt follows the one that it has added for a replaced call, and overrides it.
     calls = {(each.actor, each.hlc): each for each in receipts.entries(versions.logs_of(copy))}
     forgotten = dict(versions.join(horizon[0], _trimmed_calls(versions.logs_of(known))))
 
     def may_be_deleted(sibling: Sibling) -> bool:
         actor, hlc, _ = sibling
-        if not seen.get(actor, 0) < hlc < now - KEEP:
+        if not seen.get(actor, 0) < hlc < min(now - KEEP, kept_since):
             return False
         if (call := calls.get((actor, hlc))) and _may_repeat(call, forgotten):
             return True
-        is_covered = hlc <= max(floor, purged.get(_entry_of(actor), 0))
-        return is_covered or _may_have_lost(sibling, merged, known, purged.get(STAMP, 0))
+        if _covers(purged, sibling):
+            return True
+        return _may_have_lost(sibling, merged, known, purged.get(STAMP, 0))
 
     suspects = tuple(filter(may_be_deleted, merged[1]))
     if len(without(merged, suspects)[1]) == len(merged[1]) - len(suspects):
@@ -152,6 +153,36 @@ def doubtful(copy: Register, known: Register, horizon: Register, now: int) -> tu
     # is no ghost, the call was never deleted.
     cleared = set(merged[1]).difference(suspects)
     return tuple(s for s in suspects if cleared.issubset(without(merged, (s,))[1]))
+
+
+def _covers(purged: dict[bytes, int], sibling: Sibling) -> bool:
+    actor, hlc, _ = sibling
+    return hlc <= max(purged.get(_ANYONE, 0), purged.get(_entry_of(actor), 0))
+
+
+def _kept_since(copy: Register, known: Register, purged: dict[bytes, int]) -> int:
+    """The time since which the replicas have provably not purged the key, or `MAX_HLC`.
+
+    The proof is a value that they still have, and that the copy has replaced. Doubting its
+    successor would leave the key empty, although nobody has deleted it.
+
+    Such a value must not have reached the replicas after a purge. The horizon rules that out if it
+    covers the value. It would cover it if the successor had been purged, and the successor is known
+    if the copy's only news is one write.
+    """
+    news = [dot for dot in copy[0] if dot[0] != STAMP and not versions.covers(known[0], *dot)]
+    live = {sibling[:2] for sibling in copy[1]}
+    has_one_write = len(news) == 1 and news[0] in live
+    since = versions.MAX_HLC
+    for sibling in known[1]:
+        actor, hlc, _ = sibling
+        if (actor, hlc) in live or not versions.covers(copy[0], actor, hlc):
+            continue
+        if _covers(purged, sibling):
+            since = min(since, hlc)
+        elif has_one_write:
+            since = min(since, news[0][1])
+    return since
 
 
 def _may_repeat(call: CallReceipt, forgotten: dict[bytes, int]) -> bool:

@@ -96,6 +96,26 @@ def test_a_node_without_copies_from_the_time_of_release_04_doubts_no_unknown_val
     assert nodes[2].values(OTHER) == [b"only here"]
 
 
+@pytest.mark.parametrize("writers", [(B,), (B, b"c" * 8)])
+def test_an_update_of_a_value_that_the_replicas_still_have_is_not_doubtful(writers):
+    known = copy = versions.put(versions.EMPTY, (), A, NOW, b"first")
+    for later, actor in enumerate(writers, start=1):
+        copy = versions.put(copy, copy[0], actor, NOW + later, b"update")
+    # One write needs no further proof. Several need a horizon that also covers the first value.
+    covered = writers if len(writers) == 1 else (A, *writers)
+    purged = horizon.raised(versions.EMPTY, tuple((actor, NOW + 10) for actor in covered))
+    assert horizon.doubtful(copy, known, purged, LATER) == ()
+    assert horizon.doubtful(copy, versions.EMPTY, purged, LATER) == copy[1]
+
+
+def test_a_replaced_value_that_arrived_after_a_purge_clears_no_ghost():
+    late = versions.put(versions.EMPTY, (), A, NOW, b"handed over after the purge")
+    ghost = versions.put(versions.EMPTY, (), B, NOW + 1, b"ghost")
+    copy = versions.put(versions.merge(late, ghost), late[0], A, NOW + 2, b"update")
+    purged = horizon.raised(versions.EMPTY, ghost[0])
+    assert horizon.doubtful(copy, late, purged, LATER) == ghost[1]
+
+
 def test_a_waiting_replica_keeps_its_own_old_writes():
     nodes, _ = cluster()
     nodes[1].put(ROW, b"beside it", LATER)
