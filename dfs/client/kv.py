@@ -424,7 +424,10 @@ class KV:
                 if is_final or without.issuperset(order):
                     raise
             except _ELSEWHERE as e:
-                error = error if isinstance(error, NoQuorum | DiskFull) else e
+                # A node's own reason says more than the silence of another one.
+                if not isinstance(error, NoQuorum | DiskFull):
+                    is_silence = isinstance(e, Unreachable | DeadlineExceeded)
+                    error = error if isinstance(error, Busy) and is_silence else e
                 tried += 1
                 call.unsent += isinstance(e, Unreachable) and REFUSED in e.details
                 if isinstance(e, StaleEpoch):

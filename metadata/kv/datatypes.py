@@ -88,8 +88,11 @@ class KeyspaceWrite(NamedTuple):
     def refusal(self) -> DiskFull:
         """The error if the write needs more than its `room`."""
         name, quota = self.keyspace.name, self.keyspace.quota
-        if not quota:
-            return DiskFull("the disk is nearly full, and this replica has no value to delete")
+        if not quota or (self.removes and not self.excess):
+            return DiskFull(
+                "the disk is nearly full, and this node has no value to delete: free some space,"
+                " or repeat the delete when a replica with the value is reachable"
+            )
         advice = "delete keys"
         if self.excess:
             advice = (
@@ -104,8 +107,10 @@ class KeyspaceWrite(NamedTuple):
 
 
 def earliest_expiry(register: Register) -> int:
-    """When the first sibling expires."""
+    """When the first sibling expires. One that has lost to a later writer has expired already."""
     siblings = register[1]
+    if (latest := _stamp(register[0])) and any(stamp_of(s) < latest for s in siblings):
+        return 0
     if len(siblings) == 1:
         return int.from_bytes(siblings[0][2][:_TIME])
     return int.from_bytes(min(s[2][:_TIME] for s in siblings)) if siblings else NEVER

@@ -587,11 +587,12 @@ class KvReplica:
                 0  # Only the receipts have grown, which must not stop a write that frees space.
             )
         if not write.removes or not datatypes.has_removed(kind, stored, register):
-            # Only a last-writer-wins delete affects values that neither side has seen.
             idle = write.removes and not replaces and versions.join(own[0], seen) == own[0]
-            if idle and (kind != LWW or growth > write.room):
+            if idle and kind != LWW:
                 return old or b"", context, len(stored[1])
-            if growth > write.room:
+            # A last-writer-wins delete also beats values that neither side has seen, so it is
+            # stored or refused. Renewing the timestamp of a row needs no room.
+            if growth > write.room and not (idle and old):
                 raise write.refusal()
         self.mints += 1
         self.ledger.expect_expiry(register)
@@ -615,7 +616,10 @@ class KvReplica:
         if old is None or digest(old) != wanted:
             return False
         if data:
-            self.actors.recognise(partition, versions.decode(data)[0], versions.decode(old)[0])
+            register = versions.decode(data)
+            self.actors.recognise(partition, register[0], versions.decode(old)[0])
+            if row[3] == ledger.SPACE:
+                self.ledger.expect_expiry(register)
         self._set(row, old, data or None, before)
         return True
 
