@@ -156,6 +156,7 @@ PINS = {
         "all_ghosts": (0, "P2:"),
         "replicas_only": (0, "P1:"),
         "no_horizon": (0, "P3:"),
+        "purged_reset": (0, "P3:"),
     },
     "keyspaces": {
         "late_expiry": (0, "T5:"),

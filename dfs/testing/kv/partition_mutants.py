@@ -2,8 +2,7 @@
 
 from typing import Any
 
-from dfs.metadata.kv import horizon
-from dfs.metadata.kv.coordinator import KvCoordinator
+from dfs.metadata.kv import coordinator, counters, horizon
 from dfs.metadata.kv.replica import KvReplica
 from dfs.metadata.sync.handover import Handover
 from dfs.metadata.sync.steps import Pause, Steps
@@ -30,7 +29,11 @@ BROKEN: dict[str, tuple[str, Wrapper]] = {
     ),
     "replicas_only": (
         "as in 0.4, a node that reaches no replica refuses a write",
-        (KvCoordinator, "_is_lone", lambda *_: False),
+        (coordinator, "_needs_any_one_node", lambda *_: False),
+    ),
+    "purged_reset": (
+        "the tombstone of a counter is purged while a node that has its old total is away",
+        (counters, "guards_reset", lambda *_: False),
     ),
     "no_horizon": (
         "a purge does not raise the horizon",

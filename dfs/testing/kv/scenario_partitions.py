@@ -1,17 +1,20 @@
 """Four to nine whole nodes split for up to days, and real clients write on both sides.
 
-The larger side marks the other nodes out if it may, deletes keys, and purges their tombstones. The
-smaller side writes at weak levels, also to keys of which it has no replica. Nodes restart, and an
-operator drops hints. Clients keep writing while the sides meet. Only calls and results are judged.
+The larger side marks the other nodes out if it may, deletes keys, lets counters expire, and purges
+the tombstones. The smaller side writes at weak levels, also to keys of which it has no replica.
+Both sides write the same plain keys, sets, counters and last-writer-wins keys. Nodes restart, and
+an operator drops hints. Clients keep writing while the sides meet. Only calls and results are
+judged. Each increment is another power of four, so a sum shows its increments like members.
 
     P1  At the level `one`, both sides accept every write.
-    P2  Every acknowledged write is readable afterwards, without an operator.
-    P3  What the larger side has deleted stays deleted.
+    P2  Every acknowledged write is readable afterwards, without an operator. An increment counts
+        once, and the last put or delete of a last-writer-wins key wins.
+    P3  What the larger side has deleted, or has seen expire, stays gone.
     P4  Only deleted values are kept for the operator, and all copies are handed over in the end.
     P5  A node warns of the values that it keeps, and an operator can restore them.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import count
@@ -22,7 +25,7 @@ import trio
 
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.keys.store import KeyStore
-from dfs.client.kv import BLIND, Options
+from dfs.client.kv import BLIND, Entry, Options
 from dfs.cluster.keyspaces import COUNTER, LWW, SET
 from dfs.cluster.map import METADATA
 from dfs.cluster.mark_out import RULES
@@ -44,6 +47,7 @@ DURATIONS = ((25.0, 5.0), (4.0,), (50.0, 5.0, 25.0), (0.0,), (25.0, 5.0))  # hou
 OUT_AFTER = 10.0  # seconds
 PATIENCE = 300.0  # seconds for anything that is awaited
 KEYS = 6  # of each kind
+MAX_INCREMENTS = 31  # of one counter
 SMALL, LARGE = "small", "large"  # the clients of the two sides
 KINDS = {b"carts/": SET, b"votes/": COUNTER, b"notes/": LWW}
 WEAK: tuple[Options, ...] = ({"level": "local-quorum"}, {"w": 2, "pw": 0, "pr": 0})
@@ -64,6 +68,20 @@ async def _until(rule: str, obstacle: Callable[[], Awaitable[Any]]) -> None:
         await trio.sleep(pause := min(1.5 * pause, 20.0))
 
 
+def _increments(key: bytes, total: int) -> set[bytes]:
+    """A name for each increment in the sum of a counter."""
+    counts = [total >> 2 * number & 3 for number in range(MAX_INCREMENTS + 1)]
+    if max(counts) > 1:
+        raise KvViolation(f"P2: {key!r} counts an increment twice: {counts}")
+    return {b"%b +%d" % (key, 4**number) for number, times in enumerate(counts) if times}
+
+
+def _values(entry: Entry) -> set[bytes]:
+    if entry.type == COUNTER:
+        return _increments(entry.key, int(entry.value or 0))
+    return set(entry.values)
+
+
 class _Run:
     """One partition, and what its clients were told."""
 
@@ -77,7 +95,9 @@ class _Run:
         self.numbers = count()
         self.values: dict[bytes, set[bytes]] = defaultdict(set)  # acknowledged
         self.deleted: set[bytes] = set()
-        self.sums: dict[bytes, list[int]] = defaultdict(lambda: [0, 0])  # least and most
+        self.increments = Counter[bytes]()  # that have begun
+        self.winners: dict[bytes, tuple[bytes, ...]] = {}  # of the contested keys
+        self.beaten: set[bytes] = set()
 
     async def ask(self, host: KeyspaceHost, method: str, *args: Any) -> Any:
         return (await self.operator.call(host.address, method, args, timeout=30))[0]
@@ -93,9 +113,11 @@ class _Run:
         if len(self.island) <= RULES.most(len(self.cluster.hosts)):
             await _until("P1", self.not_marked_out)
         await self.delete_old_values()
+        await self.contest()
         for hours in durations:
             await self.pass_hours(hours)
             await self.write_on_both_sides(must_succeed=True)
+            await self.contest()
         if random.random() < 0.3:
             await self.drop_hints()
         if random.random() < 0.3:
@@ -122,6 +144,9 @@ class _Run:
         for number in range(KEYS):
             await client.add(b"carts/%d" % number, b"old cart %d" % number, level="all")
             await client.put(b"plain/%d" % number, b"old value %d" % number, level="all")
+            await self.increment(client, b"votes/%d" % number, {"level": "all"})
+            await client.put(key := b"notes/key %d" % number, key, level="all")
+            self.winners[key] = (key,)
 
     async def write_on_both_sides(self, *, must_succeed: bool) -> None:
         async with trio.open_nursery() as nursery:
@@ -143,9 +168,7 @@ class _Run:
         prefix, value = self.random.choice((b"plain/", *KINDS)), b"%d" % next(self.numbers)
         key = prefix + b"%d" % self.random.randrange(KEYS)
         if prefix == b"votes/":
-            self.sums[key][1] += 1
-            await client.increment(key, **options)
-            self.sums[key][0] += 1
+            await self.increment(client, key, options)
             return
         if prefix == b"carts/":
             await client.add(key, value, **options)
@@ -155,17 +178,50 @@ class _Run:
             await client.put(key, value, context=BLIND, **options)
         self.values[key].add(value)
 
+    async def increment(self, client: KeyStore, key: bytes, options: Options) -> None:
+        if self.increments[key] < MAX_INCREMENTS:
+            amount = 4 ** self.increments[key]
+            self.increments[key] += 1
+            await client.increment(key, amount, **options)
+            self.values[key] |= _increments(key, amount)
+
+    async def contest(self) -> None:
+        """Either side puts or deletes some last-writer-wins keys, one call after the other."""
+        random = self.random
+        for key in random.sample(sorted(self.winners), 2):
+            client, value = self.clients[random.choice((SMALL, LARGE))], b"%d" % next(self.numbers)
+            self.beaten.update(self.winners[key])
+            self.winners[key] = random.choice(((value,), ()))
+            call = (
+                partial(client.put, key, value)
+                if self.winners[key]
+                else partial(client.delete, key)
+            )
+            try:
+                await call(level="one")
+            except DfsError as e:
+                raise KvViolation(f"P1: a write at the level one fails: {e!r}") from e
+
     async def delete_old_values(self) -> None:
         """Delete keys as the larger side sees them. A key without a quorum there stays."""
         client = self.clients[LARGE]
-        for key in [prefix + b"%d" % n for prefix in (b"plain/", b"carts/") for n in range(KEYS)]:
+        prefixes = (b"plain/", b"carts/", b"votes/")
+        for key in [prefix + b"%d" % number for prefix in prefixes for number in range(KEYS)]:
             try:
                 entry = await client.get(key, level="quorum")
             except DfsError:
                 continue
-            await _until("P1", partial(client.delete, key, context=entry.context, level="quorum"))
-            self.values[key] -= set(entry.values)
-            self.deleted |= set(entry.values)
+            if entry.type == COUNTER and self.random.random() < 0.5:
+                gone = _increments(key, await client.increment(key, 0, ttl=0.1, level="quorum"))
+                await trio.sleep(1)
+                if (await client.get(key, level="quorum")).values:
+                    raise KvViolation(f"P3: {key!r} has outlived its time to live")
+            else:
+                delete = partial(client.delete, key, context=entry.context, level="quorum")
+                await _until("P1", delete)
+                gone = _values(entry)
+            self.values[key] -= gone
+            self.deleted |= gone
 
     async def pass_hours(self, hours: float) -> None:
         """The nodes' clocks jump, and the workers that wait for that time run."""
@@ -192,6 +248,9 @@ class _Run:
                 raise KvViolation(f"P5: {host.name} keeps {values}, and says {status['problems']}")
             await self.ask(host, "hints.resolve", tuple(kept["id"] for kept in values), True)
             for kept in values:
+                if kept["value"] in self.beaten:  # It competes with the other values of its key.
+                    self.winners.pop(kept["key"], None)
+                    continue
                 self.deleted.discard(kept["value"])
                 self.values[kept["key"]].add(kept["value"])
 
@@ -204,15 +263,14 @@ class _Run:
         """Describe an acknowledged write that a read lacks. A deleted value fails at once."""
         client, text = self.clients[LARGE], ""
         for key, wanted in sorted(self.values.items()):
-            found = set((await client.get(key, level="all")).values)
+            found = _values(await client.get(key, level="all"))
             if back := found & self.deleted:
                 raise KvViolation(f"P3: {key!r} has the deleted values {sorted(back)} again")
             if lost := wanted - found:
                 text = f"{key!r} lacks the acknowledged values {sorted(lost)}"
-        for key, (least, most) in sorted(self.sums.items()):
-            total = int((await client.get(key, level="all")).value or b"0")
-            if not least <= total <= most:
-                text = f"{key!r} is at {total}, and not at {least} to {most}"
+        for key, winner in self.winners.items():
+            if (values := (await client.get(key, level="all")).values) != winner:
+                text = f"{key!r} has {values}, and not the last write {winner}"
         return text
 
     async def unsettled(self) -> str:
@@ -221,7 +279,7 @@ class _Run:
             return "the smaller side is not back in"
         for host in self.cluster.hosts:
             for kept in (await self.ask(host, "hints.doubtful", b""))[0]:
-                if kept["value"] not in self.deleted:
+                if kept["value"] not in self.deleted | self.beaten:
                     raise KvViolation(
                         f"P4: {host.name} doubts a value that was not deleted: {kept}"
                     )
