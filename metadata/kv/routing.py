@@ -31,6 +31,7 @@ from dfs.metadata.kv.quorum import DEFAULTS, REQUEST_SIZE, QuorumOptions, defaul
 from dfs.metadata.kv.replica import MAX_KEY, row_of
 
 MAX_AHEAD = 3600_000_000  # us by which the clock of a last-writer-wins client may be ahead
+LAST_TOMBSTONES = 1 << 20  # bytes up to which they may grow in a keyspace on a nearly full disk
 _OWN_OPTIONS = ("keyspace", "write", "request_id")
 
 
@@ -121,7 +122,10 @@ class KeyRouter:
             write = write._replace(names_ttl=ttl is not None)
             write = self._counting(write, given.get("request_id"))
         if write.removes and self._is_nearly_full():
-            return write._replace(room=0)
+            # A last-writer-wins delete needs a tombstone even for a key that this node lacks.
+            dead = self._keeper.ledger.of(ledger.tombstones_of(keyspace.id))
+            spare = LAST_TOMBSTONES - dead.size if keyspace.type == LWW else 0
+            return write._replace(room=max(0, spare))
         return self._within_quota(write) if keyspace.quota else write
 
     def _counting(self, write: KeyspaceWrite, request_id: Any) -> KeyspaceWrite:

@@ -289,18 +289,22 @@ async def test_a_restart_keeps_the_usage():
 
 
 @full
-async def test_a_nearly_full_disk_is_kept_for_volumes_and_the_clusters_own_keys():
+async def test_a_nearly_full_disk_is_kept_for_volumes_and_the_clusters_own_keys(monkeypatch):
     async with running("lww") as (world, keys):
         await keys.put(b"plain", b"v", level="all")
         for machine in world.machines:
             watch = machine.services["metadata"]._disk_watch
             watch._usage = lambda: (100 << 30, 14 << 30)
             assert watch.level().label == "near"
+        monkeypatch.setattr(routing, "LAST_TOMBSTONES", 100)  # room for one
         for key in (b"new", b"lww/new"):
             with pytest.raises(DiskFull, match="kept for volumes"):
                 await keys.put(key, b"v")
-            await keys.delete(key)
-        assert [len(node.store.scan(b"r")) for node in world.nodes("metadata")] == [1, 1, 1]
+            await keys.delete(key, level="all")
+        with pytest.raises(DiskFull, match="no value to delete"):
+            await keys.delete(b"lww/other")
+        await keys.delete(b"lww/new")
+        assert [len(node.store.scan(b"r")) for node in world.nodes("metadata")] == [2, 2, 2]
         await keys.delete(b"plain")
         await KV(world.connect("operator"), space=CLUSTER_SPACE).put(b"own", b"v")
         await world.create_volume("v")
