@@ -250,6 +250,13 @@ class WrongKeyspace(DfsError):
     errno = _errno.EINVAL
 
 
+class KeyspaceChanged(DfsError):
+    """A keyspace was dropped or created during a scan or a copy, which is therefore incomplete."""
+
+    code = 41
+    errno = _errno.ESTALE
+
+
 class FsError(DfsError):
     """A file system operation failed.
 

@@ -9,6 +9,7 @@ from dfs.errors import (
     DfsError,
     DiskFull,
     InvalidArgument,
+    KeyspaceChanged,
     QuotaExceeded,
     TooManySiblings,
     caused_by,
@@ -36,6 +37,7 @@ STATUS = {
     "request_timeout": 408,
     "wrong_type": 409,
     "too_many_siblings": 409,
+    "keyspace_dropped": 409,
     "condition_failed": 412,
     "body_too_large": 413,
     "head_too_large": 431,
@@ -51,6 +53,7 @@ _HEADERS = {401: {"WWW-Authenticate": 'Basic realm="dfs"'}, 503: {"Retry-After":
 _CODES = (
     (ConditionFailed, "condition_failed"),
     (TooManySiblings, "too_many_siblings"),
+    (KeyspaceChanged, "keyspace_dropped"),
     (QuotaExceeded, "quota_exceeded"),
     (DiskFull, "disk_full"),
     (InvalidArgument, "invalid_argument"),

@@ -124,8 +124,8 @@ _PARAMETERS: dict[str, tuple[str, _Json]] = {
         "A grant must cover all keys with this prefix, or with what `start` and `end` share.",
         _BOUND,
     ),
-    "start": ("Omit the keys below this one. Only within a group.", _BOUND),
-    "end": ("Omit this key and those above it. Only within a group.", _BOUND),
+    "start": ("Omit the keys below this whole key. Only within a group.", _BOUND),
+    "end": ("Omit this whole key and those above it. Only within a group.", _BOUND),
     "reverse": (
         "Begin with the greatest key. Only within a group.",
         {"type": "boolean", "default": False},

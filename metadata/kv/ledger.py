@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from dfs.cluster.keyspaces import COUNTER, ID_SIZE, KeyspaceCatalog
+from dfs.errors import WrongKeyspace
 from dfs.metadata.digests import Change
 from dfs.metadata.kv.datatypes import NEVER, earliest_expiry
 from dfs.metadata.kv.versions import Register, is_encoded_tombstone
@@ -101,6 +102,15 @@ class KeyspaceLedger:
     def expect_expiry(self, register: Register) -> None:
         """Note the expiries of a register that is being stored."""
         self.next_expiry = min(self.next_expiry, earliest_expiry(register))
+
+    def require_kept(self, keyspace_id: bytes) -> None:
+        """Raise `WrongKeyspace` if the keyspace's rows are being removed. A scan asks afterwards.
+
+        They go without tombstones, so the rest would pass for all of them. Replicas ask too,
+        because the coordinator may not have heard of the drop.
+        """
+        if keyspace_id in self.catalog.discarded:
+            raise WrongKeyspace("the keyspace was dropped during the scan: see `dfs kv list`")
 
     def discards(self, row: bytes) -> bool:
         """Whether the row belongs to a keyspace that is dropped, or is being dropped."""

@@ -20,6 +20,7 @@ from dfs.cluster.map import METADATA
 from dfs.env import Rpc
 from dfs.errors import DeadlineExceeded, DfsError, InvalidArgument, NoQuorum, StaleEpoch
 from dfs.metadata.kv.coordinator import ATTEMPT_TIMEOUT, KvCoordinator
+from dfs.metadata.kv.ledger import ID
 from dfs.metadata.kv.quorum import QuorumOptions, QuorumPlan, satisfied
 from dfs.metadata.kv.replica import HEAD, MAX_KEY, partition_of_row
 from dfs.metadata.kv.routing import row_in
@@ -86,6 +87,7 @@ class SpanSource:
         rows = self._store.between(
             span.start, span.end, count, reverse=span.reverse, max_bytes=PAGE_BYTES
         )
+        registers.ledger.require_kept(span.start[ID])
         # The store shows a batch before it is durable. Waiting first would not help, because the
         # writer begins its next batch before this task continues.
         if registers.unstored and any(registers.is_unstored(row) for row, _ in rows):

@@ -16,7 +16,7 @@ import trio
 from trio.lowlevel import Abort, Task, current_task, reschedule, wait_task_rescheduled
 
 from dfs.base.ids import USER_SPACE
-from dfs.cluster.keyspaces import INCREMENT
+from dfs.cluster.keyspaces import ID_SIZE, INCREMENT
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Deferred, Env, Handler, Reply, RequestContext
 from dfs.errors import (
@@ -31,6 +31,7 @@ from dfs.errors import (
     WrongKeyspace,
     to_wire,
 )
+from dfs.metadata.kv import ledger
 from dfs.metadata.kv.coordinator import DONE, SEND, TICK, Effect, KvCoordinator
 from dfs.metadata.kv.format_switch import ORDERED, RECEIPTS, RegisterFormatSwitch
 from dfs.metadata.kv.keeper import KeyspaceKeeper
@@ -323,11 +324,12 @@ class KvService:
             bounds = given.pop("range", None)
             options, deadline = parse_options(given, keyspace), _answer_by(now, ctx.deadline)
             page = await self._ranges.page(within, prefix, bounds, after, limit, options, deadline)
-            return page, b""
-        items, cursor = await self._scanner.page(
-            space, prefix, after, limit, parse_options(given, keyspace), deadline, within
-        )
-        return (items, cursor), b""
+        else:
+            options = parse_options(given, keyspace)
+            page = await self._scanner.page(space, prefix, after, limit, options, deadline, within)
+        if keyspace is not None:
+            self.registers.ledger.require_kept(keyspace.id)
+        return page, b""
 
     async def _read(
         self, row: bytes, options: QuorumOptions, deadline: float, typed: tuple[str, int] | None
@@ -390,7 +392,10 @@ class KvService:
             await self._keeper.catch_up(ctx.epoch)
         if self.registers.unstored:
             await self.replica.write(())
-        return await scan_rows(self.registers, ctx.epoch, space, prefix, wanted, limit), b""
+        rows = await scan_rows(self.registers, ctx.epoch, space, prefix, wanted, limit)
+        if space == ledger.SPACE:
+            self.registers.ledger.require_kept(prefix[:ID_SIZE])
+        return rows, b""
 
     async def _range_rows(
         self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview

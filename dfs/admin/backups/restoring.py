@@ -5,7 +5,7 @@ that name therefore never holds an intermediate state, and an existing volume is
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -56,11 +56,13 @@ async def restore_chain(
     progress: ByteProgress = SILENT,
     params: dict[str, Any] | None = None,
     warn: Callable[[str], None] = log.warning,
+    note_losses: Callable[[list[FileLoss]], Awaitable[None]] | None = None,
 ) -> None:
     """Create the volume `name` from the last backup of `chain`, or resume doing so.
 
     The volume gets the registry parameters `params` together with its name. If a backup is damaged
     or partial, the volume gets all that is intact, and `BackupDamaged` then names the rest.
+    `note_losses` gets that list, even an empty one, before the volume gets its name.
     Raises `AlreadyExists`, `Corrupt` if nothing is left, `Forbidden` without the key, `NotFound` if
     the chain expires in the meantime, and the errors of `receive`.
     """
@@ -76,6 +78,8 @@ async def restore_chain(
         if damage := await restore.receive_all(existing.get(restore.staging)):
             warn(f"{damage}; restoring all that is intact")
             losses = await restore.salvage(warn)
+        if note_losses is not None:
+            await note_losses(losses)
         await volumes.rename(restore.staging, name, params or {})
     if losses:
         raise BackupDamaged(name, chain[-1], losses)

@@ -276,8 +276,8 @@ def scan(
     which is not necessarily the first keys in that order.
 
     Within one group of an ordered keyspace (`dfs kv create --separator`), it prints the first keys,
-    and reads one partition. Only such a scan takes --start, --end and --reverse. PREFIX can be
-    omitted if both bounds begin with the group.
+    and reads one partition. Only such a scan takes --start, --end and --reverse. A bound is a
+    whole key that begins with PREFIX. PREFIX can be omitted if both bounds begin with the group.
 
     \b
     Examples:

@@ -14,13 +14,14 @@ from dfs.client.keys.copying import EXPIRED, UNCHANGED, WRITTEN, SavedEntry, wri
 from dfs.client.keys.export_format import ExportEncoder, ExportReader
 from dfs.client.keys.import_plan import plan_import
 from dfs.client.keys.operations import TypedKeyClient
+from dfs.client.keys.pinned import PinnedKeyClient
 from dfs.client.kv import Entry, Options
 from dfs.cluster.keyspaces import (
     ACTIVE,
     Keyspace,
     KeyspaceCatalog,
 )
-from dfs.errors import Busy, ConditionFailed, DfsError, InvalidArgument, TooManySiblings
+from dfs.errors import ConditionFailed, DfsError, InvalidArgument, KeyspaceChanged, TooManySiblings
 
 log = logging.getLogger(__name__)
 
@@ -56,9 +57,12 @@ async def export_keys(
                     written = written.merge(KeyspaceCatalog([keyspace]))
                     lines.append(encoder.keyspace(keyspace))
             if (keyspace.type if keyspace else "") != entry.type:
-                raise Busy(f"the keyspace of {entry.key!r:.60} was dropped meanwhile: export again")
+                raise KeyspaceChanged(
+                    f"the keyspace of {entry.key!r:.60} was dropped meanwhile: export again"
+                )
             lines.append(encoder.entry(SavedEntry.of(entry)))
-        if not cursor:
+        if not cursor:  # The scan passes over a keyspace that is dropped before its turn.
+            await store.require_keyspaces(written.by_id.values())
             lines.append(encoder.end())
         await trio.to_thread.run_sync(sink.writelines, lines)
         if not cursor:
@@ -74,10 +78,10 @@ async def import_keys(
 
     async def write(line: tuple[int, SavedEntry]) -> None:
         number, saved = line
-        if target := targets.find(saved.key):
+        if target := pinned.targets.find(saved.key):
             saved = saved.with_default_ttl(target.ttl, store.now())
         try:
-            outcome = await write_saved(store, saved, replace=True)
+            outcome = await write_saved(pinned, saved, replace=True)
         except (InvalidArgument, TooManySiblings, ConditionFailed) as e:  # Other keys may work.
             outcome = _REFUSED
             if len(refusals) < NAMED_REFUSALS:
@@ -90,15 +94,19 @@ async def import_keys(
         targets, missing, needs = await trio.to_thread.run_sync(plan_import, copy, existing)
         # A keyspace may have been above its quota, so that is raised until its keys are back.
         raised = {k.prefix: (need, k.quota) for k, need in needs.items() if 0 < k.quota < need}
+        created = list[Keyspace]()
         for k in missing:
             quota = raised[k.prefix][0] if k.prefix in raised else k.quota
-            await store.create_keyspace(
+            new = await store.create_keyspace(
                 k.prefix, k.type, level=k.level, ttl=k.ttl, quota=quota, separator=k.separator
             )
+            created.append(new)
+        pinned = PinnedKeyClient(store, [*existing, *created])
         await store.find_keyspaces()  # for the time by which values expire
         copy.seek(0)
-        lines = ExportReader(targets, store.now(), warn).read(copy)
+        lines = ExportReader(targets, store.now, warn).read(copy)
         await in_parallel(write, ((n, item) for n, item in lines if isinstance(item, SavedEntry)))
+    await store.require_keyspaces({*created, *pinned.used})
     for k in await store.find_keyspaces():
         if k.prefix in raised and k.quota == raised[k.prefix][0]:
             await store.change_keyspace(k.prefix, quota=raised[k.prefix][1])
@@ -106,8 +114,8 @@ async def import_keys(
         raise InvalidArgument(
             f"the import has written all keys but {outcomes[_REFUSED]}: {'; '.join(refusals)}"
         )
-    prefixes = {k.prefix for k in missing}
-    created = [k for k in await store.find_keyspaces() if k.prefix in prefixes]
+    ids = {k.id for k in created}
+    created = [k for k in await store.find_keyspaces() if k.id in ids]
     return ImportReport(created, outcomes[WRITTEN], outcomes[UNCHANGED], outcomes[EXPIRED])
 
 

@@ -76,11 +76,14 @@ def read_export(file: BinaryIO) -> Iterator[Keyspace | SavedEntry]:
 class ExportReader:
     """Reads one file once. Lines without a type suit their keyspace in `targets`.
 
-    `now` is the time by which values expire. `warn` gets a message if `jq` changed the keys.
+    `now` returns the time by which values expire. `warn` gets a message if `jq` changed the keys.
     """
 
     def __init__(
-        self, targets: KeyspaceCatalog, now: int = 0, warn: Callable[[str], None] = log.warning
+        self,
+        targets: KeyspaceCatalog,
+        now: Callable[[], int] = lambda: 0,
+        warn: Callable[[str], None] = log.warning,
     ) -> None:
         self.targets = targets
         self._now = now
@@ -140,7 +143,7 @@ class ExportReader:
             if self._again:
                 self._again.keyspace(keyspace)
             return keyspace
-        saved = parse_entry(fields, self.targets, self._now)
+        saved = parse_entry(fields, self.targets, self._now())
         self._count += 1
         if self._again:
             self._again.entry(saved)

@@ -1,11 +1,11 @@
 """Turns the lines of an imported file into keyspaces and entries. See `export_format`."""
 
-import json
 import re
 from typing import Any
 
 from dfs.base.json_bytes import from_json
 from dfs.client.keys.copying import SavedEntry
+from dfs.client.keys.json_lines import WrittenNumber, compact
 from dfs.client.kv import MAX_KEY, MAX_VALUE
 from dfs.cluster.keyspaces import (
     ACTIVE,
@@ -46,9 +46,10 @@ def parse_entry(fields: dict[str, Any], targets: KeyspaceCatalog, now: int) -> S
     Without a type, a line suits its keyspace in `targets`, whose time to live begins at `now` (us).
     """
     key, kind, default_expiry = _name(fields, "key"), fields.get("type"), 0
-    if kind is None and (target := targets.find(key)) and target.type in (COUNTER, SET):
+    if kind is None and (target := targets.find(key)):
         kind = target.type
-        default_expiry = now + round(target.ttl * 1e6) if target.ttl else 0
+        if target.ttl and "expires" not in fields:  # A null means "never".
+            default_expiry = now + round(target.ttl * 1e6)
     if kind not in (None, "", *TYPES):
         raise ValueError(f"the type {kind!r:.60} is unknown; the types are {', '.join(TYPES)}")
     values = tuple(map(_value, _listed(fields, is_set=kind == SET)))
@@ -87,16 +88,16 @@ def _value(value: Any) -> bytes:
         raise ValueError('a value is null; write "null" to store that text')
     if isinstance(value, str) or (isinstance(value, dict) and [*value] == ["hex"]):
         return from_json(value)
-    return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
+    return compact(value).encode()
 
 
 def _expiries(fields: dict[str, Any], count: int, default: int) -> tuple[int, ...]:
     given = fields.get("expires")
     times = given if isinstance(given, list) and given else [given or None] * count
-    valid = (t is None or (type(t) in (int, float) and 0 < t < _MAX_TIME) for t in times)
+    valid = (t is None or (type(t) in (int, WrittenNumber) and 0 < t < _MAX_TIME) for t in times)
     if len(times) != count or not all(valid):
         raise ValueError(
             "`expires` must be a time in seconds since 1970, or a list with a time or null for"
             " each value"
         )
-    return tuple(round(time * 1e6) if time else default for time in times)
+    return tuple(max(1, round(time * 1e6)) if time else default for time in times)

@@ -5,13 +5,21 @@ import io
 import json
 from collections.abc import Iterator
 from functools import partial
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any, BinaryIO, NamedTuple, NoReturn
 
 from dfs.errors import Corrupt
 
 MAX_LINE = 64 << 20  # characters of an object; JSON takes up to six for each byte of a value
+_MAX_DIGITS = 100
 _COMPRESSED = {b"\x1f\x8b": "gzip", b"\x28\xb5\x2f\xfd": "zstd", b"\xfd7zXZ": "xz", b"BZh": "bzip2"}
 _USE_JQ = "unpack a list with `jq -c '.[]'`"
+
+
+class WrittenNumber(float):
+    """A number with its spelling in the file, which a `float` would round or shorten."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
 
 
 class JsonLine(NamedTuple):
@@ -34,6 +42,38 @@ def read_objects(file: BinaryIO) -> Iterator[JsonLine]:
         if line.strip():
             text = _indented(number, line, lines) if line.rstrip() == "{" else line
             yield _parse(number, text)
+
+
+def compact(value: Any) -> str:
+    """A part of a line as JSON without spaces, with each number as it was written."""
+    parts, left = list[str](), [value]  # Recursion would refuse documents that the decoder takes.
+    while left:
+        item = left.pop()
+        if isinstance(item, _Punctuation | WrittenNumber):
+            parts.append(item.text)
+        elif isinstance(item, list | dict):
+            left += reversed([*_tokens(item)])
+        else:
+            parts.append(_ENCODER.encode(item))
+    return "".join(parts)
+
+
+class _Punctuation(NamedTuple):
+    text: str
+
+
+def _tokens(container: list[Any] | dict[str, Any]) -> Iterator[Any]:
+    """The members of a list or an object, with the punctuation around them."""
+    opening, closing = ("[", "]") if isinstance(container, list) else ("{", "}")
+    yield _Punctuation(opening)
+    for index, member in enumerate(container):
+        if index:
+            yield _Punctuation(",")
+        yield member
+        if isinstance(container, dict):
+            yield _Punctuation(":")
+            yield container[member]
+    yield _Punctuation(closing)
 
 
 def _lines(file: BinaryIO) -> Iterator[str]:
@@ -100,4 +140,19 @@ def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return fields
 
 
-_DECODER = json.JSONDecoder(object_pairs_hook=_unique_fields)
+def _integer(text: str) -> int | WrittenNumber:
+    """An `int` has no negative zero, and Python refuses to convert very long ones."""
+    return WrittenNumber(text) if text == "-0" or len(text) > _MAX_DIGITS else int(text)
+
+
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(f'{name} is not JSON compliant; write "{name}" to store that text')
+
+
+_ENCODER = json.JSONEncoder(ensure_ascii=False)
+_DECODER = json.JSONDecoder(
+    object_pairs_hook=_unique_fields,
+    parse_float=WrittenNumber,
+    parse_int=_integer,
+    parse_constant=_refuse_constant,
+)

@@ -24,17 +24,15 @@ class KeyRange(NamedTuple):
         too. That prefix selects the partition, and a user's grant must cover it.
         """
         prefix = _checked(prefix, "prefix")
-        start = None if start is None else _checked(start, "start")
-        end = None if end is None else _checked(end, "end")
+        start = None if start is None else _bound(start, "start", prefix)
+        end = None if end is None else _bound(end, "end", prefix)
         if start is not None and end is not None:
             if start > end:
                 raise InvalidArgument(
                     f"the start {start!r:.60} is above the end {end!r:.60}: swap them, because the"
                     " start is the lower bound in either direction"
                 )
-            shared = os.path.commonprefix((start, end)) or b""  # noqa: RUF071 - keys are no paths
-            if shared.startswith(prefix):
-                prefix = shared
+            prefix = os.path.commonprefix((start, end)) or b""  # noqa: RUF071 - keys are no paths
         return cls(prefix, start, end, bool(reverse))
 
     @property
@@ -56,6 +54,17 @@ class KeyRange(NamedTuple):
             f" {self.prefix!r:.60} spans several: give a prefix such as {example!r}, or two bounds"
             " that begin with it"
         )
+
+
+def _bound(key: bytes, what: str, prefix: bytes) -> bytes:
+    """A bound outside the prefix would select all of its keys or none."""
+    key = _checked(key, what)
+    if not key.startswith(prefix):
+        raise InvalidArgument(
+            f"the {what} {key!r} does not begin with the prefix {prefix!r}: a bound is a whole key,"
+            f" so use {prefix + key!r}, or omit the {what}"
+        )
+    return key
 
 
 def _checked(data: bytes, what: str) -> bytes:

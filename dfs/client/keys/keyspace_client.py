@@ -4,12 +4,13 @@ The client learns a key's keyspace from the first refusal (`WrongKeyspace`), and
 """
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import trio
 
+from dfs.base.formatting import printable
 from dfs.client import kv
 from dfs.client.connect import Cluster
 from dfs.client.kv import KV, Options, as_bytes
@@ -24,6 +25,7 @@ from dfs.cluster.keyspaces import (
 from dfs.errors import (
     Busy,
     InvalidArgument,
+    KeyspaceChanged,
     VolumeDeleted,
     WrongKeyspace,
 )
@@ -55,6 +57,14 @@ def refuse_quorum_options(keyspace: Keyspace, options: Options) -> None:
             f"keyspace {keyspace.name} is strict, and so always linearizable: omit the level"
             " and the quorum options"
         )
+
+
+def dropped_meanwhile(prefix: bytes) -> KeyspaceChanged:
+    """The error of a scan or a copy that has lost its keyspace."""
+    return KeyspaceChanged(
+        f"keyspace {printable(prefix.decode(errors='backslashreplace'))} was dropped meanwhile, so"
+        " the result is incomplete: see `dfs kv list`, and start again"
+    )
 
 
 class KeyspaceClient(KV):
@@ -171,6 +181,15 @@ class KeyspaceClient(KV):
     async def find_keyspaces(self, prefix: bytes = b"") -> list[Keyspace]:
         """The keyspaces that can have keys with this prefix, in any state, without their usage."""
         return [status.keyspace for status in await self._list(as_bytes(prefix, "prefix"))]
+
+    async def require_keyspaces(self, keyspaces: Collection[Keyspace]) -> None:
+        """Raise `KeyspaceChanged` if one of these was dropped, even if it has a successor."""
+        if not keyspaces:
+            return
+        present = {k.id for k in await self.find_keyspaces() if k.state != DROPPING}
+        for keyspace in sorted(keyspaces):
+            if keyspace.id not in present:
+                raise dropped_meanwhile(keyspace.prefix)
 
     async def keyspace_of(self, key: bytes) -> Keyspace | None:
         """The keyspace of a key, or None if it is a plain key."""

@@ -1,17 +1,22 @@
 """Reads, writes and scans of keys, inside and outside keyspaces."""
 
-import contextlib
 import math
 from collections.abc import AsyncGenerator, Iterable
 from typing import NamedTuple, Unpack, cast
 
 from dfs.base.backoff import backoff
-from dfs.base.codec import pack, unpack
+from dfs.base.codec import pack
 from dfs.base.ids import USER_SPACE
 from dfs.client import kv
 from dfs.client.keys.conditions import WriteCondition
+from dfs.client.keys.cursor import ScanCursor, not_a_cursor
 from dfs.client.keys.key_range import KeyRange
-from dfs.client.keys.keyspace_client import REDIRECTS, KeyspaceClient, refuse_quorum_options
+from dfs.client.keys.keyspace_client import (
+    REDIRECTS,
+    KeyspaceClient,
+    dropped_meanwhile,
+    refuse_quorum_options,
+)
 from dfs.client.kv import KV, Entry, KvCall, Options, as_bytes, checked_key, checked_value
 from dfs.client.kv_contexts import covers, seal, unseal
 from dfs.cluster.keyspaces import (
@@ -37,7 +42,6 @@ from dfs.errors import (
     Forbidden,
     InvalidArgument,
     NotHome,
-    RemoteProtocolError,
     StaleEpoch,
     VolumeDeleted,
     WrongKeyspace,
@@ -99,11 +103,13 @@ class TypedKeyClient(KeyspaceClient):
         Within one group of an ordered keyspace, the entries are in key order and come from one
         partition. Any other scan is in hash order, and raises `InvalidArgument` for these:
 
-        - `start`, `end`: whole keys. The scan covers `start <= key < end`, in either direction. If
-          both begin with the group, the prefix can be omitted.
+        - `start`, `end`: whole keys that begin with the prefix. The scan covers
+          `start <= key < end`, in either direction. If both begin with the group, the prefix can be
+          omitted.
         - `reverse`: begin with the greatest key.
 
-        A key that exists during the whole scan is returned exactly once.
+        A key that exists during the whole scan is returned exactly once. The scan raises
+        `KeyspaceChanged` if a keyspace is dropped of which it has read only a part.
         """
         if limit is not None and (type(limit) is not int or limit < 1):
             raise InvalidArgument(f"a limit must be at least 1, not {limit!r:.60}")
@@ -139,20 +145,25 @@ class TypedKeyClient(KeyspaceClient):
         if type(limit) is not int or not 0 < limit <= MAX_PAGE:
             raise InvalidArgument(f"a page must have 1 to {MAX_PAGE} keys, not {limit!r:.60}")
         kv.check_level(_public(options))
+        position = ScanCursor.decode(cursor)
+        if not (position.part.startswith(wanted.prefix) or wanted.prefix.startswith(position.part)):
+            raise not_a_cursor()
         for _ in range(REDIRECTS):
             try:
-                return await self._page_of(wanted, cursor, limit, options)
+                return await self._page_of(wanted, position, limit, options)
             except (WrongKeyspace, VolumeDeleted):  # A keyspace has come or gone.
                 self._learn(wanted.prefix, [])
-        return await self._page_of(wanted, cursor, limit, options)
+        return await self._page_of(wanted, position, limit, options)
 
     async def _page_of(
-        self, wanted: KeyRange, cursor: bytes, limit: int, options: Options
+        self, wanted: KeyRange, cursor: ScanCursor, limit: int, options: Options
     ) -> KeyPage:
         prefix = wanted.prefix
         keyspace = self._known.find(prefix)
-        if keyspace is None or not keyspace.group_of(prefix):
+        if not (keyspace and keyspace.group_of(prefix) and cursor.keyspace in (b"", keyspace.id)):
             found = [k for k in await self.find_keyspaces(prefix) if k.state != DROPPING]
+            if cursor.keyspace and all(k.id != cursor.keyspace for k in found):
+                raise dropped_meanwhile(cursor.part)
             keyspace = KeyspaceCatalog(found).find(prefix)
             if keyspace is None or not keyspace.group_of(prefix):
                 if wanted.needs_order:
@@ -161,13 +172,13 @@ class TypedKeyClient(KeyspaceClient):
         return await self._page_of_group(keyspace, wanted, cursor, limit, options)
 
     async def _page_of_group(
-        self, keyspace: Keyspace, wanted: KeyRange, cursor: bytes, limit: int, options: Options
+        self, keyspace: Keyspace, wanted: KeyRange, cursor: ScanCursor, limit: int, options: Options
     ) -> KeyPage:
         """A node bounds the work of a request, so a page may need several to pass dead keys."""
         bounds = wanted.start or b"", wanted.end, wanted.reverse
         given = cast("Options", {**_naming(keyspace, options), "range": bounds})
         prefix, group, clock = wanted.prefix, keyspace.group_of(wanted.prefix), self.cluster.clock
-        _, after = _parse_cursor(cursor)
+        after = cursor.after
         entries: list[Entry] = []
         size, until = 0, clock.monotonic() + self.timeout / 2
         while True:
@@ -179,20 +190,18 @@ class TypedKeyClient(KeyspaceClient):
             if not after:
                 return KeyPage(entries, b"")
             if len(entries) == limit or size >= PAGE_BYTES or clock.monotonic() >= until:
-                return KeyPage(entries, pack((keyspace.prefix, after)))
+                return KeyPage(entries, ScanCursor(keyspace.prefix, after, keyspace.id).encode())
 
     async def _page_of_part(
-        self, prefix: bytes, found: list[Keyspace], cursor: bytes, limit: int, options: Options
+        self, prefix: bytes, found: list[Keyspace], cursor: ScanCursor, limit: int, options: Options
     ) -> KeyPage:
-        """A scan visits the plain keys, and then each keyspace. The cursor names the part."""
-        start, after = _parse_cursor(cursor)
         parts: dict[bytes, Keyspace | None] = {keyspace.prefix: keyspace for keyspace in found}
         if not any(prefix.startswith(k.prefix) and k.state == ACTIVE for k in found):
             parts[b""] = None
-        left = sorted(name for name in parts if name >= start)
+        left = sorted(name for name in parts if name >= cursor.part)
         if not left:
             return KeyPage([], b"")
-        keyspace, after = parts[left[0]], after if left[0] == start else b""
+        keyspace, after = parts[left[0]], cursor.after if left[0] == cursor.part else b""
         if keyspace is not None and keyspace.type == STRICT and prefix.startswith(keyspace.prefix):
             refuse_quorum_options(keyspace, options)  # In a wider scan, they apply to the rest.
         prefix = max(prefix, left[0], key=len)
@@ -203,8 +212,9 @@ class TypedKeyClient(KeyspaceClient):
             for entry in entries if keyspace else ():
                 entry.info["type"] = cast("Keyspace", keyspace).type
         if after:
-            return KeyPage(entries, pack((left[0], after)))
-        return KeyPage(entries, pack((left[1], b"")) if left[1:] else b"")
+            begun = keyspace.id if keyspace else b""
+            return KeyPage(entries, ScanCursor(left[0], after, begun).encode())
+        return KeyPage(entries, ScanCursor(left[1]).encode() if left[1:] else b"")
 
     # ------------------------------------------------------------------------------------- writes
 
@@ -422,11 +432,3 @@ def _public(options: Options) -> Options:
 
 def _naming(keyspace: Keyspace | None, options: Options) -> Options:
     return options if keyspace is None else cast("Options", {**options, "keyspace": keyspace.id})
-
-
-def _parse_cursor(cursor: bytes) -> tuple[bytes, bytes]:
-    with contextlib.suppress(RemoteProtocolError, TypeError, ValueError):
-        start, after = unpack(cursor) if cursor else (b"", b"")
-        if type(start) is type(after) is bytes:
-            return start, after
-    raise InvalidArgument("not a cursor: pass the cursor that the previous page returned")

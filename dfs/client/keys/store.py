@@ -44,7 +44,8 @@ class KeyStore(TypedKeyClient):
     async def export_keys(self, prefix: bytes, sink: BinaryIO, **options: Unpack[Options]) -> int:
         """Write the keyspaces and keys with a prefix to a file, and return the number of keys.
 
-        Like a `scan`, an export is no point in time. A worker thread writes to `sink`.
+        Like a `scan`, an export is no point in time. A worker thread writes to `sink`. If one of
+        its keyspaces is dropped meanwhile, it raises `KeyspaceChanged` and writes no last line.
         """
         from dfs.client.keys.bulk import export_keys
 
@@ -57,6 +58,7 @@ class KeyStore(TypedKeyClient):
 
         A damaged file raises `Corrupt`, and a repeated key or one that does not fit its keyspace
         `InvalidArgument`, before anything is written. After any other error, repeat the call.
+        The drop of a keyspace that it writes into raises `KeyspaceChanged`.
         `warn` gets a message if a program has changed an export. The default logs it.
         """
         from dfs.client.keys.bulk import import_keys

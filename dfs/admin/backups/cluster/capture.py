@@ -61,7 +61,7 @@ async def capture(
     for info in filter(is_covered, await volumes.list()):
         params = {key: value for key, value in info.params.items() if key not in _OMITTED}
         await out.add(records.VOLUME, info.volume_id, info.name.encode(), pack(params))
-    await key_data.capture(cluster, timeout, out)
+    await key_data.capture(cluster, timeout, out, warn)
     if value := (await KV(cluster, space=CLUSTER_SPACE, timeout=timeout).get(settings.KEY)).value:
         await out.add(records.SETTINGS, b"", value)
     for status in await PolicyTable(cluster, timeout=timeout).all():

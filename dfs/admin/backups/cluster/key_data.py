@@ -3,7 +3,10 @@
 The keys of a strict keyspace are not among these records, because its volume has its own backup.
 """
 
+import logging
+from collections.abc import Callable
 from contextlib import aclosing
+from functools import partial
 from operator import attrgetter
 
 from dfs.admin import restore_marks
@@ -17,23 +20,44 @@ from dfs.client.connect import Cluster
 from dfs.client.keys.bulk import in_parallel
 from dfs.client.keys.copying import KEPT, WRITTEN, SavedEntry, write_saved
 from dfs.client.keys.definitions import KeyspaceAdmin
+from dfs.client.keys.pinned import PinnedKeyClient
 from dfs.client.keys.store import KeyStore, open_store
 from dfs.client.kv import KV
 from dfs.cluster.keyspaces import ACTIVE, STRICT, Keyspace
-from dfs.errors import AlreadyExists, InvalidArgument, TooManySiblings, VolumeNotFound
+from dfs.errors import (
+    AlreadyExists,
+    InvalidArgument,
+    KeyspaceChanged,
+    TooManySiblings,
+    VolumeNotFound,
+)
+
+log = logging.getLogger("dfs.backup")
 
 
-async def capture(cluster: Cluster, timeout: float, out: RecordWriter) -> None:
-    """Write the records of all plain keys, and of each keyspace with its keys."""
+async def capture(
+    cluster: Cluster, timeout: float, out: RecordWriter, warn: Callable[[str], None] = log.warning
+) -> None:
+    """Write the records of all plain keys, and of each keyspace with its keys.
+
+    Raises `KeyspaceChanged` if a keyspace is dropped while it is read. One that is dropped before
+    its turn is left out, so that short-lived keyspaces cannot make every backup fail.
+    """
     async with aclosing(KV(cluster, timeout=timeout).scan()) as entries:
         async for entry in entries:
             await out.add(records.KV_DATA, entry.key, *entry.values)
     async with open_store(cluster, timeout=timeout) as store:
         for keyspace in await store.find_keyspaces():
-            if keyspace.state == ACTIVE:
-                await out.add(records.KEYSPACE, keyspace.prefix, pack(keyspace.record()))
-                if keyspace.type != STRICT:
-                    await _capture_keys(store, keyspace, out)
+            if keyspace.state != ACTIVE:
+                continue
+            try:
+                await store.require_keyspaces([keyspace])
+            except KeyspaceChanged:
+                warn(f"keyspace {keyspace.name} is left out, because it was dropped meanwhile")
+                continue
+            await out.add(records.KEYSPACE, keyspace.prefix, pack(keyspace.record()))
+            if keyspace.type != STRICT:
+                await _capture_keys(store, keyspace, out)
 
 
 async def _capture_keys(store: KeyStore, keyspace: Keyspace, out: RecordWriter) -> None:
@@ -41,8 +65,8 @@ async def _capture_keys(store: KeyStore, keyspace: Keyspace, out: RecordWriter) 
     async with aclosing(store.scan(keyspace.prefix, level="quorum")) as entries:
         async for entry in entries:
             key, kind, values, expires = SavedEntry.of(entry)
-            if kind == keyspace.type:  # or else the keyspace was dropped meanwhile
-                await out.add(records.TYPED_DATA, key, kind.encode(), pack(expires), *values)
+            await out.add(records.TYPED_DATA, key, kind.encode(), pack(expires), *values)
+    await store.require_keyspaces([keyspace])  # The scan may have begun after a drop.
 
 
 def saved_entry(record: ClusterRecord) -> SavedEntry:
@@ -69,6 +93,7 @@ class KeyDataRestore:
             Keyspace.from_record(unpack(data)) for (data,) in index[records.KEYSPACE].values()
         ]
         self._skipped: tuple[bytes, ...] = ()  # the prefixes of keyspaces that are not restored
+        self._targets: list[Keyspace] = []  # the keyspaces here that get the saved keys
         self._different = 0
 
     async def run(self, backup: StoredBackup, reader: RecordReader) -> None:
@@ -91,15 +116,18 @@ class KeyDataRestore:
         if len(report.errors) > errors:  # Their keys would otherwise count as restored.
             report.errors.append("the key-value data: it waits for these keyspaces")
             return
-        await self._data.find_keyspaces()  # for the time by which values expire
+        present = await self._data.find_keyspaces()  # and the time by which values expire
+        others = [k for k in present if not any(own.overlaps(k.prefix) for own in self._targets)]
+        write = partial(self._write, PinnedKeyClient(self._data, [*self._targets, *others]))
         async for part in reader:
             mark = whole + f"/{backup.id}/{reader.number}".encode()
             if not await restore_marks.is_done(marks, mark):
                 before = len(report.errors)
                 wanted = (record for record in part if record.kind in records.DATA_KINDS)
-                await in_parallel(self._write, wanted)
+                await in_parallel(write, wanted)
                 if len(report.errors) == before:
                     await restore_marks.mark_done(marks, mark)
+        await self._data.require_keyspaces(self._targets)
         for keyspace in self._keyspaces:
             await self._limit(keyspace)
         if self._different:
@@ -112,13 +140,20 @@ class KeyDataRestore:
     async def _create(self, keyspace: Keyspace) -> None:
         """Create a keyspace, but set its quota later: it may have been above it."""
         mark = self._whole + f"/keyspace/{keyspace.id.hex()}".encode()
-        if not await self._existing(keyspace):
-            if await restore_marks.is_done(self._marks, mark):  # It was dropped since.
-                self._skipped += (keyspace.prefix,)
-                return
-            if not await self._define(keyspace):
-                return
-        await restore_marks.mark_done(self._marks, mark)
+        found = await self._existing(keyspace)
+        begun = await self._marks.get(restore_marks.PREFIX + mark + b"/id")
+        # A successor with the same prefix would get only the parts that are not yet done.
+        is_replaced = found is not None and begun.value not in (None, found.id)
+        if (found is None or is_replaced) and await restore_marks.is_done(self._marks, mark):
+            self._skipped += (keyspace.prefix,)
+            self._report.warnings.append(
+                f"keyspace {keyspace.name} is not restored, because it was dropped after an earlier"
+                " attempt had created it: restore it with --keyspace if you need it"
+            )
+        elif found := found or await self._define(keyspace):
+            self._targets.append(found)
+            await self._marks.put(begun.key, found.id, context=begun.context)
+            await restore_marks.mark_done(self._marks, mark)
 
     async def _attach(self, keyspace: Keyspace) -> None:
         """Create a strict keyspace whenever its volume is restored, which also has its quota."""
@@ -139,13 +174,12 @@ class KeyDataRestore:
             return found
         return None
 
-    async def _define(self, keyspace: Keyspace) -> bool:
+    async def _define(self, keyspace: Keyspace) -> Keyspace | None:
         try:
-            await self._admin.create(keyspace._replace(quota=0))
+            return await self._admin.create(keyspace._replace(quota=0))
         except (AlreadyExists, InvalidArgument, VolumeNotFound) as e:
             self._report.errors.append(f"keyspace {keyspace.name}: {e}")
-            return False
-        return True
+            return None
 
     async def _limit(self, keyspace: Keyspace) -> None:
         if keyspace.quota and keyspace.type != STRICT and keyspace.prefix not in self._skipped:
@@ -153,11 +187,11 @@ class KeyDataRestore:
             if found is not None and not found.quota:
                 await self._data.change_keyspace(keyspace.prefix, quota=keyspace.quota)
 
-    async def _write(self, record: ClusterRecord) -> None:
+    async def _write(self, store: PinnedKeyClient, record: ClusterRecord) -> None:
         if record.key.startswith(self._skipped):
             return
         try:
-            outcome = await write_saved(self._data, saved_entry(record), replace=False)
+            outcome = await write_saved(store, saved_entry(record), replace=False)
         except (TooManySiblings, InvalidArgument) as e:  # Merges can exceed a writer's limits.
             self._report.errors.append(f"key {record.key!r:.100}: {e}")
         else:

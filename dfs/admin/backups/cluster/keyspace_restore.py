@@ -4,9 +4,10 @@ The restore creates a new keyspace, and writes into no other. Its marks (`restor
 repeated command continue. They begin with `keyspace/`. JOB stands for a backup and two prefixes:
 
     JOB/creating    begun while the keyspace may exist without the next mark
+    JOB/lost        the number of files that the volume of a strict keyspace lacks, in decimal
     ID/job          JOB and the backup's name, for the keyspace with this ID
     ID/N            done when the keys of the backup's part N are written
-    ID              done when the keyspace is complete
+    ID              done when the keyspace has all that the backup can give
     VOLUME/changed  done after the first pass of `strict_prefix` over the volume with this ID
 
 A strict keyspace is created last, on its complete volume. Any other is open while it is filled.
@@ -29,6 +30,7 @@ from dfs.admin.backups.cluster.restoring import volumes_of
 from dfs.admin.backups.contents import SILENT, ByteProgress
 from dfs.admin.backups.locking import locked
 from dfs.admin.backups.restoring import BackupDamaged, restore_chain
+from dfs.admin.backups.salvage.state import FileLoss
 from dfs.admin.users import UserAdmin
 from dfs.auth.grants import Grants
 from dfs.base.codec import pack, unpack
@@ -41,6 +43,7 @@ from dfs.client.keys import strict_prefix
 from dfs.client.keys.bulk import NAMED_REFUSALS, in_parallel
 from dfs.client.keys.copying import KEPT, SavedEntry, write_saved
 from dfs.client.keys.definitions import KeyspaceAdmin, volume_name
+from dfs.client.keys.pinned import PinnedKeyClient
 from dfs.client.keys.store import KeyStore
 from dfs.client.kv import KV
 from dfs.client.opening import open_volume
@@ -79,7 +82,8 @@ class KeyspaceRestore:
         """Restore the keyspace `prefix` as `new_prefix`, or continue doing so.
 
         Raises `NotFound`, `AlreadyExists` if the new prefix is in use, `InUse`, `InvalidArgument`,
-        and `Corrupt` or `Forbidden` if the backup cannot be read.
+        `KeyspaceChanged` if the new keyspace is dropped meanwhile, and `Corrupt` or `Forbidden` if
+        the backup cannot be read.
         """
         index = await read_index(self.store, self.backup, self.identities)
         attempt = _KeyspaceAttempt(self, index, self._saved(index, prefix), new_prefix)
@@ -122,13 +126,16 @@ class _KeyspaceAttempt:
                 f"keyspace {own.name} was already restored from this backup, and keeps the changes"
                 " since then: to get the saved keys again, drop it or name another prefix"
             )
-            return KeyspaceRestoreReport(own)
+            return KeyspaceRestoreReport(own, errors=await self._earlier_losses())
         await self._warn_of_wider_access()
         report.keyspace = own = own or await self._create()
         if own.type == STRICT:
             await self._admin.take_over(own)  # An attempt may have died within `create`.
+            await self._keys.require_keyspaces([own])
+            report.errors = report.errors or await self._earlier_losses()
         else:
             await self._fill(own)
+            await self._keys.require_keyspaces([own])
             if report.errors:
                 return report
             if self._saved.quota and not own.quota:
@@ -219,10 +226,11 @@ class _KeyspaceAttempt:
     async def _fill(self, own: Keyspace) -> None:
         """Write each part once, so that keys that programs have deleted since stay deleted."""
         outcomes, kept = self._report.outcomes, list[bytes]()
+        pinned = PinnedKeyClient(self._keys, [own])
 
         async def write(saved: SavedEntry) -> None:
             try:
-                outcome = await write_saved(self._keys, saved, replace=False)
+                outcome = await write_saved(pinned, saved, replace=False)
             except (TooManySiblings, InvalidArgument) as e:  # Merges can exceed a writer's limits.
                 outcome = _REFUSED
                 if outcomes[_REFUSED] < NAMED_REFUSALS:
@@ -298,9 +306,24 @@ class _KeyspaceAttempt:
                 by=make_session_name("dfs backup restore", self._keys.cluster.clock.time_ns()),
                 progress=source.progress,
                 warn=source.warn,
+                note_losses=self._note_losses,
             )
         except BackupDamaged as e:
             self._report.errors += [*(f"{self.wanted.volume}:{loss}" for loss in e.losses), str(e)]
+
+    async def _note_losses(self, losses: list[FileLoss]) -> None:
+        """A repeat takes the volume as it is, so the mark must exist before the volume does."""
+        mark = restore_marks.PREFIX + _mark(self.wanted.id, b"lost")
+        await self._marks.put(mark, b"%d" % len(losses))
+
+    async def _earlier_losses(self) -> list[str]:
+        if not (lost := int(await self._read_mark(_mark(self.wanted.id, b"lost")) or 0)):
+            return []
+        return [
+            f"keyspace {self.wanted.name} has only what an earlier attempt found intact in backup"
+            f" {self._source.backup.name}, without {count(lost, 'file')} of its volume: restore"
+            " another backup with --at under another prefix, or drop the keyspace and try again"
+        ]
 
 
 def _mark(owner: bytes, *names: bytes) -> bytes:

@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import math
+from random import Random
 
 import pytest
 import trio
@@ -16,8 +17,16 @@ from dfs.client.keys.store import open_store
 from dfs.client.kv import BLIND
 from dfs.client.registry import SEALED_KEY
 from dfs.cluster.keyspaces import ACTIVE, TYPES, Keyspace
-from dfs.errors import AlreadyExists, Forbidden, InvalidArgument, NotFound, Unreachable
+from dfs.errors import (
+    AlreadyExists,
+    Forbidden,
+    InvalidArgument,
+    KeyspaceChanged,
+    NotFound,
+    Unreachable,
+)
 from tests.unit.admin.backups.cluster_site import cluster, make_target
+from tests.unit.client.keys.world import before_request
 
 full = pytest.mark.full
 target = pytest.fixture(make_target)
@@ -87,6 +96,64 @@ async def test_a_dropped_keyspace_returns_and_live_keys_are_never_overwritten(ta
         await site.restore(b"n/")
         assert (await keys.get(b"n/k")).value == b"7"
         assert "already restored" in site.warnings[0]
+
+
+async def test_a_drop_fails_the_backup_or_the_restore_that_it_interrupts(target):
+    async with running(target) as site, open_store(site.operator.world.connect("other")) as other:
+        keys = site.keys
+        await keys.create_keyspace(b"a/", "lww")
+        await keys.put(b"a/k", b"v")
+        await site.operator.back_up()
+
+        def is_scan(method, args):
+            return method == "kv.scan" and "keyspace" in args[4]
+
+        before_request(keys, is_scan, other.drop_keyspace, b"a/")
+        assert "keyspace a/ was dropped" in (await site.operator.back_up()).error
+        assert len(await target.backups()) == 1
+
+        before_request(keys, lambda _, args: args[1:2] == (b"a/k",), other.drop_keyspace, b"a/")
+        with pytest.raises(KeyspaceChanged, match="keyspace a/ was dropped"):
+            await site.restore(b"a/")
+        assert await site.contents(b"a/") == {}
+
+
+@full
+async def test_a_restored_cluster_gets_no_keys_of_a_keyspace_that_is_dropped_meanwhile(target):
+    async with running(target) as site:
+        for prefix in (b"a/", b"b/"):
+            await site.keys.create_keyspace(prefix, "lww")
+            await site.keys.put(prefix + b"k", b"v")
+        await site.operator.back_up()
+    async with (
+        cluster(target, 2, keyspaces=True) as new,
+        open_store(new.volumes.cluster) as keys,
+        open_store(new.world.connect("other")) as other,
+    ):
+        before_request(keys, lambda _, args: args[1:2] == (b"a/k",), other.drop_keyspace, b"a/")
+        assert "keyspace a/ was dropped" in (await new.restore()).errors[0]
+        await other.create_keyspace(b"a/", "lww")
+        report = await new.restore()
+        assert report.errors == []
+        assert "keyspace a/ is not restored" in report.warnings[0]
+        assert [entry.key async for entry in keys.scan()] == [b"b/k"]
+
+
+async def test_each_repeat_of_the_restore_of_a_damaged_strict_keyspace_fails(target):
+    async with running(target) as site:
+        await site.keys.create_keyspace(b"a/", "strict")
+        for n in range(3):
+            await site.keys.put(b"a/%d" % n, Random(n).randbytes(300_000))
+        await site.operator.back_up()
+    objects = target.store.objects
+    name = max(objects, key=lambda name: len(objects[name]))
+    objects[name] = objects[name][:400_000] + bytes(100) + objects[name][400_100:]
+    # The first cluster still has the chunks, and would repair the backup.
+    async with cluster(target, 2, keyspaces=True) as new, open_store(new.volumes.cluster) as keys:
+        site = KeyspaceSite(new, keys)
+        assert await site.is_killed(b"a/", b"a/", lambda method, *_: method == "kv.define")
+        for _ in range(2):
+            assert "found intact in backup" in (await site.restore(b"a/")).errors[0]
 
 
 @full

@@ -106,6 +106,9 @@ def test_jq_may_reformat_and_filter_an_export_but_a_cut_is_still_refused(style, 
         (b'{"key": "k", "value": "\xe9"}', "not UTF-8"),
         (b'{"key": "k", "value": null}', "a value is null"),
         (b'{"key": "k", "value": NaN}', "not JSON compliant"),
+        (b'{"key": "k", "value": {"a": [-Infinity]}}', "not JSON compliant"),
+        (b'{"key": "k", "value": [{"a": 1, "a": 2}]}', "'a' is repeated"),
+        (b'{"key": "k", "value": 1e3, "type": "counter"}', "one whole number"),
         (b'{"key": 1, "value": "v"}', "its key is wrong"),
         (b'{"value": "v"}', "lacks the field 'key'"),
         (b'{"key": "k"}', "either `value` or `values`"),
@@ -118,6 +121,35 @@ def test_jq_may_reformat_and_filter_an_export_but_a_cut_is_still_refused(style, 
 def test_a_refusal_names_the_line_and_the_cause(data, cause):
     with pytest.raises(Corrupt, match=cause):
         read(data)
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        b'{"balance":1.000000000000000001,"total":90071992547409.93,"rate":1e-400}',
+        b'[1.10,1E+2,1e999,-0,-0.0,18446744073709551617,{},[],{"a\\"":[null,false,"1.10"]}]',
+        b"1.50",
+        b"9" * 5000,
+        b"[" * 800 + b"0.10" + b"]" * 800,
+    ],
+    ids=lambda document: document[:8].decode(),
+)
+def test_a_document_keeps_its_numbers_as_they_are_written(document):
+    spaced = document.replace(b",", b" , ")
+    (entry,) = read(b'{"key": "k", "values": [%b, %b]}' % (document, spaced))
+    assert entry.values == (document, document)
+
+
+async def test_a_null_expiry_means_never_even_with_a_default_time_to_live():
+    kinds = ("lww", "set", "counter")
+    lines = [{"key": f"{k}/list", "values": ["1"], "expires": [None]} for k in kinds]
+    lines += [{"key": f"{k}/single", "value": 1, "expires": None} for k in kinds]
+    async with running(*kinds, ttl=60) as (_, keys):
+        default = {"key": "lww/default", "value": 1}
+        await keys.import_keys(io.BytesIO("\n".join(map(json.dumps, [*lines, default])).encode()))
+        for line in lines:
+            assert (await keys.get(line["key"].encode())).expires == (None,)
+        assert (await keys.get(b"lww/default")).expires[0] is not None
 
 
 async def test_plain_lines_suit_their_keyspaces_and_a_repeated_key_is_refused(monkeypatch):
@@ -200,7 +232,8 @@ async def test_a_plain_line_gives_an_equal_value_its_own_or_the_default_expiry(d
         for ttl in (1000, 100, None):
             await keys.find_keyspaces()
             now = keys.now() / 1e6
-            lines = ({"key": f"{k}/k", "value": 1, "expires": ttl and now + ttl} for k in kinds)
+            expiry = {"expires": now + ttl} if ttl else {}
+            lines = ({"key": f"{k}/k", "value": 1, **expiry} for k in kinds)
             file = "\n".join(map(json.dumps, lines)).encode()
             assert (await keys.import_keys(io.BytesIO(file))).written == len(kinds)
             assert (await keys.import_keys(io.BytesIO(file))).unchanged == len(kinds)

@@ -30,3 +30,16 @@ def stored(world):
         {row: data for row, data in node.store.scan(b"r") if row[3] == SPACE}
         for node in world.nodes(METADATA)
     ]
+
+
+def before_request(keys, is_wanted, action, *arguments):
+    """Await the action before the client's first request for which `is_wanted(method, args)`."""
+    rpc, pending = keys.cluster.rpc, [action]
+    send = rpc.call
+
+    async def call(address, method, args=(), *rest, **options):
+        if pending and is_wanted(method, args):
+            await pending.pop()(*arguments)
+        return await send(address, method, args, *rest, **options)
+
+    rpc.call = call
