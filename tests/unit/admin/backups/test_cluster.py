@@ -106,7 +106,8 @@ async def test_keyspaces_are_restored_with_their_types_expiries_and_quotas(targe
         await keys.drop_keyspace(b"counter/")
         del saved[b"counter/k"], defined[0]
         report = await new.restore()
-        assert (report.errors, report.warnings) == ([], [])
+        (warning,) = report.warnings
+        assert (report.errors, "keyspace counter/ is not restored" in warning) == ([], True)
         assert await definitions(keys) == defined
         restored = {entry.key: entry async for entry in keys.scan()}
         assert restored.keys() == saved.keys()
