@@ -10,7 +10,7 @@ context came from, and all that those saw.  This causal past is independent of a
                 quorum of replicas acknowledged may instead be kept for the operator, or be lost
                 with a disk that held it.
     merged      A value is kept for the operator only if a purged tombstone of its partition covered
-                that dot, or a later one of the same actor.
+                that dot or a later one of the same actor, or has deleted its call.
     fresh       A read includes every write that was acknowledged or read before it began.
     dead        A value never returns after a write that saw it was acknowledged, or after a read
                 was answered without it.  These clients resend as those of release 0.3 do, so a
@@ -221,7 +221,8 @@ class KvOracle:
         """Record that a node has kept a value for the operator. It has known purges `since`."""
         history = self.history(row)
         number = history.dots[actor, hlc].write.number
-        if hlc > max(since, self._purged.get((row[1:3], actor), 0)):
+        is_covered = hlc <= max(since, self._purged.get((row[1:3], actor), 0))
+        if not is_covered and not history.purged & 1 << number:
             raise KvViolation(f"merged: write {number} of {row!r} is set aside without a reason")
         history.doubted |= 1 << number
 
