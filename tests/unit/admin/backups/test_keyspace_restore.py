@@ -119,6 +119,23 @@ async def test_a_drop_fails_the_backup_or_the_restore_that_it_interrupts(target)
 
 
 @full
+async def test_a_backup_names_a_keyspace_that_is_dropped_before_its_turn_and_omits_it(target):
+    async with running(target) as site, open_store(site.operator.world.connect("other")) as other:
+        for prefix in (b"a/", b"b/"):
+            await site.keys.create_keyspace(prefix, "lww")
+
+        def is_scan(method, args):
+            return method == "kv.scan" and "keyspace" in args[4]
+
+        before_request(site.keys, is_scan, other.drop_keyspace, b"b/")
+        outcome = await site.operator.back_up()
+        assert outcome.result == "cluster"
+        assert "keyspace b/ is left out" in outcome.warnings[0]
+        with pytest.raises(NotFound, match="but has a/:"):
+            await site.restore(b"b/")
+
+
+@full
 async def test_a_restored_cluster_gets_no_keys_of_a_keyspace_that_is_dropped_meanwhile(target):
     async with running(target) as site:
         for prefix in (b"a/", b"b/"):

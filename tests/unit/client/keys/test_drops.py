@@ -57,7 +57,7 @@ async def test_a_scan_neither_ends_at_a_drop_nor_continues_in_the_successor(kind
         assert len((await keys.page(b"a/g/", cursor)).entries) == 2
 
 
-async def test_a_page_fails_if_a_replica_or_its_coordinator_has_learnt_of_a_drop():
+async def test_a_page_fails_if_only_a_replica_has_learnt_of_a_drop():
     async with running("lww", separator=b"/") as (world, keys):
         await keys.put(b"lww/g/1", b"v", level="all")
         keyspace = await keys.keyspace_of(b"lww/")
