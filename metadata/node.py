@@ -64,6 +64,7 @@ from dfs.metadata.sync.steps import Steps, WriteLocal
 from dfs.metadata.sync.synchronise import Synchroniser
 from dfs.metadata.sync.workers import AntiEntropyWorker
 from dfs.metadata.sync.workers import workers as sync_workers
+from dfs.metadata.sync.zones import ZoneSettlement
 from dfs.metadata.user_history import UserHistoryService
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.budget import WriteBudget
@@ -166,6 +167,12 @@ class MetadataNode:
         )  # fmt: skip
         sync.load()
         self._discard = Discard(env, sync, lambda: self.kv.keyspaces.catalog())
+        self._zones: ZoneSettlement | None = None
+        if self.serves_keyspaces and isinstance(self._get_map, MapKeeper):
+            self._zones = ZoneSettlement(
+                env, self._get_map, sync, self._discard,
+                lambda partition: self.kv.registers.is_clearing(partition),
+            )  # fmt: skip
         self.blobs = blobs = sync.blobs
         self._inflight = inflight = WriteBudget()
         self.kv = kv = KvService(
@@ -175,6 +182,7 @@ class MetadataNode:
             admit_user=self._admit_user,
             is_nearly_full=lambda: self._disk_watch.level() >= DiskLevel.NEAR,
             on_lone_write=self._discard.expect_entries,
+            check_zone=self._zones.check if self._zones else lambda zone, partition: None,
         )  # fmt: skip
         if self.serves_keyspaces:
             await kv.keyspaces.load(is_new=store.get(ACTORS_ROW) is None)
@@ -225,6 +233,7 @@ class MetadataNode:
             **kv.handlers(),
             **sync.handlers(),
             **doubtful.handlers(),
+            **(self._zones.handlers() if self._zones else {}),
             **CopyService(sync, kv.registers.seal).handlers(),
         }
         keeper = self._get_map
@@ -353,6 +362,9 @@ class MetadataNode:
             self.workers += (sweep,)
             nursery.start_soon(self.kv.keyspaces.run)
             nursery.start_soon(sweep.run)
+        if self._zones is not None:
+            self.workers += (self._zones,)
+            nursery.start_soon(self._zones.run)
 
     async def _write_kv_rows(self, requests: Sequence[Request]) -> list[Any]:
         return await self.kv.replica.write(requests)

@@ -1070,6 +1070,15 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
         ),
     },
     "Synchronisation": {
+        "sync.zones": RpcMethod(
+            NODE,
+            (("asked", BYTES), ("wanted", BYTES)),
+            "(unready, ((zone, unsettled), ...))",
+            "All four are bitmaps of partitions. `unready` has those of `asked` in which the receiver may have writes that "
+            "the read replicas do not show, and it hands over those of `wanted` first. `unsettled` has those in which it "
+            "refuses `local-quorum` for the zone. Errors: StaleEpoch (any older map). Nodes of release 0.4 reply with "
+            "UnknownMethod.",
+        ),
         "sync.totals": RpcMethod(
             NODE,
             (_FROM, _TABLE, ("packed", BYTES), ("partitions", or_none(many("partitions", COUNT)))),

@@ -83,7 +83,9 @@ class KvCoordinator:
         is_up: Callable[[int], bool] = lambda number: True,
         keeps_receipts: Callable[[], bool] = lambda: False,
         waiting: Callable[[int], bool] = lambda partition: False,
+        check_zone: Callable[[str, int], None] = lambda zone, partition: None,
     ) -> None:
+        self._check_zone = check_zone
         self._is_waiting = waiting
         self._silent_until: dict[int, float] = {}
         self.keeps_receipts = keeps_receipts
@@ -287,7 +289,9 @@ class KvCoordinator:
             self._conclude(request, operation, result)
 
     def plan(self, partition: int, options: QuorumOptions) -> QuorumPlan:
-        """The plan by the current map; raises `InvalidArgument`."""
+        """The plan by the current map; raises `InvalidArgument`, or `Busy` (`zone_moves.py`)."""
+        if options.zone:
+            self._check_zone(options.zone, partition)
         key = (partition, options.key)
         found = self._plans.get(key)
         if found is None:

@@ -461,8 +461,11 @@ class KvOperation:
         core = self.core
         try:
             self.plan = core.plan(self.partition, self.options)
-        except DfsError as e:
-            self._fail(e)
+        except DfsError as e:  # `Busy` would tell the client that nothing was written.
+            if self.done:
+                self.phase = OVER
+            else:
+                self._fail(NoQuorum(str(e)) if isinstance(e, Busy) else e)
             return
         core.replans += 1
         self.generation += 1

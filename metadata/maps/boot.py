@@ -179,8 +179,8 @@ class BootGuard:
         """Describe what delays this node's admission, and what the operator can do."""
         if not self.rule_doubted():
             return (
-                "The node waits for a majority of the metadata nodes: start them, or see"
-                f" `dfs cluster recover` if they are lost ({GUIDE})"
+                "The node waits for a majority of the metadata nodes: start them or restore the"
+                f" network to them, or see `dfs cluster recover` if they are lost ({GUIDE})"
             )
         return (
             "The data directory is a copy and may be out of date, so the node waits for a majority"
@@ -327,9 +327,12 @@ class BootGuard:
         return {name: self._gated(name) for name in handlers}
 
     def _gated(self, name: str) -> Handler:
+        # A KV client gives each node little time, and must get the reason before its timeout.
+        share = 0.5 if name.startswith("kv.") else 1.0
+
         async def wait(ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
-            timeout = min(ADMISSION_TIMEOUT, ctx.deadline - self._env.clock.monotonic())
-            with trio.move_on_after(timeout):
+            left = ctx.deadline - self._env.clock.monotonic()
+            with trio.move_on_after(min(ADMISSION_TIMEOUT, share * left)):
                 await self.admitted.wait()
             if not self.admitted.is_set():
                 raise Busy(f"node {self._node.name} is starting. {self.waits_for()}")

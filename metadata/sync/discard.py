@@ -61,6 +61,7 @@ class Discard(Worker):
         self.sync = sync
         self._catalog = catalog
         self._usual = interval
+        self._hurried: set[int] = set()
         self.bandwidth = BandwidthLimit(RATE)
         self.registers = 0  # removed since the start
         self.blobs = 0
@@ -75,6 +76,13 @@ class Discard(Worker):
         """Note that this node has taken a write which it must hand over."""
         if self._interval > RETRY_INTERVAL:
             self._interval = RETRY_INTERVAL
+            self.wake()
+
+    def hurry(self, partitions: Sequence[int]) -> None:
+        """Hand over the KV entries of these partitions next, because requests wait for them."""
+        cluster = self.sync.get_map()
+        if foreign := [p for p in partitions if self.foreign_now(cluster, p)]:
+            self._hurried.update(foreign)
             self.wake()
 
     def returned(self, _node: int) -> None:
@@ -134,6 +142,9 @@ class Discard(Worker):
             if sync.get_map().epoch != cluster.epoch:
                 break  # the next run uses the new map, and starts at once if the map is stable
             try:
+                while self._hurried:
+                    if self.foreign_now(cluster, first := self._hurried.pop()):
+                        removed += await self._registers(cluster, first, handover)
                 if table == REGISTERS:
                     removed += await self._registers(cluster, partition, handover)
                 else:

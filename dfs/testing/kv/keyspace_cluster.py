@@ -8,6 +8,7 @@ import trio
 
 from dfs.client.connect import Cluster
 from dfs.client.keys.store import KeyStore
+from dfs.cluster.map import ClusterMap
 from dfs.env import Env
 from dfs.metadata.node import MetadataNode
 from dfs.rpc.blobs import BlobClient
@@ -54,8 +55,15 @@ class KeyspaceCluster(MapCluster):
 
     machine_class: type[MapClusterHost] = KeyspaceHost
 
-    def __init__(self, seed: int, network: SimNetwork, nursery: trio.Nursery, nodes: int) -> None:
-        super().__init__(seed, network, nursery, nodes=nodes)
+    def __init__(
+        self,
+        seed: int,
+        network: SimNetwork,
+        nursery: trio.Nursery,
+        nodes: int,
+        initial: ClusterMap | None = None,
+    ) -> None:
+        super().__init__(seed, network, nursery, nodes=nodes, initial=initial)
         self.clock = network.clock
 
     @property

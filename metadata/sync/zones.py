@@ -1,0 +1,284 @@
+"""The worker `zones`, which settles the partitions of `kv/zone_moves.py`.
+
+A partition is settled for a zone after these steps, all under one map:
+
+1. The zone's former replicas have that map, so they take no more writes under an older one. Those
+   that are no replicas now have handed their rows to a majority (`discard.py`).
+2. One of the zone's replicas, if it has any, pulls from a majority and from the former replicas
+   that have stayed. It then pushes the result to a majority of the zone's replicas.
+
+All nodes ask each other with `sync.zones`, and take over what any of them has found settled.
+"""
+
+import logging
+import math
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import trio
+
+from dfs.cluster.joint_quorum import BITMAP_SIZE
+from dfs.cluster.map import METADATA, ClusterMap
+from dfs.daemon.workers import FAILED, Worker
+from dfs.env import Env, Handler, Reply, RequestContext
+from dfs.errors import Busy, DfsError, UnknownMethod
+from dfs.metadata.digests import REGISTERS
+from dfs.metadata.kv.quorum import majority
+from dfs.metadata.kv.zone_moves import (
+    ROW,
+    UnsettledZones,
+    local_replicas,
+    mask_of,
+    partitions_in,
+    zones_of,
+)
+from dfs.metadata.sync.discard import Discard
+from dfs.metadata.sync.steps import Steps, WriteLocal
+from dfs.metadata.sync.synchronise import ATTEMPTS, Synchroniser
+from dfs.rpc.mapkeeper import MapKeeper, stale_epoch_error
+
+log = logging.getLogger(__name__)
+
+INTERVAL = 3.0  # seconds between rounds while partitions are unsettled
+MIN_PAUSE = 0.05  # the same while refused requests wake the worker
+TIMEOUT = 1.0  # seconds for a node's report
+BATCH = 512  # partitions that one round pulls, so that a wanted one soon gets its turn
+
+
+class _ZoneReport(NamedTuple):
+    """The reply to `sync.zones`. `unsettled` is None for a node of release 0.4."""
+
+    unready: int
+    unsettled: dict[str, int] | None
+
+
+def _encoded(mask: int) -> bytes:
+    return mask.to_bytes(BITMAP_SIZE, "little")
+
+
+def _decoded(data: bytes) -> int:
+    return int.from_bytes(data[:BITMAP_SIZE], "little")
+
+
+class ZoneSettlement(Worker):
+    """Runs only while a partition is unsettled."""
+
+    name = "zones"
+
+    def __init__(
+        self,
+        env: Env,
+        keeper: MapKeeper,
+        sync: Synchroniser,
+        discard: Discard,
+        is_clearing: Callable[[int], bool],
+    ) -> None:
+        """`is_clearing` is that of `KvReplica`. Raises `Corrupt`."""
+        super().__init__(env, INTERVAL, first=0.0)
+        self._keeper = keeper
+        self._sync = sync
+        self._discard = discard
+        self._is_clearing = is_clearing
+        self._silent: dict[str, str] = {}  # zone -> the former replicas that do not answer
+        self._stored = sync.store.get(ROW)
+        self._zones = UnsettledZones(self._stored, keeper())
+        self._wanted = 0  # the partitions for which requests wait
+        keeper.subscribe(self._map_changed)
+
+    def _map_changed(self, _old: ClusterMap, new: ClusterMap) -> None:
+        self._zones.follow(new)
+        self.wake()
+
+    def check(self, zone: str, partition: int) -> None:
+        """Raise `Busy` if a partition is unsettled for a zone, and then settle it first."""
+        if not self._zones.is_unsettled(zone, partition):
+            return
+        self._wanted |= 1 << partition
+        self.wake()
+        advice = "try again"
+        if names := self._silent.get(zone):
+            advice = f"bring back or remove {names}, or use the level quorum"
+        raise Busy(
+            f"the replicas of partition {partition} in zone {zone} have changed, and local-quorum"
+            f" waits until the former ones have handed over their writes: {advice}"
+        )
+
+    def postponed(self) -> float:
+        """See `Worker.postponed`."""
+        return 0.0 if self._zones.moves or self.state == FAILED else math.inf
+
+    async def run_once(self) -> int:
+        """Settle what can be settled, and return the number of those partitions."""
+        if before := self._count():
+            await self._settle()
+            await trio.sleep(MIN_PAUSE)
+        if not self._zones.moves:
+            self._silent = {}
+        if (data := self._zones.encode()) != self._stored:
+            await self._sync.run(_storing(data))
+            self._stored = data
+        waits = (f"; zone {zone} waits for {names}" for zone, names in self._silent.items())
+        self.progress = f"{self._count()} partitions are closed to local-quorum{''.join(waits)}"
+        return max(0, before - self._count())
+
+    def _count(self) -> int:
+        return sum(mask.bit_count() for mask in self._zones.by_zone().values())
+
+    async def _settle(self) -> None:
+        zones, me, cluster = self._zones, self._sync.me, self._zones.map
+        wanted, self._wanted = self._wanted, 0
+        alive = [node for node in zones_of(cluster) if node == me or self._sync.alive(node)]
+        asked = 0
+        for move, mask in zones.moves.items():
+            asked |= 0 if zones.missing(move, alive) else mask
+        asked = asked & wanted or asked
+        reports = await self._ask(cluster, alive, asked, wanted)
+        if zones.map is not cluster:
+            return
+        for report in reports.values():
+            if report.unsettled is not None:
+                zones.keep_only(report.unsettled)
+        pulls: dict[int, frozenset[int]] = {}  # partition -> the zone's former replicas
+        # COMPAT(0.4): its nodes do not pull, so no node waits for that.
+        able = {node for node, report in reports.items() if report.unsettled is not None}
+        for zone, ready in self._handed_over(reports, asked).items():
+            settled = []
+            for partition in partitions_in(ready):
+                local = local_replicas(cluster, zone, partition)
+                if all(node in reports and node not in able for node in local):
+                    settled.append(partition)
+                elif me in local:
+                    pulls[partition] = zones.holders_of(zone, partition).intersection(reports)
+            zones.settle(zone, mask_of(settled))
+        chosen = sorted(pulls)[:BATCH]
+        if chosen:
+            filled = await self._fill(cluster, {p: pulls[p] for p in chosen}, reports)
+            if filled and zones.map is cluster:
+                zones.settle(cluster.node(me).zone, filled)
+                self.wake()
+
+    def _handed_over(self, reports: dict[int, _ZoneReport], asked: int) -> dict[str, int]:
+        """For each zone, the partitions that have completed step 1."""
+        zones = self._zones
+        ready = {zone: mask & asked for zone, mask in zones.by_zone().items()}
+        silent: dict[str, set[int]] = {}
+        for move, mask in zones.moves.items():
+            if missing := zones.missing(move, reports):
+                silent.setdefault(move.zone, set()).update(missing)
+                ready[move.zone] &= ~mask
+            for node in zones.holders(move).intersection(reports):
+                ready[move.zone] &= ~(mask & reports[node].unready)
+        self._silent = {
+            zone: ", ".join(map(zones.map.name_of, sorted(nodes))) for zone, nodes in silent.items()
+        }
+        return ready
+
+    async def _fill(
+        self,
+        cluster: ClusterMap,
+        former: dict[int, frozenset[int]],
+        reports: dict[int, _ZoneReport],
+    ) -> int:
+        """Do step 2 for the partitions in `former`, and return those for which it succeeded."""
+        sync, zone = self._sync, cluster.node(self._sync.me).zone
+        rows = {p: frozenset(cluster.read_replicas(METADATA, p)) for p in former}
+        local = {p: local_replicas(cluster, zone, p) for p in former}
+        pulled = await self._transfer(rows, reports, is_pull=True)
+        pushed = await self._transfer(local, reports, is_pull=False)
+        # A comparison passes over a partition that has moved, and a node that has begun to wait
+        # withholds rows. Only the nodes that still report the same map and readiness count.
+        later = await self._ask(cluster, list(reports), mask_of(former), 0)
+        filled = []
+        for p, row in rows.items():
+            ready = {node for node, report in later.items() if not report.unready >> p & 1}
+            sources = pulled[p] & ready
+            has_all = len(sources) >= majority(len(row)) and sources >= former[p] & row
+            if has_all and sync.me in sources and len(pushed[p]) >= majority(len(local[p])):
+                filled.append(p)
+        return mask_of(filled)
+
+    async def _transfer(
+        self, nodes: dict[int, frozenset[int]], reports: dict[int, _ZoneReport], *, is_pull: bool
+    ) -> dict[int, set[int]]:
+        """Pull or push each partition with its `nodes`, and return those that took part."""
+        sync, entropy = self._sync, self._sync.antientropy
+        done: dict[int, set[int]] = {p: set() for p in nodes}
+        for node, report in reports.items():
+            some = [p for p in nodes if node in nodes[p] and not report.unready >> p & 1]
+            failed: list[int] = []
+            if some and node != sync.me:
+                if is_pull:
+                    steps = entropy.exchange(
+                        node, sync.now(), tables=(REGISTERS,), partitions=some, forced=True,
+                        push=False,
+                    )  # fmt: skip
+                else:
+                    steps = entropy.push_partitions(some, node, sync.now(), tables=(REGISTERS,))
+                try:
+                    failed = (await sync.run(steps, attempts=ATTEMPTS)).failed
+                except DfsError as e:
+                    self.last_error = f"{self._keeper().name_of(node)}: {e}"
+                    continue
+            for partition in set(some).difference(failed):
+                done[partition].add(node)
+        return done
+
+    async def _ask(
+        self, cluster: ClusterMap, nodes: list[int], asked: int, wanted: int
+    ) -> dict[int, _ZoneReport]:
+        """The reports of those nodes that have the same map."""
+        reports: dict[int, _ZoneReport] = {}
+
+        async def ask(node: int) -> None:
+            try:
+                (unready, unsettled), _ = await self._env.rpc.call(
+                    cluster.address(METADATA, node), "sync.zones",
+                    (_encoded(asked), _encoded(wanted)), timeout=TIMEOUT, epoch=cluster.epoch,
+                )  # fmt: skip
+            except UnknownMethod:  # COMPAT(0.4): it hands nothing over
+                reports[node] = _ZoneReport(0, None)
+            except DfsError as e:
+                self._keeper.learn(e)
+                log.debug("%s does not report its zones: %s", cluster.name_of(node), e)
+            else:
+                masks = {zone: _decoded(mask) for zone, mask in unsettled}
+                reports[node] = _ZoneReport(_decoded(unready), masks)
+
+        async with trio.open_nursery() as nursery:
+            for node in nodes:
+                nursery.start_soon(ask, node)
+        return dict(sorted(reports.items()))
+
+    def handlers(self) -> dict[str, Handler]:
+        """For the node's dispatch table; see `dfs.wire.catalogue`."""
+        return {"sync.zones": self._on_ask}
+
+    async def _on_ask(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        sync = self._sync
+        asked, wanted = map(_decoded, args)
+        await self._keeper.catch_up(ctx.epoch)
+        await sync.run(
+            _storing(None)
+        )  # The writes that an older map has admitted are in the store.
+        cluster = self._zones.map
+        if ctx.epoch != cluster.epoch:
+            raise stale_epoch_error(cluster, ctx.epoch, cluster.epoch)
+        if not sync.digests.built(REGISTERS):
+            raise Busy("this node is still building its digests")
+        unready = asked
+        if sync.me not in sync.hints.waiting():  # Those are the old rows of regained partitions.
+            unready = mask_of(p for p in partitions_in(asked) if self._is_unready(cluster, p))
+        self._discard.hurry(partitions_in(unready & wanted))
+        unsettled = tuple((zone, _encoded(mask)) for zone, mask in self._zones.by_zone().items())
+        return (_encoded(unready), unsettled), b""
+
+    def _is_unready(self, cluster: ClusterMap, partition: int) -> bool:
+        """Whether this node may have writes that no pull from the read replicas would find."""
+        sync = self._sync
+        if sync.me in cluster.read_replicas(METADATA, partition):
+            return sync.pull_first.waiting(partition) or self._is_clearing(partition)
+        return bool(sync.digests.total(REGISTERS, partition))
+
+
+def _storing(data: bytes | None) -> Steps[None]:
+    yield WriteLocal([] if data is None else [(ROW, data)])
