@@ -285,18 +285,25 @@ def context_of(register: Register) -> bytes:
     return _CONTEXT + pack((context, seen)) if seen else context
 
 
-def as_new_write(sibling: Sibling) -> Register:
+def as_new_write(sibling: Sibling, known: Register) -> Register:
     """A register with only this sibling, whose runs count whatever was reset or purged before.
 
-    The runs get other actors, but the same ones each time, so two copies of a run still count once.
+    A run that the replicas' register `known` still counts keeps its actor. The others get new
+    actors, but the same ones each time. Either way, two copies of a run count once.
     The sibling keeps its expiry, but no deadline that would end the counter which it joins.
     """
     actor, hlc, value = sibling
     vector: Vector = ((actor, hlc),)
     if _has_runs(sibling):
-        runs = [r._replace(actor=digest(r.actor)[: versions.ACTOR_SIZE]) for r in _runs([sibling])]
-        for run in runs:
-            vector = versions.join(vector, ((run.actor, run.last),))
+        counted = {(run.actor, run.first) for run in CounterState(known).runs}
+        runs = []
+        for run in _runs([sibling]):
+            if (run.actor, run.first) in counted:
+                runs.append(run)
+            else:
+                renamed = run._replace(actor=digest(run.actor)[: versions.ACTOR_SIZE])
+                vector = versions.join(vector, ((renamed.actor, renamed.last),))
+                runs.append(renamed)
         value = _value(_expiry(sibling), None, runs)
     return vector, ((actor, hlc, value),)
 

@@ -5,6 +5,7 @@ one is how access is revoked.
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from dfs.base.formatting import count
@@ -70,15 +71,21 @@ class DoubtfulService:
             raise InvalidArgument(f"give at most {BATCH_ITEMS} IDs of {ID_SIZE} bytes each")
         return (await self._sync.run(self._remove(ids, restore=restore)),), b""
 
-    def _restored(self, kept: DoubtfulValue, now: int) -> bytes:
-        register = kept.rewritten(now)
-        if ledger.is_counter(self._catalog, kept.row):
-            register = counters.as_new_write(register[1][0])
-        return versions.encode(register)
+    def _read_counters(self, ids: Sequence[bytes]) -> Steps[dict[bytes, versions.Register]]:
+        """What the replicas have of the counters among these values, by row."""
+        is_counter = partial(ledger.is_counter, self._catalog)
+        handover = self._sync.handover(is_counter)
+        found: dict[bytes, versions.Register] = {}
+        for each in ids:
+            data = self._sync.store.get(PREFIX + each)
+            if data is not None and is_counter(row := DoubtfulValue.decode(data).row):
+                found[row] = yield from handover.stored(row)
+        return found
 
     def _remove(self, ids: Sequence[bytes], *, restore: bool) -> Steps[int]:
         """A restored value becomes a hint in the batch that removes it, so no crash loses it."""
         sync, found = self._sync, 0
+        stored_counters = (yield from self._read_counters(ids)) if restore else {}
 
         def make() -> list[Op]:
             nonlocal found
@@ -90,7 +97,10 @@ class DoubtfulService:
                     kept, now = DoubtfulValue.decode(data), sync.now()
                     if not _is_users(kept):
                         continue
-                    ops += sync.hints.retain(kept.row, self._restored(kept, now), now)
+                    register = kept.rewritten(now)
+                    if (known := stored_counters.get(kept.row)) is not None:
+                        register = counters.as_new_write(register[1][0], known)
+                    ops += sync.hints.retain(kept.row, versions.encode(register), now)
                 found += 1
                 ops.append((key, None))
             return ops

@@ -22,7 +22,7 @@ from itertools import compress
 
 from dfs.base.hashing import digest
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.errors import Busy, DeadlineExceeded, DfsError, Unreachable
+from dfs.errors import Busy, DeadlineExceeded, DfsError, NoQuorum, Unreachable
 from dfs.metadata.digests import REGISTERS, Op, OrderedRows, partition_of_row, rows_of
 from dfs.metadata.kv import counters, horizon, versions
 from dfs.metadata.kv.quorum import majority
@@ -127,6 +127,17 @@ class Handover:
                 removed += sum((yield Purge(doomed, ghosts=True)))
             yield Pause(sum(len(data) for _, data in rows))
         return removed
+
+    def stored(self, row: bytes) -> Steps[Register]:
+        """The register that the replicas have. Raises `NoQuorum`."""
+        cluster, partition = self._get_map(), partition_of_row(REGISTERS, row)
+        answers = yield from self._read(cluster, partition, [row])
+        if len(answers) < majority(len(cluster.read_replicas(METADATA, partition))):
+            raise NoQuorum(
+                f"too few replicas of partition {partition} answer ({self.obstacle}): try again"
+                " when a majority of them is up"
+            )
+        return merge_all([answer[0] for answer in answers.values()])
 
     def _batch(self, partition: int, copies: Sequence[Item]) -> Steps[list[bool]]:
         cluster = self._get_map()

@@ -298,7 +298,7 @@ def test_restored_siblings_count_each_run_once_and_can_be_reset_or_expire(c):
     siblings = merge(c.add(old, A, 1), c.add(old, B, 2))[1]
     again = c.add(EMPTY, A, 7)
     restored = [
-        counters.as_new_write((b"restore%d" % n, next(c.hlcs), value))
+        counters.as_new_write((b"restore%d" % n, next(c.hlcs), value), again)
         for n, (_, _, value) in enumerate(siblings)
     ]
     assert c.total(c.delete(again, A, again), *restored) == OLD + 3
@@ -306,6 +306,16 @@ def test_restored_siblings_count_each_run_once_and_can_be_reset_or_expire(c):
     assert c.total(c.add(read, B, 4), c.delete(read, C, read)) == 4
     c.now = 50
     assert c.total(read) is None
+
+
+def test_a_restored_sibling_adds_only_what_the_live_counter_lacks(c):
+    old = c.add(EMPTY, A, OLD)
+    doubted = c.add(c.add(old, A, 1), C, 20)
+    live = merge(c.add(old, B, 5), (doubted[0], ()))  # The handover has left the vector.
+    restored = counters.as_new_write((b"restored", next(c.hlcs), doubted[1][0][2]), live)
+    assert c.total(live, restored) == OLD + 26
+    read = merge(live, restored)
+    assert c.total(c.add(read, B, 4), c.delete(read, C, read)) == 4
 
 
 @pytest.mark.parametrize("body", [b"", pack(1), pack((b"", ((A, b"x"),))), pack((b"", ((A, 1),)))])
