@@ -63,10 +63,17 @@ async def test_a_user_reaches_only_the_granted_keys_and_keyspaces():
             assert "keyspace" not in reply.json["message"]
         assert (await site.call("GET", "/v1/keys?prefix=strict/a/", key=alice)).error == DENIED
         assert {*await site.scan("prefix=lww/a/&limit=1", alice)} == {"lww/a/1", "lww/a/2"}
-        for part in (b"lww/b/", b"strict/"):
+
+        async def resume(part):
             query = f"prefix=lww/a/&cursor={cursor_text(pack((part, b'')))}"
-            page = (await site.call("GET", f"/v1/keys?{query}", key=alice)).json
-            assert {entry["key"] for entry in page["entries"]} <= {"lww/a/1", "lww/a/2"}
+            return await site.call("GET", f"/v1/keys?{query}", key=alice)
+
+        for part in (b"lww/b/", b"strict/"):
+            refusal = await resume(part)
+            assert refusal.status == 400
+            assert "not a cursor" in refusal.json["message"]
+        page = (await resume(b"lww/")).json
+        assert {entry["key"] for entry in page["entries"]} == {"lww/a/1", "lww/a/2"}
 
         async def listed(key):
             found = (await site.call("GET", "/v1/keyspaces", key=key)).json["keyspaces"]
