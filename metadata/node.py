@@ -209,6 +209,8 @@ class MetadataNode:
         self._watch_health()
         doubtful = DoubtfulService(sync, kv.keyspaces.catalog)
         self.health.advise(doubtful.warning, code="KEYS_DOUBTFUL")
+        if self._zones is not None:
+            self.health.advise(self._zones.warning, code="QUORUM_PARTIAL")
         handlers: dict[str, Handler] = {
             "ping": self._ping,
             "map.get": self._map_get,

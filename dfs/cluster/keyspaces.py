@@ -29,7 +29,8 @@ from dfs.errors import Corrupt, InvalidArgument, RemoteProtocolError, WrongVersi
 MAGIC, VERSION, ORDERED_VERSION = b"DFSKEYS", 1, 2
 SIBLINGS, LWW, COUNTER, SET, STRICT = TYPES = ("siblings", "lww", "counter", "set", "strict")
 LOCAL_QUORUM = "local-quorum"
-LEVELS = ("one", "quorum", "all", LOCAL_QUORUM, "each-zone")
+EACH_ZONE = "each-zone"
+LEVELS = ("one", "quorum", "all", LOCAL_QUORUM, EACH_ZONE)
 CREATING, ACTIVE, DROPPING = range(3)
 STATE_NAMES = ("creating", "active", "dropping")
 PUT, DELETE, INCREMENT, ADD, REMOVE = "put", "delete", "increment", "add", "remove"

@@ -96,7 +96,8 @@ _TYPES = (
         WARNING,
         "Some metadata partitions have no majority",
         "The journals of all volumes have majorities. However, requests for some keys of the"
-        " key-value store fail, and so may the creation of a volume or a change of the cluster.",
+        " key-value store fail, and so may the creation of a volume or a change of the cluster."
+        " If the details name a closed zone, only `local-quorum` and `each-zone` fail.",
         "Start or replace the metadata nodes that are down, and stop no others.",
     ),
     CheckType(

@@ -1073,11 +1073,11 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
         "sync.zones": RpcMethod(
             NODE,
             (("asked", BYTES), ("wanted", BYTES)),
-            "(unready, ((zone, unsettled), ...))",
-            "All four are bitmaps of partitions. `unready` has those of `asked` in which the receiver may have writes that "
-            "the read replicas do not show, and it hands over those of `wanted` first. `unsettled` has those in which it "
-            "refuses `local-quorum` for the zone. Errors: StaleEpoch (any older map). Nodes of release 0.4 reply with "
-            "UnknownMethod.",
+            "(unready, ((zone, former, unsettled), ...))",
+            "`asked`, `wanted`, `unready` and `unsettled` are bitmaps of partitions. `unready` has those of `asked` in which "
+            "the receiver may have writes that the read replicas do not show, and it hands over those of `wanted` first. "
+            "`unsettled` has those that wait for the zone's `former` replicas, which are None if the receiver has missed "
+            "their maps. Errors: StaleEpoch (any older map). Nodes of release 0.4 reply with UnknownMethod.",
         ),
         "sync.totals": RpcMethod(
             NODE,

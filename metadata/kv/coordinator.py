@@ -25,7 +25,7 @@ from math import inf
 from typing import Any
 
 from dfs.base.ids import USER_SPACE
-from dfs.cluster.keyspaces import ADD, PUT
+from dfs.cluster.keyspaces import ADD, EACH_ZONE, PUT
 from dfs.cluster.map import METADATA, ClusterMap, Row
 from dfs.errors import Busy, DfsError, InvalidArgument, NotHome
 from dfs.metadata.kv import ledger, receipts
@@ -83,7 +83,7 @@ class KvCoordinator:
         is_up: Callable[[int], bool] = lambda number: True,
         keeps_receipts: Callable[[], bool] = lambda: False,
         waiting: Callable[[int], bool] = lambda partition: False,
-        check_zone: Callable[[str, int], None] = lambda zone, partition: None,
+        check_zone: Callable[[str | None, int], None] = lambda zone, partition: None,
     ) -> None:
         self._check_zone = check_zone
         self._is_waiting = waiting
@@ -292,6 +292,8 @@ class KvCoordinator:
         """The plan by the current map; raises `InvalidArgument`, or `Busy` (`zone_moves.py`)."""
         if options.zone:
             self._check_zone(options.zone, partition)
+        elif options.level == EACH_ZONE:
+            self._check_zone(None, partition)
         key = (partition, options.key)
         found = self._plans.get(key)
         if found is None:

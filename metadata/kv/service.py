@@ -87,7 +87,7 @@ class KvService:
         admit_user: Callable[[int], None] | None = None,
         is_nearly_full: Callable[[], bool] = lambda: False,
         on_lone_write: Callable[[], None] = lambda: None,
-        check_zone: Callable[[str, int], None] = lambda zone, partition: None,
+        check_zone: Callable[[str | None, int], None] = lambda zone, partition: None,
     ) -> None:
         """Serve the registers in `store`.
 
@@ -97,7 +97,7 @@ class KvService:
         Copies on their way to other nodes are charged to `inflight`. `admit_user` replaces `admit`
         for the keys of users, and raises `DiskFull` already if the disk `is_nearly_full`.
         `on_lone_write` is called when this node has stored a write that it must hand over.
-        `check_zone(zone, partition)` raises `Busy` while `local-quorum` must wait there.
+        `check_zone` is `ZoneSettlement.check`, which raises `Busy` while a zone's quorum must wait.
         """
         self._env = env
         self._on_lone_write = on_lone_write

@@ -4,15 +4,21 @@ A transition carries the writes of a majority to the new replicas. A write at `l
 no majority, and a node that is cut off goes on taking such writes under its old map. A partition is
 therefore *unsettled* for a zone from the map that changes the zone's quorum, until
 `sync/zones.py` has brought the zone's writes to the new quorum. A coordinator refuses the level
-meanwhile. It refuses writes too, because a former replica with an old map would not see them.
+meanwhile. It refuses writes too, because a former replica with an old map would not see them, and
+it refuses `each-zone`, which needs a quorum of that zone as well.
 
-The row `nzones` is format:u8, a map epoch:u32, and the bitmap of the partitions that were unsettled
-for any zone in that epoch. A set of partitions is an integer with one bit for each.
+One rule says who is waited for: a former replica may take or hold the zone's writes until it has
+answered under the current map, or until it is down and the operator removes it.
+
+The row `nzones` is format:u8 and the `dfs.base.codec` tuple (map epoch, ((node, zone), ...), moves)
+with the knowledge in that epoch. A move is (zone, former replicas or None, bitmap of partitions).
+In memory, a set of partitions is an integer with one bit for each.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
+from dfs.base import codec
 from dfs.base.hashing import PARTITIONS
 from dfs.cluster.joint_quorum import BITMAP_SIZE
 from dfs.cluster.map import METADATA, ClusterMap
@@ -22,7 +28,9 @@ from dfs.metadata.kv.regained import replica_since
 
 ROW = b"nzones"
 FORMAT = 1
-_NEVER_MOVED = bytes((FORMAT, 0, 0, 0, 1))  # what a node knows without the row
+_ALL = (1 << PARTITIONS) - 1
+
+MoveFields = tuple[str, tuple[int, ...] | None, bytes]
 
 
 class ZoneMove(NamedTuple):
@@ -42,6 +50,24 @@ def partitions_in(mask: int) -> list[int]:
     return [p for p, bit in enumerate(reversed(f"{mask:b}")) if bit == "1"]
 
 
+def encode_mask(mask: int) -> bytes:
+    """The bitmap of a set."""
+    return mask.to_bytes(BITMAP_SIZE, "little")
+
+
+def decode_mask(data: bytes) -> int:
+    """The set of a bitmap."""
+    return int.from_bytes(data[:BITMAP_SIZE], "little")
+
+
+def moves_from(fields: Iterable[MoveFields]) -> dict[ZoneMove, int]:
+    """The opposite of `UnsettledZones.fields`."""
+    return {
+        ZoneMove(zone, None if former is None else frozenset(former)): decode_mask(bitmap)
+        for zone, former, bitmap in fields
+    }
+
+
 def zones_of(cluster: ClusterMap) -> dict[int, str]:
     """The zone of each metadata node."""
     return {node.number: node.zone for node in cluster.nodes if node.metadata_addr}
@@ -59,24 +85,31 @@ class UnsettledZones:
 
     def __init__(self, stored: bytes | None, cluster: ClusterMap) -> None:
         """`stored` is the value of `ROW`. Raises `Corrupt`."""
-        data = stored or _NEVER_MOVED
-        if data[0] != FORMAT:
-            raise Corrupt(f"the row {ROW!r} has format {data[0]}: upgrade dfs")
-        epoch = int.from_bytes(data[1:5])
-        moved = (p for p in range(PARTITIONS) if cluster.last_change(METADATA, p) > epoch)
-        unknown = int.from_bytes(data[5:], "little") | mask_of(moved)
         self.map = cluster
         self._zones = zones_of(cluster)
         self.moves: dict[ZoneMove, int] = {}
-        self._add_unknown(unknown)
+        if stored is None:
+            self._add_unknown(_ALL if cluster.epoch > 1 else 0, {})
+            return
+        if stored[0] != FORMAT:
+            raise Corrupt(f"the row {ROW!r} has format {stored[0]}: upgrade dfs")
+        epoch, labels, moves = codec.unpack(stored[1:])
+        self.moves = moves_from(moves)
+        before = dict(labels)
+        moved = (p for p in range(PARTITIONS) if cluster.last_change(METADATA, p) > epoch)
+        self._add_unknown(_ALL if self._is_relabelled(before) else mask_of(moved), before)
 
     def encode(self) -> bytes:
         """The value of `ROW`."""
-        unsettled = 0
-        for mask in self.moves.values():
-            unsettled |= mask
-        head = bytes((FORMAT,)) + self.map.epoch.to_bytes(4)
-        return head + unsettled.to_bytes(BITMAP_SIZE, "little")
+        labels = tuple(self._zones.items())
+        return bytes((FORMAT,)) + codec.pack((self.map.epoch, labels, self.fields()))
+
+    def fields(self) -> tuple[MoveFields, ...]:
+        """The moves as a `dfs.base.codec` value."""
+        return tuple(
+            (zone, None if former is None else tuple(sorted(former)), encode_mask(mask))
+            for (zone, former), mask in self.moves.items()
+        )
 
     def follow(self, new: ClusterMap) -> None:
         """Apply a newer map."""
@@ -85,13 +118,14 @@ class UnsettledZones:
             return
         before, after = self._zones, zones_of(new)
         self.map, self._zones = new, after
-        is_relabelled = any(before.get(node, zone) != zone for node, zone in after.items())
+        is_relabelled = self._is_relabelled(before)
+        has_gap = new.epoch > old.epoch + 1
         zones = sorted({*before.values(), *after.values()})
         by_rows: dict[tuple[tuple[int, ...], ...], list[int]] = {}
         missed = []
         for p in range(PARTITIONS):
             is_changed = new.last_change(METADATA, p) > old.epoch
-            if is_changed and new.epoch > old.epoch + 1 and replica_since(new, p) > old.epoch + 1:
+            if is_changed and has_gap and (is_relabelled or replica_since(new, p) > old.epoch + 1):
                 missed.append(p)
             if is_changed or is_relabelled:
                 rows = old.read_replicas(METADATA, p), new.read_replicas(METADATA, p)
@@ -101,33 +135,40 @@ class UnsettledZones:
                 former = local_replicas(old, zone, partitions[0])
                 if former != local_replicas(new, zone, partitions[0]):
                     self._add(ZoneMove(zone, former), mask_of(partitions))
-        self._add_unknown(mask_of(missed))
+        self._add_unknown(mask_of(missed), before)
+
+    def _is_relabelled(self, before: Mapping[int, str]) -> bool:
+        return any(before.get(node, zone) != zone for node, zone in self._zones.items())
 
     def _add(self, move: ZoneMove, mask: int) -> None:
         if mask:
             self.moves[move] = self.moves.get(move, 0) | mask
 
-    def _add_unknown(self, mask: int) -> None:
-        zones = sorted(set(self._zones.values()))
+    def _add_unknown(self, mask: int, before: Mapping[int, str]) -> None:
+        zones = sorted({*before.values(), *self._zones.values()})
         for zone in zones if len(zones) > 1 else ():
             self._add(ZoneMove(zone, None), mask)
 
     def by_zone(self) -> dict[str, int]:
         """The unsettled partitions of each zone that has any."""
-        found: dict[str, int] = {}
-        for move, mask in self.moves.items():
-            found[move.zone] = found.get(move.zone, 0) | mask
-        return found
+        return _by_zone(self.moves)
 
-    def keep_only(self, unsettled: Mapping[str, int]) -> None:
-        """Record that all other partitions are settled in the current map."""
-        kept = ((move, mask & unsettled.get(move.zone, 0)) for move, mask in self.moves.items())
-        self.moves = {move: mask for move, mask in kept if mask}
+    def learn(self, theirs: Mapping[ZoneMove, int]) -> None:
+        """Take over what a node with the same map has found settled, and the moves that it saw."""
+        unsettled, mine = _by_zone(theirs), self.moves
+        self.moves = {}
+        for move, mask in mine.items():
+            if move.former is not None:
+                self._add(move, mask & unsettled.get(move.zone, 0))
+                continue
+            for their_move, their_mask in theirs.items():
+                if their_move.zone == move.zone:
+                    self._add(their_move, mask & their_mask)
 
     def settle(self, zone: str, mask: int) -> None:
         """Record that these partitions are settled for a zone in the current map."""
-        unsettled = self.by_zone()
-        self.keep_only({**unsettled, zone: unsettled.get(zone, 0) & ~mask})
+        left = ((m, old & ~mask if m.zone == zone else old) for m, old in self.moves.items())
+        self.moves = {move: rest for move, rest in left if rest}
 
     def holders(self, move: ZoneMove) -> frozenset[int]:
         """The members that may have writes of the zone from before the move."""
@@ -136,26 +177,33 @@ class UnsettledZones:
             return frozenset(node for node, zone in zones.items() if zone == move.zone)
         return move.former.intersection(zones)
 
-    def missing(self, move: ZoneMove, answered: Iterable[int]) -> frozenset[int]:
-        """The `holders` that have not answered, if a write can be on them alone.
+    def missing(
+        self, move: ZoneMove, answered: Iterable[int], up: Collection[int]
+    ) -> frozenset[int]:
+        """The `holders` that must still answer, because a write can be on them alone.
 
-        Placement spreads replicas evenly, which bounds the size of an unknown former quorum. A
-        drained node is usually switched off, and counts only if it is a known former replica.
+        `up` are the nodes that gossip considers alive. A removal gives up the copies of any other
+        node, although that node stays in the map until its chunks are copied.
         """
-        cluster, holders = self.map, self.holders(move)
-        silent = holders.difference(answered)
-        if move.former is not None:
-            gone = len(move.former) - len(holders)
-            return silent if len(silent) + gone >= majority(len(move.former)) else frozenset()
-        silent = frozenset(node for node in silent if cluster.node(node).weight(METADATA))
-        least = min(len(holders), cluster.copies(METADATA) // len({*self._zones.values()}))
-        return silent if len(silent) >= majority(least) else frozenset()
+        unheard = (self.holders(move) if move.former is None else move.former).difference(answered)
+        quorum = 1 if move.former is None else majority(len(move.former))
+        if len(unheard) < quorum:
+            return frozenset()
+        given_up = [node for node in self.map.leaving if node not in up]
+        return unheard.intersection(self._zones).difference(given_up)
 
     def holders_of(self, zone: str, partition: int) -> frozenset[int]:
         """The `holders` of all moves of a partition in a zone."""
         moves = (m for m, mask in self.moves.items() if m.zone == zone and mask >> partition & 1)
         return frozenset[int]().union(*map(self.holders, moves))
 
-    def is_unsettled(self, zone: str, partition: int) -> bool:
-        """Whether `local-quorum` could miss a write of the zone."""
-        return any(m.zone == zone and mask >> partition & 1 for m, mask in self.moves.items())
+    def unsettled_in(self, partition: int) -> set[str]:
+        """The zones in which `local-quorum` could miss a write."""
+        return {move.zone for move, mask in self.moves.items() if mask >> partition & 1}
+
+
+def _by_zone(moves: Mapping[ZoneMove, int]) -> dict[str, int]:
+    found: dict[str, int] = {}
+    for move, mask in moves.items():
+        found[move.zone] = found.get(move.zone, 0) | mask
+    return found

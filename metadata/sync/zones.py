@@ -7,7 +7,8 @@ A partition is settled for a zone after these steps, all under one map:
 2. One of the zone's replicas, if it has any, pulls from a majority and from the former replicas
    that have stayed. It then pushes the result to a majority of the zone's replicas.
 
-All nodes ask each other with `sync.zones`, and take over what any of them has found settled.
+All nodes ask each other with `sync.zones`, and take over what any of them has found settled. A node
+that has missed maps also learns the former replicas that way.
 """
 
 import logging
@@ -17,7 +18,7 @@ from typing import Any, NamedTuple
 
 import trio
 
-from dfs.cluster.joint_quorum import BITMAP_SIZE
+from dfs.cluster.keyspaces import EACH_ZONE, LOCAL_QUORUM
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon.workers import FAILED, Worker
 from dfs.env import Env, Handler, Reply, RequestContext
@@ -27,8 +28,12 @@ from dfs.metadata.kv.quorum import majority
 from dfs.metadata.kv.zone_moves import (
     ROW,
     UnsettledZones,
+    ZoneMove,
+    decode_mask,
+    encode_mask,
     local_replicas,
     mask_of,
+    moves_from,
     partitions_in,
     zones_of,
 )
@@ -46,18 +51,10 @@ BATCH = 512  # partitions that one round pulls, so that a wanted one soon gets i
 
 
 class _ZoneReport(NamedTuple):
-    """The reply to `sync.zones`. `unsettled` is None for a node of release 0.4."""
+    """The reply to `sync.zones`. `moves` is None for a node of release 0.4."""
 
     unready: int
-    unsettled: dict[str, int] | None
-
-
-def _encoded(mask: int) -> bytes:
-    return mask.to_bytes(BITMAP_SIZE, "little")
-
-
-def _decoded(data: bytes) -> int:
-    return int.from_bytes(data[:BITMAP_SIZE], "little")
+    moves: dict[ZoneMove, int] | None
 
 
 class ZoneSettlement(Worker):
@@ -79,7 +76,10 @@ class ZoneSettlement(Worker):
         self._sync = sync
         self._discard = discard
         self._is_clearing = is_clearing
-        self._silent: dict[str, str] = {}  # zone -> the former replicas that do not answer
+        self._silent: dict[
+            str, str
+        ] = {}  # zone -> the former replicas that are down and waited for
+        self._refused: set[str] = set()  # those of these zones for which a request has failed
         self._stored = sync.store.get(ROW)
         self._zones = UnsettledZones(self._stored, keeper())
         self._wanted = 0  # the partitions for which requests wait
@@ -89,18 +89,36 @@ class ZoneSettlement(Worker):
         self._zones.follow(new)
         self.wake()
 
-    def check(self, zone: str, partition: int) -> None:
-        """Raise `Busy` if a partition is unsettled for a zone, and then settle it first."""
-        if not self._zones.is_unsettled(zone, partition):
+    def check(self, zone: str | None, partition: int) -> None:
+        """Raise `Busy` if a partition is unsettled for a zone, and then settle it first.
+
+        None stands for every zone.
+        """
+        closed = self._zones.unsettled_in(partition)
+        if zone is not None:
+            closed &= {zone}
+        if not closed:
             return
         self._wanted |= 1 << partition
         self.wake()
+        named = min(closed.intersection(self._silent) or closed)
         advice = "try again"
-        if names := self._silent.get(zone):
+        if names := self._silent.get(named):
+            self._refused.add(named)
             advice = f"bring back or remove {names}, or use the level quorum"
         raise Busy(
-            f"the replicas of partition {partition} in zone {zone} have changed, and local-quorum"
-            f" waits until the former ones have handed over their writes: {advice}"
+            f"the replicas of partition {partition} in zone {named} have changed, and"
+            f" {EACH_ZONE if zone is None else LOCAL_QUORUM} waits until the former ones have"
+            f" handed over their writes: {advice}"
+        )
+
+    def warning(self) -> str:
+        """Name the zones that fail requests until the operator acts, or return ""."""
+        return "; ".join(
+            f"zone {zone} is closed to {LOCAL_QUORUM} and {EACH_ZONE} for some keys: bring back or"
+            f" remove {names}"
+            for zone, names in self._silent.items()
+            if zone in self._refused
         )
 
     def postponed(self) -> float:
@@ -114,6 +132,7 @@ class ZoneSettlement(Worker):
             await trio.sleep(MIN_PAUSE)
         if not self._zones.moves:
             self._silent = {}
+        self._refused.intersection_update(self._silent)
         if (data := self._zones.encode()) != self._stored:
             await self._sync.run(_storing(data))
             self._stored = data
@@ -130,18 +149,18 @@ class ZoneSettlement(Worker):
         alive = [node for node in zones_of(cluster) if node == me or self._sync.alive(node)]
         asked = 0
         for move, mask in zones.moves.items():
-            asked |= 0 if zones.missing(move, alive) else mask
+            asked |= 0 if zones.missing(move, alive, alive) else mask
         asked = asked & wanted or asked
         reports = await self._ask(cluster, alive, asked, wanted)
         if zones.map is not cluster:
             return
         for report in reports.values():
-            if report.unsettled is not None:
-                zones.keep_only(report.unsettled)
+            if report.moves is not None:
+                zones.learn(report.moves)
         pulls: dict[int, frozenset[int]] = {}  # partition -> the zone's former replicas
         # COMPAT(0.4): its nodes do not pull, so no node waits for that.
-        able = {node for node, report in reports.items() if report.unsettled is not None}
-        for zone, ready in self._handed_over(reports, asked).items():
+        able = {node for node, report in reports.items() if report.moves is not None}
+        for zone, ready in self._handed_over(reports, asked, alive).items():
             settled = []
             for partition in partitions_in(ready):
                 local = local_replicas(cluster, zone, partition)
@@ -157,15 +176,18 @@ class ZoneSettlement(Worker):
                 zones.settle(cluster.node(me).zone, filled)
                 self.wake()
 
-    def _handed_over(self, reports: dict[int, _ZoneReport], asked: int) -> dict[str, int]:
+    def _handed_over(
+        self, reports: dict[int, _ZoneReport], asked: int, alive: list[int]
+    ) -> dict[str, int]:
         """For each zone, the partitions that have completed step 1."""
         zones = self._zones
         ready = {zone: mask & asked for zone, mask in zones.by_zone().items()}
         silent: dict[str, set[int]] = {}
         for move, mask in zones.moves.items():
-            if missing := zones.missing(move, reports):
-                silent.setdefault(move.zone, set()).update(missing)
+            if missing := zones.missing(move, reports, alive):
                 ready[move.zone] &= ~mask
+                if down := missing.difference(alive):
+                    silent.setdefault(move.zone, set()).update(down)
             for node in zones.holders(move).intersection(reports):
                 ready[move.zone] &= ~(mask & reports[node].unready)
         self._silent = {
@@ -231,9 +253,9 @@ class ZoneSettlement(Worker):
 
         async def ask(node: int) -> None:
             try:
-                (unready, unsettled), _ = await self._env.rpc.call(
+                (unready, moves), _ = await self._env.rpc.call(
                     cluster.address(METADATA, node), "sync.zones",
-                    (_encoded(asked), _encoded(wanted)), timeout=TIMEOUT, epoch=cluster.epoch,
+                    (encode_mask(asked), encode_mask(wanted)), timeout=TIMEOUT, epoch=cluster.epoch,
                 )  # fmt: skip
             except UnknownMethod:  # COMPAT(0.4): it hands nothing over
                 reports[node] = _ZoneReport(0, None)
@@ -241,8 +263,7 @@ class ZoneSettlement(Worker):
                 self._keeper.learn(e)
                 log.debug("%s does not report its zones: %s", cluster.name_of(node), e)
             else:
-                masks = {zone: _decoded(mask) for zone, mask in unsettled}
-                reports[node] = _ZoneReport(_decoded(unready), masks)
+                reports[node] = _ZoneReport(decode_mask(unready), moves_from(moves))
 
         async with trio.open_nursery() as nursery:
             for node in nodes:
@@ -255,11 +276,10 @@ class ZoneSettlement(Worker):
 
     async def _on_ask(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         sync = self._sync
-        asked, wanted = map(_decoded, args)
+        asked, wanted = map(decode_mask, args)
         await self._keeper.catch_up(ctx.epoch)
-        await sync.run(
-            _storing(None)
-        )  # The writes that an older map has admitted are in the store.
+        # After this, the writes that an older map has admitted are in the store.
+        await sync.run(_storing(None))
         cluster = self._zones.map
         if ctx.epoch != cluster.epoch:
             raise stale_epoch_error(cluster, ctx.epoch, cluster.epoch)
@@ -269,8 +289,7 @@ class ZoneSettlement(Worker):
         if sync.me not in sync.hints.waiting():  # Those are the old rows of regained partitions.
             unready = mask_of(p for p in partitions_in(asked) if self._is_unready(cluster, p))
         self._discard.hurry(partitions_in(unready & wanted))
-        unsettled = tuple((zone, _encoded(mask)) for zone, mask in self._zones.by_zone().items())
-        return (_encoded(unready), unsettled), b""
+        return (encode_mask(unready), self._zones.fields()), b""
 
     def _is_unready(self, cluster: ClusterMap, partition: int) -> bool:
         """Whether this node may have writes that no pull from the read replicas would find."""

@@ -11,6 +11,8 @@ import trio
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.keys.store import KeyStore
 from dfs.client.kv import KV, partition_of_key
+from dfs.client.membership import Membership
+from dfs.cluster.edits import Drain, Remove
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.cluster.settings import KEY, ClusterSettings
 from dfs.errors import Busy, DfsError, UnknownMethod
@@ -174,6 +176,35 @@ async def mark_out(stage):
     await KV(stage.large.cluster, space=CLUSTER_SPACE).put(KEY, ClusterSettings(5.0).encode())
     stage.split()
     await stage.until_out(1)
+
+
+async def test_a_drained_cut_off_node_closes_its_zone_through_a_restart_until_its_removal_begins():
+    async with scene("siblings", level="local-quorum") as stage:
+        (key,), near = stage.keys(1, are_local=True), stage.client("near", stage.host)
+        members, other = Membership(stage.large.cluster), stage.cluster.hosts[1]
+        stage.split()
+        await trio.sleep(15)
+        await members.change(await members.newest(), [Drain(stage.host.name)])
+        await trio.sleep(15)
+        other.crash()
+        await other.start()
+        await trio.sleep(10)
+        with pytest.raises(Busy, match=r"local-quorum waits.*bring back or remove"):
+            await near.get(key)
+        with pytest.raises(Busy, match=r"each-zone waits.*bring back or remove"):
+            await stage.large.put(key, b"unseen", level="each-zone")
+        await stage.large.put(key, b"v", level="all")
+        assert "is closed" in closed_zones(stage)
+        await members.change(await members.newest(), [Remove(stage.host.name)])
+        assert (await retry(near.get, key)).values == (b"v",)
+        await stage.large.put(key, b"w", level="each-zone")
+        await trio.sleep(5)
+        assert not closed_zones(stage)
+
+
+def closed_zones(stage):
+    found = (dict(host.node.health.fields()["problems"]) for host in stage.cluster.hosts[1:])
+    return "".join(problems.get("QUORUM_PARTIAL", "") for problems in found)
 
 
 @pytest.mark.full
