@@ -28,6 +28,7 @@ from dfs.errors import DfsError, DiskFull
 from dfs.metadata.admission import Admission
 from dfs.metadata.blobs import MAX_HINTS
 from dfs.metadata.collector import Collect, Collector, in_process
+from dfs.metadata.digests import Op
 from dfs.metadata.expiry_host import ExpiryHost
 from dfs.metadata.geo_host import GeoHost
 from dfs.metadata.health_host import HealthHost
@@ -236,7 +237,7 @@ class MetadataNode:
             **sync.handlers(),
             **doubtful.handlers(),
             **(self._zones.handlers() if self._zones else {}),
-            **CopyService(sync, kv.registers.seal).handlers(),
+            **CopyService(sync, self._seal, self._unpushed).handlers(),
         }
         keeper = self._get_map
         async with summing, trio.open_nursery() as nursery:
@@ -286,6 +287,7 @@ class MetadataNode:
             env, number, keeper, store, self.journals, self.homes, sync.push,
             self.is_up, self._chunkserver_is_gone, hints=sync.blobs.hints,
             keeps_copies=self._discard.keeps_copies,
+            sealed_epoch=lambda: self.kv.registers.sealed_epoch,
         )  # fmt: skip
         synchronising = sync_workers(env, sync, self._lost_registers)
         discard = self._discard
@@ -370,6 +372,14 @@ class MetadataNode:
 
     async def _write_kv_rows(self, requests: Sequence[Request]) -> list[Any]:
         return await self.kv.replica.write(requests)
+
+    def _seal(self, epoch: int) -> list[Op]:
+        if self.life is not None:
+            self.life.seal_release.wake()
+        return self.kv.registers.seal(epoch)
+
+    def _unpushed(self) -> set[int]:
+        return set() if self.life is None else self.life.rebalance.unpushed()
 
     def _lost_registers(self) -> Steps[None]:
         """Switch to a new KV actor. Later writes queue behind this change."""

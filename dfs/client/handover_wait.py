@@ -1,7 +1,8 @@
-"""Delays the removal of a metadata node that no transition would wait for.
+"""Lets a command wait until the voters would accept the removal of a metadata node.
 
 A node without partitions leaves the map in one step, but it may still have the only copy of a
-write. `metadata/sync/README.md` describes the handover of such copies.
+write. The voters refuse that step until the node has handed such copies over
+(`metadata/maps/departures.py`). Waiting changes nothing on the node, so it can be interrupted.
 """
 
 import logging
@@ -25,9 +26,8 @@ POLL_INTERVAL = 0.5
 
 
 async def await_handover(cluster: Cluster, node: ClusterNode, epoch: int, timeout: float) -> None:
-    """Wait until the node has no KV entries to hand over under the map of `epoch`, and seal it.
+    """Wait until the node has no KV entries to hand over under the map of `epoch`.
 
-    It then takes no lone writes or hints until the next map, which must be the one that removes it.
     A node that the cluster cannot reach counts as dead. Raises `ConfigError` without progress.
     """
     give_up = f"to give this data up, stop {node.name} and remove it with --lost"
@@ -35,7 +35,7 @@ async def await_handover(cluster: Cluster, node: ClusterNode, epoch: int, timeou
     while True:
         try:
             (number, partitions, hints, is_doubtful), _ = await cluster.rpc.call(
-                node.metadata_addr, "hints.seal", (node.number,), timeout=timeout, epoch=epoch
+                node.metadata_addr, "hints.remaining", timeout=timeout, epoch=epoch
             )
         except UnknownMethod:  # COMPAT(0.4)
             return

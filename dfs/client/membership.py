@@ -237,15 +237,13 @@ class Membership:
     async def _await_handovers(
         self, present: ClusterMap, new: ClusterMap, edits: Sequence[Edit]
     ) -> None:
-        """Wait for the KV entries of the departing nodes, unless the transition does that."""
+        """Wait for the KV entries of the departing nodes, unless phase 1 does that."""
         if handoff_veto(new):
             return
         staying = {node.number for node in new.nodes}.difference(new.leaving)
         lost = _declared_lost(edits)
-        # An amendment can end the phase that was waiting for the nodes of an earlier removal.
-        awaited = () if handoff_veto(present) else present.leaving
         for node in present.nodes:
-            departs = node.number not in staying and node.number not in awaited
+            departs = node.number not in staying and node.number not in present.leaving
             if departs and node.metadata_addr and node.name not in lost:
                 await await_handover(self._cluster, node, present.epoch, self._timeout)
 

@@ -62,13 +62,13 @@ def handoff_veto(m: ClusterMap, kind: bytes = VETO) -> tuple[tuple[bytes, Row, i
     """The journal report with which a holder delays a transition that empties any node.
 
     Only phase 1 waits, because later holders are in both tables. A cancelled move therefore ends
-    without its abandoned replicas.
+    without its abandoned replicas. A `KEYS_VETO` delays phase 1 of any transition.
 
     COMPAT(0.3): its drivers refuse a report with more fields, and go on without that node. They do
     wait for a journal that has not moved, so the veto has the form of a journal without members.
     """
     before, after = _active(m)
-    if m.phase(METADATA) != 1 or before <= after:
+    if m.phase(METADATA) != 1 or (kind == VETO and before <= after):
         return ()
     names = (kind + number.to_bytes(4, "big") for number in count())
     name = next(x for x in names if m.old_replicas(METADATA, partition_of(digest(x))))

@@ -208,7 +208,8 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (("epoch", COUNT), ("map", BYTES), ("note", text()), ("told", COUNT)),
             "(epoch,)",
             "Proposes the map that follows `epoch`. Idempotent. With `told` = 1 the receiver does not forward the "
-            "request. Errors: StaleEpoch (with the newest map), NoQuorum, NotHome.",
+            "request. Errors: StaleEpoch (with the newest map), NoQuorum, NotHome, Busy (a running node that the map "
+            "drops has KV entries to hand over).",
             needed=2,
         ),
         "map.history": RpcMethod(
@@ -1141,12 +1142,18 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "(key, is_doubtful)",
             'A plain key with this prefix that has a value in any row, hint or doubtful value of this node, or b"".',
         ),
-        "hints.seal": RpcMethod(
+        "hints.remaining": RpcMethod(
             OPERATOR,
+            (),
+            "(node, partitions, hints, has_doubtful)",
+            "What this node has yet to hand over. `partitions` counts those with KV entries that are waiting, are not "
+            "its own, or are moving and not pushed yet.",
+        ),
+        "hints.seal": RpcMethod(
+            NODE,
             (("node", COUNT),),
             "(node, partitions, hints, has_doubtful)",
-            "What this node has yet to hand over. `partitions` counts the waiting ones, and those with KV entries of "
-            "which it is no replica. If that is nothing and the number is its own, the node takes no more lone writes or "
+            "Like `hints.remaining`. If nothing remains and the number is its own, the node takes no more lone writes or "
             "hints until it has a newer map than the caller.",
         ),
         "hints.doubtful": RpcMethod(

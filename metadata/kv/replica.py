@@ -17,8 +17,9 @@ The epoch fence is checked when a request is applied, however long it has waited
 than the last change of its partition's replicas is refused.
 
 A node that is being removed takes no lone writes and no hints, so that it stays empty once it has
-reported that. If the removal takes one step, the node may learn of it late, so the command *seals*
-it first. The row `nsealed` has the epoch (u64) of the map that the removal is about to replace.
+reported that. If the removal takes one step, the node may learn of it late, so a voter *seals* it
+first (`maps/departures.py`). The row `nsealed` has the epoch (u64) of the map that the removal is
+about to replace.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -164,7 +165,7 @@ class KvReplica:
         self._now_us = now_us
         self._all_keep_horizons = all_keep_horizons
         self._has_noted_horizons = table.get(horizon.SINCE_ROW) is not None
-        self._sealed_epoch = int.from_bytes(table.get(SEALED_ROW) or b"")
+        self.sealed_epoch = int.from_bytes(table.get(SEALED_ROW) or b"")
         self._table = table
         self._number = number
         self._map = cluster_map
@@ -198,8 +199,10 @@ class KvReplica:
 
     def seal(self, epoch: int) -> list[Op]:
         """Refuse lone writes and hints until a map after `epoch`. Returns what must be stored."""
-        self._sealed_epoch = max(self._sealed_epoch, epoch)
-        return [(SEALED_ROW, self._sealed_epoch.to_bytes(8))]
+        if self._map.epoch >= epoch and self._number in self._map.leaving:
+            return []  # The map itself has that effect.
+        self.sealed_epoch = max(self.sealed_epoch, epoch)
+        return [(SEALED_ROW, self.sealed_epoch.to_bytes(8))]
 
     # -------------------------------------------------------------------------------------- reads
 
@@ -423,7 +426,7 @@ class KvReplica:
         """Raise `Busy` if this node is being removed, or may be gone without knowing it."""
         current, me = self._map, self._number
         is_gone = current.host_of(me) is None
-        if is_gone or me in current.leaving or current.epoch <= self._sealed_epoch:
+        if is_gone or me in current.leaving or current.epoch <= self.sealed_epoch:
             raise Busy(
                 f"{current.name_of(me)} is being removed from the cluster, and keeps no write for"
                 " other nodes: use another node"

@@ -12,6 +12,7 @@ are updated before any further map is proposed, so the maps never run ahead of t
 """
 
 import logging
+from collections.abc import Callable
 from typing import Any
 
 import trio
@@ -22,6 +23,7 @@ from dfs.cluster.eras import era_of
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import (
+    Busy,
     DeadlineExceeded,
     DfsError,
     DiskFull,
@@ -36,6 +38,7 @@ from dfs.errors import (
 from dfs.metadata.journal.handle import JournalHandle
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.journal.records import config_of
+from dfs.metadata.maps.departures import DepartureCheck
 from dfs.metadata.maps.steps import check_step
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.volume import entries
@@ -82,7 +85,16 @@ def decode_entry(payload: bytes) -> tuple[int, str, ClusterMap] | None:
 class MapService:
     """The map journal on one node, and the handlers of `map.*`. It also runs on non-voters."""
 
-    def __init__(self, env: Env, number: int, keeper: MapKeeper, journals: JournalHost) -> None:
+    def __init__(
+        self,
+        env: Env,
+        number: int,
+        keeper: MapKeeper,
+        journals: JournalHost,
+        is_up: Callable[[int], bool] = lambda _: False,
+    ) -> None:
+        """`is_up` is gossip's view of a metadata node."""
+        self.departures = DepartureCheck(env, is_up)
         self._env = env
         self._number = number
         self.keeper = keeper
@@ -243,6 +255,7 @@ class MapService:
 
         Raises `StaleEpoch` (details: the newest map) when another map was first, `InvalidArgument`
         when it may not follow, `NoQuorum` when too few voters answer: it may be chosen later then.
+        Raises `Busy` while a running node that the map drops has KV copies to hand over.
         """
         return await self._propose(new, note, False, self._env.clock.monotonic() + timeout)
 
@@ -296,6 +309,8 @@ class MapService:
                 if set(journal.members) != set(newest.voters):
                     await self._configure(journal)
                     continue
+                if obstacles := await self.departures.obstacles(newest, new):
+                    raise Busy("; ".join(obstacles))
                 entry = encode_entry(clock.time_ns(), note, new.encode())
                 await journal.propose(entry, min(left, ATTEMPT_TIMEOUT))
 

@@ -24,7 +24,6 @@ from dfs.cluster.joint_quorum import (
 from dfs.cluster.lost_nodes import LostNodes
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
 from dfs.cluster.node import ClusterNode
-from dfs.cluster.stand_ins import handoff_veto
 from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import Busy, DeadlineExceeded, DfsError, RemoteProtocolError
 from dfs.metadata.maps.agreement import MapService
@@ -146,6 +145,10 @@ class MapDriver:
                 reasons += (*missing.reasons, *unaware)
                 continue
             new = current.step(role)
+            # The proposal checks this too, but the drivers would take the lead from each other.
+            if obstacles := await self._maps.departures.obstacles(current, new):
+                reasons += obstacles
+                continue
             done = _describe_step(current, new, role)
             await self._maps.propose(new, done)
             self.steps += 1
@@ -172,7 +175,7 @@ class MapDriver:
         return [
             f"{current.name_of(number)} is running, but has not confirmed its removal: if this"
             " lasts, see its log, or stop it to give up the KV writes that only it has"
-            for number in (current.leaving if handoff_veto(current) else ())
+            for number in (current.leaving if current.phase(METADATA) == 1 else ())
             if is_unaware(number)
         ]
 

@@ -1,12 +1,10 @@
 """Composes the parts of a metadata node that agree on the cluster map and follow it.
 
-These are `agreement`, `journalmoves`, `deleted_moves`, `rebalance` and `driver`. README.md explains
-how they work together.
+These are `agreement`, `journalmoves`, `deleted_moves`, `rebalance`, `driver` and `departures`.
+README.md explains how they work together.
 """
 
-from collections import Counter
 from collections.abc import Callable, Iterable, Sized
-from itertools import chain
 from typing import Any
 
 import trio
@@ -21,6 +19,7 @@ from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.leader.routing import VolumeDispatcher
 from dfs.metadata.maps.agreement import MapService
 from dfs.metadata.maps.deleted_moves import DeletedVolumeMoves
+from dfs.metadata.maps.departures import SealRelease
 from dfs.metadata.maps.driver import MapDriver
 from dfs.metadata.maps.journalmoves import JournalMoves
 from dfs.metadata.maps.rebalance import Push, Rebalance
@@ -51,17 +50,20 @@ class NodeMembership:
         *,
         hints: Sized = (),
         keeps_copies: Callable[[], bool] = lambda: False,
+        sealed_epoch: Callable[[], int] = lambda: 0,
     ) -> None:
         """`hints` are those of the blobs that this node has yet to hand over.
 
-        `keeps_copies` says whether it has KV entries outside its partitions.
+        `keeps_copies` says whether it has KV entries outside its partitions. `sealed_epoch` returns
+        that of `KvReplica`.
         """
         self._keeps_copies = keeps_copies
         self._hints = hints
         self._number = number
         self._journals = journals
         self.keeper = keeper
-        self.maps = self.maps_class(env, number, keeper, journals)
+        self.maps = self.maps_class(env, number, keeper, journals, is_up)
+        self.seal_release = SealRelease(keeper, self.maps.propose, sealed_epoch)
         self.moves = self.moves_class(env, number, keeper, journals, volumes)
         self.endings = self.endings_class(env, number, keeper, journals)
         self.rebalance = self.rebalance_class(env, number, keeper, store, push, is_up)
@@ -77,6 +79,7 @@ class NodeMembership:
             nursery.start_soon(self.endings.run)
             nursery.start_soon(self.rebalance.run)
             nursery.start_soon(self.driver.run)
+            nursery.start_soon(self.seal_release.run)
             task_status.started()
 
     async def progress(self) -> MetadataProgress:
@@ -96,6 +99,9 @@ class NodeMembership:
 
         From this map on it takes no new ones (`kv/replica.py`). A push that fails counts only if no
         majority has the partition, so one dead replica or bad disk blocks no removal.
+
+        Safety rests on `departures.py`. Waiting here as well keeps a long wait out of phase 2, in
+        which the change could not be amended.
         """
         current = self.keeper()
         if self._number not in current.leaving or current.phase(METADATA) != 1:
@@ -104,9 +110,7 @@ class NodeMembership:
         todo = rebalance.todo(current)
         if any(map(rebalance.is_up, todo.keys() - rebalance.errors.keys())):
             return True
-        lacking = Counter(chain.from_iterable(todo.values()))
-        spare = (current.copies(METADATA) - 1) // 2
-        return max(lacking.values(), default=0) > spare or self._keeps_copies()
+        return bool(rebalance.unpushed()) or self._keeps_copies()
 
     def handlers(self) -> dict[str, Handler]:
         """`map.*`."""

@@ -5,6 +5,9 @@ Later writes reach both replica sets anyway, so only the existing data must be p
 replica has its own tasks, so one that is down delays only its own partitions. Progress is stored in
 the row `n` `rebalance`, and survives a restart.
 
+A node that is being removed goes on in phase 2, because its removal waits for the push
+(`departures.py`), and phase 1 may have ended without it.
+
 Most partitions need only a comparison, so they are pushed in batches. The batch size adapts to the
 speed, and failed partitions are retried.
 
@@ -13,8 +16,9 @@ durable, raises if it cannot tell, and awaits `rest(bytes, backlog)` between its
 """
 
 import logging
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
+from itertools import chain
 from typing import Any
 
 import trio
@@ -65,26 +69,49 @@ class Rebalance:
         self.is_up = is_up
         self._epoch = 0  # in which the present transition began
         self._done: dict[int, set[int]] = {}  # new replica -> partitions
+        self._carried: dict[int, dict[int, set[int]]] = {}  # first epoch of phase 2 -> `_done`
         self._dirty = False
         self._saved_at = 0.0
         self.sent = 0  # bytes, since the start
         self.left = 0  # remaining (partition, new replica) pairs
         self.errors: dict[int, str] = {}  # new replica -> error of its last push
+        keeper.subscribe(self._carry_over)
 
     @property
     def pushed(self) -> dict[int, bytes]:
         """For each new replica, the bitmap of the partitions pushed to it in this transition."""
-        if self._epoch != beginning(self._keeper()):
+        if self._epoch != self._beginning(self._keeper()):
             return {}
         return {node: bitmap(found) for node, found in self._done.items()}
+
+    def unpushed(self) -> set[int]:
+        """The moving partitions that this node has not pushed to a majority of the new replicas."""
+        current = self._keeper()
+        if self._epoch != self._beginning(current):  # `_done` is of another transition
+            return set(current.changed(METADATA))
+        lacking = Counter(chain.from_iterable(self.todo(current).values()))
+        spare = (current.copies(METADATA) - 1) // 2
+        return {partition for partition, replicas in lacking.items() if replicas > spare}
+
+    def _beginning(self, current: ClusterMap) -> int:
+        """The epoch since which this node must push, or 0."""
+        if current.phase(METADATA) == 2 and self._number in current.leaving:
+            return current.last_change(METADATA, current.changed(METADATA)[0])
+        return beginning(current)
+
+    def _carry_over(self, old: ClusterMap, new: ClusterMap) -> None:
+        """Let the pushes of phase 1 count in phase 2, if no amendment can lie between them."""
+        is_next = new.epoch == old.epoch + 1 and not new.marks.epoch
+        if is_next and new.phase(METADATA) == 2 and 0 < self._epoch == beginning(old):
+            self._carried = {new.epoch: self._done}
 
     async def run(self) -> None:
         """Push what the map asks for, until cancelled."""
         while True:
             current = self._keeper()
-            began = beginning(current)
+            began = self._beginning(current)
             if began != self._epoch:
-                self._epoch, self._done = began, self._load(began)
+                self._epoch, self._done = began, self._carried.get(began) or self._load(began)
                 self.left = 0
                 self.errors = {}
             if not began:
@@ -134,7 +161,7 @@ class Rebalance:
         await self._save(now=True)
 
     async def _stop_with(self, scope: trio.CancelScope, began: int) -> None:
-        while beginning(self._keeper()) == began:
+        while self._beginning(self._keeper()) == began:
             await self._keeper.wait_for(self._keeper().epoch + 1)
         scope.cancel()
 

@@ -1,10 +1,10 @@
-"""Tells an operator's command about the KV copies on this node that no read of the replicas finds.
+"""Tells commands and voters about the KV copies on this node that no read of the replicas finds.
 
 An acknowledged write may be only in a hint, in a doubtful value, or in a row outside the node's
 partitions. A command that would hide or remove such a copy asks here first.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -12,13 +12,13 @@ import trio
 
 from dfs.base.hashing import PARTITIONS
 from dfs.base.ids import USER_SPACE
-from dfs.cluster.map import METADATA
 from dfs.env import Handler, Reply, RequestContext
 from dfs.errors import Busy
 from dfs.metadata.digests import REGISTERS, Op, OrderedRows
 from dfs.metadata.kv import versions
 from dfs.metadata.kv.replica import HEAD
 from dfs.metadata.sync import doubtful, hints
+from dfs.metadata.sync.antientropy import members
 from dfs.metadata.sync.exchange import BATCH_BYTES, BATCH_ITEMS
 from dfs.metadata.sync.steps import Steps, WriteLocal
 from dfs.metadata.sync.synchronise import Synchroniser
@@ -37,16 +37,26 @@ class _UnsettledCopies(NamedTuple):
 
 
 class CopyService:
-    """Serves `hints.find` and `hints.seal`."""
+    """Serves `hints.find`, `hints.remaining` and `hints.seal`."""
 
-    def __init__(self, sync: Synchroniser, seal: Callable[[int], list[Op]]) -> None:
-        """`seal` is that of `KvReplica`."""
+    def __init__(
+        self,
+        sync: Synchroniser,
+        seal: Callable[[int], list[Op]],
+        unpushed: Callable[[], Container[int]],
+    ) -> None:
+        """`seal` acts like that of `KvReplica`, and `unpushed` like that of `Rebalance`."""
+        self._unpushed = unpushed
         self._sync = sync
         self._seal = seal
 
     def handlers(self) -> dict[str, Handler]:
         """For the node's dispatch table; see `dfs.wire.catalogue`."""
-        return {"hints.find": self._find, "hints.seal": self._on_seal}
+        return {
+            "hints.find": self._find,
+            "hints.remaining": self._on_remaining,
+            "hints.seal": self._on_seal,
+        }
 
     async def _find(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         """Search one snapshot, because a copy can move between rows, hints and doubtful values."""
@@ -58,6 +68,12 @@ class CopyService:
                 await trio.lowlevel.checkpoint()
         return (b"", False), b""
 
+    async def _on_remaining(
+        self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        await self._catch_up(ctx.epoch)
+        return (self._sync.me, *self._unsettled()), b""
+
     async def _on_seal(
         self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Reply:
@@ -66,25 +82,34 @@ class CopyService:
         A write may be queued ahead of the seal, so only the second count is final.
         """
         sync = self._sync
-        if isinstance(sync.get_map, MapKeeper):  # An old map may still show it as a replica.
-            await sync.get_map.catch_up(ctx.epoch)
-        if not sync.digests.built(REGISTERS):
-            raise Busy("this node is still building its digests")
-        if args[0] == sync.me and not any(self._unsettled()):  # A replacement reuses the address.
+        await self._catch_up(ctx.epoch)
+        if args[0] == sync.me:  # A replacement reuses the address.
+            if any(before := self._unsettled()):
+                return (sync.me, *before), b""
             await sync.run(self._sealing(ctx.epoch))
         return (sync.me, *self._unsettled()), b""
+
+    async def _catch_up(self, epoch: int) -> None:
+        """Raise `Busy` unless this node can count its copies under the caller's map."""
+        sync = self._sync
+        if isinstance(sync.get_map, MapKeeper):  # An old map may still show it as a replica.
+            await sync.get_map.catch_up(epoch)
+        if not sync.digests.built(REGISTERS):
+            raise Busy("this node is still building its digests")
 
     def _sealing(self, epoch: int) -> Steps[None]:
         yield WriteLocal(partial(self._seal, epoch))
 
     def _unsettled(self) -> _UnsettledCopies:
-        """A partition that is still moving away counts, because its push may have been skipped."""
+        """A partition that is moving away keeps its rows, so it counts only until it is pushed."""
         sync = self._sync
-        cluster = sync.get_map()
+        cluster, unpushed = sync.get_map(), self._unpushed()
         stored = (p for p in range(PARTITIONS) if sync.digests.total(REGISTERS, p))
-        foreign = {p for p in stored if sync.me not in cluster.replicas(METADATA, p)}
         return _UnsettledCopies(
-            partitions=len(foreign.union(sync.pull_first.partitions())),
+            partitions=sum(
+                p in unpushed or sync.me not in members(cluster, p) or sync.pull_first.waiting(p)
+                for p in stored
+            ),
             hints=sum(target.count for target in sync.hints.targets.values()),
             has_doubtful=bool(sync.store.scan(doubtful.PREFIX, b"", 1, skip_lost=True)),
         )

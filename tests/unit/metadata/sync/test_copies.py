@@ -12,16 +12,17 @@ from dfs.client import handover_wait
 from dfs.client.keys.definitions import KeyspaceAdmin
 from dfs.client.kv import partition_of_key
 from dfs.client.membership import Membership
-from dfs.cluster.edits import Drain, Remove
+from dfs.cluster.edits import Drain, NewNode, Remove, Replace, apply_edits
 from dfs.cluster.joint_quorum import Blockers
 from dfs.cluster.keyspaces import Keyspace
 from dfs.cluster.map import METADATA
-from dfs.errors import AlreadyExists, Busy, ConfigError, DfsError
+from dfs.errors import AlreadyExists, Busy, ConfigError, DfsError, StaleEpoch
 from dfs.metadata.kv import versions
 from dfs.metadata.kv.replica import HINT, LONE_MINT, row_of
-from dfs.metadata.maps import driver
+from dfs.metadata.maps import departures, driver
 from dfs.metadata.sync import doubtful
 from dfs.metadata.sync.steps import WriteLocal
+from dfs.metadata.sync.synchronise import Synchroniser
 from dfs.testing.clusters.chunk_cluster import SimClock
 from dfs.testing.kv.keyspace_cluster import KeyspaceCluster
 from dfs.testing.simulator.network import SimNetwork
@@ -30,7 +31,7 @@ from dfs.testing.simulator.seeded import run_seeded
 VALUE = versions.put(versions.EMPTY, (), b"a" * 8, 1, b"value")
 
 
-class FourNodes:
+class DepartingNode:
     """`host` is no replica of `key`. The operator reaches all nodes."""
 
     def __init__(self, cluster):
@@ -73,6 +74,19 @@ class FourNodes:
     async def change(self, edit):
         await self.members.change(await self.members.newest(), [edit(self.host.name)])
 
+    async def seal(self):
+        """Do what a voter does before it proposes the host's removal, and return that map."""
+        present = await self.members.newest()
+        removing = apply_edits(present, [Remove(self.host.name)])
+        check = self.cluster.hosts[0].node.life.maps.departures
+        assert await check.obstacles(present, removing) == []
+        return removing
+
+    async def restart(self):
+        self.host.crash()
+        await self.host.start()
+        await trio.sleep(3)
+
     async def settle(self, seconds=120):
         """Return whether the transition ends in time."""
         for _ in range(seconds):
@@ -85,13 +99,18 @@ class FourNodes:
         return any(node.number == 4 for node in self.cluster.newest.nodes)
 
 
-def play(story):
+async def fail(*_):
+    await trio.lowlevel.checkpoint()
+    raise Busy("not now")
+
+
+def play(story, size=4):
     async def main():
         async with SimNetwork(Random(1), SimClock()) as network, trio.open_nursery() as nursery:
-            cluster = KeyspaceCluster(1, network, nursery, 4)
+            cluster = KeyspaceCluster(1, network, nursery, size)
             await cluster.start()
             await trio.sleep(3)
-            await story(FourNodes(cluster))
+            await story(DepartingNode(cluster))
             nursery.cancel_scope.cancel()
 
     run_seeded(main, seed=1)
@@ -138,22 +157,17 @@ def test_a_node_without_partitions_is_removed_only_after_its_handover(monkeypatc
     play(story)
 
 
-def test_a_node_takes_no_write_between_the_check_and_its_removal(monkeypatch):
+def test_a_node_takes_no_write_between_the_check_and_its_removal():
     async def story(nodes):
         await nodes.change(Drain)
         assert await nodes.settle()
-        propose = nodes.members.propose
-
-        async def late(new, note):
-            assert await nodes.takes() == [False, False]
-            nodes.host.crash()
-            await nodes.host.start()
-            await trio.sleep(3)
-            nodes.cut()
-            await propose(new, note)
-
-        monkeypatch.setattr(nodes.members, "propose", late)
-        await nodes.change(Remove)
+        removing = await nodes.seal()
+        assert await nodes.takes() == [False, False]
+        await nodes.restart()
+        nodes.cut()
+        await trio.sleep(departures.SEAL_PATIENCE + 1)
+        assert await nodes.takes() == [False, False]
+        await nodes.members.propose(removing, "")
         assert not nodes.is_member()
         assert nodes.host.node.kv.registers.map.epoch < nodes.cluster.newest.epoch
         assert await nodes.takes() == [False, False]
@@ -161,18 +175,93 @@ def test_a_node_takes_no_write_between_the_check_and_its_removal(monkeypatch):
     play(story)
 
 
-@pytest.mark.full
-def test_a_node_takes_writes_again_if_another_map_comes_instead_of_its_removal():
+@pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_the_seal_of_an_interrupted_removal_ends_once_its_map_cannot_be_chosen(
+    restarts, monkeypatch
+):
+    monkeypatch.setattr(departures, "SEAL_PATIENCE", 2.0)
+
     async def story(nodes):
         await nodes.change(Drain)
         assert await nodes.settle()
-        present = await nodes.members.newest()
-        await handover_wait.await_handover(
-            nodes.operator.cluster, present.node(4), present.epoch, 5
-        )
-        await nodes.members.propose(present.with_operators(present.operators), "")
-        await nodes.host.node.life.keeper.wait_for(present.epoch + 1)
+        removing = await nodes.seal()
+        if restarts:
+            await nodes.restart()
+        await trio.sleep(4)
         assert await nodes.takes() == [True, True]
+        with pytest.raises(StaleEpoch):
+            await nodes.members.propose(removing, "")
+        assert nodes.cluster.newest.epoch == removing.epoch
+
+    play(story)
+
+
+def test_no_proposal_or_amendment_drops_a_node_with_a_doubtful_value(monkeypatch):
+    async def story(nodes):
+        members, other = nodes.members, nodes.cluster.machines[5]
+        await nodes.change(Drain)
+        assert await nodes.settle()
+        await nodes.store(doubtful.keep_ops(nodes.row, VALUE[1], 1))
+        present = await members.newest()
+        with pytest.raises(Busy, match="KV entries on node4"):  # as from a command of release 0.4
+            await members.propose(apply_edits(present, [Remove(nodes.host.name)]), "")
+        twin = NewNode(b"t" * 16, "twin", "zone", "", "twin", nodes.host.address, "")
+        with pytest.raises(Busy, match="KV entries on node4"):
+            await members.propose(apply_edits(present, [Replace(nodes.host.name, twin)]), "")
+        assert nodes.host.node.kv.registers.sealed_epoch == 0
+        with monkeypatch.context() as patch:
+            patch.setattr(driver, "blockers_of", lambda *_: Blockers((), (), ("held",)))
+            for out in ({other.number}, ()):
+                marked = present.begin(present.nodes, out=(out, ()), bend=False)
+                await members.propose(marked, "")
+                if out:
+                    await nodes.change(Remove)
+                present = await members.newest()
+            assert present.phase(METADATA) == 2
+        assert not await nodes.settle(3)
+        ((kept,),) = await nodes.ask("hints.doubtful", b"")
+        await nodes.ask("hints.resolve", (kept["id"],), True)
+        assert await nodes.settle()
+        assert not nodes.is_member()
+        assert (await nodes.operator.get(nodes.key, level="all")).values == (b"value",)
+
+    play(story, size=5)
+
+
+@pytest.mark.full
+def test_a_refused_removal_of_two_nodes_seals_neither():
+    async def story(nodes):
+        members, other = nodes.members, nodes.cluster.machines[5]
+        await members.change(await members.newest(), [Drain(nodes.host.name), Drain(other.name)])
+        assert await nodes.settle()
+        ops = doubtful.keep_ops(nodes.row, VALUE[1], 1)
+        await other.node.sync.run(effect for effect in [WriteLocal(ops)])
+        edits = [Remove(nodes.host.name), Remove(other.name)]
+        with pytest.raises(ConfigError, match="dfs hints doubtful"):
+            await members.change(await members.newest(), edits)
+        assert await nodes.takes() == [True, True]
+
+    play(story, size=5)
+
+
+def test_a_leaving_node_that_has_missed_phase_1_pushes_before_it_is_dropped(monkeypatch):
+    async def story(nodes):
+        replicas = nodes.cluster.newest.read_replicas
+        keys = (b"own/%d" % number for number in count())
+        key = next(k for k in keys if 4 in replicas(METADATA, partition_of_key(k)))
+        await nodes.host.node.kv.submit([(LONE_MINT, row_of(USER_SPACE, key), b"", b"alone")])
+        nodes.host.crash()
+        with monkeypatch.context() as patch:
+            patch.setattr(driver, "blockers_of", lambda *_: Blockers((), (), ("held",)))
+            await nodes.change(Remove)
+            await nodes.members.propose((await nodes.members.newest()).advance(), "")
+            patch.setattr(Synchroniser, "push", fail)
+            await nodes.restart()
+        assert not await nodes.settle(3)
+        nodes.host.node.life.rebalance.push = nodes.host.node.sync.push
+        assert await nodes.settle()
+        nodes.host.crash()
+        assert (await nodes.operator.get(key, level="all")).values == (b"alone",)
 
     play(story)
 
@@ -196,10 +285,6 @@ def test_a_node_that_only_the_operator_cannot_reach_is_not_taken_for_dead(monkey
 def test_a_leaving_node_takes_no_write_and_is_awaited_while_its_pushes_fail(monkeypatch):
     async def story(nodes):
         rebalance = nodes.host.node.life.rebalance
-
-        async def fail(*_):
-            await trio.lowlevel.checkpoint()
-            raise Busy("not now")
 
         with monkeypatch.context() as patch:
             patch.setattr(rebalance, "push", fail)
