@@ -41,6 +41,7 @@ async def test_a_group_of_many_pages_is_repaired_moved_counted_and_dropped():
     async with network, trio.open_nursery() as nursery:
         cluster = KeyspaceCluster(1, network, nursery, 3)
         await cluster.start()
+        await trio.sleep(3)  # The nodes listen, but have yet to admit each other.
         store, first = cluster.connect("client"), cluster.hosts[0]
         args = KeyspaceCatalog([keyspace]).encode(), b""
         for host in cluster.hosts:
