@@ -181,7 +181,9 @@ def test_umount_reports_data_that_found_no_space(small, mounted):
     name, where = mounted
     small.fill("chunks", FLOOR + 8 * MIB)
     assert write_synced(where / "kept", b"kept" * MIB) == 0
-    assert write_synced(where / "large", random.Random(4).randbytes(24 * MIB)) == errno.ENOSPC
+    # The file must not fit even if the garbage of other tests is collected meanwhile.
+    large = random.Random(4).randbytes(DISK - FLOOR)
+    assert write_synced(where / "large", large) == errno.ENOSPC
     small.fill("chunks", FLOOR // 4)
     done = small.cluster.dfs("umount", where, check=False)
     assert done.returncode == 1
