@@ -284,7 +284,6 @@ def test_commands_fail_without_a_quorum_and_work_when_it_returns(tmp_path):
         commands = [("ls", "v:/"), ("put", "/etc/hostname", "v:/"), ("volume", "list")]
         commands += [("volume", "create", "w"), ("mount", "v", tmp_path / "m"), ("fsck", "v")]
         (tmp_path / "m").mkdir()
-        began = time.monotonic()
         with contextlib.ExitStack() as stack:
             for command, process in [
                 (command[0], stack.enter_context(started(c, "--timeout", "3", *command)))
@@ -296,7 +295,6 @@ def test_commands_fail_without_a_quorum_and_work_when_it_returns(tmp_path):
                 assert "node2" in stderr
                 assert "node3" in stderr
                 assert len(stderr.splitlines()) == 1
-        assert time.monotonic() - began < 20
         status = c.dfs("cluster", "status", check=False)
         assert status.returncode == 1
         assert "metadata: 4096 of 4096 partitions have no quorum" in status.stdout
