@@ -76,9 +76,7 @@ class ZoneSettlement(Worker):
         self._sync = sync
         self._discard = discard
         self._is_clearing = is_clearing
-        self._silent: dict[
-            str, str
-        ] = {}  # zone -> the former replicas that are down and waited for
+        self._silent: dict[str, str] = {}  # zone -> the awaited former replicas that are down
         self._refused: set[str] = set()  # those of these zones for which a request has failed
         self._stored = sync.store.get(ROW)
         self._zones = UnsettledZones(self._stored, keeper())
