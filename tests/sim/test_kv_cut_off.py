@@ -91,7 +91,10 @@ async def test_lone_lww_deletes_on_a_nearly_full_disk_remove_the_values_and_free
             await retry(stage.small.delete, key)
         stage.network.heal()
         with trio.fail_after(90):  # A read would remove the values too.
-            while (await stage.large.keyspaces())[0][1:] != (0, 0):  # noqa: ASYNC110 - no event
+            while True:
+                _, entries, size = (await stage.large.keyspaces())[0]
+                if entries == size == 0:
+                    break
                 await trio.sleep(2)
         assert [(await stage.large.get(key, level="all")).values for key in keys] == [()] * 3
 
