@@ -194,6 +194,11 @@ def _expiry(seconds, nanoseconds):
     return trio.current_time() + seconds + nanoseconds / 1e9
 
 
+def _is_permission_check(_thread):
+    """The model has no `stat`, and its program has no stack in /proc."""
+    return True
+
+
 async def _run_without_thread(function, *args, **_options):
     await trio.lowlevel.checkpoint()
     return function(*args)
@@ -209,8 +214,7 @@ async def model_mount(world, name, volume, **options):
         mount_end,
         # The virtual clock would not wait for a thread.
         mock.patch.object(trio.to_thread, "run_sync", _run_without_thread),
-        # The model has no `stat`, and its program has no stack in /proc.
-        mock.patch.object(walks, "is_permission_check", lambda _thread: True),
+        mock.patch.object(walks, "is_permission_check", _is_permission_check),
     ):
         async with (
             world.filesystem(world.connect(name), volume, **options) as fs,

@@ -15,6 +15,7 @@ import trio
 
 from dfs.client.keys.store import open_store
 from dfs.client.paths import write_path
+from dfs.metadata.intents.ring import RING_SIZE
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.testing.clusters import whole_cluster
 from dfs.testing.clusters.chunk_cluster import SimClock
@@ -29,7 +30,6 @@ SETTLE = 0.7  # seconds in which the deferred work ends
 DELAY = 0.0002  # seconds that a message or a disk's sync takes
 PAGE = 4096
 LARGE_FILE = 16 << 20
-RING = 16 << 20  # bytes of an intent log; the simulator's usual one would be full most of the time
 CACHE = 1 << 20  # bytes of a mount's chunk cache, so that nearly all random reads miss it
 
 
@@ -263,5 +263,6 @@ def measure(name, seed=1):
     """Return the `Costs` of `COUNT` operations."""
     if name == "rpc":
         return run_seeded(rpc, seed=seed)
-    with mock.patch.object(whole_cluster, "RING", RING):
+    # The simulator's small intent logs would be full most of the time.
+    with mock.patch.object(whole_cluster, "RING", RING_SIZE):
         return run_seeded(_measure_in_cluster, OPERATIONS[name], seed, seed=seed)
