@@ -163,6 +163,8 @@ def expansion_of(setting: Redundancy) -> float:
 
 def scheme_of(chunk_id: bytes) -> Scheme | None:
     """The scheme of a stripe or a fragment, or None for a replicated chunk."""
+    if chunk_id[_CODED_HASHED:-4] != _CODED:
+        return None
     return scheme_in(redundancy_of(chunk_id))
 
 

@@ -6,6 +6,7 @@ fetch, which runs in a background task so that it survives the reader that start
 fetches adjacent parts at once, because the overhead of a fetch exceeds the cost of a part's bytes.
 """
 
+from collections import deque
 from collections.abc import Iterable
 from typing import Any, Protocol
 
@@ -18,6 +19,7 @@ from dfs.errors import DfsError
 
 LARGE, SMALL = 1 << 20, 64 << 10  # bytes of a part
 MAX_FETCH_PARTS = 4  # the most parts in one read-ahead fetch
+READ_ONCE = 32  # blocks that are remembered as read but not cached
 BUDGET = 64 << 20
 
 Key = tuple[bytes, int, int]  # (chunk id, part size, part number)
@@ -57,6 +59,7 @@ class ChunkCache:
         self.allowance = MemoryAllowance()
         self._parts: dict[Key, memoryview] = {}
         self._fetches: dict[Key, _Fetch] = {}
+        self._read_once: deque[Key] = deque(maxlen=READ_ONCE)
         self._fetching = 0  # bytes
         self.used = 0
         self._hits = 0
@@ -149,14 +152,21 @@ class ChunkCache:
         return key, data
 
     def _read_nowait(self, key: Key, chunk_length: int) -> memoryview | None:
-        """Read a block directly if that needs no wait, which is cheaper than starting a task."""
+        """Read a block directly if that needs no wait, which is cheaper than starting a task.
+
+        Such a block is cached only when it is read again soon. A random reader rarely returns to a
+        block, and filling new memory for each one costs more than reading some of them twice.
+        """
         chunk_id, size, number = key
         offset = size * number
         data = self._chunks.read_nowait(chunk_id, offset, min(size, chunk_length - offset))
         if data is None:
             return None
         view = memoryview(data)
-        self._add(key, view)
+        if key in self._read_once:
+            self._add(key, view)
+        else:
+            self._read_once.append(key)
         return view
 
     def _begin(self, key: Key) -> _Fetch:

@@ -10,6 +10,7 @@ from dfs.volume.items import Inode
 
 READAHEAD_MIN, READAHEAD_MAX = 1 << 20, 16 << 20
 SLACK = 2 << 20  # bytes by which the kernel's own read-ahead may deliver reads out of order
+NEAR_READS = 4  # reads in a row within `SLACK` that start the read-ahead, although they leave gaps
 
 
 class OpenHandle:
@@ -33,7 +34,7 @@ class FileHandle(OpenHandle):
     """One open of a file: its access mode, its locks and its read-ahead state."""
 
     __slots__ = (
-        "file", "locked_since", "locks", "next_read", "prefetched_to", "readable",
+        "file", "locked_since", "locks", "near_reads", "next_read", "prefetched_to", "readable",
         "sequential_reads", "window", "writable",
     )  # fmt: skip
 
@@ -45,6 +46,7 @@ class FileHandle(OpenHandle):
         self.locks: frozenset[tuple[bool, int]] | None = None  # (flock, owner) of those it took
         self.locked_since = 0  # when it last asked for a lock while it had none, like `mtime`
         self.next_read = 0  # the offset at which a sequential reader continues
+        self.near_reads = 0  # in a row, each within `SLACK` of `next_read`
         self.sequential_reads = 0
         self.prefetched_to = 0
         self.window = READAHEAD_MIN
@@ -62,7 +64,12 @@ class FileHandle(OpenHandle):
     def plan_readahead(self, offset: int, length: int) -> tuple[int, int] | None:
         """Record a read, and return the range (start, end) to prefetch, if any."""
         end = offset + length
-        if abs(offset - self.next_read) > SLACK:
+        distance = abs(offset - self.next_read)
+        self.near_reads = self.near_reads + 1 if distance <= SLACK else 0
+        # One random read in thirty lands near the last one in a file of 128 MiB, and the read-ahead
+        # would cost as much as thirty reads. A gap that is larger than the read needs more evidence.
+        continues = self.sequential_reads or distance <= length or self.near_reads >= NEAR_READS
+        if not (self.near_reads and continues):
             self.sequential_reads = 0
             self.next_read = self.prefetched_to = end
             self.window = READAHEAD_MIN

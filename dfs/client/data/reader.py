@@ -9,7 +9,7 @@ from dfs.base.codec import Buffer
 from dfs.client.data.cache import ChunkCache, join
 from dfs.client.data.change_queue import wait_for_changes
 from dfs.client.data.contents import find_extents, scan_extents
-from dfs.client.data.handles import READAHEAD_MAX, FileHandle
+from dfs.client.data.handles import FileHandle
 from dfs.client.data.openfile import OpenFile
 from dfs.client.posix.attributes import get_inode
 from dfs.client.session.session import Session
@@ -52,10 +52,10 @@ class FileReader:
             dirty = file.buffer.overlapping(offset, offset + length)
             if len(dirty) == 1 and dirty[0].start <= offset and dirty[0].end >= offset + length:
                 return join(dirty[0].read(offset, length), length)
-        small = not handle.sequential_reads and length <= SMALL_READ
         if handle.sequential_reads:
             handle.window = self._cache.fit_window(handle.window)
         ahead = handle.plan_readahead(offset, length)
+        small = handle.sequential_reads <= 1 and length <= SMALL_READ
         size, committed = await self._find_committed(
             file,
             offset,
@@ -71,7 +71,7 @@ class FileReader:
         if length <= 0:
             return b""
         dirty_end = min(offset + length, visible_end)
-        dirty = file.buffer.overlapping(offset, dirty_end)
+        dirty = file.buffer.overlapping(offset, dirty_end) if dirty_end > offset else []
         if ahead is not None and ahead[0] < size:
             start, end = ahead[0], min(ahead[1], size)
             coming = extents.plan_read(committed, start, end - start)
@@ -154,9 +154,8 @@ class FileReader:
         found = cached[2]
         if len(found) <= NO_SEARCH:
             return file.size, found
-        # Select the range and its possible read-ahead.
         i = max(bisect_right(found, start, key=_offset) - 1, 0)
-        j = bisect_left(found, end + READAHEAD_MAX, lo=i, key=_offset)
+        j = bisect_left(found, reach, lo=i, key=_offset)
         return file.size, found[i:j]
 
     def _choose_lookup(
