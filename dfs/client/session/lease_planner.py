@@ -25,11 +25,13 @@ from dfs.volume.view import View
 WRITE_AFTER = 3  # round trips in a directory, one of them a write, after which it is requested
 FILE_AFTER = 8  # the same for a single file; creating, writing and closing one takes fewer
 READ_AFTER = 8  # reads within `BUSY`; a program that polls gets no lease that writers must recall
+TOUR = 3  # different inodes after whose reads the steps on their paths count as reads too
 PASSES = 32  # steps through directories in quick succession that are no longer part of one path
 PASS_GAP = 0.5  # seconds without such a step after which they are counted anew
 BUSY = 2.0  # seconds
 ACTIVITY_WINDOW = 12.0  # seconds for which a round trip counts towards a write lease
 FOREIGN = 1.0  # seconds for which a commit of another session keeps its directories from leases
+FOREIGN_READ = 0.25  # the same for read leases, since readers often start when a writer has ended
 SAMPLE = 4  # inodes that are looked at in each such commit
 SCANNED = 32  # effects among which they are sought
 PAUSE_MIN, PAUSE_MAX = 1.0, 60.0  # seconds for which a contended inode is not requested
@@ -56,6 +58,7 @@ class _Demand(NamedTuple):
     at: float
     ancestry: tuple[Ino, ...]  # that all inodes of the operation have in common
     wrote: bool
+    steps: int  # round trips for the directories on the way to it
 
 
 class LeasePlanner:
@@ -66,14 +69,18 @@ class LeasePlanner:
         self._demands: deque[_Demand] = deque(maxlen=32)
         self._foreign: deque[tuple[float, Sequence[Effect]]] = deque(maxlen=8)
         self._contended: dict[AnyWish, tuple[float, float]] = {}  # -> (until when, pause)
-        self._passes, self._passed_at = 0, float("-inf")
+        self._passes = 0
+        self._passed_at = float("-inf")
+        self._steps = 0  # of the path that has led to the last read
 
     def is_demand(self, now: float, *, passing: bool) -> bool:
         """Whether a read counts towards a lease. `passing` marks the lookup of a directory.
 
         That is usually a step on the way to the real work, unless no other read follows.
         """
-        self._passes = self._passes + 1 if passing and now < self._passed_at + PASS_GAP else 0
+        follows = now < self._passed_at + PASS_GAP
+        self._steps = self._passes if follows and not passing else 0
+        self._passes = self._passes + 1 if follows and passing else 0
         self._passed_at = now
         return not passing or self._passes > PASSES
 
@@ -89,7 +96,7 @@ class LeasePlanner:
             if found and len(found[0]) <= MAX_DEPTH:
                 others = [set(path) for path in found[1:]]
                 common = tuple(ino for ino in found[0] if all(ino in path for path in others))
-                self._demands.append(_Demand(now, common, wrote))
+                self._demands.append(_Demand(now, common, wrote, self._steps))
 
     def note_foreign(self, effects: Sequence[Effect], now: float) -> None:
         """Record a commit of another session outside its write leases."""
@@ -151,7 +158,7 @@ class LeasePlanner:
             if write:
                 enough = len(served) >= (WRITE_AFTER if is_directory(view, root) else FILE_AFTER)
             else:
-                enough = len(served) >= READ_AFTER and served[-READ_AFTER].at >= now - window
+                enough = _count_reads(served, since=now - window) >= READ_AFTER
             if enough:
                 return Wish(root, write)
         return None
@@ -174,9 +181,8 @@ class LeasePlanner:
         if not write:  # Own write leases are worth more.
             rivals += [row.root for row in self._table.of(sid) if row.write]
         rivals += [root for root, rows in self._table.shared.items() if rows.keys() != {sid}]
-        used = {
-            ino for root in (*rivals, *self.written_by_others(now)) for ino in ancestry(view, root)
-        }
+        rivals += self.written_by_others(now, FOREIGN if write else FOREIGN_READ)
+        used = {ino for root in rivals for ino in ancestry(view, root)}
         best = 0
         for ino in path:
             if ino in used:
@@ -187,16 +193,28 @@ class LeasePlanner:
                 best = ino
         return best
 
-    def written_by_others(self, now: float) -> set[Ino]:
-        """Some directories and files that other sessions have just changed."""
+    def written_by_others(self, now: float, seconds: float = FOREIGN) -> set[Ino]:
+        """Some directories and files that other sessions have changed within `seconds`."""
         found: set[Ino] = set()
         for at, effects in self._foreign:
-            if at >= now - FOREIGN:
+            if at >= now - seconds:
                 keys = (key for e in effects for key in (e[3] if e[0] == OMITTED else e[1:2]))
                 changed = (key for key in keys if key[8] in (items.ENTRY, items.EXTENT))
                 found.update(int.from_bytes(key[:8]) for key in islice(changed, SAMPLE))
                 found.add(ROOT_INO)
         return found
+
+
+def _count_reads(demands: Sequence[_Demand], since: float) -> int:
+    """The round trips that count towards a read lease.
+
+    A program that polls one file gets no lease, however long the path is. A program that moves on
+    from file to file pays for the whole path each time, and should not do so for eight reads.
+    """
+    reads = [demand for demand in demands if demand.at >= since]
+    if len({demand.ancestry for demand in reads}) < TOUR:
+        return len(reads)
+    return len(reads) + sum(demand.steps for demand in reads)
 
 
 def is_shared_file(table: LeaseTable, view: View, ino: Ino) -> bool:

@@ -49,7 +49,7 @@ MAX_PENDING = 8 << 20  # bytes in all batches above which operations wait
 # Every batch must fit into one commit. These are the sizes from which an operation is measured
 # exactly, and from which it starts a new batch.
 MEASURED, LARGE = 32 << 10, 128 << 10
-ACTIVITY_WINDOW = 1.0  # seconds for which committed batches count as this session's current work
+ACTIVITY_WINDOW = 0.25  # seconds for which committed batches count as this session's current work
 PER_ITEM = 48  # estimated bytes of a range, or of an item without its value
 
 

@@ -54,6 +54,24 @@ def test_a_program_that_polls_gets_no_lease(view):
     assert planned_lease(planner_beside(), view, 30, wrote=False, every=1.0) is None
 
 
+@pytest.mark.parametrize(
+    ("inos", "depth", "wish"),
+    [
+        ((MINE, THEIRS, FILE), 2, Wish(ROOT_INO, False)),
+        ((MINE, THEIRS, FILE), 1, None),
+        ((FILE, FILE, FILE), 10, None),
+    ],
+)
+def test_the_paths_count_only_for_a_reader_that_moves_on(view, inos, depth, wish):
+    planner = planner_beside()
+    for ino in inos:
+        for _ in range(depth):
+            assert not planner.is_demand(100.0, passing=True)
+        assert planner.is_demand(100.0, passing=False)
+        planner.note_demand(view, [ino], 100.0, wrote=False)
+    assert planner.choose(view, ME, 100.0, BUSY) == wish
+
+
 def test_in_a_directory_that_others_change_only_a_busy_file_is_requested(view):
     planner = planner_beside()
     planner.note_foreign([(PUT, items.entry_key(MINE, 5), b"")], 100.0)
