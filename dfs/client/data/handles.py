@@ -67,7 +67,7 @@ class FileHandle(OpenHandle):
         distance = abs(offset - self.next_read)
         self.near_reads = self.near_reads + 1 if distance <= SLACK else 0
         # One random read in thirty lands near the last one in a file of 128 MiB, and the read-ahead
-        # would cost as much as thirty reads. A gap that is larger than the read needs more evidence.
+        # would cost as much as thirty reads. A gap larger than the read needs more evidence.
         continues = self.sequential_reads or distance <= length or self.near_reads >= NEAR_READS
         if not (self.near_reads and continues):
             self.sequential_reads = 0
