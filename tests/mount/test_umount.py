@@ -163,14 +163,14 @@ def test_a_stopping_mount_loses_nothing_when_writeback_is_late(
 
 @pytest.mark.full
 def test_a_mount_whose_volume_was_deleted_exits_cleanly(sides):
-    where = sides.mount("deleted")
+    where = sides.mount("deleted-while-mounted")
     file = os.open(where / "file", os.O_CREAT | os.O_WRONLY | os.O_APPEND)
-    refused = sides.cluster.dfs("volume", "delete", "--yes", "deleted", check=False)
+    refused = sides.cluster.dfs("volume", "delete", "--yes", "deleted-while-mounted", check=False)
     assert refused.returncode != 0
     assert f"is in use by mount {where} on " in refused.stderr
     assert "--force" in refused.stderr
     assert os.write(file, b"x") == 1
-    sides.cluster.dfs("volume", "delete", "--yes", "--force", "deleted")
+    sides.cluster.dfs("volume", "delete", "--yes", "--force", "deleted-while-mounted")
     wait_until(lambda: not os.access(where, os.F_OK), 10, "the mount knows of it")
     with pytest.raises(OSError, match="Input/output error"):
         os.write(file, b"y")
