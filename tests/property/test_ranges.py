@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dfs.cluster.keyspaces import ACTIVE, LWW, Keyspace, KeyspaceCatalog
+from dfs.errors import InvalidArgument
 from dfs.testing.clusters.chunk_cluster import SimClock
 from dfs.testing.kv.keyspace_cluster import KeyspaceCluster
 from dfs.testing.simulator.network import SimNetwork
@@ -48,6 +49,11 @@ async def check(separator, writes, scans):
                 await cluster.hosts[0].node.store.flush()
         for name, tail, low, high, reverse, size in scans:
             prefix, start, end = key_of((name, True, tail)), key_of(low), key_of(high)
+            if any(bound and not bound.startswith(prefix) for bound in (start, end)):
+                with pytest.raises(InvalidArgument, match="does not begin with the prefix"):
+                    await store.page(prefix, b"", size, start=start, end=end, reverse=reverse)
+                start = low and prefix + low[2]
+                end = high and prefix + high[2]
             if start and end and start > end:
                 start, end = end, start
             wanted = [
