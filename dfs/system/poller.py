@@ -2,8 +2,8 @@
 
 A process that answers small messages one by one spends a quarter of its Python calls on sleeping
 and waking in trio. So a task that is about to wait, while no other task can run, becomes the
-*leader* (Schmidt et al., "Leader/Followers", PLoP 2000). It calls poll(2) on its own descriptor, on
-those of a few recently busy readers, and on trio's epoll descriptor, which stands for all others.
+*leader* (Schmidt et al., "Leader/Followers", PLoP 2000). It waits in one epoll set for its own
+descriptor, those of the other readers, and trio's epoll descriptor, which stands for all the rest.
 When another reader's descriptor is ready, the leader calls that reader's callback directly.
 
 The leader falls back to waiting in trio when:
@@ -32,7 +32,6 @@ from trio.lowlevel import RunVar, Task, current_task, enable_ki_protection, wait
 
 log = logging.getLogger(__name__)
 
-WATCHED = 16  # descriptors that a leader waits for: poll(2) pays for each, every time
 STREAK = 4
 _MAX_TIMEOUT = 3600.0  # seconds of one poll
 
@@ -73,8 +72,8 @@ class Poller:
     """The poller of one trio run; `current_poller` returns it."""
 
     def __init__(self) -> None:
-        self._poll = select.poll()
-        self._watched: dict[int, _Reader | None] = {}  # oldest first; None: only its task reads it
+        self._poll: select.epoll  # once enabled; poll(2) would pay for each quiet connection
+        self._watched: dict[int, _Reader | None] = {}  # None: only its task reads it
         self._runnable: set[Task] = set()
         self._epoll = -1  # trio's, once enabled
         self._trio = select.poll()  # for `_epoll` alone
@@ -97,11 +96,12 @@ class Poller:
         trio.lowlevel.add_instrument(instrument)
         for _ in range(2):  # tasks scheduled before the instrument run in this pass or the next
             await trio.lowlevel.checkpoint()
-        self._poll.register(epoll, select.POLLIN)
+        self._poll = select.epoll()
+        self._poll.register(epoll, select.EPOLLIN)
         self._trio.register(epoll, select.POLLIN)
         self._interrupts = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         weakref.finalize(self, os.close, self._interrupts).atexit = False
-        self._poll.register(self._interrupts, select.POLLIN)
+        self._poll.register(self._interrupts, select.EPOLLIN)
         self._epoll = epoll
 
     @property
@@ -114,15 +114,18 @@ class Poller:
 
         Callbacks run meanwhile, so the caller must treat this like an await.
         """
-        return self._epoll >= 0 and self._serve_followers(-1, done)
+        return self._lead(-1, None, done)
 
     def interrupt(self) -> None:
         """Make `lead_until` check its condition. Any thread may call this, once enabled."""
         os.eventfd_write(self._interrupts, 1)
 
     async def wait_readable(self, fd: int) -> None:
-        """Like trio's `wait_readable`, but yield only if another task can run."""
-        if not self._lead(fd, None):
+        """Like trio's `wait_readable`, but yield only if another task can run.
+
+        Call `forget` before closing the descriptor.
+        """
+        if not self._lead(fd, None, None):
             await wait_readable(fd)
 
     async def serve(self, fd: int, read: Callable[[], bool]) -> None:
@@ -131,32 +134,27 @@ class Poller:
         `read` may be called in another task, and may find nothing to read.
         """
         reader = _Reader(read)
+        self.forget(fd)  # `wait_readable` may have left it without a reader.
         try:
             with reader.scope:
                 while not reader.over:
-                    if not self._lead(fd, reader):
+                    if not self._lead(fd, reader, None):
                         await wait_readable(fd)
                     reader.step()
         finally:
-            self._forget(fd)
+            self.forget(fd)
         if reader.error is not None:
             raise reader.error
 
-    def _lead(self, fd: int, mine: _Reader | None) -> bool:
-        """Serve other readers until `fd` is readable; return False if trio must run first."""
-        watched = self._watched
-        if self._epoll < 0:
-            return False
-        if fd not in watched:
-            if len(watched) == WATCHED:
-                self._forget(next(iter(watched)))
-            self._poll.register(fd, select.POLLIN)
-        watched[fd] = mine
-        return self._serve_followers(fd, None)
-
     @enable_ki_protection
-    def _serve_followers(self, fd: int, done: Callable[[], bool] | None) -> bool:
+    def _lead(self, fd: int, mine: _Reader | None, done: Callable[[], bool] | None) -> bool:
+        """Serve other readers until `fd` is readable or `done()`; False if trio must run first."""
         epoll, watched, runnable = self._epoll, self._watched, self._runnable
+        if epoll < 0:
+            return False
+        if fd >= 0 and fd not in watched:
+            self._poll.register(fd, select.EPOLLIN)
+            watched[fd] = mine
         status = current_task()._cancel_status
         while not (runnable or status.effectively_cancelled):
             if self._streak >= STREAK:
@@ -166,11 +164,13 @@ class Poller:
             left = self._next_deadline() - self._now()
             if left <= 0:
                 break
+            if left > _MAX_TIMEOUT:
+                left = _MAX_TIMEOUT
             if done is not None and done():
                 left = 0  # It still polls, so that a busy caller cannot starve the others.
             readable = served = False
             streak = 0
-            for ready, _ in self._poll.poll(1000 * min(left, _MAX_TIMEOUT)):
+            for ready, _ in self._poll.poll(left, len(watched) + 2):
                 if ready == fd:
                     readable = True
                 elif ready == epoll:
@@ -179,7 +179,7 @@ class Poller:
                     os.eventfd_read(ready)
                     served = True
                 elif (reader := watched[ready]) is None:
-                    self._forget(ready)  # it may be closed, or its task busy
+                    self.forget(ready)  # Its task may be busy, and it would stay readable.
                 elif not runnable:  # else this one may have been cancelled just now
                     reader.step()
                     served = True
@@ -193,10 +193,14 @@ class Poller:
         self._streak = 0
         return False
 
-    def _forget(self, fd: int) -> None:
+    def forget(self, fd: int) -> None:
+        """Stop watching a descriptor."""
         if fd in self._watched:
             del self._watched[fd]
-            self._poll.unregister(fd)
+            try:
+                self._poll.unregister(fd)
+            except OSError as e:
+                log.debug("descriptor %d was closed while it was watched: %s", fd, e)
 
 
 _poller: RunVar[Poller] = RunVar("poller")

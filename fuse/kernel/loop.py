@@ -29,6 +29,7 @@ import logging
 import os
 import select
 from collections.abc import Callable, Container, Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from time import perf_counter
 from typing import Any
@@ -130,7 +131,8 @@ class RequestLoop:
 
         Raises `ConfigError` if the kernel is too old.
         """
-        with self._scope:
+        with self._scope, ExitStack() as stack:
+            stack.callback(self._poller.forget, self.device)
             if self._requests.agreement is None:
                 await self._answer_init()
                 self._requests.agreed(self.agreement)

@@ -9,7 +9,7 @@ import pytest
 import trio
 from trio.lowlevel import current_task
 
-from dfs.system.poller import STREAK, WATCHED, current_poller
+from dfs.system.poller import STREAK, current_poller
 from tests.unit.system.support import TIMEOUT, Passes, enabled
 
 pytestmark = pytest.mark.realtime
@@ -50,10 +50,10 @@ async def test_messages_take_no_pass_of_the_scheduler(pair):
     assert await rally(await enabled(), pair(), 100) < 10
 
 
-async def test_more_readers_than_are_watched_are_all_served(pair):
+async def test_many_readers_are_all_served(pair):
     poller = await enabled()
     async with trio.open_nursery() as nursery:
-        for _ in range(2 * WATCHED):
+        for _ in range(32):
             nursery.start_soon(rally, poller, pair(), 50)
     assert not poller._watched
 
@@ -158,4 +158,14 @@ async def test_a_descriptor_that_was_closed_is_forgotten(pair):
     await poller.wait_readable(ours.fileno())
     ours.close()
     assert await rally(poller, ends, 100) < 10
+    assert await rally(poller, pair(), 100) < 10  # One of these has its number.
     assert not poller._watched
+
+
+async def test_a_forgotten_descriptor_that_is_open_elsewhere_disturbs_no_leader(pair):
+    poller, (ours, theirs), ends = await enabled(), pair(), pair()
+    theirs.send(b"x")
+    with ours.dup() as copy:
+        await poller.wait_readable(copy.fileno())
+        poller.forget(copy.fileno())
+    assert await rally(poller, ends, 100) < 10
