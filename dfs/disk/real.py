@@ -37,6 +37,7 @@ RWF_DONTCACHE = 0x80  # <linux/fs.h>
 ZEROS = bytes(1 << 16)
 SYNCS = 8  # the median of this many recent syncs decides whether the device is fast
 _ALL_SLOW = (1 << SYNCS) - 1
+WARY_SYNCS = 2 * SYNCS  # after so many quick syncs in a row, no slow one is remembered
 QUICK_SYNC = 0.001  # seconds
 STALL = 0.02  # seconds; one sync this slow moves the following syncs to a thread
 
@@ -170,21 +171,20 @@ class RealFile:
                 self._direct = os.open(f"/proc/self/fd/{self._fd}", flags)
             except OSError:
                 self._direct = _NONE
-        done = 0
-        while done < len(pages):
-            done = done // PAGE * PAGE
-            done += self._write_pages(pages[done:], start + done)
-
-    def _write_pages(self, pages: memoryview, at: int) -> int:
-        if self._direct >= 0:
+        while True:
             try:
-                return os.pwrite(self._direct, pages, at)
+                done = os.pwrite(self._direct if self._direct >= 0 else self._fd, pages, start)
             except OSError as e:
-                if e.errno != errno.EINVAL:
+                if e.errno != errno.EINVAL or self._direct < 0:
                     raise
                 os.close(self._direct)  # the device needs a larger alignment
                 self._direct = _NONE
-        return os.pwrite(self._fd, pages, at)
+                continue
+            if done == len(pages):
+                return
+            done -= done % PAGE
+            pages = pages[done:]
+            start += done
 
     def pwrite(self, data: Buffer, offset: int) -> None:
         """See `DiskFile.pwrite`."""
@@ -276,6 +276,7 @@ class RealDisk:
         self._syncs = LatencyHistogram()
         self._quick = False
         self._run_delay = RunDelay()
+        self._wary = WARY_SYNCS  # syncs for which waits for a CPU are still measured
         self._syncing: list[float] = []  # the start times of the syncs in progress
         weakref.finalize(self, self._pool.close)
         if not os.path.isdir(self._root):
@@ -442,7 +443,13 @@ class RealDisk:
         return False
 
     def _timed(self, fdatasync: Callable[[], None]) -> None:
-        start, delayed = perf_counter(), self._run_delay.seconds()
+        """Run a sync, and decide from its duration where the next ones run.
+
+        Measuring the wait for a CPU costs nearly as much CPU time as the sync, so it is done only
+        for a while after a slow one. The first slow sync after that counts in full.
+        """
+        start = perf_counter()
+        delayed = self._run_delay.seconds() if self._wary else None
         self._syncing.append(start)
         try:
             fdatasync()
@@ -451,7 +458,13 @@ class RealDisk:
         took = perf_counter() - start
         self._syncs.observe(took)
         if took >= QUICK_SYNC:
-            took -= self._run_delay.seconds() - delayed
+            self._wary = WARY_SYNCS
+            if delayed is not None:
+                took -= self._run_delay.seconds() - delayed
+        elif (wary := self._wary) > 0:
+            self._wary = wary - 1
+        elif self._quick:
+            return
         self._slow = (self._slow << 1 | (took >= QUICK_SYNC)) & _ALL_SLOW
         self._unproven = SYNCS - 1 if took > STALL else max(self._unproven - 1, 0)
         self._quick = not self._unproven and self._slow.bit_count() < SYNCS // 2

@@ -58,6 +58,18 @@ async def test_waits_for_a_cpu_do_not_make_a_medium_slow(tmp_path, monkeypatch, 
     disk.close()
 
 
+async def test_waits_for_a_cpu_are_measured_only_after_a_slow_sync(tmp_path, monkeypatch):
+    readings = []
+    monkeypatch.setattr(RunDelay, "seconds", lambda _: readings.append(True) or _now[0])
+    disk = RealDisk(tmp_path)
+    await places(disk, 0, 50)
+    readings.clear()
+    await places(disk, 0, 50)
+    assert not readings
+    assert all(await places(disk, STALL / 2, 20)), "the machine has become busy"
+    disk.close()
+
+
 async def test_an_error_of_a_sync_is_raised_wherever_it_ran(tmp_path):
     disk = RealDisk(tmp_path)
 
