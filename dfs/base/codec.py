@@ -9,6 +9,7 @@ a long array is therefore first checked by a pass that allocates nothing. Short 
 only 8 MiB in total and need no check.
 """
 
+from collections.abc import Callable
 from typing import Any
 
 import msgpack
@@ -22,10 +23,8 @@ SHORT = 1024  # the longest array that is allocated without a check
 Buffer = bytes | bytearray | memoryview
 
 
-def pack(value: Any) -> bytes:
-    """Encode one value; raises TypeError or OverflowError on a type outside the module's list."""
-    packed: bytes = _packer.pack(value)
-    return packed
+# Encodes one value; raises TypeError or OverflowError on a type outside the module's list.
+pack: Callable[[Any], bytes] = _packer.pack
 
 
 def unpack(data: Buffer) -> Any:
@@ -37,9 +36,7 @@ def unpack(data: Buffer) -> Any:
         raise RemoteProtocolError(f"message of {len(data)} bytes is over the limit of {MAX_SIZE}")
     try:
         try:
-            return msgpack.unpackb(
-                data, use_list=False, raw=False, strict_map_key=False, max_array_len=SHORT
-            )
+            return msgpack.unpackb(data, use_list=False, strict_map_key=False, max_array_len=SHORT)
         except ValueError:
             if len(data) <= SHORT:
                 raise
@@ -47,6 +44,6 @@ def unpack(data: Buffer) -> Any:
         elements = msgpack.Unpacker(max_buffer_size=len(data))
         elements.feed(data)
         elements.skip()
-        return msgpack.unpackb(data, use_list=False, raw=False, strict_map_key=False)
+        return msgpack.unpackb(data, use_list=False, strict_map_key=False)
     except (ValueError, TypeError, msgpack.exceptions.UnpackException, RecursionError) as e:
         raise RemoteProtocolError(f"undecodable message: {type(e).__name__}: {e}") from e
