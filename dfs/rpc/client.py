@@ -15,7 +15,7 @@ from typing import Any
 
 import trio
 from outcome import Error, Value
-from trio.lowlevel import Task, reschedule
+from trio.lowlevel import Abort, Task, reschedule
 
 from dfs.auth.credentials import Credential, PeerIdentity, RevocationCheck, never_revoked
 from dfs.auth.local_trust import VARIABLE, LocalTrust
@@ -51,6 +51,7 @@ CONNECT_TIMEOUT = 3.0  # seconds for connecting and greeting
 QUEUE_LIMIT = 64 << 20  # bytes in the send queue before requests are held back
 BACKLOG_LIMIT = 256 << 20  # bytes held back before requests are refused with `Busy`
 ACK_TIMEOUT = 1.0  # seconds without a TCP acknowledgement before a connection may be aborted
+_MAX_DEADLINE = 0xFFFFFFFF  # milliseconds that fit into a frame
 _JIFFIES = 0.01  # seconds; the resolution of the kernel's figure
 _BACKOFF = (0.05, 1.0)  # seconds: first and longest pause after a failed connect
 
@@ -82,9 +83,9 @@ class PendingRequest:
 
     def __init__(
         self, method: str, meta: bytes, data: Buffers, size: int, timeout: float, priority: int,
-        epoch: int, *, cast: bool = False,
+        epoch: int, task: Task | None, on_reply: OnReply | None, link: "Link",
     ) -> None:  # fmt: skip
-        self.cast = cast
+        self.cast = task is None and on_reply is None
         self.method = method
         self.meta = meta
         self.data = data
@@ -95,9 +96,15 @@ class PendingRequest:
         self.deadline = 0.0
         self.stream = 0  # 0 = not sent
         self.timer: Timer | None = None  # None = answered
-        self.task: Task | None = None
-        self.on_reply: OnReply | None = None
-        self.link: Link | None = None
+        self.task = task
+        self.on_reply = on_reply
+        self.link = link
+
+    def abandon(self, _raise_cancel: object) -> Abort:
+        """Give the request up, because its waiting task was cancelled."""
+        self.task = None
+        self.link.forget(self)
+        return Abort.SUCCEEDED
 
     def finish(self, answer: tuple[Any, Buffer] | DfsError) -> None:
         """Deliver the reply or error to the waiting task or the callback."""
@@ -193,7 +200,6 @@ class Link:
     def submit(self, pending: PendingRequest) -> None:
         """Send or queue a request, or fail it from the timer task; raises `LocalProtocolError`."""
         now = self._now()
-        pending.link = self
         pending.deadline = deadline = now + pending.timeout
         channel = self._channel
         wants_reply = not pending.cast
@@ -212,9 +218,7 @@ class Link:
             and not self._backlog
             and channel.connection.queue.size < QUEUE_LIMIT
         ):
-            self._send(
-                channel, pending, now, at_once=len(self._streams) + wants_reply <= MAX_UNBATCHED
-            )
+            self._send(channel, pending, now, len(self._streams) + wants_reply <= MAX_UNBATCHED)
             if wants_reply:
                 pending.timer = self._timers.at(deadline, self._expire, pending)
             return
@@ -237,12 +241,12 @@ class Link:
             self._running = True
             self._nursery.start_soon(self._run)
 
-    def _send(
-        self, channel: Channel, pending: PendingRequest, now: float, *, at_once: bool
-    ) -> None:
+    def _send(self, channel: Channel, pending: PendingRequest, now: float, at_once: bool) -> None:
         """With `at_once`, write to the socket now instead of leaving that to the sender task."""
         connection, priority = channel.connection, pending.priority
-        milliseconds = min(max(int((pending.deadline - now) * 1000), 1), 0xFFFFFFFF)
+        milliseconds = int((pending.deadline - now) * 1000)
+        if not 0 < milliseconds < _MAX_DEADLINE:
+            milliseconds = _MAX_DEADLINE if milliseconds > 0 else 1
         kind, stream = (CAST, 0) if pending.cast else (REQUEST, self._stream + 1)
         if at_once and not pending.data:
             frame = connection.head(
@@ -469,7 +473,7 @@ class Link:
 
     def _handle(self, events: list[Event]) -> bool:
         """Deliver replies; always returns True, because a client can accept any number."""
-        streams, cancel = self._streams, self._timers.cancel
+        streams = self._streams
         breaker = self._breaker
         now = self._now()
         for kind, stream, _, _, _, value, data in events:
@@ -477,7 +481,7 @@ class Link:
             if pending is None or pending.timer is None:
                 self._counts["late"] += 1
                 continue
-            cancel(pending.timer)
+            self._timers.cancel(pending.timer, now)
             breaker.answers += 1
             self._answers += 1
             self._seconds += now - pending.deadline + pending.timeout

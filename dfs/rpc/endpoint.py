@@ -5,7 +5,7 @@ from random import Random
 from typing import Any
 
 import trio
-from trio.lowlevel import Abort, current_task, wait_task_rescheduled
+from trio.lowlevel import current_task, wait_task_rescheduled
 
 from dfs.auth.audit import AuditLog
 from dfs.auth.credentials import Credential, RevocationCheck, never_revoked
@@ -153,14 +153,13 @@ class RpcEndpoint:
         size = 0
         if data:
             data, size = gather(data)
+        link = pool.link(to, priority, size)
+        epoch = epoch or self._epoch()
         pending = PendingRequest(
-            method, meta, data, size, timeout, priority, epoch or self._epoch(),
-            cast=task is None and on_reply is None,
-        )  # fmt: skip
-        pending.task = task
-        pending.on_reply = on_reply
+            method, meta, data, size, timeout, priority, epoch, task, on_reply, link
+        )
         self._counts["calls"] += 1
-        pool.link(to, priority, size).submit(pending)
+        link.submit(pending)
         return pending
 
     async def call(
@@ -178,14 +177,7 @@ class RpcEndpoint:
         pending = self._submit(
             to, method, args, data, timeout, priority, epoch, current_task(), None
         )
-
-        def abandon(_: object) -> Abort:
-            pending.task = None
-            if pending.link is not None:
-                pending.link.forget(pending)
-            return Abort.SUCCEEDED
-
-        answer: tuple[Any, Buffer] = await wait_task_rescheduled(abandon)
+        answer: tuple[Any, Buffer] = await wait_task_rescheduled(pending.abandon)
         return answer
 
     def request(

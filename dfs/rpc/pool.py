@@ -17,6 +17,7 @@ from dfs.system.threads import ThreadPool
 from dfs.wire.connection import Connection
 
 BULK_SIZE = 64 << 10  # a request with more data than this is bulk whatever its priority
+_BULK = int(Priority.BULK)  # An enum member is slow to look up and to compare.
 MAX_SEND_THREADS = 8  # for all bulk links together; one event loop cannot keep more of them busy
 
 
@@ -54,7 +55,7 @@ class LinkPool:
 
     def link(self, address: str, priority: int, size: int) -> Link:
         """The link for a request of this priority with `size` bytes of data."""
-        bulk = priority >= Priority.BULK or size > BULK_SIZE
+        bulk = priority >= _BULK or size > BULK_SIZE
         links = self._bulk if bulk else self._control
         link = links.get(address)
         if link is None:

@@ -51,6 +51,7 @@ from dfs.errors import (
 from dfs.rpc.budget import ConnectionShare, RequestBudget
 from dfs.rpc.client import MAX_UNBATCHED, first_error
 from dfs.rpc.grant_cache import GrantCache
+from dfs.rpc.handler_tasks import HandlerTasks
 from dfs.rpc.message_batch import MessageBatch
 from dfs.rpc.tls import HANDSHAKE, TlsChannel
 from dfs.rpc.traffic import VOLUME_METHODS, ClientTraffic, TrafficTable
@@ -162,6 +163,7 @@ class RpcServer:
     async def run(self, listener: socket.socket) -> None:
         """Accept and serve until cancelled."""
         async with trio.open_nursery() as nursery:
+            workers = HandlerTasks(nursery)
             while True:
                 try:
                     sock, source = await accept(listener)
@@ -171,25 +173,26 @@ class RpcServer:
                     log.error("cannot accept a connection: %s", explain(e))  # noqa: TRY400 - no traceback: the system lacks something
                     await trio.sleep(0.2)
                     continue
-                nursery.start_soon(_ServerConnection(self, nursery, sock, source).run)
+                nursery.start_soon(_ServerConnection(self, workers, sock, source).run)
 
 
 class _ServerConnection:
     """One accepted connection."""
 
     __slots__ = (
-        "_channel", "_charge", "_closed", "_drained", "_grants", "_identity", "_nursery", "_peer",
-        "_revoked", "_senders", "_server", "_share", "_tasks", "_traffic",
+        "_channel", "_charge", "_closed", "_drained", "_grants", "_identity", "_peer",
+        "_permitted", "_revoked", "_senders", "_server", "_share", "_tasks", "_traffic", "_workers",
     )  # fmt: skip
 
     def __init__(
-        self, server: RpcServer, nursery: trio.Nursery, sock: socket.socket, source: str
+        self, server: RpcServer, workers: HandlerTasks, sock: socket.socket, source: str
     ) -> None:
         self._server = server
-        self._nursery = nursery
+        self._workers = workers
         self._peer = source
         self._channel = Channel(sock, server.greet(), self._progress, STALL_TIMEOUT)
         self._senders = CallerRole.ANYBODY  # the roles in which the peer may send
+        self._permitted: set[str] = set()  # the methods that these roles have allowed so far
         self._grants: Grants | None = None  # further restricts a user
         self._identity = ""  # the authenticated identity, if any
         self._revoked = ""  # why the peer's access was revoked
@@ -281,6 +284,13 @@ class _ServerConnection:
             )
         return None
 
+    def _roles_permit(self, method: str) -> bool:
+        """Check a method against the peer's roles; flags are slow, so a success is remembered."""
+        if self._senders is not CallerRole.ANYBODY and not SENDERS[method] & self._senders:
+            return False
+        self._permitted.add(method)
+        return True
+
     def _permit(self, grants: "Grants", method: str, args: tuple[Any, ...]) -> None:
         if why := grants.refuses(method, args):
             raise self._forbidden(method, why)
@@ -316,6 +326,7 @@ class _ServerConnection:
             except Forbidden as e:
                 self._revoked = str(e)
         self._senders = CallerRole.FORMER if self._revoked else senders
+        self._permitted.clear()
 
     def close_if_revoked(self) -> None:
         """Disconnect a revoked peer, so that it can reconnect with a new credential."""
@@ -343,14 +354,16 @@ class _ServerConnection:
     def _handle_batch(self, events: list[Event]) -> bool:
         """Handle a batch of messages; return whether the reply queue has space for more."""
         channel, turn = self._channel, self._server.turn
+        queue = channel.connection.queue
         if events:
             turn.begin()
             try:
                 self._handle(events)
-                channel.flush()
+                if queue.size:
+                    channel.flush()
             finally:
                 turn.end()
-        return channel.connection.queue.size <= REPLY_LIMIT
+        return queue.size <= REPLY_LIMIT
 
     async def _receive_more(self) -> list[Event]:
         with trio.move_on_after(STALL_TIMEOUT):
@@ -388,7 +401,7 @@ class _ServerConnection:
     def _handle(self, events: list[Event]) -> None:
         server = self._server
         handlers, counts, methods = server.handlers, server.counts, server.methods
-        senders, grants, audit = self._senders, self._grants, server.audit
+        audit = server.audit
         now, traffic = server.clock.monotonic(), self._traffic
         charge, self._charge = self._charge, 0  # a large frame is the only one in its batch
         for kind, stream, priority, epoch, milliseconds, value, data in events:
@@ -412,9 +425,10 @@ class _ServerConnection:
             if served is None:  # handlers may be added while serving
                 served = methods[method] = [0, 0, 0.0]
             served[0] += 1
+            grants = self._grants  # The previous handler may have changed roles and grants.
             deadline = now + milliseconds / 1000 if milliseconds else float("inf")
             context = RequestContext(self._peer, epoch, deadline, priority, grants, self._identity)
-            if senders is not CallerRole.ANYBODY and not SENDERS[method] & senders:
+            if method not in self._permitted and not self._roles_permit(method):
                 self._refuse(wants_reply, stream, priority, method, self._forbidden(method))
                 continue
             check = CHECKS.get(method)
@@ -435,7 +449,7 @@ class _ServerConnection:
                 continue
             if isinstance(outcome, tuple):
                 if wants_reply:
-                    self._reply(stream, priority, method, outcome, at_once=len(events) == 1)
+                    self._reply(stream, priority, method, outcome, len(events) == 1)
             elif self._tasks >= TASK_LIMIT:
                 if not isinstance(outcome, Deferred):
                     outcome.close()  # type: ignore[attr-defined]  # what is neither is a coroutine
@@ -444,14 +458,11 @@ class _ServerConnection:
             else:
                 self._tasks += 1
                 taken, charge = charge, 0
+                request = wants_reply, stream, priority, method, taken, now
                 if isinstance(outcome, Deferred):
-                    outcome.bind(
-                        partial(self._answered, wants_reply, stream, priority, method, taken, now)
-                    )
-                    continue
-                self._nursery.start_soon(
-                    self._finish, outcome, wants_reply, stream, priority, method, taken, now
-                )
+                    outcome.bind(partial(self._answered, *request))
+                else:
+                    self._workers.start_soon(partial(self._finish, outcome, *request))
         if charge:
             self._uncharge(charge)
 
@@ -469,7 +480,7 @@ class _ServerConnection:
         if isinstance(answer, Exception):
             self._refuse(wants_reply, stream, priority, method, answer)
         elif wants_reply:
-            self._reply(stream, priority, method, answer, at_once=self._tasks == 1)
+            self._reply(stream, priority, method, answer, self._tasks == 1)
         self._tasks -= 1
         self._uncharge(charge)
         if (latency := self._server.latencies.get(method)) is not None:
@@ -497,7 +508,7 @@ class _ServerConnection:
             self._refuse(wants_reply, stream, priority, method, e)
         else:
             if wants_reply:
-                self._reply(stream, priority, method, reply)
+                self._reply(stream, priority, method, reply, self._tasks <= MAX_UNBATCHED + 1)
         finally:
             self._tasks -= 1
             self._uncharge(charge)
@@ -512,9 +523,7 @@ class _ServerConnection:
         else:
             self._channel.wake()
 
-    def _reply(
-        self, stream: int, priority: int, method: str, reply: Reply, *, at_once: bool = False
-    ) -> None:
+    def _reply(self, stream: int, priority: int, method: str, reply: Reply, at_once: bool) -> None:
         """Queue a reply, or with `at_once` send it without waiting for others."""
         if self._closed:
             return

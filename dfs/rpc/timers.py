@@ -4,7 +4,8 @@ A trio cancel scope per request costs 7 us, and a heap entry 0.5 us. Most timers
 early, so cancelling only marks the entry, and the heap is rebuilt once half of it is dead.
 
 Cancelling the earliest timer also moves the task's alarm, which avoids a useless wake-up. That
-costs 5 us, so it is done at most `_ALARMS` times a second.
+costs 5 us, so it is done at most `_ALARMS` times a second. Beyond that rate the alarm stays where
+it is, until a later cancellation finds it about to ring and postpones it.
 """
 
 from collections.abc import Callable
@@ -14,21 +15,25 @@ from typing import Any
 
 import trio
 
+from dfs.base.clock import current_clock
+
 # [when, serial, function or None once cancelled or fired, arguments]; compared by (when, serial)
 Timer = list[Any]
 _MIN_DEAD = 512
 _ALARMS = 100  # a second, on average
 _BURST = 0.1  # seconds' worth of them at once
+_IMMINENT = 0.005  # seconds before a useless alarm from which it is postponed
 
 
 class Timers:
     """Calls functions at given trio times, in order of (time, registration)."""
 
-    __slots__ = ("_alarm", "_dead", "_heap", "_next", "_ready", "_scope", "_serial")
+    __slots__ = ("_alarm", "_dead", "_heap", "_next", "_now", "_ready", "_scope", "_serial")
 
     def __init__(self) -> None:
         self._heap: list[Timer] = []
         self._ready: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
+        self._now = trio.current_time
         self._serial = 0
         self._dead = 0
         self._next = -inf  # when the alarm may be set anew for a cancelled timer
@@ -50,8 +55,8 @@ class Timers:
         if self._scope is not None:
             self._scope.cancel()
 
-    def cancel(self, timer: Timer) -> None:
-        """Forget a timer; fine if it fired already."""
+    def cancel(self, timer: Timer, now: float | None = None) -> None:
+        """Forget a timer; fine if it fired already. A caller that knows the time passes it."""
         if timer[2] is None:
             return
         timer[2] = None
@@ -61,12 +66,20 @@ class Timers:
             self._heap = [t for t in self._heap if t[2] is not None]
             heapify(self._heap)
             self._dead = 0
-        if timer[0] <= self._alarm and self._scope is not None:
-            now = trio.current_time()
+        scope = self._scope
+        if scope is None:
+            return
+        if timer[0] <= self._alarm:
+            now = self._now()
             turn = max(self._next, now - _BURST)
             if turn <= now:
                 self._next = turn + 1 / _ALARMS
-                self._scope.deadline = self._alarm = self._first()
+                scope.deadline = self._alarm = self._first()
+        elif now is not None and self._alarm < now + _IMMINENT:
+            # The next timer will probably be due after this one, and then leaves the alarm alone.
+            alarm = min(self._first(), timer[0])
+            if alarm > self._alarm:
+                scope.deadline = self._alarm = alarm
 
     def _first(self) -> float:
         """When the first live timer is due; forgets the dead ones before it."""
@@ -81,12 +94,13 @@ class Timers:
 
     async def run(self) -> None:
         """Serve until cancelled; what a function raises ends it."""
+        self._now = current_clock()
         while True:
             # Only what was ready before this turn: one that calls `soon` cannot starve others.
             ready, self._ready = self._ready, []
             for fn, args in ready:
                 fn(*args)
-            now = trio.current_time()
+            now = self._now()
             # `cancel` may replace the heap while a function runs, hence no local alias.
             while self._heap and self._heap[0][0] <= now:
                 timer = heappop(self._heap)

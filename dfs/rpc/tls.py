@@ -76,7 +76,7 @@ class TlsChannel(Channel):
 
     def _receive_nowait(self) -> int:
         connection, read, incoming = self.connection, self._read, self._incoming
-        buffer = connection.next_buffer()
+        buffer = connection.decoder.vacant or connection.next_buffer()
         size, n = len(buffer), 0
         try:
             while n < size:

@@ -303,21 +303,25 @@ class Channel:
         This avoids waking the task (`dfs.system.poller`). Errors are as for `receive`.
         """
         connection = self.connection
+        decoder = connection.decoder
 
         def read() -> bool:
             n = self._receive_nowait()
-            return (n < 0 or handle(connection.received(n))) and self._drained and connection.idle
+            if n >= 0 and not handle(connection.received(n)):
+                return False
+            return self._drained and (decoder.vacant is not None or decoder.idle)
 
         await current_poller().serve(self.sock.fileno(), read)
 
     def _receive_nowait(self) -> int:
         """Receive into the connection's buffer; return the byte count, or -1 if none are ready."""
+        connection = self.connection
         try:
-            n = self.sock.recv_into(self.connection.next_buffer())
+            n = self.sock.recv_into(connection.decoder.vacant or connection.next_buffer())
         except BlockingIOError:
             return -1
         if not n:
-            self.connection.eof()
+            connection.eof()
             raise EOFError
         # After a few small messages the socket is nearly always empty: trying again right away
         # would cost a system call and an exception.  Bulk keeps coming.
@@ -403,7 +407,7 @@ class Channel:
             self.flush()
             return
         try:
-            n = self.sock.sendmsg((frame,))
+            n = self.sock.send(frame)
         except OSError:  # as in `flush`
             n = 0
         if n < len(frame):

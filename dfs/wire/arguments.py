@@ -6,7 +6,6 @@ the node's state or on the content of a large argument.
 
 from collections.abc import Callable
 from enum import Flag, auto
-from operator import call
 from typing import Any, NamedTuple
 
 from dfs.errors import InvalidArgument
@@ -30,12 +29,13 @@ class ArgumentType(NamedTuple):
 
     words: str
     test: Test
+    least: int | None = None  # if set, `test` accepts exactly the integers from this one on
 
 
 def number(least: int = 0) -> ArgumentType:
     """A whole number."""
     words = "a whole number" if least < 0 else f"a whole number from {least}"
-    return ArgumentType(words, lambda v: v.__class__ is int and v >= least)
+    return ArgumentType(words, lambda v: v.__class__ is int and v >= least, least)
 
 
 def text(most: int = 1 << 16) -> ArgumentType:
@@ -96,13 +96,18 @@ class RpcMethod(NamedTuple):
 
 def checker(name: str, method: RpcMethod) -> Callable[[tuple[Any, ...]], None]:
     """A function that raises `InvalidArgument` for arguments that the method does not take."""
-    tests = tuple(kind.test for _, kind in method.takes)
+    tests = tuple((kind.least, kind.test) for _, kind in method.takes)
     most = len(tests)
     least = most if method.needed < 0 else method.needed
 
     def check(args: tuple[Any, ...]) -> None:
-        if not (least <= len(args) <= most and all(map(call, tests, args))):
+        if not least <= len(args) <= most:
             raise InvalidArgument(_wrong(name, method, args))
+        for index, value in enumerate(args):
+            lowest, test = tests[index]
+            # Most arguments are integers, which need no call.
+            if not (test(value) if lowest is None else type(value) is int and value >= lowest):
+                raise InvalidArgument(_wrong(name, method, args))
 
     return check
 

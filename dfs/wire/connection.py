@@ -32,6 +32,7 @@ from dfs.wire.frame import CAST, ERROR, GOODBYE, HELLO, KIND_NAMES, REPLY, REQUE
 from dfs.wire.outgoing import SendQueue
 
 PROTOCOL = 1
+_CALLS = (REQUEST, CAST)
 _GREETING_LIMIT = 64 << 10  # the largest frame before the handshake
 
 # (kind, stream, priority, epoch, deadline in ms, value, data)
@@ -98,11 +99,10 @@ class Connection:
     """The protocol state of one side of a connection."""
 
     __slots__ = (
-        "_decoder",
-        "_error",
         "_expected",
         "_me",
         "_sendable",
+        "decoder",
         "peer",
         "queue",
         "refusal",
@@ -123,9 +123,8 @@ class Connection:
         self.peer: Greeting | None = None
         self.refusal: DfsError | None = None  # if set, the reply to the peer's HELLO
         self.queue = SendQueue()
-        self._decoder = frame.FrameDecoder(max_meta=_GREETING_LIMIT, max_data=0, single=True)
+        self.decoder = frame.FrameDecoder(max_meta=_GREETING_LIMIT, max_data=0, single=True)
         self._me = Greeting(PROTOCOL, cluster_id, name, secret, release)
-        self._error: DfsError | None = None
         self._enter(ConnectionState.GREETING)
         if role is ConnectionRole.CLIENT:
             self._greet()
@@ -172,16 +171,14 @@ class Connection:
             raise LocalProtocolError(
                 f"a {self.role.value} may not send {KIND_NAMES[kind]} while {self.state.value}"
             )
-        return frame.encode(
-            kind, stream, meta, size, priority=priority, epoch=epoch, deadline=deadline
-        )
+        return frame.encode(kind, stream, meta, size, priority, epoch, deadline)
 
     def release(self) -> None:
         """Free all buffers, sent or not, of a closed connection.
 
         A traceback's reference cycle could otherwise keep them until the next, rare, collection.
         """
-        self._decoder.release()
+        self.decoder.release()
         self.queue.clear()
 
     def goodbye(self, reason: DfsError) -> None:
@@ -195,28 +192,26 @@ class Connection:
     @property
     def waiting(self) -> int:
         """Bytes that `next_buffer()` will allocate for a large frame; 0 = none."""
-        return self._decoder.waiting
+        return self.decoder.waiting
 
     @property
     def idle(self) -> bool:
         """Whether no large frame is under way, and no error waits to be raised."""
-        return self._error is None and self._decoder.idle
+        return self.decoder.idle
 
     @property
     def waiting_deadline(self) -> int:
         """Deadline, in ms, of the large frame that is waiting; 0 = none."""
-        return self._decoder.head[5]
+        return self.decoder.head[5]
 
     def discard(self) -> None:
         """Do not keep the waiting large frame; its event then has the value None."""
-        self._decoder.discard()
+        self.decoder.discard()
 
     def next_buffer(self) -> memoryview:
         """Where to receive next."""
-        if self._error is not None:
-            raise self._error
         try:
-            return self._decoder.next_buffer()
+            return self.decoder.next_buffer()
         except DfsError as e:
             self._refuse(e)
             raise
@@ -230,23 +225,36 @@ class Connection:
         """
         events: list[Event] = []
         try:
-            greeting = self.state is ConnectionState.GREETING
-            for received in self._decoder.received(n):
-                events.append(self._event(received))  # noqa: PERF401 - those before an error count
-            if (
-                greeting and self.state is ConnectionState.OPEN
-            ):  # what follows HELLO has other limits
-                events.extend(map(self._event, self._decoder.received(0)))
+            frames = self.decoder.received(n)
+            for kind, stream, priority, epoch, deadline, meta, data in frames:
+                if kind not in self._expected:
+                    raise self._unexpected(kind)
+                value = None if meta is None else unpack(meta)
+                if kind == REPLY or meta is None:
+                    pass
+                elif kind in _CALLS:
+                    if not (
+                        type(value) is tuple
+                        and len(value) == 2
+                        and type(value[0]) is str
+                        and type(value[1]) is tuple
+                    ):
+                        raise RemoteProtocolError("a request's meta is not (method, arguments)")
+                else:
+                    value = self._interpret(kind, value)
+                events.append((kind, stream, priority, epoch, deadline, value, data))
+                if kind == HELLO:  # It came alone, because the frames after it have other limits.
+                    frames += self.decoder.received(0)
         except DfsError as e:
             self._refuse(e)
             if not events:
                 raise
-            self._error = e
+            self.decoder.fail(e)
         return events
 
     def eof(self) -> None:
         """The peer sent its last byte; raises `RemoteProtocolError` when that is inside a frame."""
-        self._decoder.eof()
+        self.decoder.eof()
 
     def _refuse(self, error: DfsError) -> None:
         if self.role is ConnectionRole.SERVER:
@@ -254,33 +262,22 @@ class Connection:
         else:
             self._enter(ConnectionState.CLOSED)
 
-    def _event(self, received: frame.Frame) -> Event:
-        kind, stream, priority, epoch, deadline, meta, data = received
-        after = self._expected.get(kind)
-        if after is None:
-            raise RemoteProtocolError(
-                f"{KIND_NAMES[kind]} from the peer of a {self.role.value} while {self.state.value}"
-            )
-        if meta is None:
-            return kind, stream, priority, epoch, deadline, None, data
-        value = unpack(meta)
-        if kind in (REQUEST, CAST):
-            if not (
-                type(value) is tuple
-                and len(value) == 2
-                and type(value[0]) is str
-                and type(value[1]) is tuple
-            ):
-                raise RemoteProtocolError("a request's meta is not (method, arguments)")
-        elif kind == ERROR:
-            value = _error(value)
-        elif kind == GOODBYE:
+    def _unexpected(self, kind: int) -> RemoteProtocolError:
+        return RemoteProtocolError(
+            f"{KIND_NAMES[kind]} from the peer of a {self.role.value} while {self.state.value}"
+        )
+
+    def _interpret(self, kind: int, value: Any) -> Greeting | DfsError:
+        """Return the event's value for ERROR or HELLO, and raise the reason of a GOODBYE."""
+        if kind == ERROR:
+            return _error(value)
+        after = self._expected[kind]
+        if kind == GOODBYE:
             self._enter(after)
             raise _error(value)
-        elif kind == HELLO:
-            value = self._accept_hello(value)
-            self._enter(after)
-        return kind, stream, priority, epoch, deadline, value, data
+        greeting = self._accept_hello(value)
+        self._enter(after)
+        return greeting
 
     def _accept_hello(self, value: Any) -> Greeting:
         if not (
@@ -319,7 +316,7 @@ class Connection:
         self.peer = peer
         if self.role is ConnectionRole.SERVER:
             self._greet()
-        self._decoder.limit(frame.MAX_META, frame.MAX_DATA)
+        self.decoder.limit(frame.MAX_META, frame.MAX_DATA)
         return peer
 
 

@@ -62,7 +62,6 @@ def encode(
     stream: int,
     meta: bytes,
     data_length: int = 0,
-    *,
     priority: int = 0,
     epoch: int = 0,
     deadline: int = 0,
@@ -96,7 +95,7 @@ class FrameDecoder:
 
     __slots__ = (
         "_body", "_end", "_error", "_filled", "_head", "_max_data", "_max_meta",
-        "_scratch", "_seen", "_single", "_skip", "_start", "_view",
+        "_scratch", "_seen", "_single", "_skip", "_start", "_view", "vacant",
     )  # fmt: skip
 
     def __init__(
@@ -114,6 +113,8 @@ class FrameDecoder:
         self._filled = 0
         self._skip = 0  # bytes of a discarded frame still to come
         self._seen = False
+        # If it is set, the decoder is `idle`, and this is the result of `next_buffer()`.
+        self.vacant: memoryview | None = self._view
         self._error: DfsError | None = None
 
     def limit(self, max_meta: int, max_data: int) -> None:
@@ -161,9 +162,6 @@ class FrameDecoder:
             body[: len(have)] = have
             self._start = self._end = 0
             return body[self._filled :]
-        if start == end:
-            self._start = self._end = 0
-            return self._view
         if start:
             self._scratch[: end - start] = self._view[start:end]
             self._start, self._end = 0, end - start
@@ -175,59 +173,15 @@ class FrameDecoder:
         Raises `RemoteProtocolError` (`WrongVersion` if the very first header tells of another
         format); frames before the bad one are returned first, the error by the next call.
         """
-        head = self._head
-        if head is None:
-            self._end += n
-            return self._parse()
-        kind, crc, priority, stream, epoch, deadline, meta_length, data_length = head
-        if self._skip:
-            self._skip -= n
-            if self._skip:
-                return []
-            self._head = None
-            return [(kind, stream, priority, epoch, deadline, None, _EMPTY)]
-        body = self._body
-        if body is None:
-            raise LocalProtocolError("received() without next_buffer()")
-        self._filled += n
-        if self._filled < len(body):
-            return []
-        self._head = self._body = None
-        # The header's own bytes left the scratch buffer: build what the CRC covers again.
-        rest = _REST.pack(priority, 0, 0, stream, epoch, deadline, meta_length, data_length)
-        meta = body[:meta_length]
-        if crc32(meta, crc32(rest, kind << 8 | VERSION)) != crc:
-            raise self._fail(RemoteProtocolError("a frame's checksum does not match its bytes"))
-        return [(kind, stream, priority, epoch, deadline, meta, body[meta_length:])]
-
-    def release(self) -> None:
-        """Let go of all buffers; nothing can be received any more."""
-        self._error = self._error or LocalProtocolError("the connection is closed")
-        self._scratch = bytearray()
-        self._view = _EMPTY
-        self._start = self._end = 0
-        self._head = self._body = None
-
-    def eof(self) -> None:
-        """The peer sent everything; raises `RemoteProtocolError` if that ends inside a frame."""
-        if self._error is not None:
-            raise self._error
-        if self._head is not None or self._end > self._start:
-            raise self._fail(RemoteProtocolError("the connection ended inside a frame"))
-
-    def _fail(self, error: DfsError) -> DfsError:
-        self._error = error
-        return error
-
-    def _parse(self) -> list[Frame]:
+        if self._head is not None:
+            return self._received_large(self._head, n)
         frames: list[Frame] = []
-        view, start, end = self._view, self._start, self._end
-        unpack_from = _HEADER.unpack_from
+        view, start, end = self._view, self._start, self._end + n
         while end - start >= HEADER_SIZE:
             (
                 magic, version, kind, crc, priority, flags, reserved,
                 stream, epoch, deadline, meta_length, data_length,
-            ) = unpack_from(view, start)  # fmt: skip
+            ) = _HEADER.unpack_from(view, start)  # fmt: skip
             if (
                 magic != MAGIC
                 or version != VERSION
@@ -251,7 +205,7 @@ class FrameDecoder:
                     )  # fmt: skip
                 break
             if crc32(view[start + 8 : middle], kind << 8 | version) != crc:
-                error = self._fail(RemoteProtocolError("a frame's checksum does not match"))
+                error = self.fail(RemoteProtocolError("a frame's checksum does not match"))
                 if frames:
                     break
                 raise error
@@ -263,9 +217,60 @@ class FrameDecoder:
             start = stop
             if self._single:
                 break
-        self._seen = self._seen or bool(frames)
-        self._start = start
+        if frames:
+            self._seen = True
+        if start == end:
+            self._start = self._end = 0
+            self.vacant = view
+        else:
+            self._start = start
+            self._end = end
+            self.vacant = None
         return frames
+
+    def _received_large(self, head: Head, n: int) -> list[Frame]:
+        kind, crc, priority, stream, epoch, deadline, meta_length, data_length = head
+        if self._skip:
+            self._skip -= n
+            if self._skip:
+                return []
+            self._head = None
+            return [(kind, stream, priority, epoch, deadline, None, _EMPTY)]
+        body = self._body
+        if body is None:
+            raise LocalProtocolError("received() without next_buffer()")
+        self._filled += n
+        if self._filled < len(body):
+            return []
+        self._head = self._body = None
+        # The header's own bytes left the scratch buffer: build what the CRC covers again.
+        rest = _REST.pack(priority, 0, 0, stream, epoch, deadline, meta_length, data_length)
+        meta = body[:meta_length]
+        if crc32(meta, crc32(rest, kind << 8 | VERSION)) != crc:
+            raise self.fail(RemoteProtocolError("a frame's checksum does not match its bytes"))
+        return [(kind, stream, priority, epoch, deadline, meta, body[meta_length:])]
+
+    def release(self) -> None:
+        """Let go of all buffers; nothing can be received any more."""
+        self._error = self._error or LocalProtocolError("the connection is closed")
+        self._scratch = bytearray()
+        self._view = _EMPTY
+        self.vacant = None
+        self._start = self._end = 0
+        self._head = self._body = None
+
+    def eof(self) -> None:
+        """The peer sent everything; raises `RemoteProtocolError` if that ends inside a frame."""
+        if self._error is not None:
+            raise self._error
+        if self._head is not None or self._end > self._start:
+            raise self.fail(RemoteProtocolError("the connection ended inside a frame"))
+
+    def fail(self, error: DfsError) -> DfsError:
+        """Make `next_buffer()` raise this error from now on, and return it."""
+        self._error = error
+        self.vacant = None
+        return error
 
     def _header_error(self, header: bytes) -> DfsError:
         magic, version, kind, _, priority, _, _, _, _, _, meta_length, data_length = _HEADER.unpack(
@@ -274,7 +279,7 @@ class FrameDecoder:
         if magic != MAGIC:
             text = f"bytes {header[:8]!r} are not the start of a frame; is the peer a dfs node?"
         elif version != VERSION and not self._seen:
-            return self._fail(
+            return self.fail(
                 WrongVersion(
                     f"the peer speaks wire format {version}, we speak {VERSION}; "
                     "run the same release of dfs on both sides"
@@ -287,4 +292,4 @@ class FrameDecoder:
             )
         else:
             text = f"invalid frame of version {version}, kind {kind}, priority {priority}"
-        return self._fail(RemoteProtocolError(text))
+        return self.fail(RemoteProtocolError(text))

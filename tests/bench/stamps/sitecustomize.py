@@ -10,12 +10,16 @@ import socket
 from time import monotonic
 
 stamps = []  # (time, what)
-plain_send, plain_receive, plain_sync = socket.socket.sendmsg, socket.socket.recv_into, os.fdatasync
+plain_receive, plain_sync = socket.socket.recv_into, os.fdatasync
 
 
-def send(*args):
-    stamps.append((monotonic(), "send"))
-    return plain_send(*args)
+def stamped(plain_send):
+    def send(sock, *args):
+        if sock.family != socket.AF_UNIX:  # Threads wake trio through such a socket.
+            stamps.append((monotonic(), "send"))
+        return plain_send(sock, *args)
+
+    return send
 
 
 def receive(*args):
@@ -37,5 +41,7 @@ def dump(*_):
     os.rename(f"{path}.new", path)
 
 
-socket.socket.sendmsg, socket.socket.recv_into, os.fdatasync = send, receive, sync
+socket.socket.send = stamped(socket.socket.send)
+socket.socket.sendmsg = stamped(socket.socket.sendmsg)
+socket.socket.recv_into, os.fdatasync = receive, sync
 signal.signal(signal.SIGRTMIN, dump)

@@ -96,7 +96,7 @@ class _Turns(trio.abc.Instrument):
         self.count += task.name.endswith(self.name)
 
 
-async def _turns_of_timers(requests, pause):
+async def _turns_of_timers(requests, pause, timeout=3):
     """Turns of the timer task after so many requests, each answered at once, `pause` apart."""
     timers = Timers()
     turns = _Turns("Timers.run")
@@ -105,9 +105,9 @@ async def _turns_of_timers(requests, pause):
         await trio.testing.wait_all_tasks_blocked()
         trio.lowlevel.add_instrument(turns)
         for _ in range(requests):
-            timer = timers.at(trio.current_time() + 3, pytest.fail, "it was cancelled")
+            timer = timers.at(trio.current_time() + timeout, pytest.fail, "it was cancelled")
             await trio.sleep(pause / 2)
-            timers.cancel(timer)
+            timers.cancel(timer, trio.current_time())
             await trio.sleep(pause / 2)
         await trio.sleep(100)
         trio.lowlevel.remove_instrument(turns)
@@ -124,3 +124,21 @@ async def test_answered_requests_cause_no_later_wakeup():
 async def test_many_requests_in_one_second_share_one_alarm():
     assert await _turns_of_timers(300, 0.001) <= 1
     assert await _turns_of_timers(4000, 0.001) <= 2
+
+
+async def test_a_stream_of_requests_with_short_timeouts_keeps_the_alarm_from_ringing():
+    assert await _turns_of_timers(300, 0.001, timeout=0.02) <= 1
+
+
+async def test_a_postponed_alarm_does_not_delay_a_live_timer():
+    timers, fired = Timers(), []
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(timers.run)
+        due = trio.current_time() + 0.0605
+        timers.at(due, lambda: fired.append(trio.current_time()))
+        for _ in range(100):
+            timer = timers.at(trio.current_time() + 0.02, pytest.fail, "it was cancelled")
+            await trio.sleep(0.001)
+            timers.cancel(timer, trio.current_time())
+        nursery.cancel_scope.cancel()
+    assert fired == [pytest.approx(due, abs=1e-6)]
