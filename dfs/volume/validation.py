@@ -59,6 +59,11 @@ def validate(effects: Any, *, system: bool = False, leased: bool = False) -> Non
         raise InvalidArgument(f"effects must be a tuple of at most {MAX_EFFECTS}")
     for effect in effects:
         try:
+            if type(effect) is tuple and len(effect) == 3:
+                op, key, value = effect
+                if type(op) is int and op == PUT and type(key) is type(value) is bytes:
+                    _check_put(key, value, system)  # the most by far
+                    continue
             _check(effect, system, leased)
         except InvalidArgument:
             raise
@@ -69,12 +74,6 @@ def validate(effects: Any, *, system: bool = False, leased: bool = False) -> Non
 def _check(effect: Effect, system: bool, leased: bool) -> None:
     if type(effect) is not tuple or not effect:
         raise InvalidArgument(f"effect is not a tuple: {repr(effect)[:80]}")
-    op = effect[0]
-    if op == PUT and type(op) is int and len(effect) == 3:  # the most by far
-        _, key, value = effect
-        if type(key) is bytes and type(value) is bytes:
-            _check_put(key, value, system)
-            return
     match effect:
         case (op, bytes(key), tuple(changes)) if op == PATCH:
             _check_patch(key, check_key(key, system), changes)
@@ -117,6 +116,8 @@ def check_key(key: bytes, system: bool = False) -> int:
     kind, size, admin = key[8], len(key) - GROUP_SIZE, key.startswith(_ADMIN)
     if kind in (items.INODE, items.SYMLINK):
         good = size == 0 and not admin
+    elif kind == items.EXTENT:
+        good = size == 8 and not admin and items.suffix_u64(key) <= items.MAX_OFFSET
     elif kind in (items.ORPHAN, items.USAGE, items.QUOTA, items.COPIES, items.SECRET):
         good = admin and size == (8 if kind == items.ORPHAN else 0)
     elif kind == items.DIRECTORY_QUOTAS:
@@ -131,8 +132,6 @@ def check_key(key: bytes, system: bool = False) -> int:
         good = False
     elif kind == items.ENTRY:
         good = size == 8 and items.FIRST_HASH <= items.suffix_u64(key) < 1 << items.HASH_BITS
-    elif kind == items.EXTENT:
-        good = size == 8 and items.suffix_u64(key) <= items.MAX_OFFSET
     elif kind == items.BACKLINK:
         good = size == 16
     else:
@@ -166,8 +165,8 @@ def _integer(value: Any) -> bool:
 
 
 def _integers(values: Sequence[Any]) -> bool:
-    """Whether all values are 64-bit integers. There must be at least one."""
-    return {*map(type, values)} == _INT and min(values) >= INT_MIN and max(values) <= INT_MAX
+    """Whether decoded values are one or more integers. The codec has none beyond 64 bits."""
+    return {*map(type, values)} == _INT
 
 
 def _name(value: Any) -> bool:
@@ -209,7 +208,7 @@ def _backlinks(_key: bytes, f: Sequence[Any]) -> bool:
 
 
 def _extent(key: bytes, f: Sequence[Any]) -> bool:
-    if len(f) < 4 or not _integer(f[1]) or not 0 < f[1] <= items.MAX_EXTENT:
+    if len(f) < 4 or type(f[1]) is not int or not 0 < f[1] <= items.MAX_EXTENT:
         return False
     if items.suffix_u64(key) + f[1] > items.MAX_OFFSET + 1:
         return False
@@ -217,7 +216,7 @@ def _extent(key: bytes, f: Sequence[Any]) -> bool:
         return len(f) == 4 and type(f[3]) is bytes and len(f[3]) == f[1]
     if f[2] != 1 or len(f) != 6 or type(f[3]) is not bytes or len(f[3]) != DIGEST_SIZE:
         return False
-    return _integer(f[4]) and _integer(f[5]) and f[4] >= 0 and f[4] + f[1] <= f[5]
+    return type(f[4]) is type(f[5]) is int and f[4] >= 0 and f[4] + f[1] <= f[5]
 
 
 def _orphan(_key: bytes, f: Sequence[Any]) -> bool:
