@@ -477,7 +477,8 @@ class FileCommitter:
         file.cached_extents, file.size, file.rewritten = None, size, True
         if fragmented:
             self._schedule_compaction(file, done)
-        self._table.remove_if_unused(file)
+        if not file.handles:
+            self._table.remove_if_unused(file)
 
     def _schedule_compaction(self, file: OpenFile, written: list[DirtySegment]) -> None:
         bulk = isinstance(written[0].source, ChunkUpload)

@@ -28,6 +28,7 @@ from dfs.client.session.session import Session
 from dfs.errors import DfsError
 from dfs.volume import extents
 from dfs.volume.items import MAX_EXTENT, extent_key
+from dfs.volume.tree import Missing
 from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
@@ -134,8 +135,10 @@ class Compactor:
         if not await self._session.read(lambda txn: crowded_windows(txn, ino, start, end, many)):
             return []
         self._recheck_at.pop((ino, window), None)
-        await self._fetch_tree(ino, start, end)
-        found = await self._session.read(partial(_small_extents, ino, start, end))
+        found = await self._session.read(partial(_cached_small_extents, ino, start, end))
+        if found is None:
+            await self._fetch_tree(ino, start, end)
+            found = await self._session.read(partial(_small_extents, ino, start, end))
         if not extents.is_lightly_patched(found):
             gap = extents.SMALL_GAP if self._contents.may_fill_holes else 0
             ranges = extents.plan_compact(found, gap=gap)
@@ -208,3 +211,11 @@ def _small_extents(ino: int, start: int, end: int, txn: Txn) -> list[extents.Ext
     # Skipping large extents rewrites each byte of a growing file only once.
     found = find_extents(txn, ino, start, end)
     return [e for e in found if e.length < LARGE and start <= e.offset and e.end <= end]
+
+
+def _cached_small_extents(ino: int, start: int, end: int, txn: Txn) -> list[extents.Extent] | None:
+    """`_small_extents`, or None if tree nodes must be fetched first."""
+    try:
+        return _small_extents(ino, start, end, txn)
+    except Missing:
+        return None

@@ -136,11 +136,18 @@ class FileContents:
         read for conflict detection, so it is only correct under the write lease. All attempts of
         a transaction pass the same `lookup`.
         """
-        size = max(inode.size, new[-1].end)
-        all_inline = None not in [e.data for e in new]
+        size = inode.size
+        all_inline = True
+        written = grown = 0
+        for extent in new:
+            written += extent.length
+            all_inline = all_inline and extent.data is not None
+            if (end := extent.offset + extent.length) > size:
+                grown += end - size if extent.offset < size else extent.length
+                size = end
         fragmented, gaps = False, holes.known(inode.flags, inode.dataver)
-        data = 0 if gaps else extents.beyond(new, inode.size)
-        if new[-1].offset - new[0].offset <= REACH:
+        data = 0 if gaps else grown
+        if lookup is not None and new[-1].offset - new[0].offset <= REACH:
             lookup = None
         runs = list(nearby_runs(new)) if len(new) > 1 and lookup is None else [new]
         if len(runs) > 1 and inode.dataver:
@@ -149,11 +156,8 @@ class FileContents:
             start, end = run[0].offset, run[-1].end
             if not inode.dataver:  # the file is empty, and a concurrent first write conflicts
                 txn.reads(items.group(ino, items.EXTENT))
-                for extent in run:
-                    _, key, value = extent.put(ino)
-                    txn.put(key, value)
-                continue
-            if lookup is not None:
+                old: list[extents.Extent] = []
+            elif lookup is not None:
                 old, fragmented = lookup.find(txn, run)
             elif scan:
                 old, crowded = _scan_run(txn, ino, run)
@@ -163,14 +167,17 @@ class FileContents:
             elif _replace_pages(txn, ino, run):
                 continue
             else:
-                old = find_extents(txn, ino, start, end + 1)
-            if gaps:
+                old = _find_touched(txn, ino, start, end + 1)
+            if gaps and inode.dataver:
                 data += sum([e.length for e in run]) - extents.shared(run, old)
-            joined = merge_inline(old, run) if all_inline and old else run
-            txn.extend(extents.plan_write(ino, old, joined))
+            if old:
+                joined = merge_inline(old, run) if all_inline else run
+                txn.extend(extents.plan_write(ino, old, joined))
+            else:
+                _put_extents(txn, ino, run)
         self._changed(txn, ino, inode, size, now, data, admitted=True)
         if inode.dataver:
-            self._namespace.discarded(sum([e.length for e in new]) - data)
+            self._namespace.discarded(written - data)
         return size, fragmented
 
     def truncate(
@@ -344,7 +351,7 @@ class FileContents:
 
         `data` is the change in non-hole bytes, and `reserved` a lower `reserved_end`.
         """
-        if size > max(inode.size, LARGE_SIZE) and not admitted:
+        if not admitted and size > max(inode.size, LARGE_SIZE):
             self._namespace.quota.admit_size(txn.get, size, size - inode.size)
         changes: list[fx.Change] = [(items.F_DATAVER, fx.ADD, 1)]
         if now:
@@ -353,23 +360,25 @@ class FileContents:
             changes.append((items.F_MTIME, fx.LAST, now))
         if size != inode.size:
             changes.append((items.F_SIZE, fx.SET, size))
-        gaps = holes.known(inode.flags, inode.dataver) + size - inode.size - data
-        flags = holes.noted(inode.flags, inode.dataver + 1, min(gaps, size))
-        if flags != inode.flags:
-            changes.append((items.F_FLAGS, fx.SET, flags))
-        mode = self.mode_after(inode.mode)
-        if mode != inode.mode:
-            changes.append((items.F_MODE, fx.SET, mode))
+        growth = size - inode.size
+        if inode.flags or growth != data:  # Otherwise the file has no holes, before or after.
+            gaps = holes.known(inode.flags, inode.dataver) + growth - data
+            flags = holes.noted(inode.flags, inode.dataver + 1, min(gaps, size))
+            if flags != inode.flags:
+                changes.append((items.F_FLAGS, fx.SET, flags))
+            growth = size - holes.known(flags, inode.dataver + 1) - held.data_bytes(inode)
         if self._clear_privileges:
+            if (mode := without_privileges(inode.mode)) != inode.mode:
+                changes.append((items.F_MODE, fx.SET, mode))
             drop_capabilities(txn, ino, inode)
-        patch_inode(txn, ino, *changes)
-        growth = size - holes.known(flags, inode.dataver + 1) - held.data_bytes(inode)
+        txn.patch(items.inode_key(ino), changes)
         if inode.flags & FLAG_XATTRS and (size != inode.size or reserved is not None):
             growth += _shorten_reservation(txn, ino, inode, size, reserved)
-        home = home_of(ino, inode)
-        self._namespace.charge(
-            txn, size - inode.size, 0, held=growth, admitted=admitted, directory=home
-        )
+        if growth or size != inode.size:
+            home = home_of(ino, inode)
+            self._namespace.charge(
+                txn, size - inode.size, 0, held=growth, admitted=admitted, directory=home
+            )
 
 
 def _shorten_reservation(txn: Txn, ino: int, inode: Inode, size: int, end: int | None) -> int:
@@ -399,8 +408,24 @@ def _replace_pages(txn: Txn, ino: int, run: Sequence[extents.Extent]) -> bool:
         old = txn.view.get(items.extent_key(ino, extent.offset))
         if old is None or items.decode_extent(old)[0] != extent.length:
             return False
-    txn.extend([extent.put(ino) for extent in run])
+    _put_extents(txn, ino, run)
     return True
+
+
+def _put_extents(txn: Txn, ino: int, run: Sequence[extents.Extent]) -> None:
+    for extent in run:
+        _, key, value = extent.put(ino)
+        txn.put(key, value)
+
+
+def _find_touched(txn: Txn, ino: int, start: int, end: int) -> list[extents.Extent]:
+    """`find_extents` for a short range. If no extent begins in it, one search is enough."""
+    last = last_before(txn.view, *extents.bounds(ino, start, end))
+    if last is None:
+        return []
+    if last[0] < items.extent_key(ino, start):
+        return extents.decode((last,))
+    return find_extents(txn, ino, start, end)
 
 
 def _punch(txn: Txn, ino: int, old: Sequence[extents.Extent], start: int, end: int) -> None:

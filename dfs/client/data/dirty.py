@@ -48,10 +48,10 @@ class DirtyFiles:
         self._wake.set()
 
     async def wait(self) -> None:
-        """Wait until at least one file is dirty."""
-        if not self.files:
-            self._wake = trio.Event()
+        """Wait until a file is dirty, unless one has been since the previous call."""
+        if not (self.files or self._wake.is_set()):
             await self._wake.wait()
+        self._wake = trio.Event()
 
     def guard(self, file: OpenFile) -> None:
         """`OpenFile.guard_writes`, also for the next process of a `--survive` mount."""

@@ -163,7 +163,7 @@ class WriteErrors:
     def _has_loss_after(self, handle: FileHandle | DirHandle, number: int) -> bool:
         if handle.revoked:
             return True
-        loss = self.losses.get(handle.ino)
+        loss = self.losses.get(handle.ino) if self.losses else None
         if loss is None or loss.audience is LossAudience.NO_HANDLE:
             return False
         return loss.number > number or loss.audience is LossAudience.EVERY_CALL

@@ -301,8 +301,6 @@ class WriteBack:
 
         for file in files:
             self._tasks.start_soon(commit, file)
-        if not files:
-            await trio.lowlevel.checkpoint()
         while left:
             with trio.move_on_after(MAX_AGE):
                 await done.wait()
@@ -377,7 +375,8 @@ class WriteBack:
                     if (age := now - file.dirty_since) >= MAX_AGE
                     or (age >= 0 and len(file.buffer) >= MAX_SEGMENTS)
                 ]
-                await self._try_commits(due[:PARALLEL])
+                if due:
+                    await self._try_commits(due[:PARALLEL])
                 await trio.sleep(MAX_AGE / 4)
 
 

@@ -68,9 +68,9 @@ class _Window:
 
     __slots__ = ("segments", "starts")
 
-    def __init__(self) -> None:
-        self.starts: list[int] = []
-        self.segments: list[DirtySegment] = []
+    def __init__(self, first: DirtySegment) -> None:
+        self.starts = [first.start]
+        self.segments = [first]
 
     def touching(self, start: int, end: int) -> tuple[int, int]:
         """Indexes [i, j) of the segments that overlap a range."""
@@ -149,19 +149,22 @@ class WriteBuffer:
         start, length = segment.start, segment.length
         window = self._windows.get(number)
         if window is None:
-            window = self._windows[number] = _Window()
+            self._windows[number] = _Window(segment)
             order = self._order
             if order and number < order[-1]:
                 insort(order, number)
             else:
                 order.append(number)
-        starts, segments = window.starts, window.segments
-        i = bisect_left(starts, start)
-        if (i and segments[i - 1].end > start) or (i < len(starts) and starts[i] < start + length):
-            self._cut(number, window, start, start + length)
+        else:
+            starts, segments = window.starts, window.segments
             i = bisect_left(starts, start)
-        starts.insert(i, start)
-        segments.insert(i, segment)
+            if (i and segments[i - 1].end > start) or (
+                i < len(starts) and starts[i] < start + length
+            ):
+                self._cut(number, window, start, start + length)
+                i = bisect_left(starts, start)
+            starts.insert(i, start)
+            segments.insert(i, segment)
         self.size += length
         if not isinstance(segment.source, ChunkUpload):
             self.loose[number] = self.loose.get(number, 0) + length
