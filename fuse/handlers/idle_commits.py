@@ -30,8 +30,12 @@ RECOVERY = 10  # the time in which one doubling wears off, as a multiple of the 
 class _IdleTimer:
     """The wait for silence before one kind of change is committed."""
 
-    def __init__(self, silence: float, usual_delay: float) -> None:
-        """`usual_delay` is the time after which the change would be committed anyway."""
+    def __init__(self, silence: float, usual_delay: float, under_way: Callable[[], bool]) -> None:
+        """`usual_delay` is the time after which the change would be committed anyway.
+
+        `under_way` returns whether the commit has already begun, as in each `fsync`.
+        """
+        self._under_way = under_way
         self.recovery = RECOVERY * usual_delay
         self.restart_at = -inf  # Earlier requests leave the deadline alone, which saves CPU time.
         self._silence = silence
@@ -42,6 +46,8 @@ class _IdleTimer:
 
     def restart(self, now: float) -> None:
         """Begin the wait anew after a request."""
+        if self._under_way():
+            return
         if now < self._committed_at + self._usual_delay:  # One commit could have served both.
             self._penalty_until = max(self._penalty_until, now) + self.recovery
         self._committed_at = -inf
@@ -71,8 +77,8 @@ class IdleCommits:
         self._fs = fs
         self._session = fs.session
         self._dirty = fs.files.dirty
-        self._operations = _IdleTimer(SILENCE, LINGER)
-        self._data = _IdleTimer(DATA_SILENCE, MAX_AGE)
+        self._operations = _IdleTimer(SILENCE, LINGER, fs.session.is_syncing)
+        self._data = _IdleTimer(DATA_SILENCE, MAX_AGE, lambda: False)
         self._needed = not fs.read_only
         self._now = current_clock()
 

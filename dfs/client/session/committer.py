@@ -30,7 +30,7 @@ from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.stall import STALLED, StallMonitor
 from dfs.client.session.state import SessionState
 from dfs.client.session.submission import Submission, select_for_request
-from dfs.client.session.write_lease import LeaseBatch
+from dfs.client.session.write_lease import LINGER, LeaseBatch
 from dfs.errors import DfsError, Fenced, Forbidden, FsError, InvalidArgument, NotFound, Outdated
 from dfs.system.future import ResultCallback, ResultWaiter, SyncCallback
 
@@ -67,6 +67,8 @@ class Committer:
         self._queue: deque[Submission] = deque()
         self._submitted: list[Submission] = []  # the transactions of the request in flight
         self._wakeup = state.commit_wakeup
+        self._linger_scope = trio.CancelScope()
+        self._linger_until = 0.0  # its deadline, on the session's clock
         self._direct_request: object | None = None  # the request of `_send_nowait` in flight
         self._sending = False  # the task has a batch in flight
         self._lingering = False  # the task sleeps in `_linger`
@@ -170,8 +172,18 @@ class Committer:
         if self.stall.disk_full_reason or not self.intents.send(now):
             return self.commit_pending_with_callback(then)
         lease.sync_waiters.append((lease.batches[-1].last_op, then))
+        if self._linger_until - now < LINGER / 2:
+            self._prolong_linger(now)
         self.wake()
         return True
+
+    def _prolong_linger(self, now: float) -> None:
+        """Spare the task a wake-up at which it would only find that its batch may wait longer."""
+        if self._lingering and self._may_linger():
+            due = self._lease.due(now)
+            if due > self._linger_until:
+                self._linger_until = due
+                self._linger_scope.relative_deadline = max(due - now, 0)
 
     def start_sync(self) -> None:
         """See `Session.start_sync`."""
@@ -185,6 +197,9 @@ class Committer:
     def _fall_back_to_journal(self) -> None:
         """Let the callers that wait for a failed intent wait for the journal instead."""
         waiters = self._lease.sync_waiters
+        if not waiters and self._lease.volatile:  # `start_sync` has begun it; see `is_syncing`.
+            self._lease.hurry()
+            self._wakeup.unpark_all()
         while waiters:
             then = waiters.popleft()[1]
             if not self.commit_pending_with_callback(then):
@@ -337,8 +352,9 @@ class Committer:
         lease = self._lease
         while self._may_linger() and (left := lease.due(now := self._clock.monotonic()) - now) > 0:
             self._lingering = True
+            self._linger_until = now + left
             try:
-                with trio.move_on_after(left):
+                with trio.move_on_after(left) as self._linger_scope:
                     await self._wakeup.park()
             finally:
                 self._lingering = False

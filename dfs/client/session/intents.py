@@ -99,6 +99,11 @@ class IntentSender:
             and self._now() >= self._failed_at + RECOVERY
         )
 
+    def covers_all(self) -> bool:
+        """Whether the intent in flight has all operations so far."""
+        intent, lease = self._in_flight, self._lease
+        return intent is not None and intent.last_op == lease.last_op and lease.epoch == self._epoch
+
     def send(self, now: float) -> bool:
         """Start making all volatile operations durable; returns False if witnesses cannot."""
         lease = self._lease
@@ -168,8 +173,9 @@ class IntentSender:
         lease.recorder.operations_witnessed(intent.position)
         self.count += 1
         now = self._now()
-        wanted = max(MIN_TIMEOUT, TIMEOUT_FACTOR * (now - intent.sent_at), 0.9 * self._timeout)
-        self._timeout = min(wanted, MAX_TIMEOUT)
+        wanted = TIMEOUT_FACTOR * (now - intent.sent_at)
+        if wanted > MIN_TIMEOUT or self._timeout > MIN_TIMEOUT:
+            self._timeout = min(max(MIN_TIMEOUT, wanted, 0.9 * self._timeout), MAX_TIMEOUT)
         if lease.sync_waiters and not self.send(now):
             self._fall_back()
 

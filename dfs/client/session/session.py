@@ -627,6 +627,10 @@ class Session(OldSessionNames):
         """Whether a `sync` of much inline data can be expected to bypass the journal."""
         return self._committer.intents.has_room
 
+    def is_syncing(self) -> bool:
+        """Whether all local changes are on their way to witnesses, so that no sync must start."""
+        return self._committer.intents.covers_all()
+
     def start_sync(self) -> None:
         """Fast path: start making local changes durable, because a `sync` is expected."""
         self._committer.start_sync()

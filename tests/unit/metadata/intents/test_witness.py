@@ -14,9 +14,10 @@ from dfs.base.gc_epochs import gc_epoch_of
 from dfs.base.ids import ROOT_INO
 from dfs.client.registry import open_volume_by_name
 from dfs.client.session.session import open_session
+from dfs.client.session.write_lease import LINGER
 from dfs.cluster.map import METADATA
 from dfs.errors import Busy, DfsError, DiskFull, Forbidden, FsError, InvalidArgument, UnknownMethod
-from dfs.metadata.intents.ring import RING
+from dfs.metadata.intents.ring import RING, IntentRing
 from dfs.metadata.intents.witness import Witness
 from dfs.metadata.leader.generations import IntentGenerations
 from dfs.metadata.leader.replay import Intent, group_into_commits, missing_intents
@@ -114,6 +115,40 @@ async def test_witnesses_do_not_delay_unsynced_changes():
         await s.session.transact(lambda txn: txn.delete(KEY))
         await trio.sleep(0.08)
         assert s.core.seq == seq + 1
+
+
+async def test_a_stream_of_syncs_lets_the_commit_task_sleep_but_delays_no_later_change():
+    class Steps(trio.abc.Instrument):
+        count = 0
+
+        def before_task_step(self, task):
+            self.count += task.name.endswith("Committer.run")
+
+    async with stage() as s:
+        seq, began = s.core.seq, trio.current_time()
+        trio.lowlevel.add_instrument(steps := Steps())
+        while trio.current_time() < began + 0.3:
+            assert await s.sync()
+        assert steps.count == 1
+        await s.session.transact(lambda txn: txn.delete(KEY))
+        await trio.sleep(0.08)
+        assert s.core.seq == seq + 1
+
+
+async def test_a_started_sync_that_witnesses_reject_goes_to_the_journal_at_once(monkeypatch):
+    def reject(*_arguments):
+        raise Busy("the intent log is full")
+
+    async with stage() as s:
+        monkeypatch.setattr(IntentRing, "append", reject)
+        await s.session.transact(lambda txn: txn.delete(KEY))
+        assert not s.session.is_syncing()
+        s.session.start_sync()
+        assert s.session.is_syncing()
+        await s.session.transact(lambda txn: txn.delete(KEY))
+        assert not s.session.is_syncing()
+        await trio.sleep(0.8 * LINGER)
+        assert not s.session.volatile_operations
 
 
 async def test_a_partitioned_holder_is_replayed_and_keeps_its_session():
