@@ -31,6 +31,7 @@ RESULT = r"\| readdir_1k \|.*\d"
             r"(?s)Round trip of 1 ms.*`seq_read_remount` \| MiB/s \| \d",
         ),
         ("dispersed.py --systems dfs --scale 0.02 --runs 1", r"per byte \| 1\.5"),
+        ("fast_paths.py --seconds 0 --only fsync_append", r"intent log \| 1 \| \d"),
         ("volumes.py 3 --seconds 1", r"synced write.*\d"),
         (f"compare.py {ONE}", RESULT),
         (f"transports.py {ONE}", RESULT),

@@ -1,0 +1,53 @@
+"""For `fast_paths.py`: switch one fast path of `fsync` off in a running mount process.
+
+After SIGRTMIN, the process reads the path's name from the file DFS_SWITCH, and removes the file.
+"""
+
+import contextlib
+import functools
+import gc
+import os
+import signal
+from pathlib import Path
+
+patches = contextlib.ExitStack()
+
+
+@functools.cache
+def the_instance(kind):
+    gc.unfreeze()
+    (found,) = (each for each in gc.get_objects() if type(each) is kind)
+    gc.freeze()
+    return found
+
+
+def count_write(_predictor, file):
+    file.writes += 1
+
+
+def switch(*_):
+    # At the start of the interpreter, it is too early for these imports.
+    from unittest import mock
+
+    from dfs.client.data.sync_prediction import SyncPredictor
+    from dfs.client.session.intents import IntentSender
+    from dfs.fuse.kernel.loop import RequestLoop
+    from dfs.testing.client.mounts.mechanisms import Mechanism, only
+
+    switches = {
+        "nothing": [],
+        "prediction": [mock.patch.object(SyncPredictor, "wrote", count_write)],
+        "callback": [mock.patch.dict(the_instance(RequestLoop)._callback_handlers, clear=True)],
+        "intent log": [
+            only(set(Mechanism) - {Mechanism.INTENT_LOG}),
+            mock.patch.object(IntentSender, "has_room", False),
+        ],
+    }
+    request = Path(os.environ["DFS_SWITCH"])
+    patches.close()
+    for patch in switches[request.read_text()]:
+        patches.enter_context(patch)
+    request.unlink()
+
+
+signal.signal(signal.SIGRTMIN, switch)
