@@ -102,10 +102,7 @@ def delayed_network(round_trip_ms):
         stack.callback(process.join)
         stack.callback(process.kill)
         # With a normal priority, the delay would grow with the load that a system causes.
-        try:
-            os.sched_setscheduler(process.pid, os.SCHED_FIFO, os.sched_param(1))
-        except PermissionError:
-            print("Real-time priority is not permitted here, so load will lengthen the delay.")
+        os.sched_setscheduler(process.pid, os.SCHED_FIFO, os.sched_param(1))
         shell(f"iptables -A {RULE}")
         stack.callback(shell, f"iptables -D {RULE}")
         # A dfs client without a boot ID takes no chunkserver for a local one.
