@@ -95,9 +95,10 @@ class KvCoordinator:
         self.wall_us = 0
         self.latency: dict[int, float] = {}  # usual seconds until a node answers
         self._out: list[Effect] = []
-        self._operations: dict[KvOperation, None] = {}
+        self._operations: dict[KvOperation, float] = {}  # -> when its timer is due, or `inf`
         self._plans: dict[tuple[int, Any], QuorumPlan] = {}
-        self._wheel: dict[int, list[KvOperation]] = {}
+        self._wheel: dict[float, dict[KvOperation, None]] = {}  # by multiple of `TICK`
+        self._next_tick = inf  # the least key of `_wheel`
         self._orders: dict[Row, tuple[int, ...]] = {}
         self._orders_until = 0.0
         self._zones = {node.number: node.zone for node in cluster_map.nodes}
@@ -188,6 +189,8 @@ class KvCoordinator:
                 operation.register, operation.reply = known.register, known.minted
                 operation.register_epoch = known.epoch
                 operation.write(now)
+                if operation.phase == OVER:
+                    self._close(now, operation)
                 return self._effects()
         elif request:
             self._remember(now, request, row, operation)
@@ -203,7 +206,7 @@ class KvCoordinator:
         operation = ticket[0]
         operation.on_reply(now, ticket, answer)
         if operation.phase == OVER:
-            self._close(operation)
+            self._close(now, operation)
         return self._effects()
 
     def on_map(self, now: float, cluster_map: ClusterMap) -> list[Effect]:
@@ -218,24 +221,21 @@ class KvCoordinator:
             if self.changed_since(operation):
                 operation.replan(now)
                 if operation.phase == OVER:
-                    self._close(operation)
+                    self._close(now, operation)
         return self._effects()
 
     def next_tick(self) -> float:
         """When `tick` is due; `inf` when nothing is under way."""
-        return min(self._wheel) * TICK if self._wheel else inf
+        return self._next_tick
 
     def tick(self, now: float) -> list[Effect]:
         """Process the deadlines, retries and hedges that are due."""
-        wheel, operations = self._wheel, self._operations
-        slot = int(now / TICK)
-        for due in sorted(s for s in wheel if s <= slot):
-            for operation in wheel.pop(due):
-                if operation.phase != OVER:
-                    operation.tick(now)
-                # Most operations are closed long before their timer fires.
-                if operation.phase == OVER and operation in operations:
-                    self._close(operation)
+        for due in sorted(due for due in self._wheel if due <= now):
+            for operation in list(self._wheel[due]):
+                self._cancel_timer(operation)
+                operation.tick(now)
+                if operation.phase == OVER:
+                    self._close(now, operation)
         self._forget(now)
         return self._effects()
 
@@ -345,13 +345,17 @@ class KvCoordinator:
         return is_unchanged or replica_since(self.map, partition) <= epoch + 1
 
     def wake(self, operation: KvOperation, when: float) -> None:
-        """Call the operation's `tick` at a time."""
-        slot = int(when / TICK) + 1
-        waiting = self._wheel.get(slot)
-        if waiting is None:
-            self._wheel[slot] = [operation]
-        else:
-            waiting.append(operation)
+        """Call the operation's `tick` at a time, unless it is due earlier.
+
+        An operation needs only its earliest timer, because its `tick` asks for the next one.
+        """
+        due = (int(when / TICK) + 1) * TICK
+        if due >= self._operations[operation]:
+            return
+        self._cancel_timer(operation)
+        self._operations[operation] = due
+        self._wheel.setdefault(due, {})[operation] = None
+        self._next_tick = min(self._next_tick, due)
 
     def minted(self, now: float, operation: KvOperation) -> None:
         """Remember the operation's register, because a resent put must write the same one."""
@@ -413,12 +417,27 @@ class KvCoordinator:
             self._orders_until = now + _ORDER_AGE
             self._orders.clear()
         operation = self.operation_class(self, token, row, partition, plan, options, deadline)
-        self._operations[operation] = None
+        self._operations[operation] = inf
         return operation
 
-    def _close(self, operation: KvOperation) -> None:
-        """Drop an operation and release its data, because timers may still reference it."""
-        self._operations.pop(operation, None)
+    def _cancel_timer(self, operation: KvOperation) -> None:
+        due = self._operations[operation]
+        if due == inf:
+            return
+        self._operations[operation] = inf
+        wheel = self._wheel
+        del wheel[due][operation]
+        if not wheel[due]:
+            del wheel[due]
+            self._next_tick = min(wheel) if wheel else inf
+
+    def _close(self, now: float, operation: KvOperation) -> None:
+        """Drop an operation and release its data, because tickets may still reference it."""
+        if operation not in self._operations:
+            return
+        self._cancel_timer(operation)
+        del self._operations[operation]
+        self._forget(now)
         operation.value = None
         operation.register = b""
         operation.answers = {}

@@ -13,7 +13,6 @@ from math import inf
 from typing import Any
 
 import trio
-from trio.lowlevel import Abort, Task, current_task, reschedule, wait_task_rescheduled
 
 from dfs.base.ids import USER_SPACE
 from dfs.cluster.keyspaces import ID_SIZE, INCREMENT
@@ -62,6 +61,7 @@ log = logging.getLogger(__name__)
 
 MAX_TIMEOUT = 30.0  # seconds an operation may take, whatever its caller is ready to wait
 MARGIN = (0.25, 0.2)  # seconds, share of the time given: what an answer needs to get back in time
+_ALARM_SLACK = TICK / 2  # seconds; rounding must not let the alarm ring before anything is due
 _REMOTE = frozenset((GET, MERGE, HINT))
 _ELSEWHERE = (Unreachable, DeadlineExceeded, Busy)
 
@@ -131,7 +131,8 @@ class KvService:
         self._scanner = Scanner(env.rpc, number, self.core, get_map, self._offer, self._read)
         self._spans = SpanSource(store, self.replica)
         self._ranges = RangeScanner(env.rpc, self.core, self._scanner, self._spans, self._offer)
-        self._ticker: Task | None = None  # parked: nothing is under way
+        self._alarm = trio.CancelScope()  # `_tick` sleeps until its deadline
+        self._alarm_due = inf  # the `next_tick` for which that deadline was set
 
     def handlers(self) -> dict[str, Handler]:
         """For the node's dispatch table; see `metadata/kv/README.md`."""
@@ -195,7 +196,6 @@ class KvService:
                 return self._forward_or_serve(self._get, ctx, "kv.get", args, e.details)
             return self._forward(ctx, "kv.get", args, rest, e)
         self._do(now, effects)
-        self._wake_ticker()
         return answer
 
     def _put(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Answer:
@@ -229,7 +229,6 @@ class KvService:
                 return self._forward_or_serve(self._put, ctx, "kv.put", args, e.details)
             return self._forward(ctx, "kv.put", args, rest, e)
         self._do(now, effects)
-        self._wake_ticker()
         return answer
 
     def _admit_value(self, space: int, row: bytes, size: int) -> None:
@@ -340,7 +339,6 @@ class KvService:
         answer = Deferred()
         now = self._env.clock.monotonic()
         self._do(now, self.core.start_get(now, answer, row, options, deadline, typed))
-        self._wake_ticker()
         return (await _wait(answer))[0]
 
     # -------------------------------------------------------------------------------------- peers
@@ -410,7 +408,7 @@ class KvService:
     # ------------------------------------------------------------------------------------ effects
 
     def _do(self, now: float, effects: list[Effect]) -> None:
-        """Execute effects, and any effects that they cause immediately."""
+        """Execute effects, and any that they cause immediately. Then adjust the alarm."""
         core, me = self.core, self._number
         for effect in effects:  # grows while it is worked off
             kind = effect[0]
@@ -436,16 +434,14 @@ class KvService:
                 answer.answer(result if isinstance(result, DfsError) else (result, b""))
             else:
                 self._offer(effect[1])
+        if (due := core.next_tick()) != self._alarm_due:
+            self._set_alarm(due)
 
     def _on_own(self, ticket: Ticket, replies: list[Any]) -> None:
         self._on_reply(self._env.clock.monotonic(), ticket, replies[0])
 
     def _on_reply(self, now: float, ticket: Ticket, reply: Any) -> None:
-        effects = self.core.on_reply(now, ticket, reply)
-        if effects:
-            self._do(now, effects)
-        if self._ticker is not None:
-            self._wake_ticker()
+        self._do(now, self.core.on_reply(now, ticket, reply))
 
     def _offer(self, data: bytes) -> None:
         if self._keeper is None:
@@ -463,29 +459,28 @@ class KvService:
 
     # --------------------------------------------------------------------------------------- time
 
-    def _wake_ticker(self) -> None:
-        ticker = self._ticker
-        if ticker is not None:
-            self._ticker = None
-            self.core.wall_us = self._env.clock.time_ns() // 1000
-            reschedule(ticker)
+    def _set_alarm(self, due: float) -> None:
+        """Move the alarm, which is much cheaper than a wake-up that finds nothing to do."""
+        self._alarm_due = due
+        if due == inf:
+            self._alarm.deadline = inf
+            return
+        clock = self._env.clock
+        self.core.wall_us = clock.time_ns() // 1000
+        self._alarm.deadline = trio.current_time() + due - clock.monotonic() + _ALARM_SLACK
 
     async def _tick(self) -> None:
         clock, core = self._env.clock, self.core
         while True:
-            if core.next_tick() == inf:
-                self._ticker = current_task()
-                await wait_task_rescheduled(self._unpark)
-            # not until `next_tick`: a reply that comes meanwhile may ask for an earlier one
-            await trio.sleep(TICK)
+            with self._alarm:
+                await trio.sleep_forever()
+            self._alarm = trio.CancelScope()
+            self._alarm_due = inf
+            # If the process stood still, the replies that have arrived meanwhile come first.
+            await trio.lowlevel.checkpoint()
             now = clock.monotonic()
-            if core.next_tick() <= now:
-                core.wall_us = clock.time_ns() // 1000
-                self._do(now, core.tick(now))
-
-    def _unpark(self, _: object) -> Abort:
-        self._ticker = None
-        return Abort.SUCCEEDED
+            core.wall_us = clock.time_ns() // 1000
+            self._do(now, core.tick(now))
 
 
 def _answer_by(now: float, deadline: float) -> float:
