@@ -96,7 +96,7 @@ class KvCoordinator:
         self.latency: dict[int, float] = {}  # usual seconds until a node answers
         self._out: list[Effect] = []
         self._operations: dict[KvOperation, float] = {}  # -> when its timer is due, or `inf`
-        self._plans: dict[tuple[int, Any], QuorumPlan] = {}
+        self._plans: dict[tuple[tuple[Row, ...], Any], QuorumPlan] = {}
         self._wheel: dict[float, dict[KvOperation, None]] = {}  # by multiple of `TICK`
         self._next_tick = inf  # the least key of `_wheel`
         self._orders: dict[Row, tuple[int, ...]] = {}
@@ -294,7 +294,7 @@ class KvCoordinator:
             self._check_zone(options.zone, partition)
         elif options.level == EACH_ZONE:
             self._check_zone(None, partition)
-        key = (partition, options.key)
+        key = (self.map.write_sets(METADATA, partition), options.key)
         found = self._plans.get(key)
         if found is None:
             if len(self._plans) > 20_000:

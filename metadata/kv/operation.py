@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from math import inf
 from typing import Any, Protocol
 
-from dfs.cluster.map import ClusterMap, Row
+from dfs.cluster.map import METADATA, ClusterMap, Row
 from dfs.errors import (
     Busy,
     DeadlineExceeded,
@@ -179,7 +179,7 @@ class KvOperation:
                     self._get(node)
                     missing -= 1
             if primaries < total and missing > 0:
-                for node in plan.fallbacks[: len(plan.readers)]:
+                for node in self._fallbacks()[: len(plan.readers)]:
                     if missing > 0 and node not in asked and core.is_up(node):
                         self._get(node)
                         missing -= 1
@@ -335,6 +335,13 @@ class KvOperation:
         self.failures.pop(node, None)
         self._check_written()
 
+    def _fallbacks(self) -> list[int]:
+        """The other nodes that can store hints for the partition, in the order of preference."""
+        core, plan = self.core, self.plan
+        excluded = {core.number, *plan.writers, *plan.readers}
+        preferred = core.map.preference(METADATA, self.partition)
+        return [node for node in preferred if node not in excluded]
+
     def _hint(self, target: int) -> None:
         """Send a replica's copy as a hint to the next fallback, or to this node."""
         core = self.core
@@ -342,7 +349,7 @@ class KvOperation:
             return
         tried = self.hints.setdefault(target, [])
         busy = {node for nodes in self.hints.values() for node in nodes}
-        for node in self.plan.fallbacks:
+        for node in self._fallbacks():
             if node not in busy and core.is_up(node):
                 break
         else:

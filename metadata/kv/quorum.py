@@ -78,9 +78,12 @@ def defaults_with(request: bytes) -> QuorumOptions:
 
 
 class QuorumPlan:
-    """The nodes and requirements for operations on one partition, given a map and options."""
+    """The replicas and requirements for operations on a partition, given a map and options.
 
-    __slots__ = ("epoch", "fallbacks", "joint", "readers", "reads", "writers", "writes")
+    It is valid for all partitions with the same write sets.
+    """
+
+    __slots__ = ("epoch", "joint", "readers", "reads", "writers", "writes")
 
     def __init__(
         self, cluster_map: ClusterMap, me: int, partition: int, options: QuorumOptions = DEFAULTS
@@ -114,12 +117,6 @@ class QuorumPlan:
         )
         self.readers: Row = read_set
         self.writers: Row = tuple(dict.fromkeys(number for row in write_sets for number in row))
-        homes = {*self.writers, *self.readers}
-        self.fallbacks: Row = tuple(
-            number
-            for number in cluster_map.preference(METADATA, partition)
-            if number not in homes and number != me
-        )
         self.joint = len(write_sets) > 1
 
 
