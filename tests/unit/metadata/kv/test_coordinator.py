@@ -682,3 +682,41 @@ def test_a_put_whose_late_mint_failed_is_tried_anew():
 def superseding_put():
     core = KvCoordinator(0, make_map(3))
     return core, core.start_put(0.0, 1, row_of(0, b"key"), None, b"v", DEFAULTS, 5.0)
+
+
+def test_a_finished_operation_leaves_no_timer():
+    b = Bench(make_map(3))
+    b.result(b.put(b"v", None))
+    b.result(b.get())
+    assert b.core.next_tick() == float("inf")
+
+
+def test_a_timer_outlives_another_operation_that_was_due_at_the_same_time():
+    b = Bench(make_map(3))
+    slow = b.replicas[b.core.order(b.primaries)[1]]
+    slow.fault = "silent"
+    waiting = b.get()
+    slow.fault = None
+    b.result(b.get())
+    assert waiting not in b.results
+    b.advance(1)
+    assert b.result(waiting)[0] == ()
+    assert b.core.hedges == 1
+
+
+def test_old_puts_are_forgotten_although_no_timer_fires(monkeypatch):
+    monkeypatch.setattr("dfs.metadata.kv.coordinator.MEMORY_COUNT", 3)
+    b = Bench(make_map(3))
+    for number in range(10):
+        b.result(b.put(b"v", None, request=number.to_bytes(16)))
+    assert b.core.statistics()["remembered"] == 3
+
+
+def test_partitions_with_equal_replicas_share_a_plan():
+    b = Bench(make_map(5))
+    plans = {}
+    for partition in range(200):
+        replicas = b.core.map.replicas(METADATA, partition)
+        plan = b.core.plan(partition, DEFAULTS)
+        assert plan.readers == plan.writers == replicas
+        assert plans.setdefault(replicas, plan) is plan
