@@ -239,6 +239,10 @@ class KvCoordinator:
         self._forget(now)
         return self._effects()
 
+    def has_one_operation(self) -> bool:
+        """Whether exactly one get or put is under way."""
+        return len(self._operations) == 1
+
     def observe(self, node: int, seconds: float) -> None:
         """Record a node's latency. The estimate moves towards the median."""
         usual = self.latency.get(node)

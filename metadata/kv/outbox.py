@@ -1,7 +1,8 @@
 """Batches the coordinator's requests to other nodes.
 
 The requests of one pass of the event loop leave in one `reg.batch` per peer. Reads and writes go in
-separate batches, because the reply to a write waits for the peer's disk.
+separate batches, because the reply to a write waits for the peer's disk. While only one operation
+is under way, there is nothing to combine, and its requests leave without a task switch.
 
 Unanswered writes are charged to the `WriteBudget`. Writes to a peer that has used up its share
 wait here for its replies. If the peer stays full for five seconds, they fail with `Busy`, and the
@@ -49,11 +50,14 @@ class Outbox:
         observe: Callable[[int, float], None],
         inflight: WriteBudget | None = None,
         on_written: Callable[[int, Any], None] = lambda node, answer: None,
+        has_one_sender: Callable[[], bool] = lambda: False,
     ) -> None:
         """`observe(node, seconds)` receives the latency of each batch.
 
         `on_written(node, answer)` receives the whole answer to each batch of writes.
+        `has_one_sender()` says whether only one operation is under way.
         """
+        self._has_one_sender = has_one_sender
         self._on_written = on_written
         self.inflight = inflight or WriteBudget()
         self._held: dict[int, list[_Held]] = {}  # peer at its limit -> waiting requests
@@ -71,14 +75,17 @@ class Outbox:
         self.requests = 0
 
     def put(self, node: int, epoch: int, request: Request, ticket: Ticket) -> None:
-        """Queue a request."""
+        """Queue or send a request. If it is refused, `on_reply` may run before this returns."""
         lane = self._lanes.get((node, epoch, request[0] == GET))
         if lane is None:
             lane = self._lanes[node, epoch, request[0] == GET] = ([], [])
         lane[0].append(request)
         lane[1].append(ticket)
-        flusher = self._flusher
-        if flusher is not None:
+        if self._has_one_sender():
+            # The messages that arrived together with the current one may start more operations.
+            if not self._rpc.later(self._flush):
+                self._flush()
+        elif (flusher := self._flusher) is not None:
             self._flusher = None
             reschedule(flusher)
 
@@ -88,9 +95,12 @@ class Outbox:
             if not self._lanes:
                 self._flusher = current_task()
                 await wait_task_rescheduled(self._unpark)
-            lanes, self._lanes = self._lanes, {}
-            for (node, epoch, _), (requests, tickets) in lanes.items():
-                self._send(node, epoch, requests, tickets)
+            self._flush()
+
+    def _flush(self) -> None:
+        lanes, self._lanes = self._lanes, {}
+        for (node, epoch, _), (requests, tickets) in lanes.items():
+            self._send(node, epoch, requests, tickets)
 
     def _unpark(self, _: object) -> Abort:
         self._flusher = None

@@ -1,5 +1,6 @@
 """The outbox: batches, and copies that a slow peer keeps waiting."""
 
+from functools import partial
 from math import inf
 
 import pytest
@@ -11,6 +12,7 @@ from dfs.errors import Busy, DeadlineExceeded, Unreachable
 from dfs.metadata.kv.outbox import ATTEMPT_TIMEOUT, BATCH_BYTES, Outbox
 from dfs.metadata.kv.replica import GET, HINT, MERGE
 from dfs.rpc.budget import WriteBudget
+from dfs.rpc.message_batch import MessageBatch
 from dfs.testing.clusters.chunk_cluster import SimClock
 from dfs.testing.sync.small_maps import first_map
 
@@ -196,3 +198,14 @@ async def test_a_request_to_a_former_member_fails_as_unreachable():
         assert world.inflight.used == 0
 
     await running(world, body)
+
+
+async def test_a_single_operation_needs_no_task_and_still_shares_its_batch_of_messages():
+    world = World(partial(Outbox, has_one_sender=lambda: True))
+    messages = MessageBatch()
+    world.rpc.later = messages.later
+    await world.put(world.merge(2, "a"))
+    messages.begin()
+    await world.put(world.merge(2, "b"), world.merge(2, "c"))
+    messages.end()
+    assert [len(requests) for _, requests, _, _ in world.rpc.sent] == [1, 2]
