@@ -6,6 +6,10 @@ fixed cost of a pass, which is about half a millisecond of CPU time. After a pas
 requests, the next one therefore waits for `GATHER`, unless as many are already queued. A lone
 writer never waits. PostgreSQL's `commit_delay` and `commit_siblings` work in the same way.
 
+Between passes, the task serves the node's connections itself (`dfs.system.poller`) for as long as
+no other task can run. A request then reaches its pass without a task switch, and the requests of
+all connections that were ready together still share one pass.
+
 A pass is *admitted* under the map that it was checked against (`MapKeeper.fenced`). A rebalance
 waits for the passes of older maps before it reads the rows to push.
 """
@@ -23,6 +27,7 @@ from dfs.metadata.kv.reclaim import SpaceReclaimer
 from dfs.metadata.kv.replica import GET, KvReplica, Reply, Request
 from dfs.metadata.store.engine import Store
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.system.poller import current_poller
 
 log = logging.getLogger(__name__)
 
@@ -94,15 +99,27 @@ class KvWriter:
         self._nursery.start_soon(task)
 
     async def _write_all(self) -> None:
+        poller = current_poller()
         while True:
-            if not self._waiting:
-                self._writer = current_task()
-                await wait_task_rescheduled(self._unpark)
+            # A task that can run may bring more requests for this pass, so it goes first.
+            if not (poller.lead_until(self._has_requests) and poller.can_lead):
+                await self._yield_until_requests()
             if self._crowd and sum(len(w[1]) for w in self._waiting) < self._crowd:
                 pause = self._ended + GATHER - self._clock.monotonic()
                 if pause > 0:
                     await trio.sleep(pause)
-            await self._pass()
+            await self._pass(turn=not poller.can_lead)
+
+    def _has_requests(self) -> bool:
+        return bool(self._waiting)
+
+    async def _yield_until_requests(self) -> None:
+        """Yield even if requests wait, because a pass may not, and would starve other tasks."""
+        if self._waiting:
+            await trio.lowlevel.checkpoint()
+        else:
+            self._writer = current_task()
+            await wait_task_rescheduled(self._unpark)
 
     def _unpark(self, _: object) -> Abort:
         self._writer = None
@@ -110,7 +127,7 @@ class KvWriter:
 
     def _take(self) -> list[tuple[int, Sequence[Request], OnReplies]]:
         waiting = self._waiting
-        if len(waiting) <= 64 and sum(len(w[1]) for w in waiting) <= 64:
+        if len(waiting) == 1 or (len(waiting) <= 64 and sum(len(w[1]) for w in waiting) <= 64):
             self._waiting = []  # the usual case; 64 requests are 64 MiB at the very worst
             return waiting
         count = size = taken = 0
@@ -126,7 +143,8 @@ class KvWriter:
         self._waiting = waiting[taken:]
         return waiting[:taken]
 
-    async def _pass(self) -> None:
+    async def _pass(self, *, turn: bool) -> None:
+        """Store the waiting requests and reply. With `turn`, other tasks run before the sync."""
         taken = self._take()
         registers, keeper = self.registers, self._keeper
         with keeper.admitted() if keeper is not None else nullcontext():
@@ -136,7 +154,7 @@ class KvWriter:
             if ops:
                 ops += self._reclaimer.ops(freed)
                 try:
-                    await self._store.batch(ops, shrinks=registers.shrinks)
+                    await self._store.batch(ops, shrinks=registers.shrinks, turn=turn)
                 except DfsError as e:
                     registers.abandon(ops)
                     stored = False

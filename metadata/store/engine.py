@@ -94,6 +94,7 @@ class Store:
         sync: bool = True,
         shrinks: bool = False,
         essential: bool = False,
+        turn: bool = True,
     ) -> None:
         """Apply puts and deletes atomically; with `sync` they are durable on return.
 
@@ -107,6 +108,8 @@ class Store:
         Deletes are accepted, and may use the reserve. So is a batch that `shrinks`: the caller
         knows that it replaces values by smaller ones. An `essential` batch, without which the node
         could not start or collect garbage, is accepted whenever it fits.
+
+        `turn` is as for `dfs.env.Disk.sync`.
         """
         pairs, size, puts = measure(ops)
         puts = puts and not shrinks
@@ -128,7 +131,7 @@ class Store:
             self._counts.user_bytes += size
             self._counts.ops += len(pairs)
         if sync:
-            await state.log.sync()
+            await state.log.sync(turn=turn)
 
     async def put(self, key: bytes, value: bytes, *, ttl: float) -> None:
         """Write one value durably that is absent `ttl` seconds from now, by this node's clock."""

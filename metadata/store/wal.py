@@ -147,11 +147,11 @@ class WriteAheadLog:
         segment.end += HEADER + len(payload)
         self.written = segment.end
 
-    async def sync(self) -> None:
+    async def sync(self, *, turn: bool = True) -> None:
         """Return when every record appended before is durable; raises `StoreFailed`."""
         if self.durable < self.written:
             try:
-                await self._group.sync()
+                await self._group.sync(turn=turn)
             except StoreFailed as e:
                 self.fail(e)
                 raise

@@ -130,7 +130,7 @@ async def test_acknowledged_writes_survive_soak(seed):
 # Mutants: each breaks one rule of durability on purpose, and the check above must notice.
 
 
-async def _no_sync(self):
+async def _no_sync(self, *, turn=True):
     await trio.lowlevel.checkpoint()
 
 
@@ -146,7 +146,7 @@ def _cut_nothing(disk, prefix, first, last):
     return 0
 
 
-async def _sync_joins_the_running_one(self):
+async def _sync_joins_the_running_one(self, *, turn=True):
     """A waiter that joins a sync which began before it wrote."""
     if isinstance(self._running, trio.Event):
         await self._running.wait()
