@@ -108,12 +108,12 @@ class KeyspaceWrite(NamedTuple):
 
 def earliest_expiry(register: Register) -> int:
     """When the first sibling expires. One that has lost to a later writer has expired already."""
-    siblings = register[1]
-    if (latest := _stamp(register[0])) and any(stamp_of(s) < latest for s in siblings):
-        return 0
-    if len(siblings) == 1:
-        return int.from_bytes(siblings[0][2][:_TIME])
-    return int.from_bytes(min(s[2][:_TIME] for s in siblings)) if siblings else NEVER
+    latest, earliest = _stamp(register[0]), NEVER
+    for sibling in register[1]:
+        if latest and stamp_of(sibling) < latest:
+            return 0
+        earliest = min(earliest, int.from_bytes(sibling[2][:_TIME]))
+    return earliest
 
 
 def stamp_of(sibling: receipts.Sibling) -> int:
@@ -130,8 +130,10 @@ def settle(kind: str, register: Register, now: int) -> Register:
     """The register without the values that no read may return any more."""
     if kind == COUNTER:
         return counters.settle(register, now)
+    if not register[1]:
+        return register
     siblings, time = register[1], now.to_bytes(_TIME)
-    if kind == LWW and siblings:
+    if kind == LWW:
         winner = _stamp(register[0]).to_bytes(_TIME)
         for _, _, data in siblings:
             winner = max(winner, data[_TIME:])

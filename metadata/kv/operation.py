@@ -149,8 +149,7 @@ class KvOperation:
 
     def _others(self) -> int:
         """The number of answers from nodes that are not replicas."""
-        readers = self.plan.readers
-        return sum(node not in readers for node in self.answers)
+        return len(self.answers.keys() - self.plan.readers)
 
     def _enough_read(self) -> bool:
         answers, plan = self.answers, self.plan

@@ -162,8 +162,10 @@ class WriteAheadLog:
 
     def _begin(self) -> _Sync:
         current = self._current
-        self._unsynced = [s for s in self._unsynced if s.synced < s.end]
-        segments = [(s, s.end) for s in self._unsynced]
+        segments = []
+        if self._unsynced:
+            self._unsynced = [s for s in self._unsynced if s.synced < s.end]
+            segments = [(s, s.end) for s in self._unsynced]
         if current is not None:
             segments.append((current, current.end))
         return _Sync(self, segments)
