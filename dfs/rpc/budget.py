@@ -184,13 +184,15 @@ class WriteBudget:
         # Require half the budget to be free, so that a peer that barely progresses stays slow.
         if left * 2 <= self.per_peer:
             self._full.pop(peer, None)
-        self._waiters.unpark_all()
+        if self._waiters:
+            self._waiters.unpark_all()
         for listener in self._listeners:
             listener(peer)
 
     def _release(self, size: int) -> None:
         self.used -= size
-        self._waiters.unpark_all()
+        if self._waiters:
+            self._waiters.unpark_all()
 
     def statistics(self, now: float) -> dict[str, Any]:
         """Bytes under way, slow peers, refusals."""
