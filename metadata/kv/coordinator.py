@@ -96,6 +96,7 @@ class KvCoordinator:
         self.latency: dict[int, float] = {}  # usual seconds until a node answers
         self._out: list[Effect] = []
         self._operations: dict[KvOperation, float] = {}  # -> when its timer is due, or `inf`
+        self._begun_alone = 0  # operations in a row that found no other one under way
         self._plans: dict[tuple[tuple[Row, ...], Any], QuorumPlan] = {}
         self._wheel: dict[float, dict[KvOperation, None]] = {}  # by multiple of `TICK`
         self._next_tick = inf  # the least key of `_wheel`
@@ -239,9 +240,9 @@ class KvCoordinator:
         self._forget(now)
         return self._effects()
 
-    def has_one_operation(self) -> bool:
-        """Whether exactly one get or put is under way."""
-        return len(self._operations) == 1
+    def is_sequential(self) -> bool:
+        """Whether operations come one at a time. The first of a burst also begins alone."""
+        return self._begun_alone > 1
 
     def observe(self, node: int, seconds: float) -> None:
         """Record a node's latency. The estimate moves towards the median."""
@@ -420,6 +421,7 @@ class KvCoordinator:
         if now >= self._orders_until:
             self._orders_until = now + _ORDER_AGE
             self._orders.clear()
+        self._begun_alone = 0 if self._operations else self._begun_alone + 1
         operation = self.operation_class(self, token, row, partition, plan, options, deadline)
         self._operations[operation] = inf
         return operation

@@ -1,8 +1,8 @@
 """Batches the coordinator's requests to other nodes.
 
 The requests of one pass of the event loop leave in one `reg.batch` per peer. Reads and writes go in
-separate batches, because the reply to a write waits for the peer's disk. While only one operation
-is under way, there is nothing to combine, and its requests leave without a task switch.
+separate batches, because the reply to a write waits for the peer's disk. While operations come one
+at a time, there is nothing to combine, and their requests leave without a task switch.
 
 Unanswered writes are charged to the `WriteBudget`. Writes to a peer that has used up its share
 wait here for its replies. If the peer stays full for five seconds, they fail with `Busy`, and the
@@ -50,14 +50,14 @@ class Outbox:
         observe: Callable[[int, float], None],
         inflight: WriteBudget | None = None,
         on_written: Callable[[int, Any], None] = lambda node, answer: None,
-        has_one_sender: Callable[[], bool] = lambda: False,
+        is_sequential: Callable[[], bool] = lambda: False,
     ) -> None:
         """`observe(node, seconds)` receives the latency of each batch.
 
         `on_written(node, answer)` receives the whole answer to each batch of writes.
-        `has_one_sender()` says whether only one operation is under way.
+        `is_sequential()` says whether operations come one at a time.
         """
-        self._has_one_sender = has_one_sender
+        self._is_sequential = is_sequential
         self._on_written = on_written
         self.inflight = inflight or WriteBudget()
         self._held: dict[int, list[_Held]] = {}  # peer at its limit -> waiting requests
@@ -81,7 +81,7 @@ class Outbox:
             lane = self._lanes[node, epoch, request[0] == GET] = ([], [])
         lane[0].append(request)
         lane[1].append(ticket)
-        if self._has_one_sender():
+        if self._is_sequential():
             # The messages that arrived together with the current one may start more operations.
             if not self._rpc.later(self._flush):
                 self._flush()

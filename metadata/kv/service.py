@@ -127,7 +127,7 @@ class KvService:
         self._outbox = Outbox(
             env.rpc, env.clock, number, get_map, on_reply=self._on_reply,
             observe=self.core.observe, inflight=inflight, on_written=self._peer_space.note,
-            has_one_sender=self.core.has_one_operation,
+            is_sequential=self.core.is_sequential,
         )  # fmt: skip
         self._scanner = Scanner(env.rpc, number, self.core, get_map, self._offer, self._read)
         self._spans = SpanSource(store, self.replica)

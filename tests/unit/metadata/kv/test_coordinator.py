@@ -720,3 +720,14 @@ def test_partitions_with_equal_replicas_share_a_plan():
         plan = b.core.plan(partition, DEFAULTS)
         assert plan.readers == plan.writers == replicas
         assert plans.setdefault(replicas, plan) is plan
+
+
+def test_the_first_operation_after_concurrent_ones_is_not_sequential():
+    b = Bench(make_map(3))
+    first = b.core.start_get(b.now, "first", b.row, DEFAULTS, b.now + 5)
+    b.get()
+    b.run(first)
+    b.get()
+    assert not b.core.is_sequential()
+    b.get()
+    assert b.core.is_sequential()

@@ -201,7 +201,7 @@ async def test_a_request_to_a_former_member_fails_as_unreachable():
 
 
 async def test_a_single_operation_needs_no_task_and_still_shares_its_batch_of_messages():
-    world = World(partial(Outbox, has_one_sender=lambda: True))
+    world = World(partial(Outbox, is_sequential=lambda: True))
     messages = MessageBatch()
     world.rpc.later = messages.later
     await world.put(world.merge(2, "a"))
