@@ -147,11 +147,11 @@ class WriteAheadLog:
         segment.end += HEADER + len(payload)
         self.written = segment.end
 
-    async def sync(self) -> None:
+    async def sync(self, *, turn: bool = True) -> None:
         """Return when every record appended before is durable; raises `StoreFailed`."""
         if self.durable < self.written:
             try:
-                await self._group.sync()
+                await self._group.sync(turn=turn)
             except StoreFailed as e:
                 self.fail(e)
                 raise
@@ -162,8 +162,10 @@ class WriteAheadLog:
 
     def _begin(self) -> _Sync:
         current = self._current
-        self._unsynced = [s for s in self._unsynced if s.synced < s.end]
-        segments = [(s, s.end) for s in self._unsynced]
+        segments = []
+        if self._unsynced:
+            self._unsynced = [s for s in self._unsynced if s.synced < s.end]
+            segments = [(s, s.end) for s in self._unsynced]
         if current is not None:
             segments.append((current, current.end))
         return _Sync(self, segments)
