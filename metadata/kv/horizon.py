@@ -140,11 +140,13 @@ def doubtful(copy: Register, known: Register, horizon: Register, now: int) -> tu
         actor, hlc, _ = sibling
         if not seen.get(actor, 0) < hlc < min(now - KEEP, kept_since):
             return False
+        if _beats_kept_value(sibling, copy, known):
+            return False
         if (call := calls.get((actor, hlc))) and _may_repeat(call, forgotten):
             return True
         if _covers(purged, sibling):
             return True
-        return _may_have_lost(sibling, merged, known, purged.get(STAMP, 0))
+        return _may_have_lost(sibling, merged, purged.get(STAMP, 0))
 
     suspects = tuple(filter(may_be_deleted, merged[1]))
     if len(without(merged, suspects)[1]) == len(merged[1]) - len(suspects):
@@ -194,13 +196,22 @@ def _may_repeat(call: CallReceipt, forgotten: dict[bytes, int]) -> bool:
     )
 
 
-def _may_have_lost(sibling: Sibling, merged: Register, known: Register, purged: int) -> bool:
+def _may_have_lost(sibling: Sibling, merged: Register, purged: int) -> bool:
     """Whether a last-writer-wins value would win now, but not against the timestamp `purged`."""
-    stamp = datatypes.stamp_of(sibling)
-    if not 0 < dict(merged[0]).get(STAMP, 0) <= stamp <= purged:
+    return 0 < dict(merged[0]).get(STAMP, 0) <= datatypes.stamp_of(sibling) <= purged
+
+
+def _beats_kept_value(sibling: Sibling, copy: Register, known: Register) -> bool:
+    """Whether this is a last-writer-wins value, and the replicas still have an earlier one.
+
+    A delete of this value would have beaten that one too, so the key was not purged. The timestamp
+    in the copy's vector removes the earlier value in any case, and a doubt would empty the key.
+    """
+    if STAMP not in dict(copy[0]):
         return False
-    # A delete that beats this value would also have removed every earlier one from the replicas.
-    return not any(s[1] <= sibling[1] and datatypes.stamp_of(s) <= stamp for s in known[1])
+    stamp = datatypes.stamp_of(sibling)
+    winning = dict(known[0]).get(STAMP, 0)  # A value that has lost may have come after a purge.
+    return any(s[1] <= sibling[1] and winning <= datatypes.stamp_of(s) <= stamp for s in known[1])
 
 
 def without(register: Register, siblings: tuple[Sibling, ...]) -> Register:

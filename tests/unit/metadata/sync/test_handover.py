@@ -240,10 +240,20 @@ def test_calls_beyond_the_limits_are_still_covered(resent, monkeypatch):
     assert bool(horizon.doubtful(stranded, known, unused, LATER)) == resent
 
 
-def lww(operation, actor, time, own=versions.EMPTY):
+def lww(operation, actor, time, own=versions.EMPTY, resend=b""):
     keyspace, stamp = Keyspace(bytes(8), ACTIVE, b"k/", LWW), time - datatypes.STAMP_EPOCH
     write = datatypes.KeyspaceWrite(keyspace, operation, (b"v",), time, stamp=stamp)
-    return datatypes.apply(write, own, (), WriteOrigin(), actor, lambda: time)
+    return datatypes.apply(write, own, (), WriteOrigin(resend, bool(resend)), actor, lambda: time)
+
+
+@pytest.mark.parametrize("folded", [horizon._ANY_RESEND, horizon._ANYONE], ids=["calls", "actors"])
+def test_a_doubt_does_not_empty_a_last_writer_wins_key_that_was_never_deleted(folded):
+    start = datatypes.STAMP_EPOCH + DAY
+    known, lone = lww(PUT, B, start), lww(PUT, A, start + 10, resend=b"own call")
+    purged = horizon.joined(versions.EMPTY, ((folded, start + 20),))
+    assert horizon.doubtful(lone, known, purged, start + 2 * DAY) == ()
+    for emptied in (versions.EMPTY, versions.merge(known, lww(DELETE, b"c" * 8, start + 5))):
+        assert horizon.doubtful(lone, emptied, purged, start + 2 * DAY) == lone[1]
 
 
 def test_a_value_that_a_purged_later_delete_would_beat_is_doubtful():
