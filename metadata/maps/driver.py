@@ -22,8 +22,9 @@ from dfs.cluster.joint_quorum import (
     blockers_of,
 )
 from dfs.cluster.lost_nodes import LostNodes
-from dfs.cluster.map import CHUNK, METADATA, ClusterMap
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.cluster.node import ClusterNode
+from dfs.cluster.stand_ins import KEYS_VETO
 from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import Busy, DeadlineExceeded, DfsError, RemoteProtocolError
 from dfs.metadata.maps.agreement import MapService
@@ -38,6 +39,7 @@ REPLY_TIMEOUT = (1.0, 4.0)  # seconds a node may take to report, in each attempt
 FOLLOW = 0.5  # seconds a node may take to get the map that it is asked about
 LEADER_TIMEOUT = 10.0  # seconds without a step until the next voter acts as well
 LOG_INTERVAL = 10.0  # seconds between log lines that say the same
+RESTART_PATIENCE = 600.0  # most seconds that a removal waits for a silent node with KV writes
 
 Report = Callable[[], Awaitable[MetadataProgress]]
 
@@ -74,6 +76,7 @@ class MapDriver:
         self.waiting: tuple[str, ...] = ()  # messages that say what blocks the transition
         self.steps = 0
         self._silence = LostNodes()
+        self._awaited: dict[int, float] = {}  # leaving node with KV writes -> when to give it up
 
     def handlers(self) -> dict[str, Handler]:
         """`map.progress() -> MetadataProgress`, `map.waiting() -> (epoch, phases, reasons)`."""
@@ -103,6 +106,7 @@ class MapDriver:
             self._silence.note(filter(self.is_gone, current.leaving), self._env.clock.monotonic())
             if current.transition is None:
                 self.waiting = ()
+                self._awaited.clear()
                 await self._keeper.wait_for(current.epoch + 1)
                 continue
             mine = self._should_drive(current)
@@ -114,6 +118,7 @@ class MapDriver:
                     log.info("cannot drive the transition now: %s", e)
             else:
                 self.waiting = ()
+                await self._watch_leaving(current)
             age = self._env.clock.monotonic() - self._since[1]
             pause = min(
                 POLL_INTERVAL[1], POLL_INTERVAL[0] + SLOWER * age
@@ -140,9 +145,12 @@ class MapDriver:
             gone = frozenset(node.number for node in current.nodes if self.is_gone(node.number))
             lost = self._silence.lost(current, CHUNK, self._env.clock.monotonic())
             missing = blockers_of(current, role, reports, self.rules, gone, lost)
-            unaware = self._unaware(current, reports) if role == METADATA else []
-            if missing or unaware:
-                reasons += (*missing.reasons, *unaware)
+            leaving: list[str] = []
+            if role == METADATA:
+                self._note_keys(reports)
+                leaving = self._restarting(current, reports) + self._unaware(current, reports)
+            if missing or leaving:
+                reasons += (*missing.reasons, *leaving)
                 continue
             new = current.step(role)
             # The proposal checks this too, but the drivers would take the lead from each other.
@@ -159,6 +167,44 @@ class MapDriver:
         self._log_waiting()
         # The node whose report is missing may have had the next map chosen just before it died.
         await self._maps.finish_pending()
+
+    async def _watch_leaving(self, current: ClusterMap) -> None:
+        """Follow the leaving nodes, because this voter may begin to drive while one restarts."""
+        if self._number not in current.voters or current.phase(METADATA) != 1:
+            return
+        reports: dict[int, MetadataProgress] = {}
+        for node in map(current.node, current.leaving):
+            if node.metadata_addr and self._is_up(node.number):
+                await self._ask(node, METADATA, current.epoch, reports)
+        self._note_keys(reports)
+
+    def _note_keys(self, reports: Mapping[int, MetadataProgress]) -> None:
+        """Record which nodes have KV writes to hand over."""
+        now = self._env.clock.monotonic()
+        for number, report in reports.items():
+            if any(name.startswith(KEYS_VETO) for name, *_ in report.journals):
+                self._awaited[number] = now + min(now - self._since[1], RESTART_PATIENCE)
+            else:
+                self._awaited.pop(number, None)
+
+    def _restarting(
+        self, current: ClusterMap, reports: Mapping[int, MetadataProgress]
+    ) -> list[str]:
+        """Describe the leaving nodes that went silent while they had KV writes to hand over.
+
+        An operator may well restart the node that holds up a removal, which must not ban it. The
+        node gets as much time as the phase had taken, so a real failure at most doubles the wait.
+        """
+        now = self._env.clock.monotonic()
+        reasons = []
+        for number in current.leaving if current.phase(METADATA) == 1 else ():
+            is_lost = any(is_nowhere(current.address(role, number)) for role in ROLES)
+            if number not in reports and not is_lost and now < self._awaited.get(number, now):
+                reasons.append(
+                    f"{current.name_of(number)} went silent before it had handed over its KV"
+                    f" writes: start it now, or they are given up within {RESTART_PATIENCE:.0f} s"
+                )
+        return reasons
 
     def _unaware(self, current: ClusterMap, reports: Mapping[int, MetadataProgress]) -> list[str]:
         """Describe the running nodes that may not know that they are being removed.

@@ -366,3 +366,23 @@ def test_a_node_with_a_doubtful_value_is_not_removed(has_partitions):
         assert (await nodes.operator.get(nodes.key, level="all")).values == (b"value",)
 
     play(story)
+
+
+@pytest.mark.parametrize("returns", [True, pytest.param(False, marks=pytest.mark.full)])
+def test_a_removal_outlasts_the_restart_of_the_node_that_it_waits_for(returns):
+    async def story(nodes):
+        await nodes.store(doubtful.keep_ops(nodes.row, VALUE[1], 1))
+        await nodes.change(Remove)
+        assert not await nodes.settle(15)
+        nodes.host.crash()
+        assert not await nodes.settle(10)
+        if returns:
+            await nodes.host.start()
+            await trio.sleep(3)
+            ((kept,),) = await nodes.ask("hints.doubtful", b"")
+            await nodes.ask("hints.resolve", (kept["id"],), True)
+        assert await nodes.settle()
+        found = await nodes.operator.get(nodes.key, level="all")
+        assert found.values == ((b"value",) if returns else ())
+
+    play(story)
