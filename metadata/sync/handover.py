@@ -4,8 +4,8 @@ A write at a weak level may exist only in a hint, or only on a node that is no l
 such copy is removed on an assumption. The handover of a batch has three steps:
 
 1. It reads the rows, and then the purge horizon, from the replicas. A read quorum must answer.
-2. It sets the *doubtful* values aside for the operator (`doubtful.py`), if all replicas have
-   answered. Any other value is either known to the replicas, or provably no ghost.
+2. It sets the *doubtful* values aside for the operator (`doubtful.py`), unless a silent replica
+   may know them. Any other value is either known to the replicas, or provably no ghost.
 3. It sends the merge of the copy and the answers to each replica that differs.
 
 A counter that this node took for new first gets the expiry of the replicas' (`counters.joining`).
@@ -185,8 +185,9 @@ class Handover:
         Also return the lone counters that get another expiry, and then wait for the next round.
         """
         replicas = len(cluster.read_replicas(METADATA, partition))
-        purged = merge_all([answer[-1] for answer in answers.values()])
-        purged = horizon.with_unrecorded(purged, self._view, self._now)
+        silent = set(cluster.read_replicas(METADATA, partition)).difference(answers)
+        recorded = merge_all([answer[-1] for answer in answers.values()])
+        purged = horizon.with_unrecorded(recorded, self._view, self._now)
         merged: dict[int, bytes] = {}
         kept: list[Op] = []
         joined: list[tuple[bytes, bytes, bytes]] = []
@@ -197,8 +198,10 @@ class Handover:
                 continue
             known = merge_all([answer[index] for answer in answers.values()])
             doubts = horizon.doubtful(copy, known, purged, self._now)
-            if doubts and len(answers) < replicas:  # The silent replica may know the value.
-                continue
+            if doubts and silent:
+                is_recorded = doubts == horizon.doubtful(copy, known, recorded, self._now)
+                if self._awaits(cluster, partition, silent, is_recorded=is_recorded):
+                    continue
             may_join = is_counter and not doubts
             if may_join and (changed := counters.joining(copy, known, self._now)) != copy:
                 joined.append((row, digest(data), versions.encode(changed)))
@@ -206,6 +209,22 @@ class Handover:
             kept += doubtful.keep_ops(row, doubts, self._now)
             merged[index] = versions.encode(horizon.without(versions.merge(copy, known), doubts))
         return merged, kept, joined
+
+    def _awaits(
+        self, cluster: ClusterMap, partition: int, silent: set[int], *, is_recorded: bool
+    ) -> bool:
+        """Whether a doubt must wait for these replicas, because they may know the value.
+
+        Zones, removals and the other writes in the row wait too, so a replica that is down must not
+        hold it up without need. Every replica has taken part in a recorded purge, a day or more
+        after the write, and could then have shared the value.
+
+        COMPAT(0.4): a purge that is only assumed proves no such contact. Even then, a replica that
+        is losing the partition is not awaited, because that change may wait for this handover.
+        """
+        if any(map(self._alive, silent)):
+            return True
+        return not is_recorded and not silent.isdisjoint(cluster.replicas(METADATA, partition))
 
     def _send(
         self, cluster: ClusterMap, node: int, items: Sequence[tuple[bytes, bytes, int]]

@@ -67,6 +67,30 @@ def test_a_former_replica_hands_over_its_own_writes_and_sets_a_deleted_value_asi
     assert doubts(nodes[1]) == [b"old"]
 
 
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_only_an_assumed_purge_waits_for_a_replica_that_is_down(is_recorded):
+    nodes, holder = cluster()
+    holder[0] = AFTER
+    if is_recorded:
+        delete_and_purge(nodes, ROW)
+    else:
+        nodes[1].write([(LONE_MINT, ROW, b"", b"alone")], NOW + 1)
+        nodes[1].store.apply([horizon.note_complete(LATER - DAY)])
+    handover = Handover(1, nodes[1].get_map, nodes[1].store, LATER, lambda node: node != 2)
+    assert run(nodes, 1, handover.empty(AFTER, PARTITION), LATER, down=[2]) == is_recorded
+    assert doubts(nodes[1]) == ([b"old"] if is_recorded else [])
+    assert nodes[3].values(ROW) == ([] if is_recorded else [b"old"])
+
+
+def test_no_doubt_waits_for_a_dead_replica_that_is_losing_the_partition():
+    nodes, _ = make(4, MOVING)
+    data = versions.encode(versions.put(versions.EMPTY, (), A, NOW, b"v"))
+    nodes[4].store.apply([horizon.note_complete(LATER - DAY)])
+    handover = Handover(4, nodes[4].get_map, nodes[4].store, LATER, lambda node: node != 1)
+    assert run(nodes, 4, handover.run([(ROW, data)]), LATER, down=[1]) == [True]
+    assert doubts(nodes[4]) == [b"v"]
+
+
 def test_a_value_whose_tombstone_one_replica_still_has_is_dropped_without_a_doubt():
     nodes, holder = cluster()
     holder[0] = AFTER
