@@ -32,6 +32,7 @@ class PullFirst:
         self._epoch = int.from_bytes(raw[1:5], "big")
         self._bits = int.from_bytes(raw[5:], "little")
         self._held = stored_current(view) or set()  # a restarted node no longer has that map
+        self._only_clearing: set[int] = set()  # After a restart, they are pulled like the others.
         self.begins = 0  # times that partitions began to wait since the start
 
     def follow(
@@ -46,14 +47,20 @@ class PullFirst:
         if new.epoch <= known:
             return []
         held, self._held = self._held, set()
+        has_seen_old = False
         if old is not None and old.epoch == known:
             held = set(old.written_to(METADATA, me))
+            has_seen_old = True
         self._epoch = new.epoch
         for partition in range(PARTITIONS):
             if new.last_change(METADATA, partition) <= known:
                 continue
             stayed = known > 0 and partition in held and replica_since(new, partition) <= known + 1
             if not stayed and _is_replica(new, me, partition) and holds(partition):
+                if has_seen_old and partition not in held and not self.waiting(partition):
+                    self._only_clearing.add(partition)
+                else:
+                    self._only_clearing.discard(partition)
                 self._bits |= 1 << partition
                 self.begins += 1
         return self.ops()
@@ -61,6 +68,15 @@ class PullFirst:
     def waiting(self, partition: int) -> bool:
         """Whether the partition has not been compared with its other replicas yet."""
         return bool(self._bits >> partition & 1)
+
+    def needs_pull(self, partition: int) -> bool:
+        """Whether a waiting partition needs more than the clearing of its old rows.
+
+        A node that has followed a map without itself clears them (`kv/regained.py`). It is then
+        like any new replica, which the transition fills. A pull would need both other replicas, so
+        the node's return would cost the partition its quorum while one of them is down.
+        """
+        return partition not in self._only_clearing
 
     def partitions(self) -> list[int]:
         """Return the waiting partitions in ascending order."""
@@ -71,12 +87,14 @@ class PullFirst:
         self.begins += 1
         for partition in partitions:
             self._bits |= 1 << partition
+            self._only_clearing.discard(partition)
         return self.ops()
 
     def finish(self, partitions: Iterable[int]) -> list[Op]:
         """Return the operations that end the waiting of these partitions."""
         for partition in partitions:
             self._bits &= ~(1 << partition)
+            self._only_clearing.discard(partition)
         return self.ops()
 
     def ops(self) -> list[Op]:

@@ -471,7 +471,10 @@ class StorageRepair(SyncWorker):
         now = self._env.clock.monotonic()
         self._silence.note(away, now)
         gone = self._silence.lost(cluster, METADATA, now)
-        done = await self._finish_equal(away, gone)
+        stalled = (p for p in self._ready() if away.intersection(members(cluster, p)))
+        if cleared := [p for p in stalled if not sync.pull_first.needs_pull(p)]:
+            await sync.run(_write(sync.pull_first.finish(cleared)))
+        done = len(cleared) + await self._finish_equal(away, gone)
         waiting = self._ready()
         problems = [
             f"{cluster.node(n).name} was removed while unresponsive: data that only this node had"

@@ -205,6 +205,21 @@ async def test_a_drained_cut_off_node_closes_its_zone_through_a_restart_until_it
         assert not closed_zones(stage)
 
 
+@pytest.mark.full
+async def test_a_node_that_returns_with_old_rows_serves_while_another_replica_is_down(monkeypatch):
+    async with scene("siblings", zones="aabbc") as stage:
+        (key,) = stage.keys(1, are_local=True)
+        await stage.large.put(key, b"old", level="all")
+        await mark_out(stage)
+        stage.cluster.hosts[4].crash()
+        await stage.large.put(key, b"new")
+        monkeypatch.setattr(stage.host.node._discard, "foreign", lambda _: ())  # It is too slow.
+        stage.network.heal()
+        await stage.until_out(0)
+        await trio.sleep(5)
+        assert (await stage.large.get(key)).values == (b"new",)
+
+
 def closed_zones(stage):
     found = (dict(host.node.health.fields()["problems"]) for host in stage.cluster.hosts[1:])
     return "".join(problems.get("QUORUM_PARTIAL", "") for problems in found)

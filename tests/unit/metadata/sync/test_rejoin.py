@@ -58,3 +58,16 @@ def test_a_replica_that_regains_partitions_waits(restart):
     for old in maps[:4]:
         for new in maps[4:]:
             assert waiting(old, new, restart) == new.written_to(METADATA, ME)
+
+
+def test_only_a_node_that_has_seen_its_loss_and_has_no_damage_needs_no_pull(restart):
+    first, _, _, drained, regaining, *_ = drain_and_undrain()
+    partition = first.written_to(METADATA, ME)[0]
+    for old, is_damaged in ((first, False), (drained, False), (drained, True)):
+        marks = PullFirst({})
+        marks.follow(None, old, ME, lambda _: False)
+        marks.begin([partition] if is_damaged else [])
+        marks.follow(None if restart else old, regaining, ME, lambda _: True)
+        assert marks.needs_pull(partition) == (restart or is_damaged or old is first)
+        marks.begin([partition])
+        assert marks.needs_pull(partition)
