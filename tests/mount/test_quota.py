@@ -271,6 +271,8 @@ def test_a_mounted_directory_shows_and_obeys_its_quota(sides, limited, tmp_path)
     cluster.dfs("quota", "set", "q-directory:/team", "--bytes", "2MiB", "--files", "10")
     team = cluster.mount("q-directory:/team", sides.base / "quota-team")
     try:
+        # A call waits only 2 s for the node that counts the directory, and then shows no usage.
+        wait_until(lambda: os.statvfs(team).f_ffree < 10, what="the directory is counted")
         stats = os.statvfs(team)
         assert (stats.f_blocks * stats.f_frsize, stats.f_bfree * stats.f_frsize) == (2 * MIB, MIB)
         assert (stats.f_files, stats.f_ffree) == (10, 9)
