@@ -10,6 +10,7 @@ from dfs.cluster.settings import KEY, ClusterSettings, decode
 from dfs.env import Rpc
 from dfs.errors import DfsError
 from dfs.rpc.cluster_keys import read_or_stale
+from dfs.system.beat import round_to_beat
 
 log = logging.getLogger(__name__)
 
@@ -31,7 +32,7 @@ class SettingsPoller:
         """Read the settings periodically, until cancelled."""
         while True:
             answered = await self._refresh()
-            await trio.sleep(INTERVAL if answered else RETRY_INTERVAL)
+            await trio.sleep(round_to_beat(INTERVAL if answered else RETRY_INTERVAL))
 
     async def _refresh(self) -> bool:
         m = self._get_map()

@@ -19,6 +19,7 @@ from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import DfsError, DiskFull
 from dfs.metadata.gc_database import FILE, MIN_FREE, DatabasePlace
 from dfs.metadata.leader.routing import VolumeDispatcher
+from dfs.system.beat import round_to_beat
 
 CYCLE_INTERVAL = 60.0  # seconds between cycles
 NEED = (
@@ -145,7 +146,7 @@ class Collector(Worker):
     async def watch_disks(self) -> None:
         """Start a cycle as soon as a disk fills up, because writers may be fast."""
         while True:
-            await trio.sleep(POLL_INTERVAL)
+            await trio.sleep(round_to_beat(POLL_INTERVAL))
             if not self._volumes.leads(SYSTEM_VOLUME) or self.report.get("need"):
                 continue
             if self.state != RUNNING and await self._filling_up():

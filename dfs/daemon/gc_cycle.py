@@ -9,7 +9,7 @@ assigned too low an epoch before it caught up.
 """
 
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
 import trio
@@ -69,12 +69,13 @@ class GcCycleKeeper:
         cycle may have begun long before this daemon learned of any.
         """
         async with self._lock:
-            before = self._announced
-            if number > before:
+            answer = self._answer_to(number)
+            if number > self._announced:
                 await self._save(max(number, self.now), number)
-            elif number:
-                return 0
-            return before
+            return answer
+
+    def _answer_to(self, number: int) -> int:
+        return 0 if 0 < number <= self._announced else self._announced
 
     async def learn(self, number: int) -> None:
         """Durably record a cycle that a peer reported."""
@@ -117,7 +118,16 @@ class GcCycleKeeper:
     def handlers(self) -> dict[str, Handler]:
         """The handler for `gc.round`, with which the collector announces a cycle."""
 
-        async def hear(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-            return (await self.hear(args[0]), int(self._level())), b""
+        async def hear(number: int) -> Reply:
+            return (await self.hear(number), int(self._level())), b""
 
-        return {"gc.round": hear}
+        def on_round(
+            _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+        ) -> Reply | Awaitable[Reply]:
+            (number,) = args
+            if number > self._announced or self._lock.locked():
+                return hear(number)
+            # The collector's frequent polls of the disk level store nothing, and need no task.
+            return (self._answer_to(number), int(self._level())), b""
+
+        return {"gc.round": on_round}

@@ -7,6 +7,7 @@ on it, so no lock is needed.
 
 import logging
 from collections.abc import Callable
+from math import inf
 from typing import Any, NamedTuple
 
 import trio
@@ -18,6 +19,7 @@ from dfs.gossip import effects
 from dfs.gossip.effects import Effect, MemberChanged, MemberSnapshot, OtherMapSeen, SendGossip
 from dfs.gossip.messages import member_key
 from dfs.gossip.swim import Swim
+from dfs.system.beat import set_beat
 
 log = logging.getLogger(__name__)
 
@@ -102,6 +104,7 @@ class GossipDriver:
         self._on_duplicate = on_duplicate
         self._running = False
         self._scope: trio.CancelScope | None = None
+        self._alarm = inf  # the deadline of `_scope`, by the daemon's clock
         self._duplicate = ""
         self._subscribers: list[OnStatus] = []
         self._on_epoch: list[OnEpoch] = []
@@ -136,9 +139,11 @@ class GossipDriver:
                 now = self._now()
                 self._refresh(now)
                 self._apply(core.tick(now))
+                set_beat(core.next_probe_at - self._now())
                 if not core.joined and now >= lonely and len(self._map.nodes) > 1:
                     lonely = now + ISOLATION_WARNING_AFTER
                     self._warn_isolated(now - start)
+                self._alarm = inf
                 with trio.CancelScope() as self._scope:
                     self._set_alarm()
                     await trio.sleep_forever()
@@ -162,12 +167,10 @@ class GossipDriver:
 
     def _set_alarm(self) -> None:
         """Set the task's wake-up to the core's next deadline, which a message can advance."""
-        scope = self._scope
-        if scope is not None:
-            core = self.core
-            due = min(core.next_deadline(), core.refresh_at)
-            wait = 0.0 if self._duplicate else max(0.0, due - self._now())
-            scope.deadline = trio.current_time() + wait
+        due = -inf if self._duplicate else self.core.next_deadline()
+        if self._scope is not None and due != self._alarm:
+            self._alarm = due
+            self._scope.deadline = trio.current_time() + max(0.0, due - self._now())
 
     def _handle(self, _context: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         if not self._running or self._silent():
@@ -278,6 +281,10 @@ class GossipDriver:
     def is_up(self, number: int, role: str) -> bool:
         """Whether the member is alive, or is on the map and not yet probed; a suspect is not up."""
         return self.core.is_up(member_key(number, role))
+
+    def shares_map_with(self, address: str) -> bool:
+        """Whether gossip works, and shows that the daemon at `address` has this daemon's map."""
+        return not self._silent() and self.core.shares_map_with(address)
 
     def members(self) -> tuple[MemberSnapshot, ...]:
         """All members other than this one, by number and role."""

@@ -8,6 +8,7 @@ import trio
 from dfs.cluster.map import ClusterMap
 from dfs.daemon.job_pool import run_dedicated
 from dfs.daemon.workers import PAUSED, Worker
+from dfs.system.beat import round_to_beat
 
 
 class JobHost(Worker):
@@ -26,7 +27,7 @@ class JobHost(Worker):
         async def relieved() -> None:
             misses = 0
             while misses < max_misses and self.state != PAUSED:
-                await trio.sleep(interval)
+                await trio.sleep(round_to_beat(interval))
                 misses = 0 if await self._is_responsible() else misses + 1
 
         await run_dedicated(relieved, job, self._get_map().encode(), self._number)

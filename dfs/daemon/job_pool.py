@@ -23,8 +23,11 @@ from dfs.base.codec import MAX_SIZE, pack, unpack
 from dfs.daemon.cpu_share import CpuShare
 from dfs.daemon.job_process import LENGTH
 from dfs.errors import DfsError, InvalidArgument, from_wire
+from dfs.system.beat import round_to_beat
 
 CHECK = 0.5  # seconds between checks of a running job's CPU share
+LONG_JOB = 60.0  # seconds after which a job is checked less often, because it may never end
+LONG_JOB_CHECK = 2.0  # seconds between those checks
 LARGE = 64 << 20  # bytes of memory that a child may keep
 # seconds without a job after which only one child is kept: a start takes 0.3 s of work
 IDLE_TIMEOUT = 30.0
@@ -84,7 +87,7 @@ class WorkerProcesses:
     async def tidy(self) -> None:
         """Periodically end all idle children but one, until cancelled."""
         while True:
-            await trio.sleep(IDLE_TIMEOUT / 2)
+            await trio.sleep(round_to_beat(IDLE_TIMEOUT / 2))
             while (
                 len(self._idle) > 1
                 and self._idle[0].idle_since <= trio.current_time() - IDLE_TIMEOUT
@@ -182,8 +185,10 @@ class _Child:
     async def _wait(self) -> None:
         """Wait for more of the answer, and keep the child from starving meanwhile."""
         answered = False
+        began = trio.current_time()
         while not answered:
-            with trio.move_on_after(CHECK):
+            is_long = trio.current_time() - began > LONG_JOB
+            with trio.move_on_after(round_to_beat(LONG_JOB_CHECK if is_long else CHECK)):
                 await trio.lowlevel.wait_readable(self._stdout.fileno())
                 answered = True
             self._share.check()

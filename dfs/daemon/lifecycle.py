@@ -64,6 +64,7 @@ from dfs.rpc.grant_cache import GrantCache
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.system import timeslice
 from dfs.system.allocator import trim_heap_periodically, tune_allocator
+from dfs.system.beat import round_to_beat
 from dfs.system.interrupt import is_interrupt
 from dfs.system.log_level import allow_log_level_changes
 from dfs.system.logs import start_logging
@@ -263,12 +264,14 @@ class _Daemon:
 
     async def _watch_files(self, data: Path) -> None:
         """Raise `RestartRequired` when the credential changes or a recovery is ordered."""
-        before = _signature(data)
+        credential, lenient = data / CREDENTIAL_FILE, data / LENIENT
+        recovered_map = data / RECOVERED_MAP
+        before = _signature(credential, lenient)
         while True:
-            await trio.sleep(1)
-            if _signature(data) != before:
+            await trio.sleep(round_to_beat(1))
+            if _signature(credential, lenient) != before:
                 raise RestartRequired("the credential has changed: restarting to use it")
-            if await trio.Path(data / RECOVERED_MAP).exists():
+            if recovered_map.exists():
                 raise RestartRequired("a forced recovery was ordered: restarting to carry it out")
 
     def _check_address(self, cluster: ClusterMap) -> None:
@@ -355,7 +358,7 @@ async def _notify_systemd(service: DaemonService) -> None:
             notify(ALIVE, status(reported))
         else:
             notify(ALIVE)
-        await trio.sleep(pause)
+        await trio.sleep(round_to_beat(pause))
 
 
 async def _sample_trends(service: DaemonService, disk: RealDisk, keeper: MapKeeper) -> None:
@@ -366,7 +369,7 @@ async def _sample_trends(service: DaemonService, disk: RealDisk, keeper: MapKeep
             service.health.trends.sample_disk(now, disk.usage()[1], *disk.sync_time())
         except DfsError as e:  # the store reports a failed disk
             log.debug("cannot sample the disk: %s", e)
-        await trio.sleep(trends.INTERVAL)
+        await trio.sleep(round_to_beat(trends.INTERVAL))
 
 
 async def _recheck_certificates(keeper: MapKeeper, endpoint: RpcEndpoint) -> None:
@@ -462,9 +465,8 @@ def find_credential(data: Path) -> Credential | None:
     return credential
 
 
-def _signature(data: Path) -> tuple[int, bool]:
-    file = data / CREDENTIAL_FILE
-    return file.stat().st_mtime_ns if file.exists() else 0, (data / LENIENT).exists()
+def _signature(credential: Path, lenient: Path) -> tuple[int, bool]:
+    return credential.stat().st_mtime_ns if credential.exists() else 0, lenient.exists()
 
 
 def check_address(address: str, *, insecure: bool) -> None:

@@ -75,9 +75,10 @@ class DaemonMembership(ABC):
         """Run until cancelled; raises `DuplicateNodeError` as `GossipDriver.run` does."""
         unsubscribe = self._keeper.subscribe(self._switched)
         try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self.gossip.run)
-                nursery.start_soon(self._follow)
+            with self._keeper.skipping_polls(self.gossip.shares_map_with):
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self.gossip.run)
+                    nursery.start_soon(self._follow)
         finally:
             unsubscribe()
 

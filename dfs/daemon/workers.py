@@ -27,6 +27,7 @@ from dfs.errors import (
     StaleEpoch,
     Unreachable,
 )
+from dfs.system.beat import round_to_beat
 
 log = logging.getLogger(__name__)
 
@@ -90,6 +91,10 @@ class Worker(ABC):
         """Seconds until a round is due, asked after each interval. `wake` overrides the answer."""
         return 0.0
 
+    def is_dormant(self) -> bool:
+        """Whether `postponed` need not be asked again, because any new work will call `wake`."""
+        return False
+
     # ------------------------------------------------------------------------------ for subclasses
 
     @property
@@ -146,13 +151,14 @@ class Worker(ABC):
         """Round after round, until cancelled."""
         pause = self._first
         while True:
-            seconds = pause * (0.75 + self._env.random.random() / 2)
+            seconds = round_to_beat(pause * (0.75 + self._env.random.random() / 2))
             self._due = self._env.clock.monotonic() + seconds
             with trio.move_on_after(seconds):
                 await self._woken.wait()
             while not self._woken.is_set() and (left := self.postponed()):
                 self._due = None if left == math.inf else self._env.clock.monotonic() + left
-                with trio.move_on_after(self._interval):
+                recheck = math.inf if self.is_dormant() else round_to_beat(self._interval)
+                with trio.move_on_after(recheck):
                     await self._woken.wait()
             await self._wait_resumed()
             self._woken = trio.Event()

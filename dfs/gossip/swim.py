@@ -68,6 +68,7 @@ DEAD_KEEP = 3600.0  # seconds a dead member is remembered that the map does not 
 VITALS_EVERY = 10.0  # seconds between vitals, in clusters of up to 50
 VITALS_RATE = 5.0  # vitals per second in the whole of a larger cluster
 AWARE_MAX = 8
+TIMER_SLACK = 0.05  # seconds by which a probe may be late without postponing the next one
 STALL_THRESHOLD = 0.5  # seconds late from which a tick means that this process was not running
 EPOCH_REPORT_INTERVAL = 1.0  # seconds after which the same foreign map is reported again
 FORWARDS_MAX = 1024  # PING_REQs under way for others
@@ -257,7 +258,9 @@ class Swim(Disseminator):
         """When `tick` is due, in monotonic seconds; an event may bring it forward."""
         if self.stopped:
             return inf
-        found = min(self._watch_at(), self._sync_at, self._contact_dead_at, self._gossip_at())
+        found = min(self._watch_at(), self._sync_at, self._gossip_at())
+        if self.table.dead:
+            found = min(found, self._contact_dead_at)
         if self._forwards:
             found = min(found, next(iter(self._forwards.values()))[0])
         return found
@@ -283,6 +286,23 @@ class Swim(Disseminator):
         return out
 
     # ----------------------------------------------------------------------------------- views
+
+    @property
+    def next_probe_at(self) -> float:
+        """When the next probe begins, in monotonic seconds."""
+        return self._probe_at
+
+    def shares_map_with(self, address: str) -> bool:
+        """Whether a live member at `address` announces the same cluster map as this one.
+
+        A member whose own probes fail cannot tell: the others may have removed it from their map.
+        """
+        if self.stopped or self.awareness:
+            return False
+        for member in self.table.members.values():
+            if member.claim.address == address and member.claim.status == ALIVE:
+                return member.vitals is not None and member.vitals.digest == self.vitals.digest
+        return False
 
     def status(self, key: int) -> str:
         """Of a member: "alive", "suspect", "dead" (or left), "unknown" (never heard of)."""
@@ -461,7 +481,10 @@ class Swim(Disseminator):
 
     def _start_probe(self, now: float) -> None:
         slow = 1 + self.awareness
-        self._probe_at = now + PROBE * slow
+        # Timers always fire a little late. The probes must not drift for that reason, because other
+        # timers of the daemon are aligned with them.
+        began = self._probe_at if now - self._probe_at < TIMER_SLACK else now
+        self._probe_at = began + PROBE * slow
         member = self.table.next_peer()
         if member is None:
             self._probe = None

@@ -28,6 +28,7 @@ from dfs.cluster.eras import era_of
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Buffer, Deferred, Handler, Priority, Reply, RequestContext, Rpc
 from dfs.errors import Busy, DfsError, ForkedMap, StaleEpoch, WrongCluster
+from dfs.system.beat import round_to_beat
 
 log = logging.getLogger(__name__)
 
@@ -81,6 +82,7 @@ class MapKeeper:
         self._switched = trio.Event()
         self._asked_at = float("-inf")
         self._left_behind = False
+        self._has_same_map: Callable[[str], bool] | None = None
         self._working: dict[int, int] = {}  # map epoch -> requests admitted under it, still running
 
     def __call__(self) -> ClusterMap:
@@ -279,16 +281,31 @@ class MapKeeper:
         except (DfsError, IndexError, TypeError) as e:
             log.warning("a fetched cluster map is not usable: %s", e)
 
+    @contextmanager
+    def skipping_polls(self, has_same_map: Callable[[str], bool]) -> Iterator[None]:
+        """During a block, `poll` skips the addresses for which `has_same_map` is true.
+
+        A map has about 50 kB, and gossip carries its digest anyway.
+        """
+        self._has_same_map = has_same_map
+        try:
+            yield
+        finally:
+            self._has_same_map = None
+
     async def poll(self, every: float = POLL_INTERVAL) -> None:
         """Until cancelled: ask a random member for its map now and then."""
         assert self._random is not None  # noqa: S101 - required for polling
         while True:
-            await trio.sleep(self._random.uniform(0.5, 1.5) * every)
+            await trio.sleep(round_to_beat(self._random.uniform(0.5, 1.5) * every))
             addresses = self._others()
             if not addresses:
                 continue
+            address = self._random.choice(addresses)
+            if self._has_same_map is not None and self._has_same_map(address):
+                continue
             try:
-                await self.fetch(self._random.choice(addresses))
+                await self.fetch(address)
             except ForkedMap:
                 pass  # `offer` has recorded and logged the fork
             except DfsError as e:

@@ -34,6 +34,7 @@ from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.maps.lineage import ORIGIN, DirectoryLineage
 from dfs.metadata.store.engine import Store
 from dfs.rpc.mapkeeper import MapKeeper, await_reply, stale_epoch_error
+from dfs.system.beat import round_to_beat
 
 log = logging.getLogger(__name__)
 
@@ -271,7 +272,8 @@ class BootGuard:
             nursery.start_soon(self.lineage.run)
             taken = self._env.clock.monotonic()
             while True:
-                with trio.move_on_after(LOG_INTERVAL):  # report to new members at once
+                # New members get a report at once.
+                with trio.move_on_after(round_to_beat(LOG_INTERVAL)):
                     await self._keeper.wait_for(self._keeper().epoch + 1)
                 if self._env.clock.monotonic() > taken + BUMP:
                     taken = self._env.clock.monotonic()

@@ -123,6 +123,10 @@ class ZoneSettlement(Worker):
         """See `Worker.postponed`."""
         return 0.0 if self._zones.moves or self.state == FAILED else math.inf
 
+    def is_dormant(self) -> bool:
+        """Only a new map unsettles partitions."""
+        return not self._zones.moves
+
     async def run_once(self) -> int:
         """Settle what can be settled, and return the number of those partitions."""
         if before := self._count():

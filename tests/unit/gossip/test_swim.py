@@ -502,3 +502,11 @@ def test_the_bytes_of_version_1_stay_as_they_are():
 def test_boot_must_be_counted():
     with pytest.raises(ValueError, match="boot"):
         Swim(0, "metadata", bytes(16), "tcp://h:1", 0, random.Random(1))
+
+
+@pytest.mark.parametrize(("late", "period"), [(0.01, 1.0), (0.3, 1.3)])
+def test_only_a_probe_that_is_clearly_late_postpones_the_next_one(late, period):
+    core = a_core()
+    due = core.next_probe_at
+    core.tick(due + late)
+    assert core.next_probe_at == pytest.approx(due + period)

@@ -263,6 +263,22 @@ async def test_another_map_of_the_same_epoch_stops_writes():
         assert world.members[1].keeper() == one
 
 
+@pytest.mark.parametrize("fault", ["stopped", "refused"])
+async def test_the_map_is_polled_only_while_gossip_fails(fault):
+    async with running() as world:
+        poller, *others = world.members.values()
+        await trio.sleep(DEAD)
+        world.nursery.start_soon(poller.keeper.poll)
+        await trio.sleep(60)
+        assert not any(member.fetched for member in others)
+        newer = world.map.successor(world.map.nodes)
+        for member in [poller] if fault == "stopped" else others:
+            member.presence.gossip.core.stopped = "for the test"
+        for member in others:
+            member.keeper.offer(newer)
+        await wait_until_async(lambda: poller.keeper() == newer, 60)
+
+
 async def test_presence_unsubscribes_from_the_map_keeper_when_it_ends():
     async with running() as world:
         member = world.members[2]
