@@ -18,6 +18,7 @@ from dfs.disk.real import RealDisk, RealFile
 from dfs.disk.reserve import Reserve
 from dfs.env import Buffer
 from dfs.errors import DfsError, DiskFull
+from dfs.system.beat import round_to_beat
 
 log = logging.getLogger(__name__)
 
@@ -49,7 +50,7 @@ class ReservingDisk(RealDisk):
         await self._refill()
         task_status.started()
         while True:
-            await trio.sleep(REFILL_INTERVAL)
+            await trio.sleep(round_to_beat(REFILL_INTERVAL))
             await self._refill()
 
     async def _refill(self) -> None:

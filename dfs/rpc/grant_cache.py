@@ -14,6 +14,7 @@ from dfs.base.ids import CLUSTER_SPACE
 from dfs.cluster.map import ClusterMap
 from dfs.env import Rpc
 from dfs.errors import DfsError, Forbidden, Unreachable
+from dfs.system.beat import round_to_beat
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +56,7 @@ class GrantCache:
     async def run(self, connected: Callable[[], set[str]], changed: Callable[[], None]) -> None:
         """Periodically reload the records of the connected users, until cancelled."""
         while True:
-            await trio.sleep(REFRESH_AFTER * self._random.uniform(0.75, 1.0))
+            await trio.sleep(round_to_beat(REFRESH_AFTER * self._random.uniform(0.75, 0.95)))
             names = {who.rpartition("/")[0] for who in connected()}
             self._known = {name: grants for name, grants in self._known.items() if name in names}
             for name in names:
