@@ -309,7 +309,7 @@ class JournalHost:
         """Wake the timer task if an event has given an inactive journal, or the log, a timer."""
         if journal.replica.due() is not None:
             self.active.add(journal)
-        elif not self._resting:
+        elif not self._resting or self.log.is_marked:
             return
         if self._timers_parked is not None:
             self._timers_parked.set()

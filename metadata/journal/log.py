@@ -450,6 +450,11 @@ class JournalLog:
             trio.lowlevel.reschedule(self._extender)
             self._extender = None
 
+    @property
+    def is_marked(self) -> bool:
+        """Whether every record is durable and marked, so that `idle` has nothing to do."""
+        return self._parked is not None and not self._buffer and self._marked >= self._synced
+
     def idle(self, now: float) -> bool:
         """Mark the last sync once the log is idle; whether there is nothing more to mark."""
         if self._parked is None:

@@ -3,6 +3,8 @@
 from heapq import heappop, heappush
 from math import inf
 
+import trio
+
 from dfs.metadata.journal.host import JournalHost
 
 FULL_SCAN = 60.0  # seconds between visits to all volumes
@@ -22,11 +24,14 @@ class VolumeSchedule:
         self._times: dict[bytes, float] = {}  # volume -> its earliest requested time
         self._heap: list[tuple[float, bytes]] = []  # may also have times that were superseded
         self._full_scan_at = -inf
+        self._waiting: trio.CancelScope | None = None  # of `wait_due`
         journals.after_change(self.visit_soon)
 
     def visit_soon(self, volume: bytes) -> None:
         """Include the volume in the next `take_due`."""
         self._soon.add(volume)
+        if self._waiting is not None:
+            self._waiting.cancel()
 
     def visit_at(self, volume: bytes, at: float) -> None:
         """Make the volume due at `at`, unless an earlier time is pending; `inf` means never.
@@ -40,6 +45,17 @@ class VolumeSchedule:
     def visit_all(self) -> None:
         """Include all volumes in the next `take_due`."""
         self._full_scan_at = -inf
+
+    async def wait_due(self, now: float) -> None:
+        """Wait until a volume is due. Of the requests made meanwhile, only `visit_soon` counts."""
+        if self._soon:
+            return
+        due = min(self._full_scan_at, self._heap[0][0] if self._heap else inf)
+        try:
+            with trio.CancelScope() as self._waiting:
+                await trio.sleep(max(0.0, due - now))
+        finally:
+            self._waiting = None
 
     def take_due(self, now: float) -> list[bytes]:
         """Return the volumes that are due, sorted, and forget the requests for them."""

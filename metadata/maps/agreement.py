@@ -41,6 +41,7 @@ from dfs.metadata.journal.records import config_of
 from dfs.metadata.maps.departures import DepartureCheck
 from dfs.metadata.maps.steps import check_step
 from dfs.rpc.mapkeeper import MapKeeper
+from dfs.system.beat import round_to_beat
 from dfs.volume import entries
 
 log = logging.getLogger(__name__)
@@ -103,6 +104,8 @@ class MapService:
         self._counted: list[tuple[int, int, str, ClusterMap]] = []  # seq, stamp, note, map
         self._lock = trio.Lock()
         self._waiting_since: float | None = None
+        self._changed = trio.Event()  # the journal or the map, since the last `_look` began
+        keeper.subscribe(lambda _old, _new: self._changed.set())
 
     # ---------------------------------------------------------------------------------- journal
 
@@ -146,12 +149,14 @@ class MapService:
         self._offer()
 
     def _chosen(self, seq: int, payload: bytes) -> None:
+        self._changed.set()
         before = self.newest
         self._count(seq, payload)
         if self.newest is not before:
             self._offer()
 
     def _reset(self, _base: int) -> None:
+        self._changed.set()
         self._counted = []
 
     def _count(self, seq: int, payload: bytes) -> None:
@@ -190,11 +195,26 @@ class MapService:
             await self._journals.sync()
         task_status.started()
         while True:
-            await trio.sleep(POLL_INTERVAL)
+            await trio.sleep(round_to_beat(POLL_INTERVAL))
+            self._changed = trio.Event()
             try:
                 await self._look()
             except DfsError as e:
                 log.info("the voters of the map: %s", e)
+                continue
+            if self._is_settled():
+                await self._changed.wait()
+
+    def _is_settled(self) -> bool:
+        """Whether `_look` has nothing to do until the journal or the map changes."""
+        journal, newest = self._journal, self.newest
+        return (
+            journal is not None
+            and newest is not None
+            and newest.epoch == self.keeper().epoch
+            and self._number in journal.members
+            and set(journal.members) == set(newest.voters)
+        )
 
     async def _look(self) -> None:
         journal = self._find()

@@ -36,7 +36,7 @@ from dfs.rpc.mapkeeper import MapKeeper
 
 log = logging.getLogger(__name__)
 
-POLL_INTERVAL = 0.5  # seconds between checks
+POLL_INTERVAL = 0.5  # seconds between checks, at least
 HAND_OVER = 2.0  # seconds between announcements to the new members
 LEADER_TIMEOUT = 3.0  # seconds a member waits for those before it to move a volume
 RETRY_DELAY = (0.3, 2.0)  # seconds after a failed attempt: first, longest
@@ -80,8 +80,17 @@ class JournalMoves:
                     if not self._keeper().marks.epoch:
                         self._confirmed.clear()
                 self._look(nursery, schedule)
-                with trio.move_on_after(POLL_INTERVAL):
-                    await self._keeper.wait_for(seen + 1)
+                await self._wait_for_work(schedule)
+
+    async def _wait_for_work(self, schedule: VolumeSchedule) -> None:
+        """Wait for a new map, or for a due volume after `POLL_INTERVAL`."""
+        with trio.CancelScope() as scope:
+            unsubscribe = self._keeper.subscribe(lambda _old, _new: scope.cancel())
+            try:
+                await trio.sleep(POLL_INTERVAL)
+                await schedule.wait_due(self._env.clock.monotonic())
+            finally:
+                unsubscribe()
 
     def _look(self, nursery: trio.Nursery, schedule: VolumeSchedule) -> None:
         now = self._env.clock.monotonic()
