@@ -236,8 +236,15 @@ class KvCoordinator:
                 # Most operations are closed long before their timer fires.
                 if operation.phase == OVER and operation in operations:
                     self._close(operation)
+        if not operations:
+            wheel.clear()
         self._forget(now)
         return self._effects()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no operation is under way. A `tick` then drops the timers of the closed ones."""
+        return not self._operations
 
     def observe(self, node: int, seconds: float) -> None:
         """Record a node's latency. The estimate moves towards the median."""

@@ -75,6 +75,7 @@ class KeyspaceKeeper:
         self._encoded = self.ledger.catalog.encode()
         self._lock = trio.Lock()
         self._changed = trio.Event()
+        self._listeners: list[Callable[[KeyspaceCatalog], None]] = []
         self._unknown_since = math.inf  # when a peer first had keyspaces while this node had none
         self._reports: dict[int, _Report] = {}  # of the peers that answered the last exchange
         self._own_then: dict[bytes, RowUsage] = {}  # the local usage at that exchange
@@ -107,7 +108,13 @@ class KeyspaceKeeper:
         finally:
             file.close()
 
+    def before_change(self, listener: Callable[[KeyspaceCatalog], None]) -> None:
+        """Call `listener(new)` just before the ledger gets a new catalog."""
+        self._listeners.append(listener)
+
     def _use(self, catalog: KeyspaceCatalog) -> None:
+        for listener in self._listeners:
+            listener(catalog)
         self.ledger.catalog, self._encoded = catalog, catalog.encode()
         self._changed.set()
 

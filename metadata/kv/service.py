@@ -479,7 +479,7 @@ class KvService:
             # not until `next_tick`: a reply that comes meanwhile may ask for an earlier one
             await trio.sleep(TICK)
             now = clock.monotonic()
-            if core.next_tick() <= now:
+            if core.is_idle or core.next_tick() <= now:
                 core.wall_us = clock.time_ns() // 1000
                 self._do(now, core.tick(now))
 

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from dfs.base.hashing import PARTITIONS, digest
+from dfs.cluster.keyspaces import KeyspaceCatalog
 from dfs.daemon.workers import FAILED, Worker
 from dfs.env import Env
 from dfs.errors import DfsError
@@ -53,12 +54,22 @@ class KeyspaceSweep(Worker):
         self._ended, self._took = -math.inf, 0.0  # of the last sweep
         self._queue: list[Request] = []
         self._now = 0  # the time by which values expire; 0 while it is not known
+        keeper.before_change(self._end_dormancy)
+
+    def is_dormant(self) -> bool:
+        """Whether the cluster has never had a keyspace."""
+        catalog = self._ledger.catalog
+        return not catalog and not catalog.dropped
+
+    def _end_dormancy(self, new: KeyspaceCatalog) -> None:
+        if self.is_dormant() and (new or new.dropped):
+            self.wake()
 
     def postponed(self) -> float:
         """See `Worker.postponed`."""
         ledger, now = self._ledger, self._env.clock.monotonic()
         catalog = ledger.catalog
-        if not catalog and not catalog.dropped:
+        if self.is_dormant():
             return math.inf
         if self.state == FAILED and now < self._paused_until(MIN_PAUSE):
             return self._paused_until(MIN_PAUSE) - now
