@@ -62,11 +62,13 @@ from dfs.metadata.leader.support import FEATURES, ReplicaSupport
 from dfs.metadata.leader.term import OwnershipLost
 from dfs.metadata.leader.usage import WRITE_BACK, UsageReader
 from dfs.metadata.leader.users import DeleteOnlyVolume, check_user
+from dfs.metadata.leader.watch_groups import WatchGroups
 from dfs.metadata.leader.watch_service import LONG_WATCH, MAX_WATCH
 from dfs.metadata.store.engine import Store
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.latency import MARGIN, Latency, latencies_of
 from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.system.beat import round_to_beat
 from dfs.volume.leases import LeaseStep
 from dfs.volume.lock_requests import SURVEY_WAIT
 from dfs.wire.catalogue import CHECKS
@@ -160,6 +162,7 @@ class VolumeDispatcher:
         self._services: dict[bytes, VolumeService] = {}
         self._routes: dict[bytes, _Route] = {}
         self._ticks = VolumeSchedule(journals)
+        self._watch_groups = WatchGroups(env.clock)
         self._nursery: trio.Nursery | None = None
         self._closed: dict[bytes, DeleteOnlyVolume] = {}  # delete-only volumes
         self.forwarded = 0
@@ -190,7 +193,7 @@ class VolumeDispatcher:
                     service.tick(self._env.clock.monotonic())
                     self._ticks.visit_at(volume, service.next_tick())
             asleep_at = self._env.clock.monotonic()
-            await trio.sleep(TICK)
+            await trio.sleep(round_to_beat(TICK))
             if self._env.clock.monotonic() - asleep_at > OUTAGE / 2:
                 for service in self._services.values():
                     self._excuse_sessions(service, frozen=True)
@@ -364,7 +367,7 @@ class VolumeDispatcher:
         waits = self._watch_time(ctx, wait)
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
-            return await service.watches.watch(sid, have, waits)
+            return await service.watches.watch(sid, have, self._watch_groups.join(waits))
 
         return await self._serve(ctx, "vol.watch", volume, own, hops, local, waits=waits)
 
@@ -374,7 +377,7 @@ class VolumeDispatcher:
         waits = self._watch_time(ctx, wait)
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
-            return await service.watches.watch(sid, have, waits, held)
+            return await service.watches.watch(sid, have, self._watch_groups.join(waits), held)
 
         return await self._serve(ctx, "vol.follow", volume, own, hops, local, waits=waits)
 
@@ -384,7 +387,7 @@ class VolumeDispatcher:
         waits = self._watch_time(ctx, wait)
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
-            return await service.watches.tail(sid, have, waits, *rest)
+            return await service.watches.tail(sid, have, self._watch_groups.join(waits), *rest)
 
         return await self._serve(ctx, "vol.tail", volume, own, hops, local, waits=waits)
 
