@@ -12,6 +12,7 @@ from dfs.monitor.loss_audit import LossAudit
 from dfs.monitor.poller import ClusterMonitor
 from dfs.monitor.report import VolumeSummary
 from dfs.system.log_level import configure_log_level
+from dfs.system.python_gc import freeze_startup_objects
 
 log = logging.getLogger(__name__)
 
@@ -22,6 +23,7 @@ async def watch(map_bytes: bytes, number: int) -> None:
     """Poll the cluster for the metadata node `number` until the process is killed."""
     configure_log_level(logging.ERROR)
     configure_log_level(logging.INFO, "dfs.monitor")
+    freeze_startup_objects()
     known = ClusterMap.decode(map_bytes)
     address = known.address(METADATA, number)
     async with (
@@ -31,12 +33,17 @@ async def watch(map_bytes: bytes, number: int) -> None:
         monitor = ClusterMonitor(cluster)
         report = await monitor.poll()
         nursery.start_soon(_audit, monitor.audit, lambda: report.volumes)
+        shared = None
         while True:
             since = {check.code: check.since or report.time for check in report.checks}
+            audits = monitor.audit.encode()
             try:
-                await cluster.rpc.call(
-                    address, "health.report", (since,), monitor.audit.encode(), timeout=INTERVAL
-                )
+                if shared != (since, audits):
+                    shared = None  # A call that fails may still have arrived.
+                    await cluster.rpc.call(
+                        address, "health.report", (since,), audits, timeout=INTERVAL
+                    )
+                    shared = since, audits
                 if report.volumes_known:
                     await monitor.disks.save()
             except DfsError as e:
@@ -47,5 +54,6 @@ async def watch(map_bytes: bytes, number: int) -> None:
 
 async def _audit(audit: LossAudit, volumes: Callable[[], list[VolumeSummary]]) -> None:
     while True:
+        await audit.wait_due()
         await audit.run_if_due(volumes())
         await trio.sleep(2 * INTERVAL)

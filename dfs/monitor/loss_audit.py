@@ -46,6 +46,7 @@ class LossAudit:
         self._results: dict[str, AuditResult] = {}  # by volume ID
         self._rest_until: dict[str, float] = {}  # for volumes that took too long for a poll
         self._reported: tuple[bytes, set[bytes]] = b"", set()  # basis, lost chunks
+        self._work_left = trio.Event()
 
     def encode(self) -> bytes:
         """The results, as the reply to `health.audits`."""
@@ -70,6 +71,13 @@ class LossAudit:
             for v in seen.volumes
             if v.state == CREATED and v.id not in seen.audits
         }
+        if self._due(seen) or self._reported != (basis, self._lost_in_files()):
+            self._work_left.set()
+
+    async def wait_due(self) -> None:
+        """Wait until an `update` has left work for `run_if_due`."""
+        await self._work_left.wait()
+        self._work_left = trio.Event()
 
     async def run_if_due(self, volumes: list[VolumeSummary]) -> None:
         """Audit without a time limit, and report lost chunks to their servers."""
@@ -77,13 +85,16 @@ class LossAudit:
         if not seen.availability().can_commit(SYSTEM_VOLUME):
             return
         await self._audit(seen, self._due(seen), {})
-        lost = {name for result in self._results.values() for name in result.lost_in_files}
+        lost = self._lost_in_files()
         if self._reported != (news := (_basis(seen), lost)):
             try:
                 await check_replicas(self._cluster, sorted(lost)[:MAX_LOST])
                 self._reported = news
             except DfsError as e:
                 log.info("lost chunks were not reported to their servers yet: %s", e)
+
+    def _lost_in_files(self) -> set[bytes]:
+        return {name for result in self._results.values() for name in result.lost_in_files}
 
     def _now(self) -> float:
         return self._cluster.clock.time_ns() / 1e9

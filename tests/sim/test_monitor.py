@@ -145,6 +145,23 @@ async def test_the_search_for_lost_files_continues_across_polls(monkeypatch):
         await poll_until({"HISTORY_DAMAGED": ["cluster"]})
 
 
+async def test_the_background_audit_waits_until_a_poll_leaves_work():
+    async def is_due_after_poll():
+        volumes = (await monitor.poll()).volumes
+        with trio.move_on_after(1) as waiting:
+            await monitor.audit.wait_due()
+        await monitor.audit.run_if_due(volumes)
+        return not waiting.cancelled_caught
+
+    async with make_whole_cluster(Random(1)) as world:
+        await world.create_volume("v")
+        monitor = ClusterMonitor(world.connect("monitor"))
+        assert await is_due_after_poll()
+        assert not await is_due_after_poll()
+        world.machines[2].crash()
+        assert await is_due_after_poll()
+
+
 @pytest.mark.parametrize("noticed_by", ["read", "fsck", "audit"])
 async def test_the_loss_of_a_whole_disk_with_single_replicas_is_noticed(noticed_by):
     async with make_whole_cluster(Random(1)) as world:
