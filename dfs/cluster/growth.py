@@ -1,4 +1,16 @@
-"""The rules for raising the replication factor of a cluster; README.md says why they are safe."""
+"""The rules for raising the replication factor of a cluster.
+
+One map sets N, sets W and R to a majority, and begins an ordinary transition from narrow rows A to
+rows B of N replicas. A crash therefore leaves no new kind of state.
+
+A has one or two members and the new W and R are 2, so a new quorum in A is all of A, and intersects
+every old quorum. Every row changes, so a fenced node refuses every request that counts with the old
+quorums. All of A must be fenced and have pushed before reads move to B.
+
+Journals and intents use majorities of a journal's members, and never read N. Chunk IDs contain no
+factor unless the volume has its own, so existing chunks follow the table. The transition has at
+least three epochs and each can add a voter, so three voters choose its last map.
+"""
 
 from dfs.base.formatting import count
 from dfs.cluster.map import ROLES, ClusterMap, ReplicationParams

@@ -206,6 +206,8 @@ class TransitionRules:
         """Whether a stripe with `down` dead homes can do without the fragments on `emptied`.
 
         A write is acknowledged once it survives the loss of one host, so no more may be given up.
+
+        With more than m dead homes, the stripe can spare nothing.
         """
         return down <= parity and len({m.node(x).host for x in emptied}) <= 1
 

@@ -1,4 +1,9 @@
-"""How many fragments of one stripe each failure domain may hold, and each server's fair share."""
+"""How many fragments of one stripe each failure domain may hold, and each server's fair share.
+
+The limits are the lowest that the servers can meet, zones first, with at most m fragments per host
+and one per server. Within the limits, shares follow weights. The limits take precedence: 4+2 on six
+hosts gives each a sixth, whatever its size, and `change_plan.plan` warns about that.
+"""
 
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

@@ -50,7 +50,11 @@ def refusal_of_change(
 def irreplaceable(
     table: StripeTable, servers: Sequence[ClusterNode], out: Sequence[ClusterNode]
 ) -> dict[int, str]:
-    """The numbers of the servers that keep their positions although they are `out`, and why."""
+    """The numbers of the servers that keep their positions although they are `out`, and why.
+
+    A server keeps them if the others cannot carry the scheme, if the scheme would stop surviving
+    the loss of a zone or rack, or if more than m homes of a row are out.
+    """
     if not (down := named_in(table.rows, out) if out else ()):
         return {}
     scheme, numbers = table.scheme, {x.number for x in down}
