@@ -1,4 +1,12 @@
-"""The time limit of one phase of a GC cycle."""
+"""The time limit of one phase of a GC cycle.
+
+A phase that runs out of time keeps its position in the database. The report lists it under
+`unfinished`, and the next cycle begins at once.
+
+A cycle can delete only if it has counted all its own roots, which a fixed limit could prevent for
+ever in a busy cluster. From the second cycle on that fails to count them, the limits therefore
+double, up to 16 minutes. A cycle that finishes counting, releasing and deleting halves them again.
+"""
 
 import sys
 from collections.abc import Callable

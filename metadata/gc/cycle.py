@@ -575,7 +575,12 @@ class GcCycle:
         return True
 
     def _note(self, server: GcServer, found: Sequence[tuple[bytes, int]]) -> None:
-        """Record the unreferenced ones among a server's new objects as garbage."""
+        """Record the unreferenced ones among a server's new objects as garbage.
+
+        A dead stripe is one row, even if only one fragment was found. Its fragments thus become due
+        together, and no server rebuilds one from siblings whose day of grace began later. The row
+        stays while any fragment is too recent.
+        """
         kind, number = server
         named = self._counts.referenced(kind, [name for name, _ in found])
         now = self._expiry_time()

@@ -7,6 +7,9 @@ without a deletion stays, because the collector never deletes a volume.
 
 One node that knows of the deletion is enough, since others may have missed it. All steps are
 idempotent, and the next GC cycle retries failures.
+
+No journal is removed while the volume has sessions, or while a metadata node of a release without
+this feature responds.
 """
 
 import logging

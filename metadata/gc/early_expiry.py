@@ -1,4 +1,14 @@
-"""Expires history early if that helps a disk. "Low disk space" in README.md has the rules."""
+"""Expires history early if that helps a disk.
+
+History expires only if that takes a disk out of its level. The collector then frees what the disk
+needs, or 1 % of the disk if that is more. The newest trees, the snapshots and each volume's minimum
+are no candidates. It spares all restore points that it can: first the families that hold least, and
+within a family those that thinning would keep longest. The others are reported as at risk, and
+expire after the warning period.
+
+The collector then rests until the garbage is deleted and compacted, because the disk would ask for
+the same space again. While a disk refuses writes, it waits only for the deletion.
+"""
 
 import logging
 from collections import Counter, defaultdict

@@ -2,6 +2,11 @@
 
 README.md has the rules. For a volume over its quota, the database notes its size when that was
 first seen, or a negative number once the volume is closed to users.
+
+A volume is charged for the bytes in its extents, or for its items beyond `PER_INODE` if those are
+more. Chunks with a higher replication factor than the volume's count proportionally more. A stripe
+counts as (k+m)/k replicas, and the factor of an erasure-coded volume is that of its small chunks.
+File sizes serve only to correct `USAGE`, because holes are free.
 """
 
 import logging

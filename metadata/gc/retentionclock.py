@@ -1,4 +1,13 @@
-"""Advances the retention clock (`dfs.cluster.retention_clock`), and gives a GC cycle its times."""
+"""Advances the retention clock (`dfs.cluster.retention_clock`), and gives a GC cycle its times.
+
+The clock follows the median of the voters' clocks. If a voter is down and the two middle clocks
+disagree, it follows the one that has not gone back. It believes no jump while they are more than 10
+minutes apart.
+
+Restore points are dated by that median, or provisionally while it is behind the retention clock.
+Each cycle lowers the dates that lie in the future (`dfs.volume.dates`), except those that the
+retention clock has once reached.
+"""
 
 import logging
 from typing import NamedTuple

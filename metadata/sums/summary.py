@@ -1,4 +1,8 @@
-"""What one leaf of a tree adds to the sums of its volume."""
+"""What one leaf of a tree adds to the sums of its volume.
+
+The attributes of an inode can continue in the next leaf, so the parts at the borders of leaves are
+added up separately.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Sequence

@@ -1,4 +1,10 @@
-"""The SQLite table with the sums of one volume. README.md has its invariants."""
+"""The SQLite table with the sums of one volume. README.md has its invariants.
+
+An update first summarizes the nodes of the new tree that the table lacks. This step commits as it
+goes, and can continue with any later tree. One transaction then compares the old and the new tree
+by their summaries, level by level, and applies the leaves that differ. It visits each changed
+directory and each old or new ancestor once, so a moved directory costs the same whatever it holds.
+"""
 
 import contextlib
 import sqlite3
