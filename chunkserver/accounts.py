@@ -1,6 +1,14 @@
 """Per-user accounts that limit the chunks a user may store without a reference from any file.
 
 Volume quotas do not count such chunks. "Accounts of users" in `README.md` explains the limits.
+
+The limit is not derived from quotas. It would have to be as large as the quota, since one file may
+use all of it. Quotas also tend to exceed the total disk space, and a user who keeps replacing files
+writes many times the quota.
+
+Touching garbage keeps it alive. A chunk that the collector would have deleted without a touch is
+therefore charged to the next user who touches it, and a user over the limit cannot touch the chunks
+on that account. Each chunk counts as at least `MIN_CHARGE`, because it also uses memory.
 """
 
 from collections.abc import Callable, Iterable

@@ -1,10 +1,14 @@
 """The compaction worker, which reclaims the space that deleted chunks leave in segments.
 
-A deletion frees only the whole pages of a chunk. The worker reclaims the rest in the three steps
-that `README.md` lists: it punches holes between live chunks, rewrites the emptiest segment, and
-limits the number of open segment files. It rewrites only when all segments together have too much
-dead space, because that writes the least for each byte freed (Rosenblum and Ousterhout, "The Design
-and Implementation of a Log-Structured File System", 1992).
+A deletion frees only the whole pages of a chunk. The worker reclaims the rest in three steps. It
+punches holes between live chunks, which writes no data. It copies the live chunks of the emptiest
+segment to the active one, verified and with their stamps, and removes the file. When there are many
+more files than the live data would fill, it removes the one with the least data in the same way. It
+rewrites only when all segments together have too much dead space, because that writes the least for
+each byte freed (Rosenblum and Ousterhout, "The Design and Implementation of a Log-Structured File
+System", 1992).
+
+The worker rests as long as it works, and rests less as dead space grows.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence

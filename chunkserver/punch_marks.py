@@ -2,6 +2,10 @@
 
 A completely full disk forces that order. A mark is the name `segments/<chunk id>.punched`,
 which needs no data block. A start verifies the marked chunks, so a leftover mark is harmless.
+
+The store acknowledges no put or touch until durable records have replaced all marks. A full XFS
+refuses new files, so the mark is then a hard link to the active segment. If the directory has no
+room for a name either, the deletion fails and the chunk stays intact.
 """
 
 import os

@@ -1,7 +1,16 @@
 """Obtains one fragment: by copying it if any server has it, and otherwise from k of its siblings.
 
-Either way the result gets the newest stamp in its stripe. A touch need not reach every fragment,
-so with an older stamp the collector could take a live stripe below k fragments.
+Either way the result gets the newest stamp in its stripe. A touch need not reach every fragment, so
+with an older stamp the collector could take a live stripe below k fragments. The current stamp
+would keep a dead stripe alive. A collected fragment is rebuilt only if a sibling was touched after
+its tombstone.
+
+If the listings show fewer than k siblings, nothing is read. The stripe is an aborted write, partly
+deleted, unavailable or lost, and only `dfs fsck` can tell whether a file needs it. An aborted write
+that reached k servers is completed, and later collected.
+
+If verified siblings yield a wrong fragment, the writer has stored wrong parity. The server reports
+that, and does not try again until it restarts.
 """
 
 import logging

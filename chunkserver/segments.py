@@ -9,6 +9,10 @@ consults the index only while it holds that lock (`writes.py`), because the inde
 it waits. Blocking work runs through `Disk.run`. Small appends run inline, because writing one block
 to the page cache is cheaper than a thread switch. A read keeps its segment file open, so a
 concurrent unlink is harmless.
+
+Chunks larger than one block bypass the page cache. A stream of them would evict data that readers
+need, and allocating page cache is the most expensive part of a write on a virtual machine. Puts are
+written with O_DIRECT, and chunks that are fetched from other servers with RWF_DONTCACHE.
 """
 
 from collections.abc import Callable, Iterable, Sequence

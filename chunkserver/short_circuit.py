@@ -3,6 +3,9 @@
 A client gets the address of a descriptor-passing socket from `chunk.door`, and the position of each
 chunk from `chunk.locate`. The position may be stale at once, because a deletion leaves a hole. The
 client detects that when it verifies the data, and asks again.
+
+When the server unlinks a segment, it asks all readers to close it. A stopped reader keeps the space
+allocated until it resumes or exits.
 """
 
 import contextlib

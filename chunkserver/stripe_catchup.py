@@ -4,6 +4,8 @@ Siblings share the bytes of their IDs that summaries add up. In a healthy partit
 of all fragment indexes are therefore equal, and nothing is listed. Where one differs from this
 server's, the pass lists the partition on all servers that have fragments in it. That shows for each
 stripe whether the missing fragment can be copied, must be rebuilt, or cannot be had.
+
+The partitions that the fewest servers hold come first.
 """
 
 from collections import defaultdict
