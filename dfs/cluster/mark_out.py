@@ -9,6 +9,10 @@ therefore marked out when more than a quarter of the nodes and of the hosts are 
 zone or rack of several hosts is down (Ceph's `mon_osd_down_out_subtree_limit`), or when replicas
 would end up in fewer failure domains. A server that a scheme cannot spare is marked out for
 its replicas, and stays the home of its fragments.
+
+Nor is a node marked out if fewer nodes than replicas would remain, or if it is drained and so holds
+no data. Metadata cannot move while partitions have no quorum. If another node has only just gone
+down, it may be restarting; after a grace period, both go out together.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -3,6 +3,9 @@
 An entry needs only a majority, so the leader asks just enough of the fastest members ("thrifty" in
 Moraru et al., "There Is More Consensus in Egalitarian Parliaments", SOSP 2013). It asks the others
 if these are slow. Otherwise the others learn many chosen entries at a time.
+
+This saves CPU time, because one message and one sync then cover many entries. A CONFIG, and a
+pending entry that a new leader proposes again, always go to all members.
 """
 
 from dfs.metadata.journal.learner import Learner

@@ -6,6 +6,10 @@ has no other survivor. The steps are idempotent, so an interrupted node repeats 
 node refuses requests from earlier eras.
 
 On disk (`dfs.disk.statefile`): the file `era` holds the last era whose recovery is complete here.
+
+In such a journal, the node commits its last accepted entry, and then a CONFIG entry that names only
+itself. A journal with a surviving majority is left alone. Intents are replayed later, as after any
+failover.
 """
 
 import logging
