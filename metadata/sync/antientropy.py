@@ -2,8 +2,8 @@
 
 It is push-pull, as in Demers et al., "Epidemic Algorithms for Replicated Database Maintenance"
 (PODC 1987). The replicas compare the totals of all shared partitions, then the bucket sums of those
-that differ, then the keys of differing buckets, and finally exchange rows in batches. README.md
-explains when this runs, and why it cannot resurrect deleted data.
+that differ, then the keys of differing buckets, and finally exchange rows in batches. `workers.py`
+says when this runs, and README.md why it cannot resurrect deleted data.
 
 The methods yield the effects of `steps.py` and do no I/O. `now` is wall time in microseconds.
 """

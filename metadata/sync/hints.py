@@ -7,14 +7,15 @@ goes straight to its target, because any other may hold a value whose tombstone 
 A node refuses further hints beyond 1 GiB per target, or a twentieth of the disk in total. After a
 target has been away for 3 h, its hints go to the other replicas. In both cases the target is marked
 *dirty*: it gets no hints until an anti-entropy exchange with it, which has priority, is complete.
+Only an exchange that began after the mark counts, and none is needed for a target that holds no
+partition any more.
 
 In the store a hint is the row `h` target:u16 written:u64 number:u32 -> format:u8 and a codec tuple
 (written, row key, register); `written` is wall time in microseconds.  `H` length:u16 row target
 written number finds it by its row.  The row `nhints` target:u16 -> (format, first, bytes, count,
 dirty since) goes with every change, so that nothing is scanned at the start.
 
-The methods yield the effects of `steps.py`. Blobs need no hints: they never change, W replicas
-acknowledge a put, and anti-entropy does the rest.
+The methods yield the effects of `steps.py`. Blobs have hints of another kind (`handoff.py`).
 """
 
 from collections.abc import Callable, Iterable, Sequence

@@ -10,6 +10,10 @@ Each check raises `KvViolation`, whose text begins with the name of the invarian
     actors      A version vector has no more actors than its partition ever had replicas.
     merge       The order in which replicas merge does not matter.
     liveness    At the end, every quorum read succeeds.
+
+For `copies`, a level that counts by zones needs its copies in those zones. Copies that were moved
+by a membership change which the coordinator has not seen count too. `fresh` covers the read quorums
+of the last three maps. `actors` allows one more actor for each guest and each node that lost data.
 """
 
 from dfs.cluster.map import METADATA
