@@ -2,6 +2,9 @@
 
 A client checks its request against the leases that it knows. The leader checks it against those
 that were granted since. Each request lists its root's ancestors, so that needs no tree.
+
+A newer grant counts as a conflict only if one root is on the other's path, that path has changed,
+or the path is unknown.
 """
 
 from collections import deque
