@@ -3,10 +3,10 @@
 A deletion frees only the whole pages of a chunk. The worker reclaims the rest in three steps. It
 punches holes between live chunks, which writes no data. It copies the live chunks of the emptiest
 segment to the active one, verified and with their stamps, and removes the file. When there are many
-more files than the live data would fill, it removes the one with the least data in the same way. It
-rewrites only when all segments together have too much dead space, because that writes the least for
-each byte freed (Rosenblum and Ousterhout, "The Design and Implementation of a Log-Structured File
-System", 1992).
+more files than the live data would fill, it removes the one with the least data in the same way.
+The second step runs only when all segments together have too much dead space, because that writes
+the least for each byte freed (Rosenblum and Ousterhout, "The Design and Implementation of a
+Log-Structured File System", 1992).
 
 The worker rests as long as it works, and rests less as dead space grows.
 """
