@@ -7,16 +7,13 @@ A dot beyond the horizon is no ghost, however old it is. A node that is cut off 
 dots, because its own clock never goes backwards.
 
 A last-writer-wins tombstone also beats values that it has never seen. The horizon therefore keeps
-the greatest `STAMP` too, which is on another scale than the dots and is never folded. An old
-unknown value that does not exceed it may be a ghost, unless it loses to the replicas' row, or that
-row still has an earlier value, which such a delete would have removed.
+the greatest `STAMP` too, which is on another scale than the dots and is never folded.
 
 A dot is also deleted if another attempt of its call was (`receipts.py`), and that attempt may have
 run on the other side of a partition. The horizon therefore names the purged calls too. A resend's
 tag counts as one more actor. First attempts are far more common, but only a resend can repeat one.
 Their entries begin with `_CALL`, and are folded into `_ANY_RESEND` beyond `MAX_CALLS`, so that they
-cast no doubt on other writes. A full list of receipts in the replicas' row counts like such a
-folded entry.
+cast no doubt on other writes.
 
 The horizon is stored as a register in the space `SPACE`, so anti-entropy and transitions copy it
 like any row. A replica raises it in the batch that removes a tombstone. Its one sibling is a
@@ -25,8 +22,8 @@ has the bytes of each actor in reverse order. Beyond `MAX_ACTORS`, the oldest en
 into that of `_ANYONE`, which stands for all actors.
 
 COMPAT(0.4): its nodes purge without raising a horizon. The row `nhorizon` has the time (u64,
-microseconds) from which this node knows that no such node is left. All dots that were older than
-`KEEP` at that time count as covered. The time is 0 if the node had no copy by then.
+microseconds) from which this node knows that no such node is left. It is 0 if the node had no
+copy by then.
 """
 
 from dfs.errors import Corrupt

@@ -8,11 +8,6 @@ For a waiting partition, the node answers no reads and coordinates nothing. It s
 that are younger than the tombstone grace period, which cannot have been purged. Its pushes are
 therefore incomplete, and do not count in a transition (`AntiEntropy.push_partitions`). It accepts
 merges, except into older entries; `pull.py` explains how those entries are validated.
-
-A node need not wait if it has provably been a replica all along. A transition takes at least three
-maps, and a new replica accepts writes in all of them. The proof thus holds if the node was a
-replica in the last map that it followed, and the partition's last transition must have begun by the
-next map. After a longer gap the node waits, even if it never lost the partition.
 """
 
 from collections.abc import Callable, Iterable
