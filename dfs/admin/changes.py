@@ -51,6 +51,12 @@ async def apply(
     start of new nodes. `wait` limits the wait for the end of the change; 0 does not wait.
     `progress` receives descriptions of the remaining work. With `force`, the change begins even if
     its data does not seem to fit. Returns the newest map.
+
+    New nodes are first added with weight 0, and the transition starts only when they answer. A node
+    that never starts therefore blocks nothing. The exception is a replacement that reuses the old
+    node's address. It can only join as the old node leaves, so its transition starts first.
+    `nodes.served_before` lets it start empty, because no majority has recorded a boot number for
+    it.
     """
     directory = ClusterDir.of_file(file)
     async with membership(file, timeout) as (cluster, members):

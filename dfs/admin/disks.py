@@ -3,6 +3,12 @@
 The commands keep no record of their progress. Each compares the cluster map, the links to the disks
 and their marker files with its goal, and does what is missing, so it can be run again after an
 interruption. They neither apply nor discard the changes that `dfs cluster node` has staged.
+
+A new disk first enters the map marked out, so it holds no data. If the command ends there, the next
+`add` uses that member, because it prefers members without a link, such as the disks of a node list.
+The command then creates the link and the unit's drop-in, after which a repetition finds the member
+by its path. Finally it formats the disk, stores its credential, starts it and marks it in. Once the
+disk runs, the cluster would also mark it in by itself.
 """
 
 import contextlib

@@ -249,7 +249,12 @@ async def _newest_copies(store: ObjectStore) -> list[str]:
 
 
 class CatalogWriter:
-    """One generation's right to change a catalog. The catalog must be read *after* `claim`."""
+    """One generation's right to change a catalog. The catalog must be read *after* `claim`.
+
+    A new writer stores its claim and *then* reads the catalog. A committing writer stores its
+    catalog and *then* lists the claims. Either the new writer sees that catalog, or the old writer
+    sees the claim and stops. Every later catalog therefore descends from each successful commit.
+    """
 
     def __init__(self, store: ObjectStore, generation: str) -> None:
         """Use `claim`."""

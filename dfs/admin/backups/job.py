@@ -1,4 +1,14 @@
-"""Makes one backup and applies retention. A job may be killed or superseded at any point."""
+"""Makes one backup and applies retention. A job may be killed or superseded at any point.
+
+A job first checks that the catalog exists and belongs to this cluster and volume; an unmounted disk
+has no catalog. It claims a generation and reads the catalog again. It then chooses the base,
+decides whether the pending backup can be resumed, commits that, and sweeps what a crash has left.
+
+While it uploads a snapshot, the job commits its progress after the first part and then every
+`CHECKPOINT_INTERVAL`. It reads all parts back and compares their checksum. Only then does it commit
+a catalog with the new backup and without the expired chains. Their data and the old snapshot are
+deleted last.
+"""
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace

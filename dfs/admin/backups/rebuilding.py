@@ -59,7 +59,11 @@ async def load_catalog(
 async def replace_damaged_catalog(
     store: ObjectStore, owner: BackupCatalog, random: Random, warn: Callable[[str], None]
 ) -> None:
-    """Give a folder that is known to belong to `owner` a new catalog, if its own is lost."""
+    """Give a folder that is known to belong to `owner` a new catalog, if its own is lost.
+
+    A runner does this only if its policy has already made a backup in that folder. The rebuilt
+    entries have no checksum, so nothing builds on them, and they expire nothing.
+    """
     if not await _is_lost(store):
         return
     writer = await CatalogWriter.claim(store, random)

@@ -1,4 +1,11 @@
-"""Makes one backup of the cluster: first of each volume, and then of the cluster's records."""
+"""Makes one backup of the cluster: first of each volume, and then of the cluster's records.
+
+A volume's job keeps every backup that the policy's catalog names, and its newest one, which a
+successor may reuse. It checks the policy's generation after it has claimed the volume's, so it
+never acts on an outdated list. A backup of the cluster reuses that of a volume only if no earlier
+one names it. A folder is erased only after a commit that does not name it, and only if its volume
+no longer exists.
+"""
 
 import logging
 from collections.abc import Collection

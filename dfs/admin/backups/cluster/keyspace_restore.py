@@ -11,6 +11,9 @@ repeated command continue. They begin with `keyspace/`. JOB stands for a backup 
     VOLUME/changed  done after the first pass of `strict_prefix` over the volume with this ID
 
 A strict keyspace is created last, on its complete volume. Any other is open while it is filled.
+
+For a strict keyspace, the restore first changes the prefix of the keys in the restored volume, in
+place (`dfs.client.keys.strict_prefix`).
 """
 
 from collections import Counter

@@ -1,4 +1,11 @@
-"""Restores a backup of a whole cluster. Every step can be repeated, and none replaces anything."""
+"""Restores a backup of a whole cluster. Every step can be repeated, and none replaces anything.
+
+All records are verified before anything is restored. If they are damaged, only the volumes are
+restored.
+
+An earlier attempt may have used another backup. A restore detects that by the root that a volume
+has received, and by the digest of each restored user and access key in `restore/source/ORIGIN/KEY`.
+"""
 
 import contextlib
 from collections.abc import Iterable, Iterator
