@@ -2,6 +2,10 @@
 
 A mount shows one group, and kubelet stages a volume once, with the group of the first pod.  Each
 further group gets a mount beside the staging path.  Only its name marks it as a group mount.
+
+The publish call adds that mount, at `STAGING.fsgroup-GID`. It has no node-stage secrets, so the
+mount service copies them from the staged mount. The mount ends with its last pod, or at the latest
+when the volume is unstaged.
 """
 
 import re

@@ -116,7 +116,12 @@ def _is_copy(copy: VolumeInfo, original: VolumeInfo) -> bool:
 
 
 async def unlink(volumes: Registry, info: VolumeInfo, by: str) -> None:
-    """End all links of a volume in this cluster only.  Raises `InUse` if it has a writer."""
+    """End all links of a volume in this cluster only.  Raises `InUse` if it has a writer.
+
+    This happens under an exclusive session, so a volume that still has a writer keeps its links. A
+    site is paused for that moment, because its worker is a writer too. If the driver dies then, the
+    site stays paused.
+    """
     if (links := _links_of(info)) is None:
         return
     async with contextlib.AsyncExitStack() as stack:

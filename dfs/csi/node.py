@@ -218,7 +218,13 @@ class NodeService:
         return staged
 
     async def _mount_for_group(self, name: str, staging: str, access: VolumeAccess) -> str:
-        """Return the path of the mount that shows a pod's group, and mount it if necessary."""
+        """Return the path of the mount that shows a pod's group, and mount it if necessary.
+
+        An exclusive session allows no second mount. If no pod has the staged mount, the service
+        replaces it by one with the new group. Otherwise the call is refused. An idmapped bind mount
+        could show another group, but it needs Linux 6.12, and the mount service cannot replace it
+        after a crash.
+        """
         staged = await self._require_staged(name, staging)
         if group_mounts.group_of(staged, access) == access.group:
             return staging

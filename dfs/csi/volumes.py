@@ -268,7 +268,12 @@ class VolumeController:
         there: VolumeInfo | None,
         secrets: Mapping[str, str],
     ) -> VolumeInfo:
-        """Create a volume and its links.  Once that is done, a repeated call needs no peer."""
+        """Create a volume and its links.  Once that is done, a repeated call needs no peer.
+
+        Every step can be repeated, and the last one records `linked`. A call that finds this mark
+        contacts no peer, so it cannot undo a failover. A join writes its record after the link. It
+        therefore adopts a volume without a record that is already this very site.
+        """
         # A join creates the volume without a record, so an interrupted one leaves none.
         if there is not None and (RECORD in there.params or not wanted.links.join):
             wanted.check(there)

@@ -1,4 +1,8 @@
-"""The five requests that the controllers send to the Kubernetes API server."""
+"""The five requests that the controllers send to the Kubernetes API server.
+
+They use `http.client`, because so few do not justify adding the generated Kubernetes client to the
+image.
+"""
 
 import contextlib
 import json

@@ -66,6 +66,10 @@ class DaemonGroup:
         """Add the pods for which there are nodes or data. Never remove a pod. Return warnings.
 
         `now` is in seconds since the epoch. Without it, nodes of any age count.
+
+        A cluster in use grows to three pods only onto nodes that are `csi.dfs/grow-after-minutes`
+        old. Two pods would not help, because the failure of either would stop writes. No node
+        counts while new claims would be dfs volumes (`classes.py`).
         """
         annotations = self._set["metadata"].get("annotations", {})
         wanted = int(annotations.get(WANTED, 0))

@@ -71,7 +71,13 @@ class ContainerRegistration:
 
 
 class ServiceContainer:
-    """Runs the mount service in a child process whenever this container is the newest."""
+    """Runs the mount service in a child process whenever this container is the newest.
+
+    If the service fails to start three times, the container exits, and the previous container runs
+    the service again. After SIGTERM, as in a rollback, any other container has 60 s to take the
+    mounts. Those that are left commit and end, and that container's service restores them. Without
+    another container, the mounts commit and end at once.
+    """
 
     def __init__(
         self, service: Callable[[], None], state: Path, address: Path, ready_file: Path | None

@@ -2,6 +2,10 @@
 
 A request is a JSON object with three descriptors: the mount's log, the pipe for its readiness, and
 a socket on which the new supervisor sends first its process ID and finally its exit status.
+
+Mounts remain separate processes, so one cannot block or crash another, and they use all cores. The
+price is memory: a mount has only about 3 MiB of its own data, but CPython's reference counts make
+it copy half of the shared pages.
 """
 
 import contextlib
@@ -60,7 +64,10 @@ class ForkedProcess:
 
 
 class ForkServerClient:
-    """Starts the fork server when it is needed.  Any thread may call the methods."""
+    """Starts the fork server when it is needed.  Any thread may call the methods.
+
+    The death of the fork server affects no mount, and the next mount starts another.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

@@ -330,7 +330,11 @@ class MountManager:
         self._nursery.start_soon(self._watch, target, scope)
 
     async def _watch(self, target: str, scope: trio.CancelScope) -> None:
-        """Remount the target when it dies, and unmount it if it is marked as leaving."""
+        """Remount the target when it dies, and unmount it if it is marked as leaving.
+
+        The service notices a dead mount at once. It checks the others every 10 s, or less often if
+        there are more than 40.
+        """
         backoff = FIRST_BACKOFF
         with scope:
             while True:

@@ -24,7 +24,10 @@ _WARNING = re.compile(r"\S+Z (WARNING|ERROR|CRITICAL) ")
 
 
 class MountLogRelay:
-    """Logs the lines that are added to the logs in a directory, except for routine messages."""
+    """Logs the lines that are added to the logs in a directory, except for routine messages.
+
+    It copies up to 100 lines a minute for each mount.
+    """
 
     def __init__(self, directory: Path) -> None:
         """Existing lines are skipped, so that a restart does not repeat old problems."""

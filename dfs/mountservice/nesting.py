@@ -6,6 +6,10 @@ programs would read and write the directory under them, which is on the wrong vo
 The mount table at that time is not enough.  If a program looks up /data/wal after /data has died,
 the lookup fails and the kernel unmounts /data/wal.  So the service records the nested mounts while
 the outer mount is alive, and forgets one only if it disappears from a mount that is still alive.
+
+The service cannot restore a nested mount that it has never recorded. This happens if the kernel
+drops the mount within 3 s of the container's start. It also happens if the service cannot see the
+container's processes and the new mount reaches the container by mount propagation.
 """
 
 import json

@@ -112,6 +112,9 @@ class NodeWatch:
         """Whether several nodes, and over a third of all, have failed at about the same time.
 
         The network or the control plane is then the likely cause, and the nodes may be working.
+
+        The times of the failures are compared with each other. A node that died last week thus
+        blocks nothing, and a mass failure does not become a series of single ones by lasting.
         """
         others = (other for other in self.nodes.values() if other.failed)
         together = sum(abs(other.changed - node.changed) <= AT_ONCE for other in others)
