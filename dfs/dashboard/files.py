@@ -2,6 +2,9 @@
 
 The dashboard's own credential has operator access, so `BrowsedVolume.find` enforces the user's
 rights. Everything afterwards uses the volume's ID, to which the grant is tied, and not its name.
+
+A session lasts for one request. There is no pool, because an idle session would keep its caches and
+the pin on its restore point.
 """
 
 import contextlib

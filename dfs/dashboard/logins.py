@@ -1,4 +1,10 @@
-"""Logged-in browsers, and the rights that their users have now."""
+"""Logged-in browsers, and the rights that their users have now.
+
+`dfs dashboard login` calls `auth.ticket` on a metadata node, which remembers the caller's
+authenticated identity under a random token. A ticket is in that node's memory only, so it works
+exactly once and needs no quorum. The browser posts the token. The dashboard calls `auth.redeem` on
+the nodes until one knows it, and sets a cookie.
+"""
 
 import contextlib
 import secrets

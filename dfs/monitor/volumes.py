@@ -1,4 +1,8 @@
-"""Keeps a summary of every volume up to date, and asks only about volumes that are in use."""
+"""Keeps a summary of every volume up to date, and asks only about volumes that are in use.
+
+`node.status` lists the length of each journal. The monitor asks again only about volumes whose
+journal has grown or that have sessions, and it reads only the new entries of the registry.
+"""
 
 from collections import defaultdict
 from dataclasses import replace

@@ -25,7 +25,10 @@ CLOSE_TIMEOUT = 5.0  # seconds for the sessions
 async def serving(
     file: Path, settings: GatewaySettings, workers: WorkerGroup | None = None
 ) -> AsyncIterator[str]:
-    """Serve during the block, which gets the URL. Leaving it lets running requests finish."""
+    """Serve during the block, which gets the URL. Leaving it lets running requests finish.
+
+    The order of the shutdown is: listeners, idle connections, running requests, sessions.
+    """
     workers = workers or WorkerGroup()
     access_log = AccessLog(settings.access_log) if settings.access_log else None
     async with (

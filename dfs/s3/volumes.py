@@ -1,4 +1,10 @@
-"""The gateway's sessions: finding, opening, creating and deleting the volumes behind buckets."""
+"""The gateway's sessions: finding, opening, creating and deleting the volumes behind buckets.
+
+A session that fails cancels only the requests that use it, and the next request opens a new one.
+Reads open a volume read-only, which works for mirrors and beside exclusive mounts. Sessions take no
+write lease, so a killed gateway blocks no other writer. A writable session also removes expired
+uploads, when it opens and then hourly.
+"""
 
 import contextlib
 import logging

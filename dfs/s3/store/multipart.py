@@ -2,6 +2,10 @@
 
 An upload is in progress while its directory has a record. Completing or aborting removes the
 record, and then the directory in as many transactions as that needs.
+
+The directory belongs to root and has mode 0700. Completion joins the extents of the parts in an
+unnamed file, and the publishing transaction also ends the upload. The object counts twice in the
+volume's usage until the parts are deleted, but completion does not need that quota.
 """
 
 import hashlib
@@ -352,7 +356,12 @@ class MultipartUploads:
         after_id: str = "",
         limit: int = 1000,
     ) -> UploadPage:
-        """List uploads by key and start time. Without `after_id`, skip all those of `after_key`."""
+        """List uploads by key and start time. Without `after_id`, skip all those of `after_key`.
+
+        A listing of uploads uses a second cache of names, in which an upload's name is its key and
+        ID. The first listing reads all uploads, and later pages read only the uploads that they
+        return or that have changed.
+        """
         staging = await self._tree.read(lambda txn: self._tree.find(txn, _STAGING_PATH))
         if staging is None or limit <= 0:
             return UploadPage([], [], None)

@@ -3,6 +3,12 @@
 A volume stores entries in hash order, so sorting needs the whole directory. The sorted names of
 large directories are therefore cached and updated from the journal. A request that is cancelled
 while it sorts them leaves its progress to the next one.
+
+Later pages cost time in proportion to their size, even while the directory changes.
+
+An index keeps 32 leaves of 512 to 1,023 names in memory, and one name of every other leaf. The rest
+is in a temporary file. A bucket caches its largest directory and 32 MiB of others, or less if its
+share of the gateway's memory is smaller. Each counts as at most 6 MiB.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence

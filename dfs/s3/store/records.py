@@ -81,7 +81,11 @@ def version_of(attr: Attr) -> tuple[int, int, int, int]:
 
 
 def opaque_etag(attr: Attr) -> str:
-    """Derive an ETag from the inode. The suffix tells clients that it is not an MD5 digest."""
+    """Derive an ETag from the inode. The suffix tells clients that it is not an MD5 digest.
+
+    The hash includes the ctime, because `dataver` repeats after a rollback and programs can set the
+    mtime. As a result, `chmod` or `rename` also changes such an ETag.
+    """
     return digest(pack((*version_of(attr), attr.ctime))).hex()[:32] + "-1"
 
 

@@ -1,4 +1,12 @@
-"""Objects in the directory tree: transactions, and the pure operations that run in them."""
+"""Objects in the directory tree: transactions, and the pure operations that run in them.
+
+A directory is the object `name/` if it was put under that key or is empty. Deleting an object
+removes the parent directories that become empty, if they are implicit: a gateway created them, they
+were not put as objects, and they still have the owner, mode and ACLs in their attribute
+`user.dfs.s3.parent`. Any other directory stays until a client deletes its own key while it is
+empty. If the next key would not recreate it as it is, with its quota, permissions and attributes,
+it stays even then, and only stops being an object.
+"""
 
 import stat
 from collections.abc import Callable, Sequence

@@ -1,4 +1,10 @@
-"""Writing an object or a part: the content comes first, and one transaction publishes it."""
+"""Writing an object or a part: the content comes first, and one transaction publishes it.
+
+Each write creates a new inode, so the old and the new content both count towards the quota until
+the upload has ended. Up to 4 KiB stay in memory until then, unless the volume is encrypted. The
+unnamed files of a killed gateway are orphans, which any writer of the volume purges
+(`dfs.client.data.orphans`).
+"""
 
 import contextlib
 import errno
