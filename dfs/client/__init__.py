@@ -1,1 +1,1 @@
-"""The client library. README.md describes its packages and layers."""
+"""The client library. README.md has its invariants, and says where to start."""

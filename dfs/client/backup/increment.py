@@ -7,6 +7,10 @@
 4. NAME is rolled to that snapshot. Local changes since the base are saved as another snapshot.
 
 A repeated or outdated stream leaves the files and settings of NAME unchanged (`following.py`).
+It is still read to its end. Only if the first attempt stopped before step 4 does a repetition
+complete that step. A stream is outdated if its state is older than the newest one received, and is
+not based on that one. Its state only becomes a snapshot, as does that of any stream while NAME is
+in use. A different increment discards the staging volume of a partly received one.
 """
 
 from collections.abc import Awaitable, Callable

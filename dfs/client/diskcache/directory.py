@@ -45,6 +45,12 @@ class CacheDirectory:
 
     `used` and `capacity` are in bytes, as of this object's last `prepare` or `write`.
     `newest_evicted` is the last use of any file that this object has evicted, in Unix nanoseconds.
+
+    Files are spread randomly over 256 shards. An eviction lists the next shards until it has 1,024
+    files, and deletes the oldest sixteenth of their bytes. A hit renews the mtime.
+
+    A writer holds the ledger's `flock`, and records bytes before it writes them. Each listing of a
+    shard corrects its count. After a reboot or damage, the first writer counts all shards again.
     """
 
     def __init__(

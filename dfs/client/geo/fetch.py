@@ -3,6 +3,9 @@
 The copy is a named tree that starts as one which this cluster has, and moves towards the peer's in
 batches. After an interruption it continues towards the peer's newest tree. The peer therefore
 retains nothing for its readers.
+
+Batches shrink with the window of the line, so a fetch saves its progress regularly on a slow line
+too.
 """
 
 from collections.abc import Awaitable, Callable

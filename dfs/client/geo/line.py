@@ -4,6 +4,9 @@ Within a cluster, a late reply means a slow server, so readers ask a second one.
 usually means a full line, on which a second request only doubles the traffic. Requests are
 therefore small, and only as many are in flight as the line delivers in about a second. Each reply
 is then a sign of progress, and a server is given up only when that progress stops.
+
+A request asks for 128 KiB to 1 MiB. It times out only after `STALL_TIMEOUT` without a reply from
+its server or to any earlier request. That server is then skipped until it answers a ping.
 """
 
 import contextlib

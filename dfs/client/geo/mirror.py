@@ -1,4 +1,13 @@
-"""The role of a mirror, whose volume moves atomically from one state of its source to the next."""
+"""The role of a mirror, whose volume moves atomically from one state of its source to the next.
+
+A mirror fetches the source's checkpoint and verifies the root. It then commits the difference as
+one transaction, or replaces the whole tree if that is too large. Contents that did not come from
+the source are saved as a snapshot first.
+
+The source counts its checkpoints for each of its last 200 workers. A mirror whose last checkpoint
+is not in that list is ahead of a restored source, and stops. A forced recovery discards the list,
+so it stops the mirrors too.
+"""
 
 import json
 import logging

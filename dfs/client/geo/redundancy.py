@@ -2,6 +2,11 @@
 
 The redundancy class is part of a chunk's ID, and the shared state has the IDs of the writer. If the
 worker applied them unchanged, an append at another site would undo this site's `dfs volume set`.
+
+The shared state must keep those IDs, so that all sites reach the same root. The worker translates
+them when it updates the volume. It keeps an equal chunk that the file already has in the site's
+class, and converts replicated chunks that would survive fewer failures than the site asks for. A
+file is not updated while a chunk that it would gain is lost.
 """
 
 from collections.abc import Awaitable, Callable, Iterable

@@ -1,4 +1,9 @@
-"""Reading a volume's `GeoReport`, and waiting until it shows something."""
+"""Reading a volume's `GeoReport`, and waiting until it shows something.
+
+Each report says, for every known site, up to when this site has its changes. Sites pass these rows
+on, and convert the times to their own monotonic clocks. The lag and `dfs site wait` therefore need
+no synchronized clocks, and a stalled worker at the source shows as growing lag.
+"""
 
 from collections.abc import Callable
 

@@ -137,7 +137,10 @@ class BrowsingFileSystem(FileSystem):
         return await self.find(parent, name), None
 
     async def _refuse_snapshots_dir(self, parent: int, name: bytes) -> None:
-        """Raise EROFS for `.snapshots`, unless the root has a real entry of that name."""
+        """Raise EROFS for `.snapshots`, unless the root has a real entry of that name.
+
+        Only `dfs mkdir` or the library can create such an entry.
+        """
         if (parent, name) == (self.mount_root, NAME) and await super().find(parent, name) is None:
             raise fs_error(errno.EROFS)
 

@@ -1,4 +1,8 @@
-"""Traces chunks back to the files and the restore points that use them."""
+"""Traces chunks back to the files and the restore points that use them.
+
+`TreeWalk` remembers the parents of each node. These links lead from a leaf with a lost chunk up to
+the restore points that contain it.
+"""
 
 import contextlib
 import os

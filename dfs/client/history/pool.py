@@ -104,6 +104,8 @@ class RestorePointPool:
 
         After `LIST_TIMEOUT` the previous list is returned, unless it lacks `wanted`. Raises
         `FsError`.
+
+        A caller without a usable list waits until the session's deadline, and then gets EIO.
         """
         if self._clock.monotonic() - self._listed_at <= LIST_TTL:
             return self._states

@@ -98,7 +98,16 @@ class _Batch:
 
 
 class Restore:
-    """One restore from the read-only `past` into `fs`, which is the same volume or a clone."""
+    """One restore from the read-only `past` into `fs`, which is the same volume or a clone.
+
+    Another volume must have the same salt, because name hashes and chunk IDs depend on it. Hard
+    links from outside the restored tree are not restored. A chunk that fewer than W servers have is
+    stored again.
+
+    What the restore replaces stays until the final rename, so the volume can exceed its quota while
+    both exist. It also stays if a file was skipped, because it may be worth more than the
+    incomplete copy. `kill -9` leaves the temporary name behind.
+    """
 
     def __init__(
         self,

@@ -5,6 +5,8 @@ meant, so a bare time of day is its most recent occurrence.  Days and larger uni
 calendar, while hours and smaller units are elapsed time.  If clocks were put back, a repeated hour
 means its first occurrence unless a zone is given.  A time without a fraction includes its whole
 second, so a printed time selects the restore point that it was printed for.
+
+If the target month of `1 month ago` lacks today's day, its last day is meant.
 """
 
 import re

@@ -1,6 +1,15 @@
 """Creates the directories of a copy, and decides about the permissions of those that exist.
 
-README.md has the rules, under "Existing directories".
+An existing directory may *adopt* the permissions of its original. It then loses readers at once,
+before any file arrives. It gains readers only in the last phase, after a second walk has shown that
+nothing below it belongs to the target alone.
+
+Otherwise the directory *keeps* its permissions. If it lets in users that its original keeps out,
+the original becomes a *gate*: each copy in the directory loses the readers that the gate would have
+stopped.
+
+The top directory of the target keeps permissions that its owner has chosen for as long as it has
+extras. After a successful deletion, the copy runs a second time, and the directory then adopts.
 """
 
 import contextlib

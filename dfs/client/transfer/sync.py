@@ -1,4 +1,11 @@
-"""Makes one directory tree equal to another. README.md describes the phases."""
+"""Makes one directory tree equal to another.
+
+In the first phase, one task lists each directory on both sides and creates missing directories,
+while several workers compare and copy the files (`FileSync`). The second phase deletes the extras
+(`ExtraRemover`), unless there was an error, and then copies the files that replace directories.
+With `delete_before`, a walk of its own finds the extras, and this phase comes first. The last phase
+sets the attributes of directories, because the other phases change their times.
+"""
 
 import contextlib
 import errno

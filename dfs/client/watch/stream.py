@@ -2,6 +2,14 @@
 
 Nothing runs between two events, and the servers keep nothing for a particular watch. A consumer may
 therefore pause for any time. If its cursor has expired by then, the consumer gets a rescan.
+
+A cursor has expired if the next entry is trimmed or the view's tree is collected. The rescan then
+starts from the end of the journal. A valid cursor rebuilds the view from a retained checkpoint
+before it, and skips the delivered events of its entry.
+
+After a gap, the watch does not report the difference from a restore point. That restore point is
+older than the cursor, so the difference would miss files that were created before the cursor and
+deleted after it.
 """
 
 import errno

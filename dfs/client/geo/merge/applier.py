@@ -86,7 +86,16 @@ class _Step(NamedTuple):
 
 
 class ChangeApplier:
-    """One turn of applying the pending families to the volume, whose last capture is `captured`."""
+    """One turn of applying the pending families to the volume, whose last capture is `captured`.
+
+    If local programs keep conflicting with a transaction, it is halved until only their files wait
+    for the next cycle. If more extents of a file change than a transaction holds, all its extents
+    are written to an orphan, which then replaces the file as a rename would.
+
+    A mount may have buffered writes to a file that is about to be updated. The worker first asks
+    all mounts to commit, and waits up to a second. Later writes land on the new content, as between
+    two mounts.
+    """
 
     def __init__(
         self,

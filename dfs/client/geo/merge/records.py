@@ -94,7 +94,12 @@ class SharedFile(NamedTuple):
         return {fact for fact in self.facts if fact.field == KEPT}
 
     def continues(self, version: ContentVersion, site: str) -> bool:
-        """False if an earlier version, written at `site`, has lost a conflict or was deleted."""
+        """False if an earlier version, written at `site`, has lost a conflict or was deleted.
+
+        The facts DEFEATED and REVIVED record this, because the versions alone do not show it. An
+        inode that shows such a version and has no conflict copy to follow is replaced, not
+        overwritten.
+        """
         for fact in self.facts:
             if fact.field == DEFEATED and unpack(fact.value) == version.dot:
                 return False

@@ -111,6 +111,9 @@ def restore_kept(joined: JoinedFamily, sides: Collection[FileFamily], actor: Sit
     """Give a deleted file its version back if one of its names and a KEPT fact have survived.
 
     The version keeps its dot, so a later write or deletion replaces it without a conflict.
+
+    A new dot for a renamed version would be simpler, but it would conflict with every concurrent
+    write. The names that a repair gives are no choice of a user, and keep nothing alive.
     """
     for copy, facts in sorted(joined.facts.items(), reverse=True):  # A copy remains a copy.
         if copy in joined.versions.values() or not (names := locations_in(facts)):
