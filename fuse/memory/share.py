@@ -1,4 +1,9 @@
-"""One mount's share of the machine's memory budget, and its division among the mount's pools."""
+"""One mount's share of the machine's memory budget, and its division among the mount's pools.
+
+A pool wants one and a half times its peak of the last five seconds, and the division is max-min
+fair. A pool that reaches its allowance claims more in the same call, so a lone mount never waits
+for a tick. After a refusal, the mount claims only at ticks.
+"""
 
 import logging
 from collections import deque
