@@ -159,11 +159,7 @@ def _has_outage(seen: ClusterObservation) -> bool:
 
 
 def _basis(seen: ClusterObservation) -> bytes:
-    """A digest of everything that changes when copies may have been lost or left out.
-
-    That is the map epoch, the run IDs of the chunkservers and the faults of all daemons. A metadata
-    node needs no run ID, because it cannot start with an empty or older directory.
-    """
+    """A digest of everything that changes when copies may have been lost or left out."""
     working = seen.availability().working
     daemons = tuple(
         (
