@@ -63,7 +63,7 @@ def displaced_directories(view: View, effects: Iterable[fx.Effect]) -> set[Ino]:
 def is_directory(view: View, ino: Ino) -> bool:
     """Whether the inode exists and is a directory. Raises `Missing`."""
     value = view.get(items.inode_key(ino))
-    return value is not None and items.decode(value, items.INODE_FIELDS)[items.F_KIND] == items.DIR
+    return value is not None and items.inode_fields(value)[items.F_KIND] == items.DIR
 
 
 def _parent(view: View, ino: Ino) -> tuple[Ino | None, bool]:
@@ -71,7 +71,7 @@ def _parent(view: View, ino: Ino) -> tuple[Ino | None, bool]:
     value = view.get(items.inode_key(ino))
     if value is None:
         return None, False
-    fields = items.decode(value, items.INODE_FIELDS)
+    fields = items.inode_fields(value)
     return fields[items.F_PARENT], fields[items.F_NLINK] > 0
 
 

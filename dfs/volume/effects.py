@@ -83,10 +83,13 @@ def patched(value: bytes, changes: Sequence[Change]) -> bytes:
         if op == ADD:
             old = fields[field]
             if type(old) is int and type(operand) is int:
-                fields[field] = min(max(old + operand, INT_MIN), INT_MAX)
+                total = old + operand
+                if not INT_MIN <= total <= INT_MAX:
+                    total = INT_MAX if total > 0 else INT_MIN
+                fields[field] = total
         else:
             fields[field] = operand
-    return pack(tuple(fields))
+    return pack(fields)
 
 
 def usage_changes(size: int, inodes: int) -> tuple[Change, ...]:

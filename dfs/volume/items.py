@@ -32,6 +32,7 @@ the epoch. flags also caches the size of a file's holes (`dfs.volume.holes`).
 """
 
 import struct
+from functools import lru_cache
 from typing import Any
 
 from dfs.base.codec import Buffer, pack, unpack
@@ -46,6 +47,7 @@ MAX_TARGET = 4095
 MAX_EXTENT = 4 << 20  # bytes of file that one extent may cover
 MAX_OFFSET = (1 << 63) - 1
 HASH_BITS = 63
+RECENT_INODES = 64  # whose keys and fields are cached, since each step of an operation needs them
 FIRST_HASH = 3  # 0..2 are readdir cookies of `.` and `..`
 ADMIN_INO = 0  # ORPHAN, USAGE, QUOTA, COPIES and SECRET
 REGISTRY_INO = 2  # VOLUME, STATE and SNAPSHOT, in the system volume
@@ -109,6 +111,7 @@ def split_key(key: bytes) -> tuple[int, int, bytes]:
     return ino, kind, key[GROUP_SIZE:]
 
 
+@lru_cache(maxsize=RECENT_INODES)
 def inode_key(ino: int) -> bytes:
     """Key of an INODE."""
     return _head.pack(ino, INODE)
@@ -266,7 +269,7 @@ class Inode:
     @classmethod
     def decode(cls, value: Buffer) -> "Inode":
         """Parse a value; raises `Corrupt`."""
-        return cls(*decode(value, INODE_FIELDS)[1:])
+        return cls(*inode_fields(value if type(value) is bytes else bytes(value))[1:])
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Inode) and self.fields() == other.fields()
@@ -289,6 +292,12 @@ def decode(value: Buffer, size: int) -> tuple[Any, ...]:
             f"item value is not a version {VERSION} tuple of {size}: {bytes(value[:16])!r}"
         )
     return fields
+
+
+@lru_cache(maxsize=RECENT_INODES)
+def inode_fields(value: bytes) -> tuple[Any, ...]:
+    """Parse an INODE value into a tuple for the `F_` positions. Raises `Corrupt`."""
+    return decode(value, INODE_FIELDS)
 
 
 def encode_entries(entries: tuple[EntryRecord, ...]) -> bytes:

@@ -38,8 +38,9 @@ class LocalTxn(Txn):
         changes = self.changes
         if key in changes:
             return changes[key]
-        if self.ranges and any(start <= key < end for start, end in self.ranges):
-            return None
+        for start, end in self.ranges:
+            if start <= key < end:
+                return None
         value = self.seen[key] = self.view._overlay.get(key)
         return value
 
@@ -115,17 +116,17 @@ class TrackedTxn(LocalTxn):
 
     def __init__(self, view: View) -> None:
         """See `LocalTxn`."""
-        super().__init__(view)
+        LocalTxn.__init__(self, view)
         self.read: list[bytes] = []  # keys and groups
 
     def get(self, key: bytes) -> bytes | None:
         """Value of an item, or None."""
         self.read.append(key)
-        return super().get(key)
+        return LocalTxn.get(self, key)
 
     def get_ancestor(self, key: bytes) -> bytes | None:
         """See `Txn.get_ancestor`."""
-        return super().get(key)
+        return LocalTxn.get(self, key)
 
     def _scan(
         self, group: bytes, start: bytes, end: bytes, limit: int | None

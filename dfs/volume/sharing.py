@@ -35,14 +35,19 @@ def covering_directory(table: LeaseTable, view: View, ino: Ino) -> Ino | None:
     value = view.get(items.inode_key(ino))
     if value is None:
         return None
-    fields = items.decode(value, items.INODE_FIELDS)
+    fields = items.inode_fields(value)
     parent: Ino = fields[items.F_PARENT]
     covered = parent in table.shared and fields[items.F_KIND] != items.DIR
-    return parent if covered and not table.writer_at(ino) else 0
+    return parent if covered and not (ino in table.by_root and table.writer_at(ino)) else 0
 
 
-def footprint(table: LeaseTable, view: View, keys: Iterable[bytes]) -> Footprint:
-    """Classify the keys and groups that a transaction reads or writes."""
+def footprint(
+    table: LeaseTable, view: View, keys: Iterable[bytes], inos: set[Ino] | None = None
+) -> Footprint:
+    """Classify the keys and groups that a transaction reads or writes.
+
+    A caller that already has `inodes_in(keys)` passes them as `inos`.
+    """
     directories, scanned, claims, absent, outside = set(), set(), [], [], False
     unique = dict.fromkeys(keys)
     for key in unique:
@@ -52,7 +57,7 @@ def footprint(table: LeaseTable, view: View, keys: Iterable[bytes]) -> Footprint
                 claims.append(key)
             else:
                 scanned.add(ino)
-    for ino in inodes_in(unique):
+    for ino in inos or inodes_in(unique):
         if ino in table.shared:
             continue
         directory = covering_directory(table, view, ino)
@@ -73,7 +78,8 @@ def entries_added(table: LeaseTable, txn: LocalTxn) -> dict[bytes, int]:
     for key, value in txn.changes.items():
         if key[8] == items.ENTRY and (ino := int.from_bytes(key[:8])) in table.shared:
             old = txn.seen[key] if key in txn.seen else txn.view.get(key)
-            after, before = (len(items.decode_entries(v)) if v else 0 for v in (value, old))
+            before = len(items.decode_entries(old)) if old else 0
+            after = len(items.decode_entries(value)) if value else 0
             directory = items.inode_key(ino)
             found[directory] = found.get(directory, 0) + after - before
     return found

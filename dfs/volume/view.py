@@ -201,7 +201,7 @@ class View:
                 found.add(key)
                 overlay.close_gaps([key[:8] + kind for kind in _TYPES])
                 if (value := overlay.get(key)) is not None:
-                    parent = items.decode(value, items.INODE_FIELDS)[items.F_PARENT]
+                    parent = items.inode_fields(value)[items.F_PARENT]
                     todo.append(items.inode_key(parent))
         self._complete |= found
 

@@ -63,7 +63,7 @@ class Attr:
         self.ctime = inode.ctime
         self.btime = inode.btime
         self.dataver = inode.dataver
-        self.holes = holes.known(inode.flags, inode.dataver)
+        self.holes = holes.known(inode.flags, inode.dataver) if inode.flags else 0
         self.has_xattrs = bool(inode.flags & FLAG_XATTRS)
 
     @classmethod
@@ -73,7 +73,7 @@ class Attr:
         (
             _, attr.kind, attr.mode, attr.uid, attr.gid, attr.rdev, attr.size, attr.nlink,
             attr.atime, attr.mtime, attr.ctime, attr.btime, _, flags, attr.dataver,
-        ) = items.decode(value, items.INODE_FIELDS)  # fmt: skip
+        ) = items.inode_fields(value if type(value) is bytes else bytes(value))  # fmt: skip
         attr.holes = holes.known(flags, attr.dataver) if flags else 0
         attr.has_xattrs = bool(flags & FLAG_XATTRS)
         attr.ino = ino
@@ -112,12 +112,17 @@ class Attr:
         return f"Attr(ino={self.ino}, mode={self.st_mode:o}, nlink={self.nlink}, size={self.size})"
 
 
-def get_inode(txn: Txn, ino: int) -> Inode:
-    """Return an inode. Raises ESTALE if it does not exist."""
+def get_fields(txn: Txn, ino: int) -> tuple[int, ...]:
+    """Return the `items.inode_fields` of an inode. Raises ESTALE if it does not exist."""
     value = txn.get(items.inode_key(ino))
     if value is None:
         raise fs_error(errno.ESTALE, f"inode {ino:x}")
-    return Inode.decode(value)
+    return items.inode_fields(value)
+
+
+def get_inode(txn: Txn, ino: int) -> Inode:
+    """Return an inode. Raises ESTALE if it does not exist."""
+    return Inode(*get_fields(txn, ino)[1:])
 
 
 def get_target(txn: Txn, ino: int) -> bytes:

@@ -44,6 +44,7 @@ RENAME_NOREPLACE, RENAME_EXCHANGE, RENAME_WHITEOUT = 1, 2, 4
 MAX_LINKS = 65000
 MAX_DEPTH = 50_000  # of a rename's target; a commit cannot list more ancestors as reads
 COOKIES = 4096  # names whose hashes are remembered
+_SLASH = ord("/")  # `in` finds a number in bytes several times faster than a substring
 
 
 class Caller(NamedTuple):
@@ -91,7 +92,8 @@ class Namespace:
 
     def find(self, txn: Txn, parent: int, name: bytes) -> EntryRecord | None:
         """Return the entry of a name, without reading the directory's inode."""
-        return _find_in_bucket(self._bucket(txn, parent, name)[1], name)
+        value = txn.get(items.entry_key(parent, self.cookie(name)))
+        return None if value is None else _find_in_bucket(items.decode_entries(value), name)
 
     def _bucket(self, txn: Txn, parent: int, name: bytes) -> tuple[bytes, tuple[EntryRecord, ...]]:
         """(key, entries) of the bucket that a name belongs to."""
@@ -115,21 +117,17 @@ class Namespace:
 
     def directory(self, txn: Txn, ino: int) -> Inode:
         """The inode of a directory; raises ENOENT when it was removed, ENOTDIR."""
-        value = txn.get(items.inode_key(ino))
-        if value is None:
-            raise fs_error(errno.ENOENT, f"directory {ino:x}")
-        inode = Inode.decode(value)
-        if inode.kind != DIR:
-            raise fs_error(errno.ENOTDIR)
-        return inode
+        return Inode(*self._require_directory(txn, ino)[1:])
 
-    def _require_directory(self, txn: Txn, ino: int) -> None:
-        """A faster `directory` for callers that do not need the inode."""
+    def _require_directory(self, txn: Txn, ino: int) -> tuple[int, ...]:
+        """Like `directory`, but return only the `items.inode_fields`."""
         value = txn.get(items.inode_key(ino))
         if value is None:
             raise fs_error(errno.ENOENT, f"directory {ino:x}")
-        if items.decode(value, items.INODE_FIELDS)[items.F_KIND] != DIR:
+        fields = items.inode_fields(value)
+        if fields[items.F_KIND] != DIR:
             raise fs_error(errno.ENOTDIR)
+        return fields
 
     def _existing(
         self, txn: Txn, parent: int, name: bytes
@@ -165,7 +163,7 @@ class Namespace:
         removes a `transient` name again, so it needs no room in the quotas of directories.
         """
         check_name(name)
-        directory = self.directory(txn, parent)
+        directory = self._require_directory(txn, parent)
         key, bucket = self._bucket(txn, parent, name)
         if _find_in_bucket(bucket, name) is not None or name in (b".", b".."):
             raise fs_error(errno.EEXIST, repr(name))
@@ -179,12 +177,12 @@ class Namespace:
         if transient and self.quota.by_directory:
             self.quota.count_in(txn, parent, 0, 1)
         gid = caller.gid
-        if directory.mode & S_ISGID:
-            gid = directory.gid
+        if directory[items.F_MODE] & S_ISGID:
+            gid = directory[items.F_GID]
             if kind == DIR:
                 mode |= S_ISGID
         flags = 0
-        if directory.flags & FLAG_XATTRS and kind != LNK:
+        if directory[items.F_FLAGS] & FLAG_XATTRS and kind != LNK:
             mode, flags = inherit_access_list(txn, parent, ino, kind, mode, umask)
             if flags and self.quota.limited:
                 self.charge(txn, 0, 0, held=extra_of(txn, ino, 0), directory=parent)
@@ -539,7 +537,7 @@ class Namespace:
             changes.append((items.F_SIZE, fx.ADD, entries))
         if subdirectories:
             changes.append((items.F_NLINK, fx.ADD, subdirectories))
-        patch_inode(txn, ino, *changes)
+        txn.patch(items.inode_key(ino), changes)
 
     def _add_entry(self, txn: Txn, parent: int, record: EntryRecord) -> None:
         key, bucket = self._bucket(txn, parent, record[0])
@@ -675,5 +673,5 @@ def check_name(name: bytes) -> None:
         raise fs_error(errno.ENAMETOOLONG, repr(name[:32]) + "...")
     if not name:
         raise fs_error(errno.ENOENT, "empty name")
-    if b"/" in name or b"\0" in name:
+    if _SLASH in name or 0 in name:
         raise fs_error(errno.EINVAL, repr(name))

@@ -6,6 +6,7 @@ from dfs.client.posix.attributes import (
     FLAG_XATTRS,
     S_ISGID,
     S_ISUID,
+    get_fields,
     get_inode,
     patch_inode,
     without_privileges,
@@ -22,11 +23,12 @@ def find(txn: Txn, ino: int) -> tuple[bool, bool]:
 
     A directory has neither, because its set-group-ID bit is not a privilege.
     """
-    inode = get_inode(txn, ino)
-    if inode.kind == items.DIR:
+    fields = get_fields(txn, ino)
+    if fields[items.F_KIND] == items.DIR:
         return False, False
-    capable = inode.flags & FLAG_XATTRS and txn.get(items.xattr_key(ino, CAPABILITY)) is not None
-    return bool(inode.mode & (S_ISUID | S_ISGID)), bool(capable)
+    has_xattrs = fields[items.F_FLAGS] & FLAG_XATTRS != 0
+    capable = has_xattrs and txn.get(items.xattr_key(ino, CAPABILITY)) is not None
+    return fields[items.F_MODE] & (S_ISUID | S_ISGID) != 0, capable
 
 
 def drop_capabilities(txn: Txn, ino: int, inode: items.Inode) -> None:
