@@ -257,9 +257,9 @@ class FileSystem:
             return (0,)
         return (*table.open_orphans, *self._removals.orphaning)
 
-    def _require_writable(self, *inodes: int) -> None:
+    def _require_writable(self, ino: int, other: int = 0) -> None:
         """Raise EROFS if the volume is read-only, or an inode belongs to a restore point."""
-        if self.read_only or max(inodes) >= HISTORY_INO:
+        if self.read_only or ino >= HISTORY_INO or other >= HISTORY_INO:
             raise fs_error(errno.EROFS)
 
     def _require_data_writable(self, ino: int) -> None:
@@ -276,7 +276,9 @@ class FileSystem:
 
     async def getattr(self, ino: int) -> Attr:
         """Return the attributes, including the effects of this client's uncommitted writes."""
-        attr = await self.session.read(lambda txn: attributes.get_attr(txn, ino))
+        attr = self.session.read_nowait(attributes.get_attr, ino)
+        if attr is None:
+            attr = await self.session.read(partial(attributes.get_attr, ino=ino))
         return self.files.overlay(attr)
 
     async def setattr(
@@ -670,14 +672,16 @@ class FileSystem:
         if not refreshed:
             await self.session.refresh(ino)
         while True:
-            attr = await self.session.read(lambda txn: attributes.get_attr(txn, ino))
+            fields = self.session.read_nowait(attributes.get_fields, ino)
+            if fields is None:
+                fields = await self.session.read(partial(attributes.get_fields, ino=ino))
             removal = self._removals.deleting.get(ino)
             if removal is None:
                 break
             await removal.wait()  # the file is being deleted, unless that commit fails
-        if attr.kind == DIR:
+        if fields[items.F_KIND] == DIR:
             raise fs_error(errno.EISDIR)
-        if not attr.nlink and not self.files.is_open(ino):  # it may be purged at any moment
+        if not (fields[items.F_NLINK] or self.files.is_open(ino)):  # it may be purged at any moment
             raise fs_error(errno.ESTALE, f"inode {ino:x} was unlinked")
         if truncate:
             self._errors.check_inode(ino)

@@ -183,12 +183,12 @@ class Operations(binding.Operations):
         if attr.holes and self._fs.files.is_dirty(attr.ino):
             valid = min(valid, SHORT)  # the block count is final only after the commit
         entry.entry_timeout = entry.attr_timeout = valid
-        if not (valid or attr.is_dir):
-            if attr.ino not in self._direct_reads.files:
+        if attr.kind != items.DIR:
+            if not valid and attr.ino not in self._direct_reads.files:
                 entry.attr_timeout = self.cache.validity.for_open_file(attr.ino)
-        elif attr.is_dir and self._fs.session.claims.is_shared(attr.ino):
+        elif self._fs.session.claims.is_shared(attr.ino):
             entry.attr_timeout = 0.0  # The lease protects its name, but not its size and times.
-        elif attr.is_dir and self._races.forbids_caching(attr.ino):
+        elif self._races.forbids_caching(attr.ino):
             entry.attr_timeout = 0.0
         if self.enable_writeback_cache and attr.is_file and self._overdraft.is_reached:
             entry.attr_timeout = 0.0
@@ -823,7 +823,8 @@ class Operations(binding.Operations):
 
         `flags` are the handle's open flags, and those of the single write. pyfuse3 passes none.
         """
-        if (ino := self.cache.open_inodes.inode(fh)) not in self._privileges.unprivileged:
+        ino = self.cache.open_inodes.inode(fh)
+        if not self._privileges.has_none(ino):
             await self._privileges.before_write(ino, ctx, forced=kill_privileges)
         # pyfuse3 does not tell pages from a write(2).
         cached = ctx is None and (flags is not None or self.enable_writeback_cache)

@@ -104,6 +104,19 @@ class PrivilegeDropper:
                 self._invalidator.expire_attributes(ino)
         return True
 
+    def has_none(self, ino: int) -> bool:
+        """Return whether an open file is known to have no privileges, without any wait."""
+        if ino in self.unprivileged:
+            return True
+        try:
+            found = self._fs.session.read_nowait(privileges.find, ino)
+        except FsError:  # `before_write` decides whether the write fails.
+            return False
+        if found is None or any(found):
+            return False
+        self.unprivileged.add(ino)
+        return True
+
     async def before_write(self, ino: int, ctx: Requester | None, *, forced: bool) -> None:
         """Call `drop` for a write; `ctx` is None for pages that the kernel writes back.
 

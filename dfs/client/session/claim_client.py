@@ -4,7 +4,8 @@ A call collects the inodes that it has *confirmed* (`dfs.client.lookups`). This 
 negated number of each file or shared directory whose claims it has had flushed.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Awaitable, Collection, Iterable, Sequence
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -73,11 +74,11 @@ class ClaimClient:
 
     def is_foreign(self, ino: Ino, *, claims: bool) -> bool:
         """Whether a change of the inode needs a shared lease, or `claims`, that are not held."""
+        if claims and self.holds_file(ino):
+            return False
         if not (directory := self.directory_of(ino)):
             return False
-        if claims and directory != ino:
-            return not self.holds_file(ino)
-        return not self.is_holder(directory)
+        return (claims and directory != ino) or not self.is_holder(directory)
 
     def holds_file(self, ino: Ino) -> bool:
         """Whether a claim lets this session read and change a file locally. Raises nothing."""
@@ -203,7 +204,8 @@ class ClaimClient:
         generation, asked_at = state.generation, self._now()
         serial, trusted = (own.begin_request(), own.trusted_ballot) if claim else (0, None)
         try:
-            *reply, granted, leadership = await self._send(serial, keys, trusted is not None)
+            send = self._send_confirmed if trusted is None else self._send
+            *reply, granted, leadership = await send(serial, keys)
             ballot = leadership and leadership[0]
             if trusted is None or ballot is None:
                 await watcher.apply_reply(reply, generation, asked_at, flushed=True)
@@ -216,9 +218,10 @@ class ClaimClient:
                 return False
             if granted:
                 self.granted += 1
-                now = self._now()
-                seconds = min(max(KEEP_TRIPS * state.router.latency, KEEP_MIN), KEEP_MAX)
-                own.note_grant(ClaimGrant(serial, keys, now, now + keep * seconds), ballot)
+                now = keep_until = self._now()
+                if keep:
+                    keep_until += min(max(KEEP_TRIPS * state.router.latency, KEEP_MIN), KEEP_MAX)
+                own.note_grant(ClaimGrant(serial, keys, now, keep_until), ballot)
         except UnknownMethod:  # COMPAT(0.3): that node takes shared leases for write leases.
             self._subtrees.stop_sharing(UNSUPPORTED)
             await watcher.look([(root, 0, int(LeaseNeed.RECALL)) for root in self._table.shared])
@@ -226,19 +229,17 @@ class ClaimClient:
             own.end_request(serial)
         return True
 
-    async def _send(self, serial: int, keys: tuple[bytes, ...], trusting: bool) -> Any:
-        """Return a reply, which is confirmed unless the caller is `trusting`."""
-        state, watcher = self._state, self._watcher
+    def _send(self, serial: int, keys: tuple[bytes, ...], confirm: bool = False) -> Awaitable[Any]:
+        state = self._state
+        orphans = self._watcher.open_orphans()
+        return state.router.ask(
+            "vol.claim",
+            (state.volume, state.sid, state.view.seq, orphans, serial, keys, confirm),
+            timeout=ATTEMPT_TIMEOUT + HOLDER_WAIT,
+            waits=HOLDER_WAIT,
+        )
 
-        async def ask(confirm: bool = False) -> Any:
-            args = (state.volume, state.sid, state.view.seq, watcher.open_orphans())
-            return await state.router.ask(
-                "vol.claim",
-                (*args, serial, keys, confirm),
-                timeout=ATTEMPT_TIMEOUT + HOLDER_WAIT,
-                waits=HOLDER_WAIT,
-            )
-
-        if trusting:
-            return await ask()
-        return await watcher.quick_look.confirm(ask) or await ask(confirm=True)
+    async def _send_confirmed(self, serial: int, keys: tuple[bytes, ...]) -> Any:
+        """Return a reply whose leader a majority has confirmed."""
+        send = partial(self._send, serial, keys)
+        return await self._watcher.quick_look.confirm(send) or await send(confirm=True)

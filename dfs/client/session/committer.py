@@ -25,6 +25,7 @@ from dfs.client.session.commit_trace import CommitTrace
 from dfs.client.session.follower import JournalFollower
 from dfs.client.session.intents import IntentSender
 from dfs.client.session.lease_holder import LeaseHolder, LeaseStatus
+from dfs.client.session.own_claims import Claimed
 from dfs.client.session.own_leases import OwnLease
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.stall import STALLED, StallMonitor
@@ -70,9 +71,14 @@ class Committer:
         self._direct_request: object | None = None  # the request of `_send_nowait` in flight
         self._sending = False  # the task has a batch in flight
         self._lingering = False  # the task sleeps in `_linger`
-        state.claims.committing = lambda: [s.claimed for s in (*self._queue, *self._submitted)]
+        state.claims.committing = self._claims_in_commits
         state.hooks.opened.append(self._on_opened)
         state.hooks.fenced.append(self._on_fenced)
+
+    def _claims_in_commits(self) -> list[Claimed]:
+        if not (self._queue or self._submitted):
+            return []
+        return [submission.claimed for submission in (*self._queue, *self._submitted)]
 
     def _on_opened(self) -> None:
         self._lease.last_op = self._lease.gate = 0
@@ -112,6 +118,8 @@ class Committer:
     def wake(self) -> None:
         """Wake the task after a local change, unless it already waits for that batch to be due."""
         batches = self._lease.batches
+        if self._sending:  # It looks at the batches again after the reply.
+            return
         if not self._lingering or len(batches) > 1 or batches[0].ready:
             self._wakeup.unpark_all()
 

@@ -1,6 +1,7 @@
 """The bound on how stale a session's view may be."""
 
 import errno
+from math import inf
 
 import trio
 
@@ -72,6 +73,11 @@ class Freshness:
     def journal_age(self) -> float:
         """Seconds since the last request was sent that brought the whole journal."""
         return self._clock.monotonic() - max(self._confirmed, self._followed)
+
+    @property
+    def has_journal(self) -> bool:
+        """Whether any reply has brought the whole journal since the view was last invalidated."""
+        return self._confirmed > -inf or self._followed > -inf
 
     @property
     def is_awaited(self) -> bool:

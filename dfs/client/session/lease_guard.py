@@ -77,13 +77,15 @@ class LeaseGuard:
         """See `LeaseCoverage.roots`."""
         return self._coverage.roots(self._state.view, ino)
 
-    def _protectors(self, inos: Iterable[Ino]) -> list[OwnLease]:
+    def subtree_protectors(self, inos: Iterable[Ino]) -> list[OwnLease]:
         """A usable subtree lease for each inode that exists; empty if one of them has none."""
         leases = self._leases
+        if not (leases.subtrees and self._table.by_root):  # Shared leases protect nothing.
+            return []
         now = self._now()
         found = []
         for ino in inos:
-            roots = self.roots(ino)
+            roots = self._coverage.roots(self._state.view, ino)
             for root in roots or ():
                 own = leases.subtrees.get(root)
                 if own is not None and leases.use(own, now):
@@ -95,26 +97,26 @@ class LeaseGuard:
         return found
 
     def protectors(self, inos: Iterable[Ino]) -> list[OwnLease]:
-        """Like `_protectors`, but for the lease on `/` too, and empty instead of `Missing`."""
+        """Like `subtree_protectors`, but with the lease on `/`, and empty instead of `Missing`."""
         leases = self._leases
         if leases.volume is not None:
             return [leases.volume] if leases.use(leases.volume, self._now()) else []
-        if not (leases.subtrees and self._table.by_root):  # Shared leases protect nothing.
-            return []
         try:
-            return self._protectors(inos)
+            return self.subtree_protectors(inos)
         except Missing:
             return []
 
     def path_protected_until(self, directory: Ino) -> float:
         """Until when an own lease below a directory protects its place. Raises nothing."""
-        held = any(own.held for own in self.leases_below(directory))
-        return self._leases.valid_until if held else -inf
+        for own in self.leases_below(directory):
+            if own.held:
+                return self._leases.valid_until
+        return -inf
 
     def foreign_writers(self, inos: Iterable[Ino]) -> dict[Ino, Ino]:
         """The roots of other sessions' write leases on these inodes, each with one such inode."""
         table, sid = self._table, self._state.sid
-        if len(table.writers) == (sid in table.writers):
+        if not table.by_root or len(table.writers) == (sid in table.writers):
             return {}
         if table.holder:
             return {ROOT_INO: next(iter(inos), 0)}
@@ -125,7 +127,9 @@ class LeaseGuard:
 
     def unflushed(self, inos: Iterable[Ino], began: float) -> dict[Ino, Ino]:
         """The `foreign_writers` that must flush before a read that started at `began`."""
-        found, flushed = self.foreign_writers(inos), self._flushed
+        if not (found := self.foreign_writers(inos)):
+            return found
+        flushed = self._flushed
         since = began - FRESH_SECONDS
         return {root: ino for root, ino in found.items() if flushed.get(root, since - 1) < since}
 
@@ -137,7 +141,7 @@ class LeaseGuard:
         state, txn = self._state, TrackedTxn(self._state.view)
         result, error = attempt(op, txn)
         inos = inodes_in(txn.read)
-        if not (self._leases.subtrees and self._protectors(inos)):
+        if not self.subtree_protectors(inos):
             if state.active and (stale := self.unflushed(inos, began)):
                 await self._flush(stale)
                 return None
@@ -243,16 +247,20 @@ class LeaseGuard:
         result, error = attempt(op, txn)
         if error is not None:
             txn.changes, txn.ranges = {}, []
-        written = [*txn.changes, *(start for start, _ in txn.ranges)]
-        found = self._protectors(inodes_in([*txn.read, *written]))
-        if any(key[:8] == _ADMIN and key[8] not in _SHARED for key in written):
-            return None
+        written = [*txn.changes]
+        for start, _ in txn.ranges:
+            written.append(start)
+        inos = inodes_in(dict.fromkeys(txn.read + written))
+        found = self.subtree_protectors(inos)
+        for key in written:
+            if key[:8] == _ADMIN and key[8] not in _SHARED:
+                return None
         if not found:
-            if not (self._table.shared and self.shared.apply_locally(txn, written, oldest)):
+            if not (self._table.shared and self.shared.apply_locally(txn, written, inos, oldest)):
                 return None
         elif written:
             lease = found[0]
-            if not lease.row.write or any(own is not lease for own in found):
+            if not lease.row.write or found.count(lease) < len(found):
                 return None
             charge = txn.detach(lease.row.root)
             state.lease.apply(state.view, txn, oldest, self._now(), charge)

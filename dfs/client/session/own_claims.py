@@ -32,7 +32,7 @@ class OwnClaims:
 
     def __init__(self, lease: WriteLease) -> None:
         # The claims of the validated transactions that have no result yet. `Committer` sets it.
-        self.committing: Callable[[], Iterable[Claimed]] = tuple
+        self.committing: Callable[[], Collection[Claimed]] = tuple
         self.trusted_ballot: object = None  # of the leader whose grants need no confirmation
         self._lease = lease
         self._serial = 0
@@ -88,9 +88,10 @@ class OwnClaims:
 
     def holds(self, keys: Collection[bytes], now: float) -> bool:
         """Whether the view is current for these keys, and a local operation may change them."""
-        if self.find(keys, now) is None:
+        if (found := self.find(keys, now)) is None:
             return False
-        return all(claimed.keys().isdisjoint(keys) for claimed in self.committing())
+        committing = self.committing()
+        return not committing or all(map(found.keys().isdisjoint, committing))
 
     def note_done(self, keys: Iterable[bytes]) -> None:
         """Record that the operation which has collected these claims needs no more."""

@@ -39,7 +39,10 @@ class RightsQuery:
             return self._volume
         if not (inos and self._table.partitioned):
             return self._volume
-        protectors = self._guard.protectors(inos)
+        try:
+            protectors = self._guard.subtree_protectors(inos)
+        except Missing:
+            protectors = []
         if not protectors:
             return _UnleasedRights(self._state, self._guard, inos)
         writable = True
@@ -119,6 +122,10 @@ class _VolumeRights(InodeRights):
 class _UnleasedRights(_VolumeRights):
     """The rights on inodes that no own lease covers, while any session has a subtree lease."""
 
+    # The frozen base class would run Python code for each assignment. The fields have no setters.
+    __setattr__ = object.__setattr__
+    __delattr__ = object.__delattr__
+
     def __init__(self, state: SessionState, guard: LeaseGuard, inos: Sequence[Ino]) -> None:
         self._state = state
         self._guard = guard
@@ -128,9 +135,9 @@ class _UnleasedRights(_VolumeRights):
     def fresh(self) -> bool:
         state = self._state
         now = state.clock.monotonic()
-        keys = map(inode_key, self._inos)
+        unclaimed = state.leases.shared and not self.writable
         try:
-            if state.leases.shared and self._guard.claims.unflushed(keys, now):
+            if unclaimed and self._guard.claims.unflushed(map(inode_key, self._inos), now):
                 return False
             return state.freshness.is_fresh and not self._guard.unflushed(self._inos, now)
         except Missing:

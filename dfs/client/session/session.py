@@ -8,7 +8,6 @@ import contextlib
 import errno
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
-from math import inf
 from typing import Any, TypeVar
 
 import trio
@@ -498,7 +497,7 @@ class Session(OldSessionNames):
         """
         began = 0.0
         while True:
-            if not (self._freshness.is_fresh or self._table.partitioned):
+            if not (self._table.partitioned or self._freshness.is_fresh):
                 began = began or self._clock.monotonic()
                 await self._state.wait_fresh(began + self.deadline, began)
             try:
@@ -509,6 +508,18 @@ class Session(OldSessionNames):
                     return done[0]
             except Missing as e:
                 await self._follower.fetch(e.hashes)
+
+    def read_nowait(self, op: Callable[[Txn, int], T], ino: int) -> T | None:
+        """Return `op(txn, ino)`, which may read only that inode's items; None if `read` must wait.
+
+        The inode is known in advance, so the reads need no tracking.
+        """
+        if not self._rights.ask((ino,)).fresh:
+            return None
+        try:
+            return op(LocalTxn(self._feed.view), ino)
+        except Missing:
+            return None
 
     async def read_committed(self, op: Callable[[Txn], T]) -> T:
         """Like `read`, but without the changes that another session has pending under its lease.
@@ -521,7 +532,7 @@ class Session(OldSessionNames):
 
     async def peek(self, op: Callable[[Txn], T]) -> T:
         """Like `read`, but on the view as it is. The caller must `confirm` what it relies on."""
-        while self._state.active and self._state.leases_known and self._freshness.journal_age < inf:
+        while self._state.active and self._state.leases_known and self._freshness.has_journal:
             try:
                 return op(LocalTxn(self._feed.view))
             except Missing as e:

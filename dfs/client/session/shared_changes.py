@@ -48,14 +48,17 @@ class SharedChanges:
 
     # ------------------------------------------------------------------ local operations
 
-    def apply_locally(self, txn: TrackedTxn, written: list[bytes], oldest: int) -> bool:
-        """Apply an operation if it stays within this session's claims."""
-        state, now, touched = self._state, self._now(), [*txn.read, *written]
-        found = footprint(self._table, state.view, touched)
+    def apply_locally(
+        self, txn: TrackedTxn, written: list[bytes], inos: set[Ino], oldest: int
+    ) -> bool:
+        """Apply an operation that touches `inos`, if it stays within this session's claims."""
+        state = self._state
+        now = self._now()
+        found = footprint(self._table, state.view, txn.read + written, inos)
         if found.outside or found.scanned or not found.claims:
             return False
-        keys = [*found.claims, *(key for key in found.absent if key in txn.changes)]
-        directories = found.directories | (inodes_in(touched) & self._table.shared.keys())
+        keys = [*found.claims, *filter(txn.changes.__contains__, found.absent)]
+        directories = found.directories | (self._table.shared.keys() & inos)
         if not (state.claims.holds(keys, now) and all(map(self._subtrees.shares, directories))):
             return False
         if _gives_privileges(txn, written) or (sums := self._sums(txn, written)) is None:
@@ -83,7 +86,7 @@ class SharedChanges:
             before, after = txn.seen.get(key), txn.changes.get(key)
             if before is None or after is None:
                 return None
-            sums[key] = added, items.decode(after, items.INODE_FIELDS)[items.F_CTIME]
+            sums[key] = added, items.inode_fields(after)[items.F_CTIME]
             if fx.patched(before, directory_changes(*sums[key])) != after:
                 return None
         for key in written:
@@ -94,7 +97,7 @@ class SharedChanges:
                     continue  # A hard link in it has become the primary name.
                 return None
             if key[8] == items.INODE and (value := txn.changes[key]) is not None:
-                fields = items.decode(value, items.INODE_FIELDS)
+                fields = items.inode_fields(value)
                 stays = self._subtrees.shares(fields[items.F_PARENT])
                 if fields[items.F_KIND] == items.DIR or not stays:
                     return None
@@ -200,7 +203,7 @@ def _gives_privileges(txn: TrackedTxn, written: list[bytes]) -> bool:
 
 
 def _set_id_bits(inode: bytes) -> int:
-    mode: int = items.decode(inode, items.INODE_FIELDS)[items.F_MODE]
+    mode: int = items.inode_fields(inode)[items.F_MODE]
     return mode & (S_ISUID | S_ISGID)
 
 
