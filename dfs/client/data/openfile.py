@@ -37,18 +37,19 @@ class OpenFile:
     """The state that all handles of one file share. `FileTable` owns these objects."""
 
     __slots__ = (
+        "_turn",
         "append_rest", "append_start", "appender", "base_version", "buffer", "cached_extents",
         "commit_count", "dirty_since", "error", "expected_writes", "failure_known", "fate",
         "handles", "in_doubt", "ino", "mtime", "orphan", "overdraft", "previous_writes", "queued",
         "quotas", "removed_elsewhere", "replaced_path", "reserved", "rewritten", "size",
-        "sync_count", "truncating_to", "turn", "unnamed", "writes",
+        "sync_count", "truncating_to", "unnamed", "writes",
     )  # fmt: skip
 
     def __init__(self, ino: int) -> None:
         self.ino = ino
         self.handles = 0
         self.queued = 0  # changes that run or wait; see `dfs.client.data.change_queue`
-        self.turn = trio.Semaphore(1)  # held for the change that runs
+        self._turn: trio.Semaphore | None = None
         self.orphan = False  # the file has no name, so its last close purges it
         self.removed_elsewhere = False  # another client has made it an orphan
         self.unnamed = False  # it was created with O_TMPFILE, so `link` may still give it a name
@@ -80,6 +81,13 @@ class OpenFile:
         self.previous_writes = 0  # between the last two fsyncs
         self.expected_writes = 0  # after which the next fsync is expected; 0: no prediction
         self.sync_count = 0  # fsyncs that followed a write
+
+    @property
+    def turn(self) -> trio.Semaphore:
+        """The semaphore that the running change holds. Most files never need it."""
+        if self._turn is None:
+            self._turn = trio.Semaphore(1)
+        return self._turn
 
     def end_append(self) -> None:
         """Declare a split append complete, and wake a commit that waits for the rest of it."""

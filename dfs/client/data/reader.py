@@ -11,11 +11,12 @@ from dfs.client.data.change_queue import wait_for_changes
 from dfs.client.data.contents import find_extents, scan_extents
 from dfs.client.data.handles import READAHEAD_MAX, FileHandle
 from dfs.client.data.openfile import OpenFile
-from dfs.client.posix.attributes import get_inode
+from dfs.client.posix.attributes import get_fields, get_inode
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError
-from dfs.volume import extents
+from dfs.volume import extents, items
 from dfs.volume.items import extent_key, inode_key
+from dfs.volume.localtxn import LocalTxn
 from dfs.volume.view import Missing, Txn
 
 LOOKAHEAD = 32 << 20  # bytes beyond a read whose extents are looked up with it
@@ -101,11 +102,15 @@ class FileReader:
         """Return a whole file of up to `limit` bytes if it is clean, inline and in the view."""
         if file.buffer or file.truncating_to >= 0 or not self._session.rights(file.ino).fresh:
             return None
-        txn = self._session.view.begin()
+        txn = LocalTxn(self._session.view)
         try:
-            size = get_inode(txn, file.ino).size
+            size = get_fields(txn, file.ino)[items.F_SIZE]
             if not 0 < size <= limit:
                 return None
+            if (first := txn.get(items.extent_key(file.ino, 0))) is not None:
+                length, is_chunk, *content = items.decode_extent(first)
+                if length == size:  # Most small files have one extent, which needs no scan.
+                    return None if is_chunk else bytes(content[0])
             found = scan_extents(txn, file.ino, 0, LOOKAHEAD)
         except (Missing, DfsError):  # a normal read fetches the tree node or reports the error
             return None
