@@ -13,6 +13,9 @@ from dfs.fuse.callers import read_proc
 LOOKS = 20  # at a thread that has sent its request but still runs, and so shows no stack
 # Before this release, a read could wait for an `execve` that is itself waiting for the mount.
 MIN_KERNEL = (5, 11)
+MAX_OPEN = 16  # stack files that stay open, because an open costs more than a read
+
+_stack_files: dict[int, int] = {}  # descriptors by thread, the least recently used first
 
 
 @cache
@@ -21,17 +24,30 @@ def _stacks_are_readable() -> bool:
     return release >= MIN_KERNEL and bool(read_proc(os.getpid(), "stack"))
 
 
+def _read_stack(thread: int) -> bytes:
+    """Return the current kernel stack of a thread. Raises `OSError`."""
+    was_open = thread in _stack_files
+    fd = _stack_files.pop(thread) if was_open else os.open(f"/proc/{thread}/stack", os.O_RDONLY)
+    try:
+        stack = os.pread(fd, 4096, 0)
+    except OSError:
+        os.close(fd)
+        if not was_open:
+            raise
+        return _read_stack(thread)  # The file's thread has ended, and another may have its ID.
+    if len(_stack_files) >= MAX_OPEN:
+        os.close(_stack_files.pop(next(iter(_stack_files))))
+    _stack_files[thread] = fd
+    return stack
+
+
 def is_permission_check(thread: int) -> bool | None:
     """Whether a thread's GETATTR certainly serves a permission check; None if it is hidden."""
     if not _stacks_are_readable():
         return None
     for _ in range(LOOKS):
         try:
-            fd = os.open(f"/proc/{thread}/stack", os.O_RDONLY)
-            try:
-                stack = os.read(fd, 4096)
-            finally:
-                os.close(fd)
+            stack = _read_stack(thread)
         except OSError:
             return None
         if b" fuse_permission+" in stack:
