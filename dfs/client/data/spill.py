@@ -89,7 +89,8 @@ class InlineSpiller:
         group, end, remaining = b"", -1, items.MAX_EXTENT
         for first in range(0, len(keys), STEP):
             read_pieces = partial(_inline_pieces, keys[first : first + STEP])
-            for piece in await self._session.read(read_pieces):
+            # `read` would have lapsed claims flushed. `_replace` checks the pieces in any case.
+            for piece in await self._session.peek(read_pieces):
                 if (remaining := remaining - len(piece.data)) < 0:
                     break
                 if piece.start != end or not piece.key.startswith(group):
