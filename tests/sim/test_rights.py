@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.posix.attributes import get_attr
 from dfs.client.session.lease_planner import SharedWish
 from dfs.client.session.write_lease import LEASE_SECONDS
 from tests.sim.lease_stories import lease, mkdir, subtrees, two_directories
@@ -104,3 +105,15 @@ async def test_a_claim_makes_a_file_of_a_shared_directory_writable():
         await trio.sleep(0.5)
         assert granted(sharer, attr.ino) == {"pending_elsewhere"}
         assert granted(outsider, attr.ino) == FOREIGN
+
+
+async def test_a_read_without_a_wait_never_misses_the_changes_of_a_lease_holder():
+    async with two_directories() as (_, a, _, fs, other):
+        below = await mkdir(fs, b"below", a)
+        await lease(fs, a)
+        await other.session.refresh(ROOT_INO)
+        await fs.setattr(below, mode=0o700)
+        assert fs.session.read_nowait(get_attr, below).mode == 0o700
+        assert other.session.read_nowait(get_attr, below) is None
+        assert (await other.getattr(below)).mode == 0o700
+        assert other.session.read_nowait(get_attr, below).mode == 0o700
