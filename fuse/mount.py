@@ -234,7 +234,6 @@ async def mounted(
         fs,
         cache,
         transport.forms,
-        transport.hand_over_listener,
         locks=locks,
         xattrs=options.serves_xattrs(features),
         acls=options.sets_acls(fs.session.params) and InitFeature.POSIX_ACL in features,

@@ -32,10 +32,6 @@ class FuseTransport(ABC):
         """Serve requests until the file system is unmounted or `stop` is called."""
 
     @abstractmethod
-    def hand_over_listener(self) -> None:
-        """Let another worker read requests, because the running handler is about to block."""
-
-    @abstractmethod
     async def wait_idle(self) -> None:
         """Wait until no request is queued or being handled."""
 

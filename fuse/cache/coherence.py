@@ -234,7 +234,8 @@ class KernelCache:
         """Unregister a file handle."""
         self.appends.released(handle)
         self.appends.pages.remove_reader(handle)
-        self.direct_reads.released(handle)
+        if self.direct_reads.files:
+            self.direct_reads.released(handle)
         self.direct_writes.released(handle)
         self._mappable.pop(handle, None)
         self.open_inodes.released(handle)

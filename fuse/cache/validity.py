@@ -211,7 +211,7 @@ class CacheValidity:
 
     def _seconds_under(self, rights: InodeRights) -> float:
         left = rights.protected_until - self._lease_clock()
-        if left < SHORT + MAX_REPLY_DELAY or self.expiring:
+        if left < SHORT + MAX_REPLY_DELAY or (self._expiries and self.expiring):
             return 0.0
         if self._only_writer:
             return SHORT if self._brief else min(left, MAX_VALIDITY) // 1

@@ -82,7 +82,6 @@ class Operations(binding.Operations):
         fs: FileSystem,
         cache: KernelCache,
         forms: ReplyForms,
-        before_wait: Callable[[], None],
         *,
         locks: MountLocks | None = None,
         xattrs: bool = False,
@@ -91,7 +90,7 @@ class Operations(binding.Operations):
         atimes: AccessTimes | None = None,
         on_target: Callable[[int], None] | None = None,
     ) -> None:
-        """Serve `fs`; `forms` and `before_wait` come from the transport.
+        """Serve `fs`; `forms` comes from the transport.
 
         `xattrs` serves extended attributes, and `acls` also lets programs set ACLs. Every mount
         passes `enforce_acls`, unless an older release has started it without ACLs.
@@ -108,7 +107,6 @@ class Operations(binding.Operations):
         self.killed_callers = (
             KilledCallers(lambda: fs.session.in_outage) if fs.session.hard else None
         )
-        self.before_wait = before_wait
         self.idle_commits = IdleCommits(fs)
         self._start_predicted_commits = fs.files.writeback.start_predicted_commits
         self.enable_acl = enforce_acls or acls  # the name that pyfuse3 reads
@@ -526,7 +524,7 @@ class Operations(binding.Operations):
     async def _whole_attributes(self, ino: int) -> Attr:
         """Return attributes from which `_fill` can count all blocks."""
         attr = await self.cache.replaced.attributes(ino)
-        if await fetch_extra_blocks(self._fs.session, attr):
+        if attr.has_xattrs and await fetch_extra_blocks(self._fs.session, attr):
             return await self.cache.replaced.attributes(ino)
         return attr
 

@@ -1,4 +1,4 @@
-"""The decorator of FUSE handlers, which maps errors and reports when a handler blocks.
+"""The decorator of FUSE handlers, which maps errors.
 
 Only `FUSEError` may leave a handler; any other exception would end pyfuse3's main loop and the
 mount. A cancelled handler must reply too, or its caller would hang in the kernel.
@@ -51,18 +51,18 @@ def through_handle() -> Iterator[None]:
 def first_wait(
     coroutine: Coroutine[Any, Any, Any], before_wait: Callable[[], None]
 ) -> Generator[Any, Any, Any]:
-    """Run a coroutine as `await` does (PEP 380), and call `before_wait` when it first blocks."""
+    """COMPAT(0.4): await a coroutine, and call `before_wait` when it first blocks."""
     try:
         message = coroutine.send(None)
     except StopIteration as e:
         return e.value
     before_wait()
-    return (yield from _resume(coroutine, message))
+    return (yield from resume(coroutine, message))
 
 
 @types.coroutine
-def _resume(coroutine: Coroutine[Any, Any, Any], message: Any) -> Generator[Any, Any, Any]:
-    """Await a coroutine that has already yielded `message` for the event loop."""
+def resume(coroutine: Coroutine[Any, Any, Any], message: Any) -> Generator[Any, Any, Any]:
+    """Await a coroutine that has already yielded `message` for the event loop (PEP 380)."""
     while True:
         try:
             answer = yield message
@@ -83,16 +83,9 @@ def fuse_handler(handler: H) -> H:
     opened = handler.__name__ in HANDLE_OPERATIONS
 
     @functools.wraps(handler)
-    async def answer(self: Any, *args: Any) -> Any:
+    async def answer(*args: Any) -> Any:
         try:
-            # This repeats `first_wait`, which would cost each request a generator.
-            coroutine = handler(self, *args)
-            try:
-                message = coroutine.send(None)
-            except StopIteration as done:
-                return done.value
-            self.before_wait()
-            return await _resume(coroutine, message)
+            return await handler(*args)
         except FUSEError:
             raise
         except DfsError as e:
@@ -103,7 +96,7 @@ def fuse_handler(handler: H) -> H:
             log.warning("%s was cancelled and gets EIO", handler.__name__)
             raise FUSEError(errno.EIO) from None
         except Exception:
-            log.exception("%s%r failed", handler.__name__, _short(args))
+            log.exception("%s%r failed", handler.__name__, _short(args[1:]))
             raise FUSEError(errno.EIO) from None
 
     return cast("H", answer)

@@ -4,8 +4,8 @@ The device is non-blocking, so a request that the kernel withdraws, because its 
 is simply absent.
 
 One worker at a time is the *listener*: it reads a request and runs the handler. Most handlers
-finish without blocking, and the listener then reads the next request without a scheduler pass. A
-handler that is about to block calls `hand_over_listener` through `handlers.wrapper.first_wait`. An
+finish without blocking, and the listener then reads the next request without a scheduler pass. If
+a handler blocks, its worker hands over that role before it yields to the scheduler. An
 idle or new worker then listens, up to `WORKERS`. When all workers are blocked no request is read,
 which gives backpressure. Handlers that can wait for other requests (`NESTING`) are exempt from the
 limit, to avoid deadlock. The limit is also lifted while requests wait for another mount, because
@@ -39,6 +39,7 @@ from dfs.base.codec import Buffer
 from dfs.base.histogram import LatencyHistogram
 from dfs.fuse import protocol as wire
 from dfs.fuse.binding import FUSEError
+from dfs.fuse.handlers.wrapper import resume
 from dfs.fuse.kernel.busy_poll import BusyPoller
 from dfs.fuse.kernel.request_buffer import RequestBuffer
 from dfs.fuse.kernel.requests import INTERRUPTIBLE, NESTING, CallbackHandler, Handler, Head
@@ -53,6 +54,8 @@ STREAK = 16  # requests taken in a row before other tasks get a turn
 REPLAY_WAIT = 2.0  # seconds that new requests wait for those that another process had read
 _JOIN = 4096  # replies up to this size are copied behind their header, which is cheaper
 _GONE = (errno.ENOENT, errno.ENODEV, errno.ECONNABORTED)  # the reply is no longer awaited
+_HEADER = wire.OUT.size
+_pack_header = wire.OUT.pack
 
 
 class RequestLoop:
@@ -68,7 +71,7 @@ class RequestLoop:
         interruptible: Container[int] = INTERRUPTIBLE,
         callback_handlers: Mapping[int, CallbackHandler] | None = None,
         buffer: RequestBuffer | None = None,
-        after_reply: Callable[[], None] | None = None,
+        after_reply: Callable[[], None] = lambda: None,
         awaits_peer: Callable[[], bool] = lambda: False,
     ) -> None:
         """Serve the open `device` with `handlers`, indexed by opcode; INIT asks for `wanted`."""
@@ -196,6 +199,7 @@ class RequestLoop:
                 await self._serve(
                     partial(self._requests.replay, handler), head, body, perf_counter()
                 )
+                self._after_reply()
             finally:
                 under_way.discard(number)
                 if not under_way:
@@ -279,8 +283,6 @@ class RequestLoop:
         unpack, handlers, start = wire.HEAD.unpack_from, self._handlers, wire.HEAD.size
         streak = 0
         while True:
-            if self._after_reply is not None:
-                self._after_reply()
             if self._listener is not me:
                 if self._listener is None:  # all were busy
                     self._listener = me
@@ -305,11 +307,16 @@ class RequestLoop:
             if handler is not None and head[1] not in self._interruptible:
                 begin = self._callback_handlers.get(head[1])
                 if begin is None or not self._defer(begin, handler, head, view[start:size]):
-                    await self._serve(handler, head, view[start:size], perf_counter())
+                    serving = self._serve(handler, head, view[start:size], perf_counter())
+                    # Unlike `send`, `next` needs no exception to report that no wait was needed.
+                    if (wait := next(serving.__await__(), None)) is not None:
+                        self._hand_over_listener(head[1])
+                        await resume(serving, wait)
             else:
                 if head[1] != Opcode.INTERRUPT:
                     self._requests.park(size)
                 self._serve_without_worker(handler, head, bytes(view[start:size]))
+            self._after_reply()
             streak += 1
             if streak == STREAK:
                 streak = 0
@@ -338,11 +345,8 @@ class RequestLoop:
             self._idle_event.set()
             self._idle_event = None
 
-    def hand_over_listener(self) -> None:
+    def _hand_over_listener(self, opcode: int) -> None:
         """Let another worker listen, because the running handler is about to block."""
-        if self._listener is not trio.lowlevel.current_task():
-            return
-        opcode = wire.HEAD.unpack_from(self._buffer)[1]
         self._requests.park(self._size, self._listener)
         self._listener = None
         if self._idle_workers:
@@ -446,21 +450,27 @@ class RequestLoop:
 
     def reply_early(self, unique: int, error: int) -> None:
         """Fail a request whose handler still runs. The kernel ignores its later reply."""
-        self._write((wire.OUT.pack(wire.OUT.size, -error, unique),))
+        try:
+            os.write(self.device, _pack_header(_HEADER, -error, unique))
+        except OSError as e:
+            _log_rejection(e)
 
-    def _reply(self, unique: int, reply: Buffer) -> None:
+    def _reply(self, unique: int, reply: Buffer, error: int = 0) -> None:
         size = len(reply)
-        head = wire.OUT.pack(wire.OUT.size + size, 0, unique)
-        self._write((head + reply,) if size <= _JOIN else (head, reply))
+        head = _pack_header(_HEADER + size, -error, unique)
+        try:
+            if size <= _JOIN:
+                os.write(self.device, head + reply)
+            else:
+                os.writev(self.device, (head, reply))
+        except OSError as e:
+            _log_rejection(e)
         self._requests.answered(unique)
 
     def _reply_error(self, unique: int, error: int) -> None:
-        self._write((wire.OUT.pack(wire.OUT.size, -error, unique),))
-        self._requests.answered(unique)
+        self._reply(unique, b"", error)
 
-    def _write(self, parts: tuple[Buffer, ...]) -> None:
-        try:
-            os.writev(self.device, parts)
-        except OSError as e:
-            if e.errno not in _GONE:
-                log.error("the kernel rejected a reply: %s", e.strerror)  # noqa: TRY400 - no traceback needed
+
+def _log_rejection(error: OSError) -> None:
+    if error.errno not in _GONE:
+        log.error("the kernel rejected a reply: %s", error.strerror)

@@ -19,14 +19,14 @@ class ReplyAttributes:
     """An inode's attributes, with the field names of pyfuse3's class at half its cost."""
 
     __slots__ = (
-        "attr_timeout", "entry_timeout", "generation", "st_atime_ns", "st_blksize", "st_blocks",
+        "attr_timeout", "entry_timeout", "st_atime_ns", "st_blksize", "st_blocks",
         "st_ctime_ns", "st_gid", "st_ino", "st_mode", "st_mtime_ns", "st_nlink", "st_rdev",
         "st_size", "st_uid",
     )  # fmt: skip
 
     attr_timeout: float  # seconds
     entry_timeout: float
-    generation: int
+    generation = 0  # It is constant, because inode numbers are not reused.
     st_atime_ns: int
     st_blksize: int
     st_blocks: int
@@ -39,10 +39,6 @@ class ReplyAttributes:
     st_rdev: int
     st_size: int
     st_uid: int
-
-    def __init__(self) -> None:
-        """Set the generation, which is constant because inode numbers are not reused."""
-        self.generation = 0
 
 
 class DirectoryPage:

@@ -19,7 +19,7 @@ from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.validity import ListingCache
 from dfs.fuse.callers import Requester
 from dfs.fuse.handlers.operations import KEEP_SET_GID, Operations
-from dfs.fuse.handlers.wrapper import errno_through_handle, first_wait, through_handle
+from dfs.fuse.handlers.wrapper import errno_through_handle, through_handle
 from dfs.fuse.kernel import replies
 from dfs.fuse.locking.mount_locks import KernelLock
 from dfs.fuse.locking.ofd import wait_for_lock
@@ -413,12 +413,11 @@ class RequestDecoder:
     async def _call_locks(self, work: Coroutine[Any, Any, T]) -> T:
         """Await a method of `MountLocks`, with the error mapping of a handler."""
         try:
-            answer: T = await first_wait(work, self._operations.before_wait)
+            return await work
         except DfsError as e:
             if e.errno == errno.EIO:
                 log.warning("lock request: %s", e)
             raise FUSEError(errno_through_handle(e.errno)) from None
-        return answer
 
     async def getlk(self, head: Head, body: memoryview) -> Buffer:
         """Return a conflicting lock, or F_UNLCK if there is none."""

@@ -82,11 +82,6 @@ class KernelTransport(FuseTransport):
         assert self._loop is not None  # noqa: S101 - `mount` comes first
         await self._loop.serve()
 
-    def hand_over_listener(self) -> None:
-        """Let another worker read requests."""
-        if self._loop is not None:
-            self._loop.hand_over_listener()
-
     async def wait_idle(self) -> None:
         """Wait for the workers."""
         if self._loop is not None:

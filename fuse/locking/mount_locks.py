@@ -89,7 +89,9 @@ class MountLocks:
         except FsError:  # the slow path reports the error
             return False
         locks = session.locks
-        return not (opened.locks or (locks and locks.locks_on(opened.file.ino)))
+        if opened.locks:
+            return False
+        return not locks or not locks.locks_on(opened.file.ino)
 
     async def closed(self, _ino: int, handle: int, owner: int) -> None:
         """Handle the close of a descriptor: end the range locks of `owner` on the file."""

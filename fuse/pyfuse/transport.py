@@ -88,9 +88,6 @@ class LibfuseTransport(FuseTransport):
         with read_alarm():
             await pyfuse3.main(min_tasks=MIN_TASKS, max_tasks=MAX_TASKS)
 
-    def hand_over_listener(self) -> None:
-        """Do nothing: pyfuse3 has another worker listen before it runs a handler."""
-
     async def wait_idle(self) -> None:
         """Poll until the device is empty and no handler runs."""
         device = select.poll()

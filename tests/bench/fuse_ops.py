@@ -199,7 +199,7 @@ def main():
     fs = FakeFileSystem()
     # the reply of a listing needs a request of the kernel's
     forms = FORMS._replace(add_entry=lambda *_: True)
-    on = Operations(fs, KernelCache(fs, NullInvalidator()), forms, lambda: None)
+    on = Operations(fs, KernelCache(fs, NullInvalidator()), forms)
     print(f"{'handler':10} {'total':>8} {'own':>8}  us")
     for name, (handler, bare, units) in cases(on, fs).items():
         if arguments.names and name not in arguments.names:

@@ -429,7 +429,6 @@ def test_lock_requests_reach_the_lock_table(data):
         InitFeature.POSIX_LOCKS | InitFeature.FLOCK_LOCKS
     )
     operations.locks = table
-    operations.before_wait = lambda: None
     assert RequestDecoder(operations).wanted() & InitFeature.POSIX_LOCKS
     lock = KernelLock(body.start, body.end, body.type, body.pid)
     who = (7, body.fh, body.owner)

@@ -227,7 +227,6 @@ async def model_mount(world, name, volume, **options):
                 fs,
                 cache,
                 transport.forms,
-                transport.hand_over_listener,
                 xattrs=True,
                 enforce_acls=True,
             )

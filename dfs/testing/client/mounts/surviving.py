@@ -44,7 +44,7 @@ class SurvivingProcess(SimulatedMountProcess):
     async def prepare(self, fs: FileSystem) -> None:
         await super().prepare(fs)
         kernel: Any = _AbsentKernel()
-        operations = Operations(fs, KernelCache(fs, kernel), replies.FORMS, lambda: None)
+        operations = Operations(fs, KernelCache(fs, kernel), replies.FORMS)
         self._locks = self._steps.locks(fs, kernel)
         await self._steps.restore(fs, operations)
 

@@ -59,4 +59,4 @@ class RecordingInvalidator:
 def handlers(fs, invalidator, kind=Operations, *, cache=(), **options):
     """Return handlers without a transport; `cache` has the options of the `KernelCache`."""
     kernel_cache = KernelCache(fs, invalidator, **dict(cache))
-    return kind(fs, kernel_cache, replies.FORMS, lambda: None, **options)
+    return kind(fs, kernel_cache, replies.FORMS, **options)

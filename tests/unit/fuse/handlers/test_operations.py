@@ -40,7 +40,7 @@ async def answer(error):
         raise error
 
     with pytest.raises(pyfuse3.FUSEError) as caught:
-        await handler(SimpleNamespace(before_wait=lambda: None))
+        await handler(None)
     return caught.value.errno
 
 
@@ -62,7 +62,7 @@ async def test_a_cancelled_handler_answers():
     with trio.CancelScope() as scope:
         scope.cancel()
         with pytest.raises(pyfuse3.FUSEError) as caught:
-            await handler(SimpleNamespace(before_wait=lambda: None))
+            await handler(None)
         assert caught.value.errno == errno.EIO
 
 

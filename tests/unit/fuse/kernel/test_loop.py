@@ -12,7 +12,6 @@ from pyfuse3 import FUSEError
 
 from dfs.errors import ConfigError
 from dfs.fuse import protocol as wire
-from dfs.fuse.handlers.wrapper import first_wait
 from dfs.fuse.kernel.loop import STREAK, RequestLoop
 from dfs.fuse.protocol import InitFeature, Opcode
 
@@ -42,7 +41,7 @@ class Kernel:
         if payload == b"bug":
             raise KeyError("bug")
         if payload in self.gates:
-            await first_wait(self.gates[payload].wait(), self.loop.hand_over_listener)
+            await self.gates[payload].wait()
         return b"did " + payload
 
     async def forget(self, head, body):
