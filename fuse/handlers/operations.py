@@ -82,7 +82,6 @@ class Operations(binding.Operations):
         fs: FileSystem,
         cache: KernelCache,
         forms: ReplyForms,
-        before_wait: Callable[[], None],
         *,
         locks: MountLocks | None = None,
         xattrs: bool = False,
@@ -91,7 +90,7 @@ class Operations(binding.Operations):
         atimes: AccessTimes | None = None,
         on_target: Callable[[int], None] | None = None,
     ) -> None:
-        """Serve `fs`; `forms` and `before_wait` come from the transport.
+        """Serve `fs`; `forms` comes from the transport.
 
         `xattrs` serves extended attributes, and `acls` also lets programs set ACLs. Every mount
         passes `enforce_acls`, unless an older release has started it without ACLs.
@@ -108,7 +107,6 @@ class Operations(binding.Operations):
         self.killed_callers = (
             KilledCallers(lambda: fs.session.in_outage) if fs.session.hard else None
         )
-        self.before_wait = before_wait
         self.idle_commits = IdleCommits(fs)
         self._start_predicted_commits = fs.files.writeback.start_predicted_commits
         self.enable_acl = enforce_acls or acls  # the name that pyfuse3 reads
@@ -183,12 +181,12 @@ class Operations(binding.Operations):
         if attr.holes and self._fs.files.is_dirty(attr.ino):
             valid = min(valid, SHORT)  # the block count is final only after the commit
         entry.entry_timeout = entry.attr_timeout = valid
-        if not (valid or attr.is_dir):
-            if attr.ino not in self._direct_reads.files:
+        if attr.kind != items.DIR:
+            if not valid and attr.ino not in self._direct_reads.files:
                 entry.attr_timeout = self.cache.validity.for_open_file(attr.ino)
-        elif attr.is_dir and self._fs.session.claims.is_shared(attr.ino):
+        elif self._fs.session.claims.is_shared(attr.ino):
             entry.attr_timeout = 0.0  # The lease protects its name, but not its size and times.
-        elif attr.is_dir and self._races.forbids_caching(attr.ino):
+        elif self._races.forbids_caching(attr.ino):
             entry.attr_timeout = 0.0
         if self.enable_writeback_cache and attr.is_file and self._overdraft.is_reached:
             entry.attr_timeout = 0.0
@@ -526,7 +524,7 @@ class Operations(binding.Operations):
     async def _whole_attributes(self, ino: int) -> Attr:
         """Return attributes from which `_fill` can count all blocks."""
         attr = await self.cache.replaced.attributes(ino)
-        if await fetch_extra_blocks(self._fs.session, attr):
+        if attr.has_xattrs and await fetch_extra_blocks(self._fs.session, attr):
             return await self.cache.replaced.attributes(ino)
         return attr
 
@@ -823,7 +821,8 @@ class Operations(binding.Operations):
 
         `flags` are the handle's open flags, and those of the single write. pyfuse3 passes none.
         """
-        if (ino := self.cache.open_inodes.inode(fh)) not in self._privileges.unprivileged:
+        ino = self.cache.open_inodes.inode(fh)
+        if not self._privileges.has_none(ino):
             await self._privileges.before_write(ino, ctx, forced=kill_privileges)
         # pyfuse3 does not tell pages from a write(2).
         cached = ctx is None and (flags is not None or self.enable_writeback_cache)
