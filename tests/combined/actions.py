@@ -80,6 +80,7 @@ class Action:
         return random.Random(self.number).randbytes(size)
 
     def new_file(self, data=b""):
+        """The mode tells files apart, so commands that replace a file copy it with `-p`."""
         return File(f"file{self.number}", 0o400 | self.number % 0o400, data)
 
 

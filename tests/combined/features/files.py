@@ -165,7 +165,7 @@ class Put(Action):
 
     def perform(self, rig, model):
         volume, source = model.volumes[self.volume], self.new_file(self.data(self.size))
-        arguments = ["-f", rig.local_file(source), f"{self.volume}:/{self.path}"]
+        arguments = ["-fp", rig.local_file(source), f"{self.volume}:/{self.path}"]
         rig.dfs("put", *arguments, key=volume.settings["key"], user=self.user)
         rig.visibility.changed_names(None, volume)
 

@@ -56,7 +56,7 @@ class PutDuringFailover(Put):
         rig.dfs("umount", peer.root(rig), far=True)
         switch(rig, volume.name, peer.name, to_far=True)
         target = f"{peer.name}:/{self.path}"
-        rig.dfs("put", "-f", source, target, key=volume.settings["key"], far=True)
+        rig.dfs("put", "-fp", source, target, key=volume.settings["key"], far=True)
         switch(rig, peer.name, volume.name, to_far=False)
         peers.mount_peer(rig, volume, peer)
 

@@ -30,7 +30,7 @@ class RestoreElsewhere(Action):
         target, at = model.volumes[self.target_volume], rig.real_name(self.snapshot)
         rig.visibility.sync(target)
         places = [f"{self.volume}:/{self.path}", "--to", f"{target.name}:/{self.target}"]
-        rig.dfs("restore", "-f", *places, "--at", at, key=target.settings["key"])
+        rig.dfs("restore", "-fp", *places, "--at", at, key=target.settings["key"])
         rig.visibility.changed_names(None, target)
 
     def update(self, model):
@@ -58,7 +58,7 @@ class Restore(Action):
         volume, at = model.volumes[self.volume], rig.real_name(self.snapshot)
         rig.visibility.sync(volume)
         place = f"{self.volume}:/{self.path}"
-        rig.dfs("restore", "-f", place, "--at", at, key=volume.settings["key"])
+        rig.dfs("restore", "-fp", place, "--at", at, key=volume.settings["key"])
         rig.visibility.changed_names(None, volume)
 
     def update(self, model):

@@ -32,7 +32,7 @@ class CopyInCluster(Action):
         rig.visibility.sync(target)
         at = ["--at", rig.real_name(self.snapshot)] if self.snapshot else []
         places = f"{self.volume}:/{self.path}", f"{target.name}:/{self.target}"
-        rig.dfs("cp", "-f", *at, *places, key=target.settings["key"])
+        rig.dfs("cp", "-fp", *at, *places, key=target.settings["key"])
         rig.visibility.changed_names(None, target)
 
     def update(self, model):
