@@ -739,7 +739,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (_VOLUME, _SID, ("lost", COUNT), ("asks", many("asks")), _HOPS),
             "(uncontested, owner)",
             "Asks whether it is certain that no lock which conflicts with `asks` was granted since the session `lost` "
-            "ended. The asks have the form of a complete list in `vol.lock`, and the session has already reported them.",
+            "ended. If so, they become the locks of `sid`. The asks have the form of a complete list in `vol.lock`.",
             needed=4,
         ),
         "vol.awaited": RpcMethod(

@@ -26,7 +26,7 @@ from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.metadata.leader.term import LeaderTerm
 from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
-from dfs.volume.lock_requests import GRANTING, LockRequestTuple, check, parts
+from dfs.volume.lock_requests import GRANTING, LockRequestTuple, check
 
 CloseSessions = Callable[[LeaderTerm, tuple[SessionRecord, ...], str], Awaitable[None]]
 
@@ -111,17 +111,11 @@ class LockService:
     async def reclaim(
         self, sid: SessionId, lost: SessionId, asks: Sequence[LockRequestTuple]
     ) -> tuple[Any, ...]:
-        """Serve `vol.reclaim`: whether these locks were uncontested since the end of `lost`.
-
-        Session `sid` has already reported them as its own, so no later grant can conflict.
-        """
+        """Serve `vol.reclaim`: give `sid` the locks of `lost`, if they were uncontested."""
         check(asks, whole=True)
         term = self._replica.current_term()
         await self._confirm_decision(term, sid, term.core.batches_proposed)
-        history = term.locks.history
-        uncontested = history.is_uncontested(lost, [parts(lost, asked) for asked in asks])
-        history.stop_awaiting(lost)
-        return uncontested, self._replica.number
+        return term.locks.reclaim(sid, lost, asks), self._replica.number
 
     async def awaited(self) -> tuple[Any, ...]:
         """Serve `vol.awaited`: whether a client may still return and ask `vol.reclaim`."""

@@ -87,6 +87,16 @@ class LeaderLockTable:
         self._last[sid] = no, ()
         return ()
 
+    def reclaim(self, sid: SessionId, lost: SessionId, asks: Sequence[LockRequestTuple]) -> bool:
+        """Make these the locks of `sid`, unless a grant since the end of `lost` may conflict."""
+        locks = [parts(sid, asked) for asked in asks]
+        uncontested = self.history.is_uncontested(lost, locks)
+        self.history.stop_awaiting(lost)
+        if uncontested:
+            self.table.replace(sid, locks)
+            self._last.setdefault(sid, (0, ()))  # so that `retain` knows the session
+        return uncontested
+
     def apply(self, sid: SessionId, no: int, asks: Sequence[LockRequestTuple]) -> Outcomes:
         """Apply a session's lock and unlock requests."""
         outcomes = tuple(apply_request(self.table, sid, asked) for asked in asks)

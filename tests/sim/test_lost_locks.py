@@ -9,6 +9,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import LockClaim
 from dfs.client.reintegration import reintegrator
 from dfs.client.reintegration.crash import AfterConflict
+from dfs.client.session.router import VolumeRouter
 from dfs.errors import FsError
 from dfs.metadata.leader import lock_history
 from dfs.volume.items import inode_key
@@ -107,6 +108,56 @@ def test_a_client_whose_lock_another_has_had_is_fenced(keeps, after):
                 await call
         assert await read_file(other, ino) == b"theirs"
         assert await try_lock(other, ino, LockClaim(2, flock=True)) != keeps
+
+    play(story)
+
+
+@pytest.mark.parametrize("leased", [False, True])
+def test_a_returning_client_does_not_disturb_the_new_owner_of_its_lock(leased):
+    """SQLite ends each commit with a downgrade, and takes its failure for an I/O error."""
+
+    async def story(scene):
+        if leased:
+            fs, ino, _ = await holder_with_lock(scene, RECORD)
+        else:
+            fs = await scene.mount("holder", delegate=False, after_conflict=AfterConflict.FENCE)
+            ino, _ = await locked_file(fs, claim=RECORD)
+        other = await take_over(scene)
+        theirs = await other.open(ino, writable=True)
+        await other.lock(theirs, RECORD)
+        scene.world.network.heal()
+        with trio.fail_after(60):
+            while fs.session.stranded is None:  # noqa: ASYNC110 - no event announces it
+                await trio.sleep(0.002)
+            while not fs.session.has_ended:
+                await other.lock(theirs, RECORD, shared=True, wait=False)
+                await other.lock(theirs, RECORD, wait=False)
+
+    play(story)
+
+
+@pytest.mark.parametrize("failover", [False, True])
+def test_a_lock_has_one_owner_if_it_is_requested_before_the_reply_to_a_reclaim(
+    failover, monkeypatch
+):
+    ask = VolumeRouter.ask
+    taken = []
+
+    async def story(scene):
+        async def ask_and_compete(self, method, *args, **options):
+            reply = await ask(self, method, *args, **options)
+            if method == "vol.reclaim" and not taken:
+                if failover:  # The next leader gets a report that lacks the lock.
+                    scene.leader().crash()
+                taken.append(await try_lock(other, ino))
+            return reply
+
+        fs, ino, _ = await holder_with_lock(scene)
+        other = await take_over(scene)
+        monkeypatch.setattr(VolumeRouter, "ask", ask_and_compete)
+        await come_back(scene, fs)
+        assert taken == [failover]
+        assert bool(fs.session.fence_reason) == failover
 
     play(story)
 

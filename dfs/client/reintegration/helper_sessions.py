@@ -31,6 +31,7 @@ class HelperSessions(SessionRecovery):
         self._stranded = stranded
         self._router = router
         self._opening: Session | None = None  # Its open request may have reached the leader.
+        self._has_locks = True  # whether the newest session, at first the lost one, has got them
 
     def before_open(self, nonce: bytes) -> None:
         """See `SessionRecovery`."""
@@ -40,7 +41,16 @@ class HelperSessions(SessionRecovery):
         """See `SessionRecovery`."""
         by_nonce = dict(zip(self.predecessors, outcomes, strict=False))
         self.lost_commit = by_nonce.get(self._stranded.nonce) or self.lost_commit
+        # A predecessor without an outcome had already ended, and the leader has freed its locks.
+        self._has_locks = self._has_locks and self.keeps_locks and any(outcomes)
+        if self._has_locks and self._opening is not None:
+            self._opening.locks.adopt(self._stranded.locks)
         super().after_open(outcomes)
+
+    async def reclaim_locks(self, session: Session) -> bool:
+        """Get the locks back for the open session; see `LockClient.reclaim`."""
+        self._has_locks = await session.locks.reclaim(self._stranded.sid, self._stranded.locks)
+        return self._has_locks
 
     @property
     def inherited_locks(self) -> bool:
@@ -80,7 +90,7 @@ class HelperSessions(SessionRecovery):
             await closing.fence(self._router, lost.volume, self.sids[-1])
         else:
             self.predecessors = (self.nonce,)
-        session = Session(
+        return Session(
             lost.cluster,
             lost.volume,
             mode=lost.mode,
@@ -88,9 +98,6 @@ class HelperSessions(SessionRecovery):
             deadline=lost.deadline,
             succession=self,
         )
-        if self.keeps_locks:
-            session.locks.adopt(self._stranded.locks)
-        return session
 
     async def _leave(self, session: Session, *, failed: bool) -> None:
         if session is self._opening and session.generation:  # It is open, but failed to read.

@@ -195,7 +195,7 @@ class Reintegration:
         """Return whether no other client has had one of the locks, which `session` now holds."""
         if not self._stranded.locks or self._sessions.inherited_locks:
             return True
-        return await session.locks.is_uncontested(self._stranded.sid)
+        return await self._sessions.reclaim_locks(session)
 
     async def _require_buffers_current(
         self, session: Session, scratch: View, recent: RecentCommits

@@ -213,15 +213,26 @@ class LockClient:
         if self._mode is not LockMode.LOCAL:
             self._report = LockReport.DUE if held else LockReport.STALE
 
-    async def is_uncontested(self, lost: int) -> bool:
-        """Whether no other session has had the adopted locks since the session `lost` ended.
+    async def reclaim(self, lost: int, held: Sequence[HeldLock]) -> bool:
+        """Take the locks of the ended session `lost`, unless another session has had one since.
 
-        The report comes first. From then on the leader grants no conflicting lock, so the answer
-        stays true for as long as this session lasts. Raises `DfsError`.
+        Returns whether this session now has them. Raises `DfsError`.
+
+        The locks must not be reported before the leader has agreed, because it accepts a report
+        unchecked. Their new owner would have a rival, and could not even downgrade its own lock.
         """
+        while True:
+            reports = self._reports_sent
+            if not await self._ask_to_reclaim(lost, held):
+                return False
+            if reports == self._reports_sent:  # Otherwise a report may have released them again.
+                self.adopt(held)
+                return True
+
+    async def _ask_to_reclaim(self, lost: int, held: Sequence[HeldLock]) -> bool:
         state = self._state
-        asks = tuple(make_request(HAVE, 0, *held) for held in self._local.table.held())
-        await self.request(TEST, *parts(0, asks[0]))  # Every request follows a report that is due.
+        await self.request(TEST, *held[0])  # Its reply follows all reports that are due or sent.
+        asks = tuple(make_request(HAVE, 0, target, lock) for target, lock in held)
         args = (state.volume, state.sid, lost, asks)
         try:
             uncontested, _ = await state.router.ask("vol.reclaim", args, timeout=ATTEMPT_TIMEOUT)

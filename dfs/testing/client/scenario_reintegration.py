@@ -346,8 +346,8 @@ def _broken(mutant: str | None) -> AbstractContextManager[Any]:
         "overwrite": (merge, "conflicts", lambda *_: False),
         "repeat": (replay.StrandedReplay, "resolve", forget),
         "repeat_own": (replay.StrandedReplay, "resolve", forget),
-        "unfenced": (LockClient, "is_uncontested", answer),
-        "timid": (LockClient, "is_uncontested", answer),
+        "unfenced": (LockClient, "_ask_to_reclaim", answer),
+        "timid": (LockClient, "_ask_to_reclaim", answer),
         "silent": (WriteErrors, "record", lambda *_, **__: None),
     }
     return mock.patch.object(*patches[mutant]) if mutant else nullcontext()

@@ -56,7 +56,11 @@ class Database:
         connection = sqlite3.connect(top / "orders.db", timeout=300, isolation_level=None)
         for n in itertools.count():
             item = f"{tag}-{n}"
-            connection.execute("insert into orders(item, text) values(?, ?)", (item, "x" * 500))
+            try:
+                connection.execute("insert into orders(item, text) values(?, ?)", (item, "x" * 500))
+            except sqlite3.Error as e:
+                e.add_note(e.sqlite_errorname)  # "disk I/O error" does not say which call failed.
+                raise
             yield item
 
     def check(self, top, done, crashed):

@@ -119,7 +119,7 @@ _PATCHES: dict[str, list[tuple[object, str, Callable[..., Any]]]] = {
         (Reintegration, "_require_buffers_current", _agree),
     ],
     "provisional": [(FileReader, "read", _read_provisionally)],
-    "contested": [(LockClient, "is_uncontested", _agree)],
+    "contested": [(LockClient, "_ask_to_reclaim", _agree)],
     "own_truncation": [
         (ChangeQueues, "run", _in_callers_task(truncations=True)),
         (Truncator, "_truncate_in_turn", _truncate_then_cut),
