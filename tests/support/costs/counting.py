@@ -8,6 +8,7 @@ from pathlib import Path
 import trio
 
 import dfs
+from dfs.daemon.workers import Worker
 from dfs.fuse.kernel.loop import RequestLoop
 
 PRODUCT = f"{Path(dfs.__file__).parent}/"
@@ -27,6 +28,7 @@ class Costs(trio.abc.Instrument):
 
     def __init__(self, simulator_tasks=()):
         self._simulator_tasks = simulator_tasks
+        self._in_periodic_job = False
         self.calls = Counter()  # Each resumption of a coroutine or generator counts too.
         self.switches = Counter()
         self.messages = Counter()  # requests and replies
@@ -35,11 +37,13 @@ class Costs(trio.abc.Instrument):
         """Count the steps of the product's tasks.
 
         A mount that wakes up for the next request does not count. In a real mount, the poller
-        does that without a switch, but it cannot run on a virtual clock.
+        does that without a switch, but it cannot run on a virtual clock. Periodic jobs such as
+        the comparison of replicas do not count either, since they fall into a sample by chance.
         """
-        if task in self._simulator_tasks:
-            return
         stack = [frame.f_code for frame, _ in task.iter_await_frames()]
+        self._in_periodic_job = Worker.run.__code__ in stack
+        if self._in_periodic_job or task in self._simulator_tasks:
+            return
         own = [code for code in stack if _is_product(code)]
         if own and RequestLoop.wait_request.__code__ not in own:
             self.switches[_name(own[0])] += 1
@@ -50,7 +54,8 @@ class Costs(trio.abc.Instrument):
         called = []
 
         def on_call(frame, _event, _argument):
-            called.append(frame.f_code)
+            if not self._in_periodic_job:
+                called.append(frame.f_code)
 
         tracer = sys.gettrace()
         trio.lowlevel.add_instrument(self)

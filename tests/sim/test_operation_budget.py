@@ -1,0 +1,62 @@
+"""The common operations do not get more expensive unnoticed. The test counts, and times nothing."""
+
+from typing import NamedTuple
+
+import pytest
+
+from dfs.client.session.intents import IntentSender
+from tests.support.costs.operations import COUNT, OPERATIONS, measure
+
+
+class Budget(NamedTuple):
+    """The counts for one operation, in the clients and the nodes together."""
+
+    calls: float
+    switches: float
+    messages: float
+
+
+# `tests/bench/operation_counts.py` prints these figures. Lower them after an improvement.
+BUDGETS = {
+    "append": Budget(calls=303, switches=6.55, messages=4.22),
+    "overwrite": Budget(calls=414, switches=7.12, messages=4.36),
+    "random_read": Budget(calls=224, switches=5.91, messages=2.01),
+    "create": Budget(calls=513, switches=0.43, messages=0.12),
+    "shared_create": Budget(calls=963, switches=2.55, messages=2.23),
+    "maildir": Budget(calls=1919, switches=8.64, messages=6.28),
+    "first_read": Budget(calls=350, switches=0.92, messages=0.88),
+    "kv_put": Budget(calls=757, switches=11.13, messages=10.06),
+    "rpc": Budget(calls=51, switches=3.0, messages=2.0),
+}
+GROWTH = 1.1
+BACKGROUND = 0.1  # for each operation, since a periodic job may or may not fall into the sample
+
+
+def overruns(name):
+    """Describe each kind of count that exceeds its budget."""
+    costs = measure(name)
+    found = {}
+    for kind, budget in BUDGETS[name]._asdict().items():
+        count = getattr(costs, kind).total() / COUNT
+        assert count > 0, f"no {kind} were counted"
+        if count > max(budget * GROWTH, budget + BACKGROUND):
+            found[kind] = f"{count:.2f} instead of {budget}"
+    return found
+
+
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_an_operation_stays_within_its_budget(name):
+    advice = f"compare `tests/bench/operation_counts.py {name} --top 40` with the last commit"
+    assert overruns(name) == {}, advice
+
+
+@pytest.mark.mutant
+def test_a_sync_that_asks_a_third_witness_exceeds_every_budget(monkeypatch):
+    send = IntentSender.send
+
+    def send_to_all(sender, now):
+        sender._group.probes = 1
+        return send(sender, now)
+
+    monkeypatch.setattr(IntentSender, "send", send_to_all)
+    assert overruns("append").keys() == set(Budget._fields)
