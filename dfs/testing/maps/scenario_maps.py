@@ -24,6 +24,7 @@ from dfs.base.clock import SystemClock
 from dfs.base.hashing import partition_of
 from dfs.cluster.joint_quorum import TransitionRules
 from dfs.cluster.map import METADATA, ClusterMap
+from dfs.cluster.stand_ins import holders_suffice
 from dfs.errors import ConfigError, DfsError, ForkedMap
 from dfs.metadata.maps.boot import BootGuard
 from dfs.metadata.maps.driver import MapDriver
@@ -449,7 +450,8 @@ class MapsRun:
     def check_phase(self, new: ClusterMap) -> None:
         """If this map moves reads to B, check that any R members of B have all acknowledged data.
 
-        A node that is down counts as having the data.
+        A node that is down counts as having the data. A blob that a sloppy quorum still holds
+        need not have reached its replicas, because readers also ask the holders.
         """
         if new.phase(METADATA) != 2:
             return
@@ -457,7 +459,7 @@ class MapsRun:
             for name in client.stored:
                 replicas = new.replicas(METADATA, partition_of(name))
                 without = [n for n in self.nodes_of(replicas) if n.blobs.get(name) is None]
-                if len(without) >= new.params.r:
+                if len(without) >= new.params.r and not self.is_held(new, name):
                     raise Violation(f"epoch {new.epoch}: a blob is missing at most of {replicas}")
         for volume in VOLUMES:
             replicas = new.volume_replicas(volume)
@@ -467,6 +469,16 @@ class MapsRun:
                 raise Violation(
                     f"epoch {new.epoch}: volume {volume[:1]!r} is not at {replicas} yet"
                 )
+
+    def is_held(self, m: ClusterMap, name: bytes) -> bool:
+        """Whether enough running nodes have the blob with a hint to make it durable."""
+        holders = [
+            number
+            for number in self.cluster.machines
+            for node in self.nodes_of((number,))
+            if name in node.blobs.hints and node.blobs.get(name) is not None
+        ]
+        return holders_suffice(m, partition_of(name), holders)
 
     def nodes_of(self, replicas: tuple[int, ...]) -> list[MetadataNode]:
         """Return those of the nodes that are up and admitted."""
