@@ -27,11 +27,13 @@ SESSION = (
         "Directories that this mount shares with others under a lease",
     ),
     MetricSpec(
-        "claims",
+        "oplocks",
         COUNTER,
-        "mount_claims",
+        "mount_oplocks",
         "Granted requests for names and files in shared directories",
     ),
+    # COMPAT(0.4)
+    MetricSpec("oplocks", COUNTER, "mount_claims", "An alias of dfs_mount_oplocks_total"),
     MetricSpec(
         "conflicts",
         COUNTER,

@@ -38,7 +38,7 @@ class SessionFiles(SessionRecovery):
     def __init__(
         self, directory: Path, volume: str, now: int, inherited: tuple[Path, int] | None = None
     ) -> None:
-        """Claim the files of dead processes and create a new one; raise `OSError` on failure.
+        """Lock the files of dead processes and create a new one; raise `OSError` on failure.
 
         `now` is in ns. With `--survive`, `inherited` is the file of the previous process together
         with the descriptor that has kept it locked.
@@ -48,7 +48,7 @@ class SessionFiles(SessionRecovery):
         self._dead: list[tuple[Path, int]] = []  # files and the descriptors that lock them
         directory.mkdir(parents=True, exist_ok=True)
         stem = quote(volume, safe="")
-        found = [self._claim(path) for path in sorted(directory.glob(f"{stem}@*.session"))]
+        found = [self._lock_if_dead(path) for path in sorted(directory.glob(f"{stem}@*.session"))]
         self.predecessors = tuple(
             nonce for nonces in found for nonce in nonces[-NONCES_PER_PROCESS:]
         )[-MAX_PREDECESSORS:]
@@ -70,7 +70,7 @@ class SessionFiles(SessionRecovery):
             raise
         return path, file
 
-    def _claim(self, path: Path) -> list[bytes]:
+    def _lock_if_dead(self, path: Path) -> list[bytes]:
         """Lock the file of a dead process and return its nonces; return none for any other file."""
         with contextlib.ExitStack() as stack:
             try:
@@ -101,7 +101,7 @@ class SessionFiles(SessionRecovery):
             log.warning("a mount after a crash will have to wait for 15 s: %s: %s", self._path, e)
 
     def after_open(self, outcomes: Sequence[LastCommit]) -> None:
-        """Delete the claimed files, because the leader has ended their sessions."""
+        """Delete the dead processes' files, because the leader has ended their sessions."""
         super().after_open(outcomes)
         self._release(forget=True)
 

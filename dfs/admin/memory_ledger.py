@@ -60,7 +60,7 @@ class MemoryLedger:
             raise ConfigError(f"{path} is not a memory ledger of this dfs version: delete it")
 
     def close(self) -> None:
-        """Close the file, which gives up the claim."""
+        """Close the file, which gives up the allotment."""
         os.close(self._file)
 
     def set_limit(self, limit: int | None) -> None:
@@ -72,11 +72,11 @@ class MemoryLedger:
         chosen = int.from_bytes(os.pread(self._file, 8, _HEADER.size - 8), "little")
         return chosen or self._cgroup.limit() or machine_memory() // 2
 
-    def claim(self, wanted: int, in_use: int = 0) -> int:
+    def allot(self, wanted: int, in_use: int = 0) -> int:
         """Return how many of the `wanted` bytes this mount may use from now on.
 
         That is at most its max-min fair share, and includes nothing that another mount holds.
-        Mounts above their share learn of the demand at their next claim. The `in_use` bytes remain
+        Mounts above their share learn of the demand at their next call. The `in_use` bytes remain
         unavailable to others even if the result is lower.
         """
         limit, spare = self.limit(), self._cgroup.spare()
@@ -84,7 +84,7 @@ class MemoryLedger:
         if granted < wanted and self._clear_dead():
             granted = self._available(limit, spare, wanted)
         if granted > self._held:
-            # Of two mounts that take the same free bytes, at least one sees the other's claim.
+            # Of two mounts that take the same free bytes, at least one sees the other's allotment.
             self._write(wanted, max(granted, in_use))
             granted = min(granted, self._available(limit, spare, wanted))
         self._held = max(granted, in_use)

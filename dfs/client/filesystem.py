@@ -28,7 +28,7 @@ from dfs.client.chunks.store import ChunkStore, using_reserve
 from dfs.client.data.cache import BUDGET
 from dfs.client.data.contents import find_data
 from dfs.client.data.earlier_writes import EarlierWrites
-from dfs.client.data.filelocks import FileLocks, LockClaim
+from dfs.client.data.filelocks import FileLocks, LockSpec
 from dfs.client.data.files import Files
 from dfs.client.data.handles import DirHandle, FileHandle, HandleTable
 from dfs.client.data.openfile import OpenFile, WriteFate
@@ -925,24 +925,25 @@ class FileSystem:
             self._errors.discard_writes(closed.file, "the file was closed after its commit failed")
             self._errors.mark_reported(closed.ino)
 
+    # COMPAT(0.4): the `LockSpec` parameters keep the name `claim`, which callers may pass.
     async def lock(
-        self, handle: int, claim: LockClaim, *, shared: bool = False, wait: bool = True
+        self, handle: int, claim: LockSpec, *, shared: bool = False, wait: bool = True
     ) -> None:
         """Lock a file or a byte range against all clients; see `FileLocks.lock`."""
         await self.locks.lock(self.handles.file(handle), claim, shared=shared, wait=wait)
 
-    def unlock_nowait(self, handle: int, claim: LockClaim) -> bool:
+    def unlock_nowait(self, handle: int, claim: LockSpec) -> bool:
         """Fast path of `unlock`. If it returns False, call `unlock`."""
         return self.locks.unlock_nowait(self.handles.file(handle), claim)
 
-    async def unlock(self, handle: int, claim: LockClaim) -> None:
+    async def unlock(self, handle: int, claim: LockSpec) -> None:
         """Commit the buffered writes, then unlock; see `FileLocks.unlock`."""
         await self.locks.unlock(self.handles.file(handle), claim)
 
     async def find_lock(
-        self, handle: int, claim: LockClaim, *, shared: bool = False
+        self, handle: int, claim: LockSpec, *, shared: bool = False
     ) -> RangeLock | None:
-        """Return the first lock that conflicts with the claim; see `FileLocks.find`."""
+        """Return the first lock that conflicts with this one; see `FileLocks.find`."""
         return await self.locks.find(self.handles.file(handle), claim, shared=shared)
 
     # ------------------------------------------------------------------ directories
@@ -1023,7 +1024,7 @@ class FileSystem:
         """COMPAT(0.2): `fsync_with_callback`."""
         return self.fsync_with_callback(handle, then)
 
-    def unlock_here(self, handle: int, claim: LockClaim) -> bool:
+    def unlock_here(self, handle: int, claim: LockSpec) -> bool:
         """COMPAT(0.2): `unlock_nowait`."""
         return self.unlock_nowait(handle, claim)
 

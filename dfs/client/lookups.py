@@ -24,8 +24,8 @@ from dfs.volume.localtxn import TrackedTxn
 from dfs.volume.view import Txn
 
 T = TypeVar("T")
-UPCOMING = 2  # inode numbers that are claimed together with an absent name
-NAMED_LOOKS = 2  # flushes of single claims in one read, before it flushes their whole directories
+UPCOMING = 2  # inode numbers that are acquired together with an absent name
+NAMED_LOOKS = 2  # flushes of single oplocks in one read, before it flushes their whole directories
 
 
 class PathWalk:
@@ -62,7 +62,7 @@ async def read_current(session: Session, op: Callable[[Txn], T]) -> T:
 
     def tracked(txn: Txn) -> tuple[T, set[int], set[bytes]]:
         own = TrackedTxn(txn.view)
-        return op(own), inodes_in(own.read) or {ROOT_INO}, session.claims.named_keys(own.read)
+        return op(own), inodes_in(own.read) or {ROOT_INO}, session.oplocks.named_keys(own.read)
 
     confirmed: set[int] = set()
     flushed: set[bytes] = set()
@@ -72,9 +72,9 @@ async def read_current(session: Session, op: Callable[[Txn], T]) -> T:
         if session.rights(*inos).current:
             return result
         if keys - flushed and (looks := looks + 1) <= NAMED_LOOKS:
-            await session.claims.flush_keys(keys, confirmed)
+            await session.oplocks.flush_keys(keys, confirmed)
             flushed |= keys
-        elif not await session.confirm(inos, confirmed, claims=not (keys and keys <= flushed)):
+        elif not await session.confirm(inos, confirmed, oplocks=not (keys and keys <= flushed)):
             return result
 
 
@@ -106,21 +106,21 @@ class CurrentNames:
             rights = session.rights(decisive)
             if rights.current:
                 break
-            claims = attr is not None  # whether those on `decisive` matter
+            oplocks = attr is not None  # whether those on `decisive` matter
             if directory and walk.passed is not None:
-                claims = False
-                if session.claims.is_shared(decisive):
+                oplocks = False
+                if session.oplocks.is_shared(decisive):
                     walk.passed.add(decisive)
-            elif not directory and session.claims.is_shared(parent):
+            elif not directory and session.oplocks.is_shared(parent):
                 key, ino = entry_key(parent, self._namespace.cookie(name)), attr.ino if attr else 0
-                if session.claims.holds_name(parent, key, ino):
+                if session.oplocks.holds_name(parent, key, ino):
                     break
                 if (looks := looks + 1) == 1:
                     upcoming = session.upcoming_inos(UPCOMING)
-                    await session.claims.look_up(parent, key, ino, upcoming, walk.confirmed)
+                    await session.oplocks.look_up(parent, key, ino, upcoming, walk.confirmed)
                     continue
-                claims &= looks == 2  # A later file was given this name after the call began.
-            above = directory and not (claims and session.claims.is_shared(decisive))
+                oplocks &= looks == 2  # A later file was given this name after the call began.
+            above = directory and not (oplocks and session.oplocks.is_shared(decisive))
             if above and rights.keeps_place and session.rights().fresh:
                 break  # Only its times, size and link count may be as old as a fresh view.
             if not counted:
@@ -128,7 +128,7 @@ class CurrentNames:
                 counted = True
             if directory and walk.defers_directories:
                 decisive = parent
-            if not await session.confirm((decisive,), walk.confirmed, claims=claims):
+            if not await session.confirm((decisive,), walk.confirmed, oplocks=oplocks):
                 break
         if removed is not None:
             raise removed
@@ -141,7 +141,7 @@ class CurrentNames:
         if not session.rights(ino).current:
             session.note_unleased_read(ino)
             # A mount refreshes again when the listing is read. It may only want to sync.
-            await session.confirm((ino,), confirmed, claims=not (walk and walk.defers_directories))
+            await session.confirm((ino,), confirmed, oplocks=not (walk and walk.defers_directories))
         return confirmed, await session.read(lambda txn: self._namespace.directory(txn, ino))
 
     async def entries(

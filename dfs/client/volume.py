@@ -25,7 +25,7 @@ from typing import BinaryIO, NamedTuple
 from dfs.base.buffers import byte_view
 from dfs.base.codec import Buffer
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.filesystem import FileSystem
 from dfs.client.history.restore import LiveCopy, RestoreProgress
 from dfs.client.history.restored_permissions import RestoreRule, like_replaced
@@ -216,14 +216,14 @@ class File:
         `FsError` with EAGAIN. Closing the file releases its locks.
         """
         with os_errors(self._path):
-            claim = LockClaim(self._handle, start=start, end=start + length - 1 if length else END)
-            await self._fs.lock(self._handle, claim, shared=shared, wait=wait)
+            spec = LockSpec(self._handle, start=start, end=start + length - 1 if length else END)
+            await self._fs.lock(self._handle, spec, shared=shared, wait=wait)
 
     async def unlock(self, start: int = 0, length: int = 0) -> None:
         """Commit the writes and release the lock on a byte range."""
         with os_errors(self._path):
             end = start + length - 1 if length else END
-            await self._fs.unlock(self._handle, LockClaim(self._handle, start=start, end=end))
+            await self._fs.unlock(self._handle, LockSpec(self._handle, start=start, end=end))
             await self._fs.session.sync()
 
     @contextlib.asynccontextmanager

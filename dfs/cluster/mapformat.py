@@ -16,8 +16,8 @@ map has either, so that a map without them keeps its format 1 digest.
 Format 3 is format 2 with rows of fewer than N nodes, padded with 0xFFFF. It is used only until the
 cluster has N replicas: after a forced recovery, after N was raised, or if it began with few nodes.
 
-Format 4 appends the stripe tables to format 3, each as (k, m, rows, old rows or None, claims), in
-the order of (k, m). `claims` holds u16 triples of partition, position and node number. It is used
+Format 4 appends the stripe tables to format 3, each as (k, m, rows, old rows or None, earmarks), in
+the order of (k, m). `earmarks` holds u16 triples of partition, position and node number. It is used
 only while an erasure coding scheme is enabled.
 """
 
@@ -174,17 +174,17 @@ def _unpack_transition(fields: tuple[Any, ...] | None, width: int) -> Transition
 def _pack_stripes(table: StripeTable) -> tuple[Any, ...]:
     k, m = table.scheme
     old = None if table.old is None else _pack_rows(table.old, k + m)
-    return k, m, _pack_rows(table.rows, k + m), old, _pack_rows(table.claims, 3)
+    return k, m, _pack_rows(table.rows, k + m), old, _pack_rows(table.earmarks, 3)
 
 
-def _unpack_stripes(k: int, m: int, rows: bytes, old: bytes | None, claims: bytes) -> StripeTable:
-    if len(claims) % 6:
-        raise ValueError(f"{len(claims)} bytes of claims")
+def _unpack_stripes(k: int, m: int, rows: bytes, old: bytes | None, earmarks: bytes) -> StripeTable:
+    if len(earmarks) % 6:
+        raise ValueError(f"{len(earmarks)} bytes of earmarks")
     return StripeTable(
         Scheme(k, m),
         _unpack_rows(rows, k + m),
         None if old is None else _unpack_rows(old, k + m),
-        tuple(iter_unpack(">3H", claims)),
+        tuple(iter_unpack(">3H", earmarks)),
     )
 
 
@@ -334,8 +334,8 @@ def _validate_stripes(m: MapContent, table: StripeTable) -> None:
             f"{what} has old rows, but no fragments are moving",
         )
     _require(
-        all(p < PARTITIONS and i < width and x in usable for p, i, x in table.claims),
-        f"{what} has malformed claims",
+        all(p < PARTITIONS and i < width and x in usable for p, i, x in table.earmarks),
+        f"{what} has malformed earmarks",
     )
 
 

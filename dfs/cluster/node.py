@@ -90,7 +90,7 @@ class StripeTable:
     rows: Table  # B during a transition
     old: Table | None = None  # A; None unless fragments are moving
     # (partition, position, number): the positions that return to a server which is now out
-    claims: tuple[tuple[int, int, int], ...] = ()
+    earmarks: tuple[tuple[int, int, int], ...] = ()
 
     def changed(self) -> Row:
         """The partitions in which a fragment is moving."""

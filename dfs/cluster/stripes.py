@@ -94,11 +94,11 @@ def next_table(
 ) -> StripeTable:
     """The table with which the move from the servers `before` to the servers `after` begins.
 
-    The servers that are `out` keep a claim to their positions, because they still have the data.
+    The servers that are `out` keep an earmark on their positions, because they still have the data.
     """
     serving = {node.number for node in after}
     wanted = [list(row) for row in table.rows]
-    for p, position, number in table.claims:
+    for p, position, number in table.earmarks:
         if number in serving:
             wanted[p][position] = number
     rows = table.rows
@@ -107,13 +107,15 @@ def next_table(
         rows = _placer(after, table.scheme).place(
             rows, tuple(map(tuple, wanted)), rebalance=not only_marked_out
         )
-    claims = {(p, i): x for p, row in enumerate(table.rows) for i, x in enumerate(row) if x in out}
-    claims.update(((p, i), x) for p, i, x in table.claims if x in out)  # the first claim wins
+    earmarks = {
+        (p, i): x for p, row in enumerate(table.rows) for i, x in enumerate(row) if x in out
+    }
+    earmarks.update(((p, i), x) for p, i, x in table.earmarks if x in out)  # the first earmark wins
     return StripeTable(
         table.scheme,
         rows,
         _unless_equal(table.rows, rows),
-        tuple(sorted((p, i, x) for (p, i), x in claims.items())),
+        tuple(sorted((p, i, x) for (p, i), x in earmarks.items())),
     )
 
 

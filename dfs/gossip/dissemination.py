@@ -1,6 +1,6 @@
 """The sending half of a SWIM member, which builds messages and spreads updates.
 
-Every message carries the sender's own claim and vitals, and as many queued updates (`rumours.py`)
+Every message carries the sender's own belief and vitals, and as many queued updates (`rumours.py`)
 as fit. While updates are queued, they also go to a few peers four times a second, and reach all
 members in O(log n) rounds.
 """
@@ -17,7 +17,7 @@ from dfs.gossip.messages import (
     PING,
     TABLE,
     VERSION,
-    MemberClaim,
+    MemberBelief,
     Vitals,
     encode,
 )
@@ -25,22 +25,22 @@ from dfs.gossip.rumours import Rumours
 
 GOSSIP_EVERY = 0.25  # seconds between rounds of gossip while there is news
 FANOUT = 3  # peers per round of gossip
-CERTAINTY = 9  # each member sends a claim ln(n) + this many times; e^-9 of claims miss a member
+CERTAINTY = 9  # each member sends a belief ln(n) + this many times; e^-9 of beliefs miss a member
 VITALS_SENDS = 4  # sends per member; 98 % of members get the vitals, the rest the next ones
 MAX_UPDATE_BYTES = 1200  # bytes of updates in a message other than TABLE
-MAX_TABLE_BYTES = 32 << 10  # bytes of claims in one TABLE message
+MAX_TABLE_BYTES = 32 << 10  # bytes of beliefs in one TABLE message
 
 
 class Disseminator:
     """The base class of `Swim` that builds and queues its outgoing messages."""
 
-    def __init__(self, me: MemberClaim, chance: RandomSource) -> None:
+    def __init__(self, me: MemberBelief, chance: RandomSource) -> None:
         self.me = me
         self.my_raw = encode(me)
         self.vitals = Vitals(me.key, me.boot, 0, 0, bytes(32), 0, 0, 0.0)
         self.my_vitals_raw = encode(self.vitals)
         self.table = MemberTable(me, chance)
-        self._claims = Rumours()
+        self._beliefs = Rumours()
         self._others = Rumours()  # vitals
         self._burst = 0  # messages still to send to spread this member's own update
         self._gossiped = -inf
@@ -49,20 +49,20 @@ class Disseminator:
     # ----------------------------------------------------------------------------------- rules
 
     def rule_limit(self) -> int:
-        """How many times each member sends a claim.
+        """How many times each member sends a belief.
 
-        With k sends to random members, a fraction e^-k of the members misses the claim (Demers et
+        With k sends to random members, a fraction e^-k of the members misses the belief (Demers et
         al., "Epidemic algorithms", 1987).
         """
         return CERTAINTY + ceil(log(len(self.table.peers) + 2))
 
     def rule_first(self, member: Member) -> bytes:
         """The update that a recipient gets first: an accusation against it, if there is one."""
-        return member.raw if member.claim.status != ALIVE else b""
+        return member.raw if member.belief.status != ALIVE else b""
 
     # --------------------------------------------------------------------------------- myself
 
-    def _set_me(self, me: MemberClaim) -> None:
+    def _set_me(self, me: MemberBelief) -> None:
         self.me = me
         self.my_raw = encode(me)
         self.table.set_me(me)
@@ -73,23 +73,23 @@ class Disseminator:
     # --------------------------------------------------------------------------------- telling
 
     def _gossip_at(self) -> float:
-        return self._gossiped + GOSSIP_EVERY if self._burst > 0 or len(self._claims) else inf
+        return self._gossiped + GOSSIP_EVERY if self._burst > 0 or len(self._beliefs) else inf
 
     def _gossip(self, now: float) -> None:
         self._gossiped = now
         limit = self.rule_limit()
         sent = False
         for member in self.table.sample(FANOUT):
-            claims = self._claims.take(MAX_UPDATE_BYTES, limit, member.claim.key)
-            if claims or self._burst > 0:
+            beliefs = self._beliefs.take(MAX_UPDATE_BYTES, limit, member.belief.key)
+            if beliefs or self._burst > 0:
                 sent = True
                 self._burst -= 1
-                self._post(member.claim.address, GOSSIP, 0, 0, claims, [])
+                self._post(member.belief.address, GOSSIP, 0, 0, beliefs, [])
         if not sent:  # the only peer there is needs no news about itself
             self._burst = 0
-            self._claims = Rumours()
+            self._beliefs = Rumours()
 
-    def _send_table(self, to: MemberClaim, heard: bytes, wanted: int, *, answer: bool) -> None:
+    def _send_table(self, to: MemberBelief, heard: bytes, wanted: int, *, answer: bool) -> None:
         """Send the members of some buckets, in parts; with `answer`, request the same in return."""
         parts: list[tuple[list[bytes], list[bytes]]] = [([], [])]
         recipient = self.table.members.get(to.key)
@@ -104,12 +104,12 @@ class Disseminator:
             size += len(member.raw)
             if member.vitals is not None and member is not recipient:
                 parts[-1][1].append(member.vitals_raw)
-        for i, (claims, others) in enumerate(parts):
+        for i, (beliefs, others) in enumerate(parts):
             ask = answer and i == len(parts) - 1
-            self._post(to.address, TABLE, 0, (wanted, ask), claims, others)
+            self._post(to.address, TABLE, 0, (wanted, ask), beliefs, others)
 
-    def _reply(self, kind: int, to: MemberClaim, heard: bytes, serial: int) -> None:
-        """Reply, and include the table's claim about the recipient if it differs from its own."""
+    def _reply(self, kind: int, to: MemberBelief, heard: bytes, serial: int) -> None:
+        """Reply, and include the table's belief about the recipient if it differs from its own."""
         member = self.table.members.get(to.key)
         first = b"" if member is None or member.raw == heard else member.raw
         self._send(to.address, kind, serial, 0, first=first, avoid=to.key)
@@ -128,20 +128,20 @@ class Disseminator:
     ) -> None:
         """Send a message with piggybacked updates; an accusation against the recipient is first."""
         if to is not None:
-            avoid = to.claim.key
+            avoid = to.belief.key
             first = self.rule_first(to)
-        claims: list[bytes] = []
+        beliefs: list[bytes] = []
         if first:
-            claims.append(first)
+            beliefs.append(first)
             room -= len(first)
         others: list[bytes] = []
         if room > 0:
-            sent = self._claims.take(room, self.rule_limit(), avoid)
-            claims += sent
+            sent = self._beliefs.take(room, self.rule_limit(), avoid)
+            beliefs += sent
             if kind in (PING, ACK):
                 room -= sum(map(len, sent)) + 3 * len(sent)
                 others = self._others.take(room, VITALS_SENDS, avoid)
-        self._post(address, kind, serial, subject, claims, others)
+        self._post(address, kind, serial, subject, beliefs, others)
 
     def _post(
         self,
@@ -149,11 +149,11 @@ class Disseminator:
         kind: int,
         serial: int,
         subject: object,
-        claims: list[bytes],
+        beliefs: list[bytes],
         others: list[bytes],
     ) -> None:
         message = (
             VERSION, kind, self.my_raw, self.my_vitals_raw, serial, subject,
-            tuple(claims), tuple(others),
+            tuple(beliefs), tuple(others),
         )  # fmt: skip
         self._out.append(SendGossip(address, message))

@@ -65,22 +65,22 @@ Effect = SendGossip | MemberChanged | OtherMapSeen | DuplicateNodeSeen
 
 def status_of(member: Member) -> str:
     """A member's status as a word; see `MemberSnapshot.status`."""
-    claim = member.claim
-    return "unknown" if claim.boot == 0 and claim.status == ALIVE else STATUSES[claim.status]
+    belief = member.belief
+    return "unknown" if belief.boot == 0 and belief.status == ALIVE else STATUSES[belief.status]
 
 
 def snapshot_of(member: Member) -> MemberSnapshot:
     """What is known of a member now."""
-    claim = member.claim
+    belief = member.belief
     return MemberSnapshot(
-        claim.key,
-        key_number(claim.key),
-        key_role(claim.key),
-        claim.node_id,
-        claim.address,
+        belief.key,
+        key_number(belief.key),
+        key_role(belief.key),
+        belief.node_id,
+        belief.address,
         status_of(member),
-        claim.boot,
-        claim.incarnation,
+        belief.boot,
+        belief.incarnation,
         member.since,
         member.vitals,
     )

@@ -3,7 +3,7 @@
 Members that are alive or suspect are *peers*. Each round probes every peer once, in a new random
 order (SWIM, section 4.3). Dead members stay in the table, because old gossip would revive them.
 
-Each peer adds a hash of its claim to one of `BUCKETS` sums. Two tables that differ in a few members
+Each peer adds its belief's hash to one of `BUCKETS` sums. Two tables that differ in a few members
 therefore differ in only a few buckets.
 """
 
@@ -19,9 +19,9 @@ from dfs.gossip.messages import (
     DEAD,
     NOBODY,
     SUSPECT,
-    MemberClaim,
+    MemberBelief,
     Vitals,
-    decode_claim,
+    decode_belief,
     encode,
 )
 
@@ -41,10 +41,10 @@ class RandomSource(Protocol):
 class Member:
     """The table's record of one other member."""
 
-    __slots__ = ("at", "claim", "mapped", "mark", "raw", "since", "vitals", "vitals_raw")
+    __slots__ = ("at", "belief", "mapped", "mark", "raw", "since", "vitals", "vitals_raw")
 
-    def __init__(self, claim: MemberClaim, raw: bytes, now: float) -> None:
-        self.claim = claim
+    def __init__(self, belief: MemberBelief, raw: bytes, now: float) -> None:
+        self.belief = belief
         self.raw = raw
         self.since = now  # of the last change of status or boot
         self.vitals: Vitals | None = None
@@ -54,8 +54,8 @@ class Member:
         self.at = _NOT_HERE  # index in the list of peers, or of the dead
 
 
-def outranks(new: MemberClaim, old: MemberClaim) -> bool:
-    """Whether a claim wins over an older one about the same member."""
+def outranks(new: MemberBelief, old: MemberBelief) -> bool:
+    """Whether a belief wins over an older one about the same member."""
     if new.boot != old.boot:
         return new.boot > old.boot
     if new.incarnation != old.incarnation:
@@ -66,7 +66,7 @@ def outranks(new: MemberClaim, old: MemberClaim) -> bool:
 class MemberTable:
     """All known members except the local one, indexed for probing and for comparison."""
 
-    def __init__(self, me: MemberClaim, chance: RandomSource) -> None:
+    def __init__(self, me: MemberBelief, chance: RandomSource) -> None:
         self.members: dict[int, Member] = {}
         self.peers: list[Member] = []
         self.dead: list[Member] = []
@@ -80,36 +80,36 @@ class MemberTable:
 
     # ------------------------------------------------------------------------------- changing
 
-    def set_me(self, me: MemberClaim) -> None:
-        """Set the local member's claim, which is part of the bucket sums."""
+    def set_me(self, me: MemberBelief) -> None:
+        """Set the local member's belief, which is part of the bucket sums."""
         bucket = me.key % BUCKETS
         mark = _mark(me)
         self._sums[bucket] = (self._sums[bucket] - self._my_mark + mark) & _MASK
         self._me = me
         self._my_mark = mark
 
-    def set(self, claim: MemberClaim, raw: bytes, now: float) -> Member:
-        """Adopt a claim without asking whether it wins; keeps the lists and sums in step."""
-        member = self.members.get(claim.key)
+    def set(self, belief: MemberBelief, raw: bytes, now: float) -> Member:
+        """Adopt a belief without asking whether it wins; keeps the lists and sums in step."""
+        member = self.members.get(belief.key)
         if member is None:
-            member = self.members[claim.key] = Member(claim, raw, now)
+            member = self.members[belief.key] = Member(belief, raw, now)
             was = None
         else:
-            was = member.claim.status
-            if was != claim.status or member.claim.boot != claim.boot:
+            was = member.belief.status
+            if was != belief.status or member.belief.boot != belief.boot:
                 member.since = now
-            member.claim = claim
+            member.belief = belief
             member.raw = raw
-        bucket = claim.key % BUCKETS
-        mark = _mark(claim)
+        bucket = belief.key % BUCKETS
+        mark = _mark(belief)
         self._sums[bucket] = (self._sums[bucket] - member.mark + mark) & _MASK
         member.mark = mark
-        if was != claim.status:
+        if was != belief.status:
             self._move(member, was)
         return member
 
     def _move(self, member: Member, was: int | None) -> None:
-        status = member.claim.status
+        status = member.belief.status
         before = self._list(was)
         after = self._list(status)
         if before is after:
@@ -138,15 +138,15 @@ class MemberTable:
             return
         bucket = key % BUCKETS
         self._sums[bucket] = (self._sums[bucket] - member.mark) & _MASK
-        before = self._list(member.claim.status)
+        before = self._list(member.belief.status)
         if before is not None:
             _take_out(before, member)
 
     def assume(self, key: int, node_id: bytes, address: str, now: float) -> Member:
-        """Add a member from the cluster map, which counts as alive until a claim arrives."""
-        claim = MemberClaim(key, node_id, address, 0, 0, ALIVE, NOBODY)
-        raw = encode(claim)
-        return self.set(decode_claim(raw), raw, now)
+        """Add a member from the cluster map, which counts as alive until a belief arrives."""
+        belief = MemberBelief(key, node_id, address, 0, 0, ALIVE, NOBODY)
+        raw = encode(belief)
+        return self.set(decode_belief(raw), raw, now)
 
     # ------------------------------------------------------------------------------- choosing
 
@@ -176,13 +176,13 @@ class MemberTable:
         total = len(peers)
         chance = self._chance.random
         if total <= 2 * count:
-            few = [x for x in peers if x.claim.key != avoid]
+            few = [x for x in peers if x.belief.key != avoid]
             self._shuffle(few)
             return few[:count]
         found: list[Member] = []
         while len(found) < count:
             member = peers[int(chance() * total)]
-            if member.claim.key != avoid and member not in found:
+            if member.belief.key != avoid and member not in found:
                 found.append(member)
         return found
 
@@ -217,8 +217,8 @@ def _take_out(items: list[Member], member: Member) -> None:
     member.at = _NOT_HERE
 
 
-def _mark(claim: MemberClaim) -> int:
+def _mark(belief: MemberBelief) -> int:
     # The hash omits dead members and the accuser, on which two tables may legitimately differ.
-    if claim.status >= DEAD:
+    if belief.status >= DEAD:
         return 0
-    return hash64(b"swim", pack((claim.key, claim.boot, claim.incarnation, claim.status)))
+    return hash64(b"swim", pack((belief.key, belief.boot, belief.incarnation, belief.status)))

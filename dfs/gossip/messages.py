@@ -1,22 +1,22 @@
 """The messages of the SWIM protocol, and the two kinds of update that they carry.
 
-- A `MemberClaim` states that a member is alive, suspect, dead or has left. The claim with the
+- A `MemberBelief` states that a member is alive, suspect, dead or has left. The belief with the
   higher (boot, incarnation, status) wins. Only the member itself raises its incarnation, to refute
-  a claim, and its boot number, by restarting.
+  a belief, and its boot number, by restarting.
 - `Vitals` are a member's own report of its map, disk and load, ordered by (boot, heartbeat).
 
 Each update is encoded once and forwarded as the same bytes. A message is a `dfs.base.codec` tuple:
 
-    (version, kind, claim, vitals, serial, subject, claims, vitals of others)
+    (version, kind, belief, vitals, serial, subject, beliefs, vitals of others)
 
-`claim` and `vitals` are the sender's own, so that the receiver always learns of the sender.
+`belief` and `vitals` are the sender's own, so that the receiver always learns of the sender.
 
     kind      subject                                  meaning
     PING      key of the member that is meant          answer with ACK
     ACK       0                                        `serial` of the PING or PING_REQ
     NACK      0                                        the target of that PING_REQ did not reply
     PING_REQ  (key, address)                           PING the target, answer ACK or NACK
-    GOSSIP    0                                        only the claims
+    GOSSIP    0                                        only the beliefs
     SYNC      512 bytes, a digest per bucket           send TABLE for the differing buckets
     TABLE     (64 bits: buckets, whether to answer)    all that the sender knows of those buckets
 
@@ -37,7 +37,7 @@ PING, ACK, NACK, PING_REQ, GOSSIP, SYNC, TABLE = range(1, 8)
 KINDS = ("?", "ping", "ack", "nack", "ping_req", "gossip", "sync", "table")
 ALIVE, SUSPECT, DEAD, LEFT = range(4)
 STATUSES = ("alive", "suspect", "dead", "left")
-NOBODY = -1  # the accuser of a claim that is not an accusation
+NOBODY = -1  # the accuser of a belief that is not an accusation
 BUCKETS = 64
 BUCKET_BYTES = 8
 MAX_KEY = 2 << NODE_BITS
@@ -46,7 +46,7 @@ MAX_UPDATES = 4096  # in one message; the largest that is sent has some hundreds
 Message = tuple[Any, ...]
 
 
-class MemberClaim(NamedTuple):
+class MemberBelief(NamedTuple):
     """A statement of a member's status at one boot number and incarnation."""
 
     key: int  # see `member_key`
@@ -55,7 +55,7 @@ class MemberClaim(NamedTuple):
     boot: int  # higher at each start of the process; 0 = assumed from the map, never heard
     incarnation: int
     status: int  # ALIVE, SUSPECT, DEAD or LEFT
-    by: int  # key of the accuser; NOBODY for other claims
+    by: int  # key of the accuser; NOBODY for other beliefs
 
 
 class Vitals(NamedTuple):
@@ -91,7 +91,7 @@ def show(key: int) -> str:
     return f"{key_role(key)} {key >> 1}"
 
 
-def encode(value: MemberClaim | Vitals) -> bytes:
+def encode(value: MemberBelief | Vitals) -> bytes:
     """Encode an update for the wire."""
     return codec.pack(value)
 
@@ -109,23 +109,23 @@ def _fields(raw: bytes, count: int, what: str) -> tuple[Any, ...]:
 
 # Pure functions of bytes: the same statement arrives many times, so its parse is remembered.
 @lru_cache(maxsize=1 << 14)
-def decode_claim(raw: bytes) -> MemberClaim:
+def decode_belief(raw: bytes) -> MemberBelief:
     """Decode and validate; raises `RemoteProtocolError`."""
-    claim = MemberClaim(*_fields(raw, 7, "a claim"))
+    belief = MemberBelief(*_fields(raw, 7, "a belief"))
     if not (
-        _natural(claim.key, MAX_KEY)
-        and type(claim.node_id) is bytes
-        and len(claim.node_id) == 16
-        and type(claim.address) is str
-        and len(claim.address) <= 300
-        and is_address(claim.address)
-        and _natural(claim.boot)
-        and _natural(claim.incarnation)
-        and _natural(claim.status, len(STATUSES))
-        and (claim.by == NOBODY or _natural(claim.by, MAX_KEY))
+        _natural(belief.key, MAX_KEY)
+        and type(belief.node_id) is bytes
+        and len(belief.node_id) == 16
+        and type(belief.address) is str
+        and len(belief.address) <= 300
+        and is_address(belief.address)
+        and _natural(belief.boot)
+        and _natural(belief.incarnation)
+        and _natural(belief.status, len(STATUSES))
+        and (belief.by == NOBODY or _natural(belief.by, MAX_KEY))
     ):
-        raise RemoteProtocolError(f"malformed claim: {claim!r:.300}")
-    return claim
+        raise RemoteProtocolError(f"malformed belief: {belief!r:.300}")
+    return belief
 
 
 @lru_cache(maxsize=1 << 14)
@@ -154,12 +154,12 @@ def check_message(message: Message) -> None:
         raise RemoteProtocolError(
             f"gossip of version {version!r}, this program speaks {VERSION}: upgrade the older one"
         )
-    _, kind, claim, vitals, serial, subject, claims, others = message
+    _, kind, belief, vitals, serial, subject, beliefs, others = message
     if (
-        type(claim) is bytes
+        type(belief) is bytes
         and type(vitals) is bytes
         and _natural(serial)
-        and _is_updates(claims)
+        and _is_updates(beliefs)
         and _is_updates(others)
         and _natural(kind, len(KINDS))
         and _fits(kind, subject)

@@ -45,11 +45,11 @@ from dfs.gossip.messages import (
     SUSPECT,
     SYNC,
     TABLE,
-    MemberClaim,
+    MemberBelief,
     Message,
     Vitals,
     check_message,
-    decode_claim,
+    decode_belief,
     decode_vitals,
     encode,
     key_role,
@@ -98,7 +98,7 @@ class Swim(Disseminator):
         if boot < 1:
             raise ValueError(f"boot must be at least 1, not {boot}")
         key = number * 2 + (role != key_role(0))
-        super().__init__(MemberClaim(key, node_id, address, boot, 0, ALIVE, NOBODY), chance)
+        super().__init__(MemberBelief(key, node_id, address, boot, 0, ALIVE, NOBODY), chance)
         self.awareness = 0  # 0: healthy; each step makes one probe period longer
         self.joined = False  # a message from another member has arrived
         self.stopped = ""  # why this member has stopped; "" while it runs
@@ -144,13 +144,13 @@ class Swim(Disseminator):
         self._banned = {node_id: number for number, node_id in banned}
         for key, member in list(self.table.members.items()):
             member.mapped = False
-            if member.claim.node_id in self._banned:
+            if member.belief.node_id in self._banned:
                 self._forget(key)
         for key, node_id, address in seeds:
             if key == self.me.key:
                 continue
             known = self.table.members.get(key)
-            if known is not None and known.claim.node_id != node_id:
+            if known is not None and known.belief.node_id != node_id:
                 self._forget(key)
                 known = None
             if known is None:
@@ -174,13 +174,13 @@ class Swim(Disseminator):
         if self.stopped:
             return out
         check_message(message)
-        _, kind, raw, vitals_raw, _, _, claims, others = message
-        claim = decode_claim(raw)
-        key = claim.key
+        _, kind, raw, vitals_raw, _, _, beliefs, others = message
+        belief = decode_belief(raw)
+        key = belief.key
         if key == self.me.key:
-            self._about_me(claim)
+            self._about_me(belief)
             return out
-        if claim.node_id in self._banned:
+        if belief.node_id in self._banned:
             self.counts["refused"] += 1
             return out
         vitals = decode_vitals(vitals_raw)
@@ -190,38 +190,38 @@ class Swim(Disseminator):
         relay = kind != TABLE
         self._learn(raw, now, relay=True)
         self._learn_vitals(vitals_raw, relay=True)
-        self._compare_map(vitals, claim.address, now)
-        for item in claims:
+        self._compare_map(vitals, belief.address, now)
+        for item in beliefs:
             self._learn(item, now, relay=relay)
         for item in others:
             self._learn_vitals(item, relay=relay)
         if not self._usurped:
-            self._serve(claim, message, now)
+            self._serve(belief, message, now)
         return out
 
-    def _serve(self, claim: MemberClaim, message: Message, now: float) -> None:
+    def _serve(self, belief: MemberBelief, message: Message, now: float) -> None:
         _, kind, raw, _, serial, subject, _, _ = message
         if kind == PING:
             if subject == self.me.key:
-                self._reply(ACK, claim, raw, serial)
+                self._reply(ACK, belief, raw, serial)
             else:
                 self.counts["misdirected"] += 1
         elif kind == ACK:
-            self._acked(claim.key, serial)
+            self._acked(belief.key, serial)
         elif kind == NACK:
             probe = self._probe
             if probe is not None and probe.serial == serial:
                 probe.nacks += 1
         elif kind == PING_REQ:
-            self._forward(claim, serial, subject, now)
+            self._forward(belief, serial, subject, now)
         elif kind == SYNC:
             differing = self.table.differing(subject)
             if differing:
-                self._send_table(claim, raw, differing, answer=True)
+                self._send_table(belief, raw, differing, answer=True)
         elif kind == TABLE:
             self.counts["tables"] += 1
             if subject[1]:
-                self._send_table(claim, raw, subject[0], answer=False)
+                self._send_table(belief, raw, subject[0], answer=False)
 
     def tick(self, now: float) -> list[Effect]:
         """Time has passed; do what is due."""
@@ -281,7 +281,7 @@ class Swim(Disseminator):
         if not self.stopped:
             self._set_me(self.me._replace(status=LEFT))
             for member in self.table.sample(max(FANOUT, self.rule_limit())):
-                self._send(member.claim.address, GOSSIP, 0, 0, to=member)
+                self._send(member.belief.address, GOSSIP, 0, 0, to=member)
             self.stopped = "left"
         return out
 
@@ -300,7 +300,7 @@ class Swim(Disseminator):
         if self.stopped or self.awareness:
             return False
         for member in self.table.members.values():
-            if member.claim.address == address and member.claim.status == ALIVE:
+            if member.belief.address == address and member.belief.status == ALIVE:
                 return member.vitals is not None and member.vitals.digest == self.vitals.digest
         return False
 
@@ -318,7 +318,7 @@ class Swim(Disseminator):
         A suspect is not up, because the caller wants a node that replies quickly.
         """
         member = self.table.members.get(key)
-        return key == self.me.key or (member is not None and member.claim.status == ALIVE)
+        return key == self.me.key or (member is not None and member.belief.status == ALIVE)
 
     def snapshot(self, key: int) -> MemberSnapshot | None:
         """One member other than this one; None if it is not known."""
@@ -338,7 +338,7 @@ class Swim(Disseminator):
             "up": len(self.table.peers) - len(self._suspicions),
             "suspect": len(self._suspicions),
             "dead": len(self.table.dead),
-            "rumours": len(self._claims),
+            "rumours": len(self._beliefs),
             "awareness": self.awareness,
             "incarnation": self.me.incarnation,
         }
@@ -353,18 +353,18 @@ class Swim(Disseminator):
         """Seconds of the shortest suspicion."""
         return shortest(len(self.table.peers) + 1)
 
-    def rule_refuted(self, claim: MemberClaim) -> int:
-        """The incarnation with which this member refutes a claim about itself."""
-        return max(self.me.incarnation, claim.incarnation) + 1
+    def rule_refuted(self, belief: MemberBelief) -> int:
+        """The incarnation with which this member refutes a belief about itself."""
+        return max(self.me.incarnation, belief.incarnation) + 1
 
-    def rule_outranks(self, new: MemberClaim, old: MemberClaim) -> bool:
-        """Whether a claim replaces one about the same member."""
+    def rule_outranks(self, new: MemberBelief, old: MemberBelief) -> bool:
+        """Whether a belief replaces one about the same member."""
         return outranks(new, old)
 
-    def rule_usurps(self, claim: MemberClaim) -> bool:
-        """Whether a claim about this member comes from another process with its identity."""
-        return claim.boot > self.me.boot or (
-            claim.boot == self.me.boot and claim.address != self.me.address
+    def rule_usurps(self, belief: MemberBelief) -> bool:
+        """Whether a belief about this member comes from another process with its identity."""
+        return belief.boot > self.me.boot or (
+            belief.boot == self.me.boot and belief.address != self.me.address
         )
 
     def rule_keeps(self, member: Member, now: float) -> bool:
@@ -378,72 +378,72 @@ class Swim(Disseminator):
     # -------------------------------------------------------------------------------- learning
 
     def _learn(self, raw: bytes, now: float, *, relay: bool) -> None:
-        claim = decode_claim(raw)
-        key = claim.key
+        belief = decode_belief(raw)
+        key = belief.key
         member = self.table.members.get(key)
         if member is None:
             if key == self.me.key:
-                self._about_me(claim)
-            elif claim.node_id in self._banned:
+                self._about_me(belief)
+            elif belief.node_id in self._banned:
                 self.counts["refused"] += 1
-            elif claim.status < DEAD:
-                self._adopt(claim, raw, now, relay=relay)
+            elif belief.status < DEAD:
+                self._adopt(belief, raw, now, relay=relay)
             return
         if raw == member.raw:
             return
-        old = member.claim
-        if claim.node_id != old.node_id:
+        old = member.belief
+        if belief.node_id != old.node_id:
             self.counts["refused"] += 1
-        elif self.rule_outranks(claim, old):
+        elif self.rule_outranks(belief, old):
             # A table entry for a previously unknown member is not news to other members.
-            self._adopt(claim, raw, now, relay=relay or old.boot > 0)
+            self._adopt(belief, raw, now, relay=relay or old.boot > 0)
         elif (
-            claim.status == SUSPECT == old.status
-            and claim.incarnation == old.incarnation
-            and claim.boot == old.boot
-            and self._suspicions[key].confirm(claim.by)
+            belief.status == SUSPECT == old.status
+            and belief.incarnation == old.incarnation
+            and belief.boot == old.boot
+            and self._suspicions[key].confirm(belief.by)
         ):
-            self._claims.add(key, raw)
+            self._beliefs.add(key, raw)
 
-    def _adopt(self, claim: MemberClaim, raw: bytes, now: float, *, relay: bool) -> None:
-        key = claim.key
+    def _adopt(self, belief: MemberBelief, raw: bytes, now: float, *, relay: bool) -> None:
+        key = belief.key
         member = self.table.members.get(key)
         old = "unknown" if member is None else status_of(member)
-        boot = 0 if member is None else member.claim.boot
-        member = self.table.set(claim, raw, now)
-        if claim.status == SUSPECT:
+        boot = 0 if member is None else member.belief.boot
+        member = self.table.set(belief, raw, now)
+        if belief.status == SUSPECT:
             self._suspicions[key] = Suspicion(
-                now, claim.by, self.rule_suspicion(), len(self.table.peers) + 1
+                now, belief.by, self.rule_suspicion(), len(self.table.peers) + 1
             )
         else:
             self._suspicions.pop(key, None)
-        if claim.status >= DEAD:
+        if belief.status >= DEAD:
             self._others.discard(key)
         if relay:
-            self._claims.add(key, raw)
+            self._beliefs.add(key, raw)
         new = status_of(member)
-        if old != new or boot != claim.boot:
+        if old != new or boot != belief.boot:
             self._out.append(MemberChanged(snapshot_of(member), old, new))
 
-    def _about_me(self, claim: MemberClaim) -> None:
+    def _about_me(self, belief: MemberBelief) -> None:
         me = self.me
-        if claim.node_id != me.node_id:
+        if belief.node_id != me.node_id:
             self.counts["refused"] += 1
-        elif self.rule_usurps(claim):
+        elif self.rule_usurps(belief):
             self.stopped = (
-                f"another process runs as {show(me.key)}: at {claim.address}, boot {claim.boot}; "
+                f"another process runs as {show(me.key)}: at {belief.address}, boot {belief.boot}; "
                 f"this one is at {me.address}, boot {me.boot}. Stop one of them; if there is only "
                 "one, its data directory was replaced by an older copy"
             )
             self._usurped = True
             self._out.append(DuplicateNodeSeen(self.stopped))
-        elif claim.boot == me.boot and (claim.incarnation, claim.status) > (
+        elif belief.boot == me.boot and (belief.incarnation, belief.status) > (
             me.incarnation,
             me.status,
         ):
             self.counts["refuted"] += 1
             self.rule_slow(+1)
-            self._set_me(me._replace(incarnation=self.rule_refuted(claim)))
+            self._set_me(me._replace(incarnation=self.rule_refuted(belief)))
             self._announce_self()
 
     def _learn_vitals(self, raw: bytes, *, relay: bool) -> None:
@@ -474,7 +474,7 @@ class Swim(Disseminator):
     def _forget(self, key: int) -> None:
         self.table.forget(key)
         self._suspicions.pop(key, None)
-        self._claims.discard(key)
+        self._beliefs.discard(key)
         self._others.discard(key)
 
     # --------------------------------------------------------------------------------- probing
@@ -489,11 +489,11 @@ class Swim(Disseminator):
         if member is None:
             self._probe = None
             return
-        key = member.claim.key
+        key = member.belief.key
         self.counts["probes"] += 1
         self._serial = serial = self._serial + 1
         self._probe = _Probe(key, serial, now + TIMEOUT * slow)
-        self._send(member.claim.address, PING, serial, key, to=member)
+        self._send(member.belief.address, PING, serial, key, to=member)
 
     def _ask_others(self, probe: _Probe) -> None:
         probe.ask_at = inf
@@ -503,9 +503,9 @@ class Swim(Disseminator):
         relays = self.table.sample(self.rule_relays(), avoid=probe.key)
         probe.expected = len(relays)
         self.counts["indirect"] += 1
-        subject = (probe.key, target.claim.address)
+        subject = (probe.key, target.belief.address)
         for member in relays:
-            self._send(member.claim.address, PING_REQ, probe.serial, subject, to=member)
+            self._send(member.belief.address, PING_REQ, probe.serial, subject, to=member)
 
     def _finish_probe(self, now: float) -> None:
         """End the current probe, and suspect its target if no ACK arrived."""
@@ -516,11 +516,11 @@ class Swim(Disseminator):
         # Relays that did not even say "no answer" speak for a fault on this side.
         self.rule_slow(max(0, probe.expected - probe.nacks) if probe.expected else 1)
         member = self.table.members.get(probe.key)
-        if member is None or member.claim.status > SUSPECT:
+        if member is None or member.belief.status > SUSPECT:
             return
         self.counts["suspected"] += 1
-        claim = member.claim._replace(status=SUSPECT, by=self.me.key)
-        self._learn(encode(claim), now, relay=True)
+        belief = member.belief._replace(status=SUSPECT, by=self.me.key)
+        self._learn(encode(belief), now, relay=True)
 
     def _acked(self, key: int, serial: int) -> None:
         probe = self._probe
@@ -538,7 +538,7 @@ class Swim(Disseminator):
             self._send(forward[1], ACK, forward[2], 0, first=first)
 
     def _forward(
-        self, origin: MemberClaim, serial: int, subject: tuple[int, str], now: float
+        self, origin: MemberBelief, serial: int, subject: tuple[int, str], now: float
     ) -> None:
         key, address = subject
         if len(self._forwards) >= FORWARDS_MAX:
@@ -550,8 +550,8 @@ class Swim(Disseminator):
     def _declare_dead(self, key: int, now: float) -> None:
         member = self.table.members[key]
         self.counts["declared"] += 1
-        claim = member.claim._replace(status=DEAD, by=self.me.key)
-        self._adopt(claim, encode(claim), now, relay=True)
+        belief = member.belief._replace(status=DEAD, by=self.me.key)
+        self._adopt(belief, encode(belief), now, relay=True)
 
     def _slept(self, late: float) -> None:
         """Discount a pause of this process, so that no member is blamed for it."""
@@ -573,14 +573,14 @@ class Swim(Disseminator):
         for member in self.table.sample(count):
             self._send_sync(member)
         for key, member in list(self.table.members.items()):
-            if member.claim.status >= DEAD and not self.rule_keeps(member, now):
+            if member.belief.status >= DEAD and not self.rule_keeps(member, now):
                 self._forget(key)
 
     def _send_sync(self, member: Member) -> None:
         self.counts["syncs"] += 1
         sums = self.table.sums()
         self._send(
-            member.claim.address, SYNC, 0, sums, to=member, room=MAX_UPDATE_BYTES - len(sums)
+            member.belief.address, SYNC, 0, sums, to=member, room=MAX_UPDATE_BYTES - len(sums)
         )
 
     def _contact_dead(self, now: float) -> None:

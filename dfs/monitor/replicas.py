@@ -30,8 +30,8 @@ def best_replicas(seen: ClusterObservation) -> dict[bytes, ReplicaPosition]:
     newest: dict[bytes, tuple[int, bool, int]] = {}
     for daemon in daemons:
         for volume, seq, leader in daemon.status.get("volumes", ()):
-            claim = seq, leader == daemon.number, leader
-            newest[volume] = max(claim, newest.get(volume, claim))
+            reported = seq, leader == daemon.number, leader
+            newest[volume] = max(reported, newest.get(volume, reported))
     best: dict[bytes, ReplicaPosition] = {}
     for daemon in daemons:
         address, current = seen.map.node(daemon.number).metadata_addr, "problems" in daemon.status

@@ -42,8 +42,8 @@ REPORTS_GC_CYCLE = b"rnd1"
 REPORTS_ORPHANS = REPORTS_GC_CYCLE + b"hld"
 # The prefix of sessions that also take file locks and report them.
 REPORTS_LOCKS = REPORTS_ORPHANS + b"2"
-# Follows either prefix in sessions that respect shared leases (`metadata/leader/CLAIMS.md`).
-KNOWS_CLAIMS = b"clm"
+# Follows either prefix in sessions that respect shared leases (`metadata/leader/OPLOCKS.md`).
+KNOWS_OPLOCKS = b"clm"
 # A parameter of volumes whose inode numbers may be those of another cluster (`dfs/client/backup`).
 FOREIGN = "foreign"
 DATA, CONFIG, SESSION, CLOSE, GENESIS, CHECKPOINT, DELEGATION = range(7)
@@ -70,9 +70,9 @@ class JournalEntry(NamedTuple):
     body: tuple[Any, ...]
 
 
-def knows_claims(nonce: bytes) -> bool:
+def knows_oplocks(nonce: bytes) -> bool:
     """COMPAT(0.3): whether the session with this nonce respects shared leases."""
-    return nonce.startswith((REPORTS_LOCKS + KNOWS_CLAIMS, REPORTS_ORPHANS + KNOWS_CLAIMS))
+    return nonce.startswith((REPORTS_LOCKS + KNOWS_OPLOCKS, REPORTS_ORPHANS + KNOWS_OPLOCKS))
 
 
 def encode(kind: int, stamp: int, *body: Any) -> bytes:

@@ -1,7 +1,7 @@
 """What shared leases cover, and how their holders change a directory's size and times.
 
-`metadata/leader/CLAIMS.md` has the rules. A claim names an ENTRY key, or the INODE key of a file,
-which stands for all items of that file. The functions that read a view raise `Missing`.
+`metadata/leader/OPLOCKS.md` has the rules. An oplock names an ENTRY key, or the INODE key of a
+file, which stands for all items of that file. The functions that read a view raise `Missing`.
 """
 
 from collections.abc import Iterable
@@ -24,7 +24,7 @@ class Footprint(NamedTuple):
     """How the items of a transaction relate to the shared leases."""
 
     directories: set[Ino]  # the shared ones whose entries or files it touches
-    claims: list[bytes]  # the keys that it must have claimed
+    oplocks: list[bytes]  # the keys on which it needs oplocks
     absent: list[bytes]  # INODE keys that the view lacks, such as those of new files
     scanned: set[Ino]  # shared directories that it lists
     outside: bool  # whether it touches an inode that is not covered, or has a read lease
@@ -48,13 +48,13 @@ def footprint(
 
     A caller that already has `inodes_in(keys)` passes them as `inos`.
     """
-    directories, scanned, claims, absent, outside = set(), set(), [], [], False
+    directories, scanned, oplocks, absent, outside = set(), set(), [], [], False
     unique = dict.fromkeys(keys)
     for key in unique:
         if key[8] == items.ENTRY and (ino := int.from_bytes(key[:8])) in table.shared:
             directories.add(ino)
             if len(key) > items.GROUP_SIZE:
-                claims.append(key)
+                oplocks.append(key)
             else:
                 scanned.add(ino)
     for ino in inos or inodes_in(unique):
@@ -63,13 +63,13 @@ def footprint(
         directory = covering_directory(table, view, ino)
         if directory:
             directories.add(directory)
-            claims.append(items.inode_key(ino))
+            oplocks.append(items.inode_key(ino))
             outside |= ino in table.by_root
         elif directory is None:
             absent.append(items.inode_key(ino))
         else:
             outside = True
-    return Footprint(directories, claims, absent, scanned, outside)
+    return Footprint(directories, oplocks, absent, scanned, outside)
 
 
 def entries_added(table: LeaseTable, txn: LocalTxn) -> dict[bytes, int]:

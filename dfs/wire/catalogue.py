@@ -574,7 +574,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "The last field of the reply lists the needs 1 and 2 of other sessions. A holder answers a new ticket with "
             "`echo`, which is (ticket, number of its last acknowledged operation that the journal may lack, or 0). The "
             "holder of a shared lease appends the serial number of its last `vol.claim`, the number up to which it "
-            "releases its claims, and the numbers that it excepts. Only need 2 concerns shared leases. A "
+            "releases its oplocks, and the numbers that it excepts. Only need 2 concerns shared leases. A "
             "reply without need 2 renews the caller's subtree leases for 12 s from the sending of the request. Errors: "
             "Busy (a holder has not answered within a second). Older nodes reply with UnknownMethod.",
             needed=7,
@@ -610,9 +610,9 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (_VOLUME, _SID, ("have", COUNT), ("held", many("inodes", COUNT)), ("serial", COUNT),
              ("keys", many("keys", BYTES)), ("confirm", FLAG), _HOPS),
             "as `vol.tail`, followed by granted, and by (ballot, (member, ...)) or None",
-            "Like `vol.look`, after the sessions that have claimed one of the ENTRY or INODE `keys` have committed "
-            "what they had acknowledged. The INODE key of a shared directory stands for all claims of its holders, and "
-            "an empty key for all claims. With a `serial` above 0, the holder of a shared lease also claims the keys, "
+            "Like `vol.look`, after the sessions that have an oplock on one of the ENTRY or INODE `keys` have committed "
+            "what they had acknowledged. The INODE key of a shared directory stands for all oplocks of its holders, and "
+            "an empty key for all oplocks. With a `serial` above 0, the holder of a shared lease also acquires oplocks on the keys, "
             "after their owners have released them. With `confirm`, the leader confirms its ballot itself. Errors: "
             "Busy (after a second), InvalidArgument (over 1,024 keys). Older nodes reply with UnknownMethod.",
             needed=7,

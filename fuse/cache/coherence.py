@@ -187,7 +187,7 @@ class KernelCache:
         would then check the permissions against the old mode.
         """
         session = self._fs.session
-        if session.claims.is_shared(ino):
+        if session.oplocks.is_shared(ino):
             return True
         try:
             return is_directory(session.view, ino) and not session.rights(ino).keeps_place

@@ -198,6 +198,6 @@ class RenameRaces:
     def _is_checked(self, directory: int, *, since: float) -> bool:
         """Whether each path walk that began after `since` has sent GETATTR for the directory."""
         session = self._fs.session
-        if session.claims.is_shared(directory) or not session.rights(directory).keeps_place:
+        if session.oplocks.is_shared(directory) or not session.rights(directory).keeps_place:
             return True
         return self.forbids_caching(directory) and self._uncached[directory] <= since

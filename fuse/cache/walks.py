@@ -51,26 +51,26 @@ class KernelWalks:
             validity.expiring or await session.peek(lambda txn: is_directory(txn.view, ino))
         ):
             session.note_unleased_read(ino, passing=True)
-            await session.confirm((ino,), set(), claims=False)
+            await session.confirm((ino,), set(), oplocks=False)
             if len(self._checked) >= MAX_CHECKED:
                 self._checked.clear()
             self._checked[ino] = period
         elif validity.has_unprotected_names(ino):  # A lease below protects only its own path.
-            await session.confirm((ino,), set(), claims=False)
+            await session.confirm((ino,), set(), oplocks=False)
         checks: bool | None = False
-        if session.claims.is_shared(ino):
+        if session.oplocks.is_shared(ino):
             checks = thread is not None and is_permission_check(thread)
             if checks is None:  # A flush for each check would be slower than validated commits.
                 self._stop_sharing(thread)
             if not checks:
                 await session.confirm((ino,), set())
         elif validity.expiring:
-            await session.claims.flush((ino,), set())
+            await session.oplocks.flush((ino,), set())
         await validity.expire_outdated(ino)
         return bool(checks)
 
     def _stop_sharing(self, thread: int | None) -> None:
-        self._session.claims.stop_sharing(UNSHARED)
+        self._session.oplocks.stop_sharing(UNSHARED)
         if not self._warned:
             self._warned = True
             log.warning(

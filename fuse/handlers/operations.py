@@ -184,7 +184,7 @@ class Operations(binding.Operations):
         if attr.kind != items.DIR:
             if not valid and attr.ino not in self._direct_reads.files:
                 entry.attr_timeout = self.cache.validity.for_open_file(attr.ino)
-        elif self._fs.session.claims.is_shared(attr.ino):
+        elif self._fs.session.oplocks.is_shared(attr.ino):
             entry.attr_timeout = 0.0  # The lease protects its name, but not its size and times.
         elif self._races.forbids_caching(attr.ino):
             entry.attr_timeout = 0.0
@@ -501,7 +501,7 @@ class Operations(binding.Operations):
                     self._sizes.expect_retry(ctx.pid)
                 checks = await self.cache.walks.before_attributes(ino, ctx and ctx.pid)
                 await self.cache.outdated.correct(ino, ctx)
-                if checks and self._fs.session.claims.is_shared(ino):
+                if checks and self._fs.session.oplocks.is_shared(ino):
                     return await self._permissions(ino)
             attr = await self._whole_attributes(ino)
             if self._appends:

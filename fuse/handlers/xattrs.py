@@ -93,7 +93,7 @@ class MountXattrs:
         if name == CAPABILITY:
             own_question = fs.files.is_open(ino)
         else:
-            own_question = name == ACCESS and fs.session.claims.is_shared(ino)
+            own_question = name == ACCESS and fs.session.oplocks.is_shared(ino)
         if not own_question:
             return False
         key = items.xattr_key(ino, name)

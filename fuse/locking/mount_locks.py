@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.filesystem import FileSystem
 from dfs.errors import FsError
 from dfs.fuse.locking.barrier import LockBarrier
@@ -45,8 +45,8 @@ class MountLocks:
         self, _ino: int, handle: int, owner: int, wanted: KernelLock
     ) -> KernelLock | None:
         """Return a lock that conflicts with `wanted`, or None; locks of other mounts have PID 0."""
-        claim = LockClaim(owner, start=wanted.start, end=wanted.end)
-        found = await self._fs.find_lock(handle, claim, shared=wanted.kind == fcntl.F_RDLCK)
+        spec = LockSpec(owner, start=wanted.start, end=wanted.end)
+        found = await self._fs.find_lock(handle, spec, shared=wanted.kind == fcntl.F_RDLCK)
         if found is None:
             return None
         kind = fcntl.F_RDLCK if found.kind == SHARED else fcntl.F_WRLCK
@@ -60,18 +60,18 @@ class MountLocks:
         A signal cancels the wait for the lock. It cancels neither an unlock nor the barrier,
         because the program would get EINTR although the lock has changed.
         """
-        claim = LockClaim(owner, flock, lock.start, lock.end)
+        spec = LockSpec(owner, flock, lock.start, lock.end)
         if lock.kind == fcntl.F_UNLCK:
-            if self._fs.unlock_nowait(handle, claim):
+            if self._fs.unlock_nowait(handle, spec):
                 return
             with trio.CancelScope(shield=True):
-                await self._fs.unlock(handle, claim)
+                await self._fs.unlock(handle, spec)
             return
         self._pids.pop(owner, None)
         self._pids[owner] = lock.pid  # before the wait, because `dfs locks` shows waiters too
         if len(self._pids) > MAX_PIDS:
             del self._pids[next(iter(self._pids))]
-        await self._fs.lock(handle, claim, shared=lock.kind == fcntl.F_RDLCK, wait=wait)
+        await self._fs.lock(handle, spec, shared=lock.kind == fcntl.F_RDLCK, wait=wait)
         if self._barrier.is_clear(ino):
             return
         with trio.CancelScope(shield=True):
@@ -79,7 +79,7 @@ class MountLocks:
                 await self._barrier.cross(ino, lock.pid)
                 self._fs.open_file(handle)  # It raises EIO if the lock was lost meanwhile.
             except FsError:
-                await self._fs.unlock(handle, claim)
+                await self._fs.unlock(handle, spec)
                 raise
 
     def has_no_locks(self, handle: int) -> bool:

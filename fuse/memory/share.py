@@ -1,8 +1,8 @@
 """One mount's share of the machine's memory budget, and its division among the mount's pools.
 
 A pool wants one and a half times its peak of the last five seconds, and the division is max-min
-fair. A pool that reaches its allowance claims more in the same call, so a lone mount never waits
-for a tick. After a refusal, the mount claims only at ticks.
+fair. A pool that reaches its allowance requests more in the same call, so a lone mount never waits
+for a tick. After a refusal, the mount asks only at ticks.
 """
 
 import logging
@@ -16,7 +16,7 @@ from dfs.system.allocator import trim_heap
 
 log = logging.getLogger(__name__)
 
-FREE = 256 << 10  # bytes that a pool may use without a claim; part of the cost of an idle mount
+FREE = 256 << 10  # bytes that a pool may use unallotted; part of the cost of an idle mount
 FLOOR = 2 << 20  # bytes that a pool gets even from an exhausted budget, so that it makes progress
 PEAK_TICKS = 5  # ticks for which a peak counts as demand
 
@@ -37,22 +37,22 @@ class _PoolAccount:
     peaks: deque[int]
 
     def wanted(self) -> int:
-        """The pool's recent peak with room to grow, or 0 if the pool needs no claim."""
+        """The pool's recent peak with room to grow, or 0 if the pool needs no allotment."""
         peak = max(self.allowance.peak, *self.peaks)
         return peak * 3 // 2 if peak > FREE else 0
 
 
 class MemoryShare:
-    """Claims memory as soon as a pool needs it, and gives memory back at each `tick`."""
+    """Requests memory as soon as a pool needs it, and gives memory back at each `tick`."""
 
     def __init__(self, ledger: MemoryLedger, on_grant: Callable[[int], None]) -> None:
-        """`on_grant` receives the size of the share after each claim."""
+        """`on_grant` receives the size of the share after each allotment."""
         self._ledger = ledger
         self._on_grant = on_grant
         self._accounts: list[_PoolAccount] = []
         self._granted = 0
         self._held = 0  # the highest grant since free heap memory was last returned to the kernel
-        self._refused = False  # whether a claim has fallen short, so the next must wait for a tick
+        self._refused = False  # whether a request has fallen short, so the next waits for a tick
         self._published: tuple[int, int] | None = None
 
     def add(self, pool: MemoryPool) -> MemoryAllowance:
@@ -66,20 +66,20 @@ class MemoryShare:
         for account in self._accounts:
             account.peaks.append(0 if idle else max(account.allowance.peak, account.pool.used()))
             account.allowance.peak = 0
-        self._claim()
+        self._allot()
         for account in self._accounts:
             account.pool.shrink(account.allowance.limit)
         # Trimming costs page faults later, so a mount ignores more slack while memory is plentiful.
         if self._granted < self._held - self._held // (64 if self._refused else 4):
             trim_heap()
             self._held = self._granted
-            self._claim()
+            self._allot()
 
     def _grow(self) -> None:
         if not self._refused:
-            self._claim()
+            self._allot()
 
-    def _claim(self) -> None:
+    def _allot(self) -> None:
         accounts = self._accounts
         demands = [account.wanted() * account.pool.weight for account in accounts]
         wanted = sum(demands)
@@ -89,7 +89,7 @@ class MemoryShare:
         if not wanted and self._published == (wanted, in_use):
             return
         try:
-            self._granted = self._ledger.claim(wanted, in_use)
+            self._granted = self._ledger.allot(wanted, in_use)
             self._published = wanted, in_use
         except OSError as e:
             log.warning("the caches cannot grow, because %s failed: %s", self._ledger.path, e)

@@ -48,7 +48,7 @@ class LoggedLocks(MountLocks):
         `inodes` maps each inherited handle to its inode. `inherited` says whether the leader has
         passed the locks of the dead process's session on to this one.
         """
-        handoff, claims = self._handoff, set()
+        handoff, open_owners = self._handoff, set()
         handles = {handle & ~HISTORY_INO: handle for handle in inodes}
         for number, owners in handoff.records(_HANDLE_LOCKS):
             if number not in handles:  # it was being closed, which ends its locks
@@ -57,23 +57,23 @@ class LoggedLocks(MountLocks):
             ino = inodes[handles[number]]
             session, handle = self._fs.open_file(handles[number])
             handle.locks = frozenset(unpack(owners))
-            claims |= {(ino, *claim) for claim in handle.locks}
+            open_owners |= {(ino, *owner) for owner in handle.locks}
             self._files[ino] = session, handle.file.ino
         held: dict[Session, _Locks] = {self._fs.session: []}
 
-        def claimed(ino: int, encoded: tuple[EncodedLock, ...]) -> _Locks:
+        def still_held(ino: int, encoded: tuple[EncodedLock, ...]) -> _Locks:
             session_ino = self._files[ino][1]
             return [
                 (LockTarget(session_ino, flock), table.RangeLock(start, end, kind, (0, owner)))
                 for flock, start, end, kind, owner in encoded
-                if (ino, flock, owner) in claims
+                if (ino, flock, owner) in open_owners
             ]
 
         for _, data in handoff.records(_LOCKS):
             ino, encoded = unpack(data)
-            self.ends_locks |= any((ino, lock[0], lock[-1]) not in claims for lock in encoded)
+            self.ends_locks |= any((ino, lock[0], lock[-1]) not in open_owners for lock in encoded)
             if ino in self._files:
-                held.setdefault(self._files[ino][0], []).extend(claimed(ino, encoded))
+                held.setdefault(self._files[ino][0], []).extend(still_held(ino, encoded))
         lost = not inherited and bool(held.pop(self._fs.session))
         for session, locks in held.items():
             session.locks.adopt(locks)

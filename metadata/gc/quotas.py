@@ -126,8 +126,8 @@ class QuotaEnforcer:
             if self._members[family] == 1 and family not in self._overstated:
                 most = CHUNKS * limits[0] * self._states[family]
                 self._update_note(f"{name} chunks", self._chunks.get(family, 0), most, BYTES)
-            claimed = (0, 0) if usage is None else items.decode_usage(usage)
-            wrong = size.files - claimed[0], size.inodes - claimed[1]
+            recorded = (0, 0) if usage is None else items.decode_usage(usage)
+            wrong = size.files - recorded[0], size.inodes - recorded[1]
             if any(wrong) or (self._is_closed(info) and not was_closed):
                 log.warning(
                     "volume %s held (bytes, inodes) %s more than its usage record said",

@@ -94,7 +94,7 @@ def record_at(data: memoryview, offset: int) -> tuple[int, bytes, int] | None:
     return kind, volume, end
 
 
-def _claimed(data: bytes, number: int, start: int) -> int:
+def _furthest_synced(data: bytes, number: int, start: int) -> int:
     """The furthest offset that marks at or after `start` call synced."""
     view = memoryview(data)
     synced = 0
@@ -102,8 +102,8 @@ def _claimed(data: bytes, number: int, start: int) -> int:
     while at >= 0:
         offset = at - _MARK_AT
         if offset >= start and record_at(view, offset) is not None:
-            _, claimed, own, done = _MARK.unpack_from(data, at)
-            if (claimed, own) == (number, offset):
+            _, own_number, own, done = _MARK.unpack_from(data, at)
+            if (own_number, own) == (number, offset):
                 synced = max(synced, done)
         at = data.find(MARK_MAGIC, at + 1)
     return synced
@@ -116,8 +116,8 @@ def proven(data: bytes, number: int, end: int) -> int:
     while at >= 0:
         offset = at - _MARK_AT
         if offset >= HEADER.size and record_at(view, offset) is not None:
-            _, claimed, own, done = _MARK.unpack_from(data, at)
-            if (claimed, own) == (number, offset):
+            _, own_number, own, done = _MARK.unpack_from(data, at)
+            if (own_number, own) == (number, offset):
                 return max(int(done), HEADER.size)
         at = data.rfind(MARK_MAGIC, 0, at)
     return HEADER.size
@@ -136,7 +136,7 @@ def parse(data: bytes, number: int, *, last: bool) -> tuple[list[Found], int]:
     while offset < len(data):
         record = record_at(view, offset)
         if record is None:
-            if not last or _claimed(data, number, offset + 1) > offset:
+            if not last or _furthest_synced(data, number, offset + 1) > offset:
                 raise Corrupt(f"at offset {offset}: a record that was durable is damaged")
             break
         kind, volume, end = record

@@ -136,7 +136,7 @@ def _plan_open(core: CoreView, request: Open) -> ControlPlan | None:
     if refused := eviction.refusal_of_return(core, request):
         return ControlPlan(refused)
     sid = core.nonces.get(request.nonce)
-    short = entries.knows_claims(request.nonce)  # Such a nonce has only 40 random bits.
+    short = entries.knows_oplocks(request.nonce)  # Such a nonce has only 40 random bits.
     if short and sid is not None and not core.sessions[sid].has_label(request.name):
         return ControlPlan(Fenced("another client has chosen the same session nonce: try again"))
     if sid is None and (rivals := core.conflicting_sessions(request)):
@@ -145,7 +145,7 @@ def _plan_open(core: CoreView, request: Open) -> ControlPlan | None:
         return ControlPlan(lease_busy(core.leases.holder))
     if sid is not None:
         return None
-    if core.leases.shared and not entries.knows_claims(request.nonce):
+    if core.leases.shared and not entries.knows_oplocks(request.nonce):
         return ControlPlan(lease_busy(min(core.leases.sharers)))
     if len(core.sessions) >= MAX_SESSIONS:
         return ControlPlan(Busy(_TOO_MANY_SESSIONS))

@@ -304,7 +304,7 @@ class LeaderCore:
         return self.leases.holder
 
     @property
-    def claimant(self) -> SessionId:
+    def lessee(self) -> SessionId:
         """The session that holds the write lease on `/` or has a pending grant, or 0."""
         if self.holder:
             return self.holder

@@ -11,7 +11,7 @@ from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.requests import GrantLease, GrantSubtree, ReturnLease, ReturnSubtrees
 from dfs.metadata.leader.support import SHARED_LEASES
 from dfs.metadata.leader.term import LeaderTerm
-from dfs.metadata.leader.write_lease import BACKOFF_MIN, all_know_claims
+from dfs.metadata.leader.write_lease import BACKOFF_MIN, all_know_oplocks
 from dfs.volume.leases import LeaseStep
 
 UNSUPPORTED = 10.0  # seconds until a client asks again, if a replica runs an older release
@@ -30,7 +30,7 @@ class LeaseService:
         core, recall = term.core, term.recall
         recall.touch(sid)
         _require_writer(term, sid)
-        if sid not in core.sessions or core.claimant == sid:
+        if sid not in core.sessions or core.lessee == sid:
             await term.confirm_leadership()
         else:
             wait = recall.grant_delay(sid)
@@ -98,7 +98,7 @@ class LeaseService:
         """COMPAT(0.3): whether all sessions and replicas know shared leases."""
         replica = self._replica
         return bool(term.core.leases.shared) or (
-            all_know_claims(term.core)
+            all_know_oplocks(term.core)
             and await replica.support.know(SHARED_LEASES, replica.journal.members)
         )
 

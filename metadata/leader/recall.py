@@ -146,7 +146,7 @@ class LeaseRecall:
 
     def grant_delay(self, sid: SessionId) -> float:
         """Seconds until `sid` may get the write lease on `/`, if no other session is active."""
-        if self._core.claimant:
+        if self._core.lessee:
             return SESSION_TIMEOUT
         sessions = self._core.sessions
         exclusive = sessions[sid].mode == EXCLUSIVE
@@ -181,9 +181,9 @@ class LeaseRecall:
         """A session whose lease or pending grant blocks the request, or 0."""
         if access is Access.JOURNAL:
             return 0
-        claimant = self._core.claimant
-        if claimant not in (0, sid):
-            return claimant
+        lessee = self._core.lessee
+        if lessee not in (0, sid):
+            return lessee
         if access is Access.CHECKED or not self._table.partitioned:
             return 0
         return next((row.sid for row in self._blocking_rows(sid, access)), 0)
@@ -219,7 +219,7 @@ class LeaseRecall:
         A flush puts everything into the journal that was acknowledged before this call. A holder
         that does not flush in time is recalled, which ends in a revocation if it is dead. Returns
         when the term ends, and raises `Busy` at the monotonic time `deadline`. The holders of
-        shared leases flush only with `shared`, because readers name their claims instead.
+        shared leases flush only with `shared`, because readers name their oplocks instead.
         """
         table, notices, core = self._table, self.notices, self._core
         tickets: dict[SessionId, int] = {}  # A successor inherits its predecessor's roots.

@@ -218,7 +218,7 @@ class VolumeDispatcher:
             "vol.changes": self._changes,
             "vol.watched": lambda _ctx, _args, _data: ((self._keeps_old_trees(),), b""),
             "vol.look": self._look,
-            "vol.claim": self._claim,
+            "vol.claim": self._acquire_oplocks,
             "vol.omit": self._omit,
             "vol.parts": self._parts,
             "vol.promised": lambda _ctx, args, _data: ((self._journals.promised(*args),), b""),
@@ -412,14 +412,16 @@ class VolumeDispatcher:
             return reply, b""
         return self._serve(ctx, "vol.look", volume, own, hops, lambda s: s.watches.look(*own))
 
-    def _claim(
+    def _acquire_oplocks(
         self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Reply | Awaitable[Reply]:
         volume, own, hops = _parse(args, 6)
         service = self._service_nowait(ctx, volume, own[0])
-        if service is not None and (reply := service.watches.claim_nowait(*own)):
+        if service is not None and (reply := service.watches.acquire_oplocks_nowait(*own)):
             return reply, b""
-        return self._serve(ctx, "vol.claim", volume, own, hops, lambda s: s.watches.claim(*own))
+        return self._serve(
+            ctx, "vol.claim", volume, own, hops, lambda s: s.watches.acquire_oplocks(*own)
+        )
 
     def _service_nowait(self, ctx: RequestContext, volume: bytes, sid: int) -> VolumeService | None:
         """The service for a fast path, if this node leads and the caller may use the session."""

@@ -499,8 +499,8 @@ class VolumeService:
 
 
 async def _flush_for_snapshot(term: LeaderTerm) -> None:
-    """Have holders commit their batches. Raises `Busy` while the owner of a claim has not."""
-    await term.claims.serve(0, 0, (EVERYTHING,))
+    """Have holders commit their batches. Raises `Busy` while the owner of an oplock has not."""
+    await term.oplocks.serve(0, 0, (EVERYTHING,))
     with trio.move_on_after(MAX_WATCH):  # A silent holder of a write lease keeps its session.
         await term.recall.flush_all(0, inf)
     if term.ended:

@@ -25,17 +25,17 @@ from dfs.base.ids import SYSTEM_VOLUME, SessionId
 from dfs.errors import Busy, DfsError, DiskFull, Fenced, InvalidArgument, NoQuorum, NotHome
 from dfs.metadata.journal.host import JournalHandle
 from dfs.metadata.leader.batches import Answer
-from dfs.metadata.leader.claim_service import ClaimService
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.lock_table import LeaderLockTable
 from dfs.metadata.leader.open_orphans import OpenOrphanReports
+from dfs.metadata.leader.oplock_service import OplockService
 from dfs.metadata.leader.recall import RECALL_WAIT, Access, LeaseRecall
 from dfs.metadata.leader.replay import Intent, Seal, group_into_commits, missing_intents
 from dfs.metadata.leader.requests import Commit, Configure, Open, Request
 from dfs.metadata.leader.write_lease import Delegated
 from dfs.rpc.latency import Latency
 from dfs.system.future import ResultWaiter
-from dfs.volume.entries import knows_claims
+from dfs.volume.entries import knows_oplocks
 
 PROPOSE_TIMEOUT = 4.0  # seconds, as long as majorities answer quickly
 CONFIRM_TIMEOUT = 2.0
@@ -49,7 +49,7 @@ def access_of(request: Request) -> Access:
     """Which leases of other sessions block a request."""
     if isinstance(request, Configure):
         return Access.WRITE
-    if isinstance(request, Open) and not knows_claims(request.nonce):
+    if isinstance(request, Open) and not knows_oplocks(request.nonce):
         return Access.UNSHARED
     if type(request) is not Commit or request.checked:
         return Access.CHECKED
@@ -78,7 +78,7 @@ class LeaderTerm:
         """
         self.core = core
         self.recall = LeaseRecall(core, clock, nursery, self.execute, alert)
-        self.claims = ClaimService(core, self.recall, clock)
+        self.oplocks = OplockService(core, self.recall, clock)
         self.open_orphans = OpenOrphanReports()
         self.locks = LeaderLockTable(
             (s.sid for s in core.sessions.values() if s.reports_locks),
@@ -100,7 +100,7 @@ class LeaderTerm:
     def _succeeded(self, old: SessionId, successor: SessionId) -> None:
         """Move a session's in-memory state to its successor, which reports its own orphans."""
         self.recall.succeeded(old)
-        self.claims.succeeded(successor)
+        self.oplocks.succeeded(successor)
         self.locks.succeed(old, successor, tells=self.core.sessions[successor].reports_locks)
 
     def end(self, reason: str) -> None:
@@ -181,7 +181,7 @@ class LeaderTerm:
         for request, answer in answers:
             request.token.set(answer)
         if table.epoch != epoch:
-            self.claims.table.retain(table.sharers)
+            self.oplocks.table.retain(table.sharers)
             self.recall.leases_changed()
         return own
 
@@ -278,7 +278,7 @@ class LeaderTerm:
         writers = [*core.leases.writers.items()]
         found = await self._seal(self._volume, self._journal.members, generation)
         await self.confirm_leadership()  # this core then has all that witnesses have discarded
-        for sid, epoch in writers:  # in any order, because their leases and claims are disjoint
+        for sid, epoch in writers:  # in any order, because their leases and oplocks are disjoint
             await self._commit_intents_of(sid, epoch, found)
 
     async def _commit_intents_of(self, sid: SessionId, epoch: int, found: list[Intent]) -> None:

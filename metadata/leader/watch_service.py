@@ -83,7 +83,7 @@ class WatchService:
             if echo:
                 recall.acknowledge(sid, *echo[:2])
             if echo[2:]:
-                term.claims.note_release(sid, have, *echo[2:])
+                term.oplocks.note_release(sid, have, *echo[2:])
             if needs:
                 await recall.satisfy(sid, needs, self._clock.monotonic() + RECALL_WAIT)
             if wait > PACE:
@@ -135,7 +135,7 @@ class WatchService:
     ) -> tuple[Any, ...]:
         return *await self.tail(sid, have, 0.0, held, (), ((ROOT_INO, 0, LeaseNeed.FLUSH),)), None
 
-    async def claim(
+    async def acquire_oplocks(
         self,
         sid: SessionId,
         have: int,
@@ -144,13 +144,13 @@ class WatchService:
         keys: tuple[bytes, ...],
         confirm: bool,
     ) -> tuple[Any, ...]:
-        """Serve `vol.claim`: a `look` that first claims keys, or has their owners flush."""
+        """Serve `vol.claim`: a `look` that first acquires oplocks, or has their owners flush."""
         term = self._replica.current_term()
-        granted = sid in term.core.sessions and await term.claims.serve(sid, serial, keys)
+        granted = sid in term.core.sessions and await term.oplocks.serve(sid, serial, keys)
         *reply, leadership = await (self._confirmed_look if confirm else self.look)(sid, have, held)
         return *reply, granted, leadership
 
-    def claim_nowait(
+    def acquire_oplocks_nowait(
         self,
         sid: SessionId,
         have: int,
@@ -159,8 +159,8 @@ class WatchService:
         keys: tuple[bytes, ...],
         confirm: bool,
     ) -> tuple[Any, ...] | None:
-        """The reply of `claim` for free keys. After None, `claim` may repeat the grant."""
-        if confirm or not self._replica.current_term().claims.claim_nowait(sid, serial, keys):
+        """The reply of `acquire_oplocks` for free keys. After None, that may repeat the grant."""
+        if confirm or not self._replica.current_term().oplocks.acquire_nowait(sid, serial, keys):
             return None
         reply = self.look_nowait(sid, have, held)
         return reply and (*reply[:-1], True, reply[-1])

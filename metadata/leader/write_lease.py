@@ -31,7 +31,7 @@ from dfs.metadata.leader.requests import (
     ReturnSubtrees,
     RevokeLease,
 )
-from dfs.volume.entries import knows_claims
+from dfs.volume.entries import knows_oplocks
 from dfs.volume.leases import MAX_LEASES, Lease, LeaseStep, LeaseTable
 
 SESSION_TIMEOUT = 15.0  # seconds without a request after which a session's view has expired
@@ -80,7 +80,7 @@ def is_still_free(request: GrantSubtree, core: CoreView) -> bool:
     table, sid = core.leases, request.sid
     rivals = table.by_root.get(request.root, {})
     sharers = table.shared.get(request.root, {})
-    if (sid in sharers or not all_know_claims(core)) if request.shared else sharers:
+    if (sid in sharers or not all_know_oplocks(core)) if request.shared else sharers:
         return False
     knew_all = request.base >= (table.granted_at if request.write else table.write_granted_at)
     return (
@@ -93,9 +93,9 @@ def is_still_free(request: GrantSubtree, core: CoreView) -> bool:
     )
 
 
-def all_know_claims(core: CoreView) -> bool:
+def all_know_oplocks(core: CoreView) -> bool:
     """COMPAT(0.3): whether every open session would respect a shared lease."""
-    return all(map(knows_claims, core.nonces))
+    return all(map(knows_oplocks, core.nonces))
 
 
 def lease_rejection(request: Commit, table: LeaseTable) -> DfsError | None:

@@ -60,12 +60,12 @@ def traffic(sim, seconds):
 def acquaint(sim):
     """Give each member the full membership table, as in a long-running cluster."""
     cores = [p.core for p in sim.processes()]
-    claims = tuple(core.my_raw for core in cores)
+    beliefs = tuple(core.my_raw for core in cores)
     for process in sim.processes():
         teller = cores[0] if process.core is not cores[0] else cores[1]
         sim.deliver(
             process,
-            (VERSION, TABLE, teller.my_raw, teller.my_vitals_raw, 0, (0, False), claims, ()),
+            (VERSION, TABLE, teller.my_raw, teller.my_vitals_raw, 0, (0, False), beliefs, ()),
         )
     keys = [core.me.key for core in cores]
     if any(core.status(key) != "alive" for core in cores for key in keys):

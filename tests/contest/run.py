@@ -50,7 +50,7 @@ class Contest:
         self.metered = {}
         # A later search could find the port of a surviving mount free, between two processes.
         self.first_port = free_ports(mounts)
-        self.claims = 0  # granted to the mount processes that are alive at the end
+        self.oplocks = 0  # granted to the mount processes that are alive at the end
         self.lives = [0] * mounts
         self.running = []
         self.faults = []
@@ -104,18 +104,18 @@ class Contest:
                 stack = Path(f"/proc/{process.pid}/stack").read_text().splitlines()[:3]
                 hung.append(f"program {process.args[4]} hangs: {stack}")
         self.save()
-        self.claims = self.count_claims()
-        self.note(self.claims, "claims in shared directories")
+        self.oplocks = self.count_oplocks()
+        self.note(self.oplocks, "oplocks in shared directories")
         return hung + judge(self.history)
 
-    def count_claims(self):
-        return sum(mount.metric("claims_total") for mount in self.metered.values())
+    def count_oplocks(self):
+        return sum(mount.metric("oplocks_total") for mount in self.metered.values())
 
     def has_worked(self):
-        """Whether the histories have enough claims, locks and appends to be judged."""
+        """Whether the histories have enough oplocks, locks and appends to be judged."""
         calls = "".join(path.read_text() for path in self.history.glob("[0-9]*"))
-        has_claimed = len(self.mounts) == 1 or self.count_claims() > 0
-        return has_claimed and min(map(calls.count, ('"lock"', '"append"'))) > 30
+        has_oplocks = len(self.mounts) == 1 or self.count_oplocks() > 0
+        return has_oplocks and min(map(calls.count, ('"lock"', '"append"'))) > 30
 
     def disturb(self, stops):
         """Inject faults in sequence. A mount's fault may overlap with a node's."""

@@ -29,7 +29,7 @@ CONSTANTS = {
     ("Mounts", "Age of an open file's data and attributes"): "dfs.client.session.freshness:FRESH_SECONDS",
     ("Mounts", "Lease"): "dfs.client.session.write_lease:LEASE_SECONDS",
     ("Mounts", "Leases of one mount"): "dfs.volume.leases:MAX_LEASES",
-    ("Mounts", "Claims of one mount"): "dfs.metadata.leader.claim_table:MAX_CLAIMS",
+    ("Mounts", "Oplocks of one mount"): "dfs.metadata.leader.oplock_table:MAX_OPLOCKS",
     ("Mounts", "Wait for a dead lease holder"): "dfs.metadata.leader.write_lease:SESSION_TIMEOUT",
     ("Mounts", "Wait for a quorum"): "dfs.client.session.session:DEADLINE",
     ("Sites and mirrors", "Links of a volume in one cluster"): "dfs.client.geo.linking:MAX_PEERS",

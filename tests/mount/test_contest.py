@@ -23,7 +23,7 @@ def history(sides, tmp_path_factory):
     finally:
         contest.close()
     assert wrong == []
-    assert contest.claims
+    assert contest.oplocks
     return contest.history
 
 

@@ -1,4 +1,4 @@
-"""Real mounts that create, rename and remove files in the same directories, under claims."""
+"""Real mounts that create, rename and remove files in the same directories, under oplocks."""
 
 import contextlib
 import os
@@ -45,26 +45,26 @@ def sharing(cluster, base, *options):
 
 
 def counts(mount):
-    return mount.metric("claims_total"), mount.metric("transactions_total")
+    return mount.metric("oplocks_total"), mount.metric("transactions_total")
 
 
 @pytest.mark.both_transports
-def test_deliveries_use_claims_and_the_other_mount_sees_each_at_once(sides, tmp_path):
+def test_deliveries_use_oplocks_and_the_other_mount_sees_each_at_once(sides, tmp_path):
     with sharing(sides.cluster, tmp_path) as (one, two):
         wanted, batches = dict(EMPTY), []
 
-        def deliveries_use_claims():
+        def deliveries_use_oplocks():
             """A pause of a few seconds ends the leases, so only an unbroken batch can tell."""
             before = counts(one)
             wanted.update(deliver_everywhere([one, two], f"mail{len(batches)}", FILES))
-            claims, validated = (now - then for now, then in zip(counts(one), before, strict=True))
-            batches.append((claims, validated))
-            return claims >= FILES > validated
+            oplocks, validated = (now - then for now, then in zip(counts(one), before, strict=True))
+            batches.append((oplocks, validated))
+            return oplocks >= FILES > validated
 
         wait_until(
-            deliveries_use_claims,
+            deliveries_use_oplocks,
             LEASE_TIMEOUT,
-            lambda: f"(claims, validated transactions) are {batches}",
+            lambda: f"(oplocks, validated transactions) are {batches}",
             interval=0.01,
         )
         for writer, reader in [(one, two), (two, one)] * 3:
@@ -96,14 +96,14 @@ def test_a_killed_mount_process_loses_no_delivery_and_no_name_has_two_winners(si
         wanted, survivor = dict(EMPTY), mounts[0]
         for life in range(2):
             acquire_shared_leases(mounts, *EMPTY)
-            serving, begun = servers_of(survivor.pid)[-1], survivor.metric("claims_total") + 5
+            serving, begun = servers_of(survivor.pid)[-1], survivor.metric("oplocks_total") + 5
             killed = threading.Event()
             work = pool.submit(deliver_until, killed, mounts, f"life{life}")
             try:
                 wait_until(
-                    lambda n=begun: survivor.metric("claims_total") > n,
+                    lambda n=begun: survivor.metric("oplocks_total") > n,
                     LEASE_TIMEOUT,
-                    "claims",
+                    "oplocks",
                     interval=0.01,
                 )
                 os.kill(serving, signal.SIGKILL)

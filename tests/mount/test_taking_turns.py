@@ -34,9 +34,9 @@ def test_random_programs_on_three_mounts_see_what_they_see_on_ext4(sides, seeds)
 
 @pytest.mark.full
 def test_random_programs_in_shared_directories_see_what_they_see_on_ext4(sides):
-    with taking_turns(sides.cluster, "claims", [["--xattrs"]] * 3) as turns:
+    with taking_turns(sides.cluster, "oplocks", [["--xattrs"]] * 3) as turns:
         assert turns.round(6, turns=20, shared=True) is None
-        assert turns.claims > 0
+        assert turns.oplocks > 0
 
 
 @pytest.mark.full

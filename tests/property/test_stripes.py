@@ -113,7 +113,7 @@ def life_of_a_cluster(hosts, disks, scheme):
     check(out, servers[1:], balanced=False)
     assert moved_positions(table.rows, out.rows) == held(table)[0], "needless moves"
     back = next_table(out, servers[1:], servers, ())
-    assert moved_positions(table.rows, back.rows) == len(back.claims) == 0, "not restored"
+    assert moved_positions(table.rows, back.rows) == len(back.earmarks) == 0, "not restored"
     more = (*servers, server(0, disks))
     grown = next_table(table, servers, more, ())
     check(grown, more)
@@ -146,7 +146,7 @@ MUTANTS = {
     "no eviction": ("_evict", lambda *_: None, "crowded"),
     "no balance": ("_balance", lambda *_: None, "unbalanced"),
     "no positions": ("_arranged", lambda _, servers, *__: tuple(servers), "shifted"),
-    "no claims": ("place", lambda s, old, _, **kw: PLACE(s, old, old, **kw), "not restored"),
+    "no earmarks": ("place", lambda s, old, _, **kw: PLACE(s, old, old, **kw), "not restored"),
     "redrawn": ("place", lambda s, old, _, **kw: PLACE(s, old, [()] * len(old), **kw), "needless"),
 }
 

@@ -8,7 +8,7 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.clients import list_clients, list_locks
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.registry import open_volume_by_name
 from dfs.client.session.naming import make_session_name
 from dfs.cluster.map import METADATA
@@ -16,7 +16,7 @@ from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
 from tests.sim.lease_stories import mkdir
 
-FLOCK = LockClaim(1, flock=True)
+FLOCK = LockSpec(1, flock=True)
 
 
 def name_on(host, what):
@@ -82,9 +82,9 @@ def simulated(story):
     return lambda: play(story)
 
 
-async def locked_file(fs, name=b"file", directory=ROOT_INO, claim=FLOCK):
+async def locked_file(fs, name=b"file", directory=ROOT_INO, spec=FLOCK):
     attr, handle = await fs.create(directory, name, 0o644)
-    await fs.lock(handle, claim)
+    await fs.lock(handle, spec)
     return attr.ino, handle
 
 

@@ -12,15 +12,15 @@ from dfs.client.session.session import Session
 from dfs.errors import FsError, leaves
 from dfs.monitor.fences import FenceTracker
 from dfs.volume.evictions import eviction_behind
-from tests.sim.claim_stories import share
 from tests.sim.client_scene import lease_whole_volume, locked_file
 from tests.sim.lease_stories import (
     lease,
     mkdir,
     sync_through_witnesses,
 )
+from tests.sim.oplock_stories import share
 
-HOLDS = ("volume", "subtree", "claims", "exclusive")
+HOLDS = ("volume", "subtree", "oplocks", "exclusive")
 
 
 FAULTS = ("none", "partition", "failover", "restart")
@@ -40,11 +40,11 @@ async def start_holder(scene, holds, *, hard):
     options["after_conflict"] = AfterConflict.REOPEN  # Only the eviction may keep it out.
     victim = await scene.mount("victim", mode="rwx" if holds == "exclusive" else "rw", **options)
     directory = await mkdir(victim, b"work")
-    if holds in ("subtree", "claims"):
+    if holds in ("subtree", "oplocks"):
         peer = await scene.mount("peer")
         await trio.sleep(2)
         await (lease if holds == "subtree" else share)(victim, directory)
-        if holds == "claims":
+        if holds == "oplocks":
             await share(peer, directory)
     else:
         await lease_whole_volume(victim)

@@ -7,7 +7,7 @@ from unittest import mock
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.paths import resolve
 from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.lease_planner import Wish
@@ -454,7 +454,7 @@ async def successor_of_a_holder_with_two_leases():
 
 async def try_lock(fs, handle):
     try:
-        await fs.lock(handle, LockClaim(1), wait=False)
+        await fs.lock(handle, LockSpec(1), wait=False)
     except FsError as e:
         if e.errno != errno.EAGAIN:
             raise
@@ -498,8 +498,8 @@ async def lock_that_guards_another_file():
             handle = await holder.open(data, writable=True)
             await holder.write(handle, 0, b"2")
             await holder.release(handle)
-            await holder.unlock(ours, LockClaim(1))
-            await other.lock(theirs, LockClaim(1))
+            await holder.unlock(ours, LockSpec(1))
+            await other.lock(theirs, LockSpec(1))
             assert bytes(await other.read(reading, 0, 1)) == b"2", "stale"
 
 

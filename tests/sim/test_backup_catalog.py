@@ -124,7 +124,7 @@ class World(MemoryStore):
 
 async def simulate(seed):
     world = World(seed)
-    writer = await CatalogWriter.claim(world, world.random)
+    writer = await CatalogWriter.begin(world, world.random)
     await writer.commit(BackupCatalog("cluster", "id", "v"))
     world.faults = True
     async with trio.open_nursery() as nursery:
@@ -136,7 +136,7 @@ async def simulate(seed):
     backups = world.catalog().backups
     assert len(backups) < world.policy.keep + world.policy.full_every
     listed = {f"{backup.folder}/{name}" for backup in backups for name in backup.part_names()}
-    assert len(world.objects.keys() - listed) == 3  # the claim and two copies of the catalog
+    assert len(world.objects.keys() - listed) == 3  # the marker and two copies of the catalog
     assert [state.name for state in world.volume.snapshots] == [backups[-1].name]
     return world.seen
 

@@ -10,7 +10,7 @@ import trio
 from dfs.auth.grants import Grants
 from dfs.base.ids import ROOT_INO
 from dfs.client.clients import HeldLease, evict_client, list_clients, list_locks
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.lock_paths import paths_below
 from dfs.client.session.lock_survey import LockSurvey
 from dfs.client.session.session import open_session
@@ -28,8 +28,8 @@ async def test_locks_under_a_lease_are_listed_and_the_lease_stays(scene):
     fs = await scene.mount("holder")
     await lease_whole_volume(fs)
     await locked_file(fs, b"first")  # Its reply lends the table.
-    ino, handle = await locked_file(fs, b"second", claim=LockClaim(7, start=10, end=19))
-    scene.world.nursery.start_soon(fs.lock, handle, LockClaim(8))
+    ino, handle = await locked_file(fs, b"second", spec=LockSpec(7, start=10, end=19))
+    scene.world.nursery.start_soon(fs.lock, handle, LockSpec(8))
     await trio.sleep(0.1)
     assert fs.session.locks.answers_locally(ino)
     fs.session.lock_survey.pids = {7: 107, 8: 108}
@@ -53,7 +53,7 @@ async def test_a_silent_client_is_named_unless_the_leader_knows_its_locks(scene)
     holder, waiter = [await scene.mount(name, delegate=False) for name in ("holder", "waiter")]
     ino, _ = await locked_file(holder)
     handle = await waiter.open(ino, writable=True)
-    scene.world.nursery.start_soon(waiter.lock, handle, LockClaim(2, flock=True))
+    scene.world.nursery.start_soon(waiter.lock, handle, LockSpec(2, flock=True))
     await trio.sleep(0.1)
     pid = os.getpid()
     assert await scene.locks() == ([("holder", "held", pid), ("waiter", "waiting", pid)], {})

@@ -242,7 +242,7 @@ async def test_writers_keep_their_subtree_leases_below_one_quota_and_stop_near_i
         assert min(local.values()) > 15
 
 
-async def test_growth_under_the_claims_of_a_shared_directory_is_counted_once():
+async def test_growth_under_the_oplocks_of_a_shared_directory_is_counted_once():
     async def create(client, prefix):
         for n in range(30):
             await client.write_bytes(f"d/{prefix}{n}", bytes(10))

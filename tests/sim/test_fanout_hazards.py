@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.session.committer import Committer
 from dfs.client.session.lease_planner import Wish
 from dfs.client.session.resting import REST_AFTER
@@ -54,7 +54,7 @@ async def reads_beside_a_busy_holder():
 async def failover_beside_an_idle_lock():
     async with two_directories() as (world, a, _b, owner, _other):
         _, handle = await owner.create(a, b"file", 0o644)
-        await owner.lock(handle, LockClaim(1))
+        await owner.lock(handle, LockSpec(1))
         await trio.sleep(2 * REST_AFTER)
         await owner.session.wait_news()  # The next watch begins now.
         router = owner.session._state.router

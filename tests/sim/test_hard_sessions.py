@@ -10,7 +10,7 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data import dirty
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.reintegration.old_view import read_view
 from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.session.fixed import FixedSession
@@ -22,7 +22,7 @@ from dfs.volume import items
 
 CLIENTS = ("a", "b")
 OUTAGES = ("power", "followers", "chunkservers", "network", "clients")
-LOCK = LockClaim(1, flock=True)
+LOCK = LockSpec(1, flock=True)
 
 
 @contextlib.asynccontextmanager

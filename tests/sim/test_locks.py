@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 import trio
 
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.errors import FsError
 from dfs.testing.client import scenario_locks
 from dfs.testing.simulator.seeded import run_seeded
@@ -71,10 +71,10 @@ def test_a_lock_has_its_owner_in_the_next_session_until_the_handle_is_revoked():
 
 async def write_under_lock(fs, ino, at):
     """Lock one byte through a new handle, and write it. Returns the arguments of `unlock`."""
-    handle, claim = await fs.open(ino, writable=True), LockClaim(1 + at, False, at, at)
-    await fs.lock(handle, claim)
+    handle, spec = await fs.open(ino, writable=True), LockSpec(1 + at, False, at, at)
+    await fs.lock(handle, spec)
     await fs.write(handle, at, b"x")
-    return handle, claim
+    return handle, spec
 
 
 async def unlock_fails(fs, locked):

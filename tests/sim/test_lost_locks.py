@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.reintegration import reintegrator
 from dfs.client.reintegration.crash import AfterConflict
 from dfs.client.session.router import VolumeRouter
@@ -16,16 +16,16 @@ from dfs.volume.items import inode_key
 from tests.sim.client_scene import FLOCK, lease_whole_volume, locked_file, play
 from tests.unit.client.support import read_file, write_file
 
-RECORD = LockClaim(1, start=0, end=9)
+RECORD = LockSpec(1, start=0, end=9)
 
 
-async def holder_with_lock(scene, claim=FLOCK, **options):
+async def holder_with_lock(scene, spec=FLOCK, **options):
     """A client with the write lease that holds a lock, and has borrowed the lock table."""
     options.setdefault("after_conflict", AfterConflict.FENCE)
     fs = await scene.mount("holder", **options)
     await lease_whole_volume(fs)
     await trio.sleep(3)  # The leader may move.
-    ino, handle = await locked_file(fs, claim=claim)
+    ino, handle = await locked_file(fs, spec=spec)
     await fs.session.commit_pending()
     return fs, ino, handle
 
@@ -45,11 +45,11 @@ async def come_back(scene, fs):
     raise AssertionError("the client has neither a new session nor is it fenced")
 
 
-async def try_lock(fs, ino, claim=FLOCK, *, shared=False):
+async def try_lock(fs, ino, spec=FLOCK, *, shared=False):
     """Take a lock and release it again; returns whether it was free."""
     handle = await fs.open(ino, writable=True)
     try:
-        await fs.lock(handle, claim, shared=shared, wait=False)
+        await fs.lock(handle, spec, shared=shared, wait=False)
     except FsError as e:
         if e.errno != errno.EAGAIN:
             raise
@@ -107,7 +107,7 @@ def test_a_client_whose_lock_another_has_had_is_fenced(keeps, after):
             with pytest.raises(FsError):
                 await call
         assert await read_file(other, ino) == b"theirs"
-        assert await try_lock(other, ino, LockClaim(2, flock=True)) != keeps
+        assert await try_lock(other, ino, LockSpec(2, flock=True)) != keeps
 
     play(story)
 
@@ -121,7 +121,7 @@ def test_a_returning_client_does_not_disturb_the_new_owner_of_its_lock(leased):
             fs, ino, _ = await holder_with_lock(scene, RECORD)
         else:
             fs = await scene.mount("holder", delegate=False, after_conflict=AfterConflict.FENCE)
-            ino, _ = await locked_file(fs, claim=RECORD)
+            ino, _ = await locked_file(fs, spec=RECORD)
         other = await take_over(scene)
         theirs = await other.open(ino, writable=True)
         await other.lock(theirs, RECORD)
@@ -180,8 +180,8 @@ def test_changes_under_a_released_lock_are_not_applied_after_its_next_owner():
 @pytest.mark.parametrize(
     ("ours_shared", "theirs", "theirs_shared", "conflicts"),
     [
-        (False, LockClaim(1, start=10, end=19), False, False),
-        (False, LockClaim(1, start=9, end=19), True, True),
+        (False, LockSpec(1, start=10, end=19), False, False),
+        (False, LockSpec(1, start=9, end=19), True, True),
         (False, FLOCK, False, False),
         (True, RECORD, True, False),
         (True, RECORD, False, True),

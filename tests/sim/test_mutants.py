@@ -11,7 +11,7 @@ import pytest
 from dfs.cli.monitoring.sim_cmd import scenarios
 from dfs.testing.client.mounts.programs import WORKLOADS
 from dfs.testing.kv.directed import SCHEDULES
-from tests.sim import claim_stories, keyspace_stories, leader_stories
+from tests.sim import keyspace_stories, leader_stories, oplock_stories
 from tests.sim.lease_stories import STORIES
 from tests.support.plugins.pinned import SEEDS, expect_violation
 
@@ -362,7 +362,7 @@ DIRECTED = {
     "keyspaces": set(keyspace_stories.STORIES),  # test_rare_mutants.py
     "kv": set(SCHEDULES),  # test_kv_directed.py
     "mounts": {"early_record"},  # test_mounts.py
-    "spool": set(claim_stories.STORIES),  # test_claim_hazards.py
+    "spool": set(oplock_stories.STORIES),  # test_oplock_hazards.py
     "subtrees": set(STORIES),  # test_lease_hazards.py
     "sweep": {"unaware"},  # tests/unit/metadata/gc/test_missed_rounds.py
     "sync": {"oldhint", "nograce"},  # test_sync.py

@@ -10,7 +10,6 @@ from dfs.client.snapshots import clone_volume, create_snapshot
 from dfs.s3.store.bucket import Bucket
 from dfs.s3.store.objects import Condition
 from dfs.testing.simulator.seeded import run_seeded
-from tests.sim.claim_stories import crash_leader, later, overwrite, share, sharing
 from tests.sim.lease_stories import (
     lease,
     lingering,
@@ -19,6 +18,7 @@ from tests.sim.lease_stories import (
     sync_through_witnesses,
     two_directories,
 )
+from tests.sim.oplock_stories import crash_leader, later, overwrite, share, sharing
 from tests.sim.shared_mounts import together
 from tests.sim.surviving_mounts import surviving
 from tests.unit.client.support import read_file, write_file
@@ -45,7 +45,7 @@ async def clone_has_the_closed_files_of_a_shared_directory():
         assert subtrees(first).shares(a)
 
 
-async def snapshot_waits_for_the_slow_owner_of_a_claim():
+async def snapshot_waits_for_the_slow_owner_of_an_oplock():
     async def heal():
         world.network.heal()
 
@@ -137,7 +137,7 @@ async def large_log_writes_survive_a_full_ring():
     "story",
     [
         clone_has_the_closed_files_of_a_shared_directory,
-        snapshot_waits_for_the_slow_owner_of_a_claim,
+        snapshot_waits_for_the_slow_owner_of_an_oplock,
         snapshot_outlasts_a_dead_owner_and_the_leader,
         snapshot_flushes_write_leases_and_revokes_none,
         if_match_sees_a_pending_overwrite,

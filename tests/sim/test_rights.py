@@ -91,7 +91,7 @@ async def test_a_subtree_lease_covers_its_inodes_and_the_place_of_its_ancestors(
         assert granted(other, below) == {"fresh", *FOREIGN}
 
 
-async def test_a_claim_makes_a_file_of_a_shared_directory_writable():
+async def test_an_oplock_makes_a_file_of_a_shared_directory_writable():
     async with mounts("rw", "rw", "ro") as (_, fs, sharer, outsider):
         directory = await mkdir(fs, b"shared")
         await trio.sleep(2)

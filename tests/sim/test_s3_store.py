@@ -1,9 +1,9 @@
 """Two S3 gateways share a bucket while they are killed, nodes lose power and the network splits.
 
-Clients append tokens to one object with If-Match, claim keys with If-None-Match, and put and
+Clients append tokens to one object with If-Match, create keys with If-None-Match, and put and
 delete other keys.
 
-    S1  Every acknowledged write is there in the end, and no refused one. A key has one claimant.
+    S1  Every acknowledged write is there in the end, and no refused one. A key has one creator.
     S2  A read or listing includes every write that was acknowledged before it began.
     S3  A read returns one whole version.
     S4  After the cleanup, the volume holds nothing but the objects, and it is consistent.
@@ -63,7 +63,7 @@ class Scenario:
         self.tokens = (b"%d" % n for n in itertools.count())
         self.violations = []
         self.appended, self.refused = set(), set()
-        self.claims = []  # (key, token)
+        self.winners = []  # (key, token)
         run_seeded(self.main, seed=seed)
 
     def require(self, holds, violation):
@@ -109,7 +109,7 @@ class Scenario:
             with trio.CancelScope() as process, suppress(DfsError):
                 async with self.filesystem(name) as fs, trio.open_nursery() as nursery:
                     bucket = Bucket(fs)
-                    for request in (self.append, self.claim, self.churn, self.look):
+                    for request in (self.append, self.create, self.churn, self.look):
                         nursery.start_soon(self.client, request, bucket)
                     await trio.sleep(self.random.randint(4, 12))
                     await self.next_round()
@@ -161,10 +161,10 @@ class Scenario:
         if await self.write(bucket, b"log", [*tokens, token], Condition(etag)):
             self.appended.add(token)
 
-    async def claim(self, bucket):
-        key, token = b"claims/%d" % (trio.current_time() * 2), next(self.tokens)
+    async def create(self, bucket):
+        key, token = b"create/%d" % (trio.current_time() * 2), next(self.tokens)
         if await self.write(bucket, key, [token], Condition(if_none_match=True)):
-            self.claims.append((key, token))
+            self.winners.append((key, token))
 
     async def churn(self, bucket):
         key = b"tmp/%d/%d" % divmod(self.random.randrange(4), 2)
@@ -174,8 +174,8 @@ class Scenario:
     async def look(self, bucket):
         await trio.sleep(self.random.uniform(0, 0.4))
         await self.read_log(bucket)  # before the listing refreshes the view
-        before = {key for key, _ in self.claims}
-        missing = before.difference(await listed(bucket, b"claims/", limit=15))
+        before = {key for key, _ in self.winners}
+        missing = before.difference(await listed(bucket, b"create/", limit=15))
         self.require(not missing, f"S2: a listing lacks {missing}")
         await self.read_log(bucket, pause=self.random.choice([0, 0, 0, 0, 0, 3]))
 
@@ -185,8 +185,8 @@ class Scenario:
             lost = self.appended.difference(self.decode(await get(bucket, b"log")))
             self.require(not lost, f"S1: the appends {lost} are lost")
             stored = {key: self.decode(await get(bucket, key)) for key in await listed(bucket)}
-            for key, token in self.claims:
-                self.require(stored.get(key) == [token], f"S1: the claim of {key} is lost")
+            for key, token in self.winners:
+                self.require(stored.get(key) == [token], f"S1: the creation of {key} is lost")
             await bucket.delete_many([(key, ALWAYS) for key in stored])
             await trio.sleep(SETTLE / 2)
             await bucket.clean_up()
@@ -200,7 +200,7 @@ class Scenario:
 def test_nothing_acknowledged_is_lost_and_conditions_agree(seed):
     run = Scenario(seed)
     assert run.violations == []
-    assert min(len(run.appended), len(run.claims), len(run.refused)) > 0
+    assert min(len(run.appended), len(run.winners), len(run.refused)) > 0
 
 
 async def checks_before_the_transaction(self, *args, publish=ObjectDraft.publish):

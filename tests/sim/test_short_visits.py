@@ -76,7 +76,7 @@ async def test_a_writer_that_goes_on_keeps_its_lease_beside_a_busy_reader():
         nursery.cancel_scope.cancel()
 
 
-async def test_a_delivery_to_a_shared_maildir_takes_one_claim_and_one_intent():
+async def test_a_delivery_to_a_shared_maildir_takes_one_oplock_and_one_intent():
     async with written_tree() as (messages, *kernels):
 
         async def deliver(kernel, names):

@@ -12,10 +12,10 @@ def test_programs_in_shared_directories_keep_the_guarantees(seed):
     def trial(seed):
         found = scenario_spool.trace(seed)
         assert found.violations == [], f"seed {seed}"
-        return found.claims > 20
+        return found.oplocks > 20
 
     same_faults = range(seed, 1000, len(scenario_spool.SpoolFaults))
-    expect_case(trial, seed, "many claims", seeds=same_faults)
+    expect_case(trial, seed, "many oplocks", seeds=same_faults)
 
 
 @pytest.mark.slow

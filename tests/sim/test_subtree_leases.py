@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.paths import make_directories, resolve
 from tests.sim.shared_mounts import extract, mounts, round_trips, together, untar
 from tests.unit.client.support import read_file, write_file
@@ -117,11 +117,11 @@ async def test_databases_in_one_directory_get_leases_on_their_files():
     async with mounts("rw", "rw") as (_, *writers):
 
         async def transaction(fs, handle):
-            claim = LockClaim(1)
-            await fs.lock(handle, claim)
+            spec = LockSpec(1)
+            await fs.lock(handle, spec)
             await fs.write(handle, 0, b"page")
             await fs.fsync(handle)
-            await fs.unlock(handle, claim)
+            await fs.unlock(handle, spec)
 
         async def work(n, fs):
             _, handle = await fs.create(ROOT_INO, b"db%d" % n, 0o644)

@@ -6,7 +6,7 @@ import os
 import pytest
 import trio
 
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.session.recovery import SessionRecovery
 from dfs.errors import FsError
 from dfs.fuse.survive.change_log import LoggedChanges
@@ -15,7 +15,7 @@ from tests.sim.plain_mounts import cluster_with_volume, content, mount, open_fil
 from tests.unit.client.support import write_file
 
 pytestmark = pytest.mark.full
-FLOCK = LockClaim(1, flock=True)
+FLOCK = LockSpec(1, flock=True)
 
 
 class Survivor:

@@ -18,8 +18,8 @@ from dfs.fuse.handlers.operations import SYNC_WAIT
 from dfs.fuse.ids.grouped import GroupedOperations
 from dfs.testing.simulator.seeded import run_seeded
 from dfs.volume.items import CHR
-from tests.sim.claim_stories import sharing, succeeds
 from tests.sim.lease_stories import lease, lingering, mkdir, require_consistent, two_directories
+from tests.sim.oplock_stories import sharing, succeeds
 from tests.sim.shared_mounts import together
 from tests.unit.client.support import read_file, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers

@@ -28,7 +28,7 @@ END_TO_END = (
 )
 GATE_PATHS = (
     # Written schedules and further simulations. `SCENARIO_IMPORT` finds those of `dfs sim`.
-    "tests/sim/test_claim_hazards.py",
+    "tests/sim/test_oplock_hazards.py",
     "tests/sim/test_fanout_hazards.py",
     "tests/sim/test_journal_cores.py",
     "tests/sim/test_kv_directed.py",

@@ -4,7 +4,7 @@
 
 A seed is one round in a new directory. The round runs on ext4 first, so that nothing separates its
 steps on the mounts. These begin with leases, and with the names in their kernels' caches. In every
-third round, all mounts share the directories instead, and so work under claims.
+third round, all mounts share the directories instead, and so work under oplocks.
 """
 
 import argparse
@@ -94,7 +94,7 @@ class Turns:
     def __init__(self, mounts, reference):
         self.mounts, self.reference = mounts, reference
         self.steps = self.leases = 0  # in all rounds; the leases are counted as a round begins
-        self.claims = 0  # that the steps themselves were granted
+        self.oplocks = 0  # that the steps themselves were granted
 
     def earn_leases(self, rng, name):
         roles = rng.choice(["www", "www", "wwr", "rww", "rrr", "w--", "--w", "wr-"])
@@ -114,16 +114,16 @@ class Turns:
                 time.sleep(0.3)  # A directory that has just been changed is not leased to others.
         self.leases += held
 
-    def count_claims(self):
-        return sum(mount.metric("claims_total") for mount in self.mounts)
+    def count_oplocks(self):
+        return sum(mount.metric("oplocks_total") for mount in self.mounts)
 
     def share_directories(self, name, steps):
         """Try to get shared leases where these steps work."""
-        before = self.count_claims()
+        before = self.count_oplocks()
         for directory in sorted({Path(name, step.path).parent for step in steps}):
             if os.path.isdir(self.mounts[0] / directory):
                 try_to_share(self.mounts, directory)
-        self.claims -= self.count_claims() - before
+        self.oplocks -= self.count_oplocks() - before
 
     def round(self, seed, turns=40, *, shared=False):
         """Return the first difference from ext4 with the steps before it, or None."""
@@ -135,22 +135,22 @@ class Turns:
         script += [(Step(n, "walk parent", "top", "", 0), final) for n in range(3)]
         populate(rng.choice(self.mounts) / name)
         if shared:
-            self.claims -= self.count_claims()
+            self.oplocks -= self.count_oplocks()
         else:
             self.earn_leases(rng, name)
-        unclaimed = shared
+        without_oplocks = shared
         for n, (step, expected) in enumerate(script):
             if shared and n % SHARE_EVERY == 0:
                 self.share_directories(name, [each for each, _ in script[n : n + SHARE_EVERY]])
             # On a slow machine, leases that were earned for several steps are idle for too long.
-            if unclaimed := unclaimed and self.claims + self.count_claims() == 0:
+            if without_oplocks := without_oplocks and self.oplocks + self.count_oplocks() == 0:
                 self.share_directories(name, [step])
             self.steps += 1
             if (found := step.run(self.mounts[step.mount] / name)) != expected:
                 last = "\n".join(f"  {each}" for each, _ in script[max(0, n - 8) : n + 1])
                 return f"seed {seed}, step {n}: {difference(expected, found)}\n{last}"
         if shared:
-            self.claims += self.count_claims()
+            self.oplocks += self.count_oplocks()
         for top in (self.reference, rng.choice(self.mounts)):
             subprocess.run(["rm", "-r", top / name], check=True)
         return None
@@ -188,7 +188,7 @@ def main():
     args = parser.parse_args()
     end_in_order()
     seeds, end = itertools.count(args.seed), time.monotonic() + args.seconds
-    rounds = wrong = steps = leases = claims = 0
+    rounds = wrong = steps = leases = oplocks = 0
     with tempfile.TemporaryDirectory() as base:
         cluster = LocalCluster(base)
         if args.release:
@@ -203,10 +203,10 @@ def main():
                             wrong += 1
                             print(found, flush=True)
                     steps, leases = steps + turns.steps, leases + turns.leases
-                    claims += turns.claims
+                    oplocks += turns.oplocks
         finally:
             cluster.destroy()
-    print(f"{wrong} of {rounds} rounds differ; {steps} steps with {claims} claims;", end=" ")
+    print(f"{wrong} of {rounds} rounds differ; {steps} steps with {oplocks} oplocks;", end=" ")
     print(f"{leases} mounts began with leases")
     return bool(wrong)
 

@@ -3,7 +3,7 @@
 A writer's *generation* is a number that exceeds all earlier ones, with a random suffix. The name of
 every object contains the generation that wrote it, so no object is ever overwritten:
 
-    catalog/GENERATION.claim               empty; fences all lower generations
+    catalog/GENERATION.claim               an empty generation marker; fences all lower generations
     catalog/GENERATION.STEP.{a,b}.json     two copies of a `BackupCatalog`; the highest name counts
     data/ID/NUMBER.GENERATION.dfs[.age]    a part of a `dfs send` stream
     data/ID/NUMBER.GENERATION.spare        a second copy of its metadata; see `spares.py`
@@ -45,7 +45,7 @@ _COPY = re.compile(rf"({GENERATION.pattern}\.\d{{8}})\.[ab]\.json")
 
 
 class RunnerSuperseded(InUse):
-    """Another runner has claimed the catalog, so this one must stop."""
+    """Another runner has begun a newer generation, so this one must stop."""
 
 
 class CatalogDamaged(Corrupt):
@@ -249,21 +249,21 @@ async def _newest_copies(store: ObjectStore) -> list[str]:
 
 
 class CatalogWriter:
-    """One generation's right to change a catalog. The catalog must be read *after* `claim`.
+    """One generation's right to change a catalog. The catalog must be read *after* `begin`.
 
-    A new writer stores its claim and *then* reads the catalog. A committing writer stores its
-    catalog and *then* lists the claims. Either the new writer sees that catalog, or the old writer
-    sees the claim and stops. Every later catalog therefore descends from each successful commit.
+    A new writer stores its marker and *then* reads the catalog. A committing writer stores its
+    catalog and *then* lists the markers. Either the new writer sees that catalog, or the old writer
+    sees the marker and stops. Every later catalog therefore descends from each successful commit.
     """
 
     def __init__(self, store: ObjectStore, generation: str) -> None:
-        """Use `claim`."""
+        """Use `begin`."""
         self.store = store
         self.generation = generation
         self._step = 0
 
     @classmethod
-    async def claim(cls, store: ObjectStore, random: Random) -> "CatalogWriter":
+    async def begin(cls, store: ObjectStore, random: Random) -> "CatalogWriter":
         """Begin a generation, which fences all earlier writers."""
         names = [*(await store.list(CATALOG)).objects] or (await store.list(DATA)).folders
         newest = max(map(generation_of, names), default="")

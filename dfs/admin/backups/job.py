@@ -1,7 +1,7 @@
 """Makes one backup and applies retention. A job may be killed or superseded at any point.
 
 A job first checks that the catalog exists and belongs to this cluster and volume; an unmounted disk
-has no catalog. It claims a generation and reads the catalog again. It then chooses the base,
+has no catalog. It begins a generation and reads the catalog again. It then chooses the base,
 decides whether the pending backup can be resumed, commits that, and sweeps what a crash has left.
 
 While it uploads a snapshot, the job commits its progress after the first part and then every
@@ -160,13 +160,13 @@ async def owned_catalog(
     return replace(empty, chains=found.chains, pending=found.pending)
 
 
-async def claim_catalog(
+async def begin_generation(
     store: ObjectStore, cluster_id: str, policy: BackupPolicy, random: Random
 ) -> tuple[CatalogWriter, BackupCatalog]:
     """Begin a generation in the policy's own folder. Raises `WrongCluster` for any other."""
     # The first check keeps a former owner from fencing the runners of the current one.
     check_owner(await read_catalog(store), cluster_id, policy)
-    writer = await CatalogWriter.claim(store, random)
+    writer = await CatalogWriter.begin(store, random)
     catalog = await read_catalog(store)
     check_owner(catalog, cluster_id, policy)
     return writer, catalog
@@ -226,12 +226,12 @@ async def back_up(
 ) -> StoredBackup:
     """Complete an interrupted backup or make a new one, and expire old ones.
 
-    `pinned` is called after the claim, and returns the IDs of backups that must not expire. If the
+    `pinned` is called after fencing, and returns the IDs of backups that must not expire. If the
     backup is partial, `outcome.error` says so. With `only_to_repair`, a partial backup is replaced
     only if the new one would be better.
     Raises `RunnerSuperseded`, `WrongCluster`, and the errors of the source and the store.
     """
-    writer, catalog = await claim_catalog(store, source.cluster_id, policy, random)
+    writer, catalog = await begin_generation(store, source.cluster_id, policy, random)
     pins = await pinned(catalog) if pinned else ()
     job = _Job(policy, source, writer, catalog, outcome, progress, pins)
     return await job.run(full=full, only_to_repair=only_to_repair)

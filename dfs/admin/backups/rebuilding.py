@@ -66,7 +66,7 @@ async def replace_damaged_catalog(
     """
     if not await _is_lost(store):
         return
-    writer = await CatalogWriter.claim(store, random)
+    writer = await CatalogWriter.begin(store, random)
     if await _is_lost(store):  # Another runner may have been faster.
         rebuilt = await _rebuild(store, AgeIdentities(), owner.whole_cluster)
         await writer.commit(replace(owner, chains=rebuilt.chains))

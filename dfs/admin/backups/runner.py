@@ -24,7 +24,7 @@ from dfs.admin.backups.job import (
     BEHIND,
     RunOutcome,
     back_up,
-    claim_catalog,
+    begin_generation,
     describe_error,
     owned_catalog,
 )
@@ -114,7 +114,7 @@ class BackupRunner:
         await owned()  # A refused command must not fence the owner's runner.
         await check_target(self._volumes, policy, store, warn)
         await store.create()
-        writer = await CatalogWriter.claim(store, self._cluster.random)
+        writer = await CatalogWriter.begin(store, self._cluster.random)
         await writer.commit(catalog := await owned())
         return bool(catalog.chains)
 
@@ -324,7 +324,7 @@ class BackupRunner:
         store = self._open_store(policy.target, policy.name)
         cluster_id = self._cluster.get_map().cluster_id.hex()
         await check_target(self._volumes, policy, store, outcome.warnings.append)
-        writer, catalog = await claim_catalog(store, cluster_id, policy, self._cluster.random)
+        writer, catalog = await begin_generation(store, cluster_id, policy, self._cluster.random)
         await ClusterBackupJob(
             self._volumes,
             policy,

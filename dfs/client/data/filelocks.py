@@ -37,7 +37,7 @@ log = logging.getLogger(__name__)
 RETRY_DELAY = 0.5  # seconds between the commits for which the lock of a closed handle waits
 
 
-class LockClaim(NamedTuple):
+class LockSpec(NamedTuple):
     """The owner and the byte range of a lock."""
 
     owner: int  # identifies a process or an open file description
@@ -57,20 +57,20 @@ class FileLocks:
         self._handles = handles
         self._closing: dict[FileHandle, trio.Event] = {}  # whose locks wait for commits
 
-    async def lock(self, handle: FileHandle, claim: LockClaim, *, shared: bool, wait: bool) -> None:
+    async def lock(self, handle: FileHandle, spec: LockSpec, *, shared: bool, wait: bool) -> None:
         """Take a lock. Afterwards this client sees everything that was committed before.
 
         A conflict raises EAGAIN without `wait`, and EDEADLK if waiting would deadlock.
         """
-        if not (claim.flock or (handle.readable if shared else handle.writable)):
+        if not (spec.flock or (handle.readable if shared else handle.writable)):
             raise fs_error(errno.EBADF, "the file is not open in the mode that this lock requires")
-        target, lock = _to_request(handle, claim, shared=shared)
+        target, lock = _to_request(handle, spec, shared=shared)
         await self._wait_for_closing(handle)
-        if shared or claim.flock:  # These requests may release an exclusive lock of the owner.
-            await self._commit(handle, target, claim.owner)
+        if shared or spec.flock:  # These requests may release an exclusive lock of the owner.
+            await self._commit(handle, target, spec.owner)
         if not self._has_locks(handle):
             handle.locked_since = self._time_ns()
-        handle.locks = (handle.locks or frozenset()) | {(claim.flock, claim.owner)}
+        handle.locks = (handle.locks or frozenset()) | {(spec.flock, spec.owner)}
         outcome = await self._locks.request(WAIT if wait else TAKE, target, lock)
         handle.require_valid()
         if outcome != DONE:
@@ -83,29 +83,29 @@ class FileLocks:
                 return True
         return False
 
-    def unlock_nowait(self, handle: FileHandle, claim: LockClaim) -> bool:
+    def unlock_nowait(self, handle: FileHandle, spec: LockSpec) -> bool:
         """Fast path of `unlock`. False: use `unlock`, which has to wait or to raise an error."""
-        target, lock = _to_request(handle, claim, shared=True)
-        if not self._commit_nowait(handle, target, claim.owner):
+        target, lock = _to_request(handle, spec, shared=True)
+        if not self._commit_nowait(handle, target, spec.owner):
             return False
         self._locks.unlock(target, lock)
         return True
 
-    async def unlock(self, handle: FileHandle, claim: LockClaim) -> None:
+    async def unlock(self, handle: FileHandle, spec: LockSpec) -> None:
         """Commit the buffered writes, then unlock. A cancelled call keeps the lock."""
-        target, lock = _to_request(handle, claim, shared=True)
+        target, lock = _to_request(handle, spec, shared=True)
         try:
-            await self._commit(handle, target, claim.owner)
+            await self._commit(handle, target, spec.owner)
         except FsError:
             if not handle.revoked:  # Otherwise the owner may have a newer lock by now.
                 self._locks.unlock(target, lock)
             raise
         self._locks.unlock(target, lock)
 
-    async def find(self, handle: FileHandle, claim: LockClaim, *, shared: bool) -> RangeLock | None:
+    async def find(self, handle: FileHandle, spec: LockSpec, *, shared: bool) -> RangeLock | None:
         """Return the first conflicting lock. Its owner is (0, number) or (0, `OTHER_SESSION`)."""
         await self._wait_for_closing(handle)
-        outcome = await self._locks.request(TEST, *_to_request(handle, claim, shared=shared))
+        outcome = await self._locks.request(TEST, *_to_request(handle, spec, shared=shared))
         if isinstance(outcome, int):
             return None
         start, end, kind, owner = outcome
@@ -115,37 +115,37 @@ class FileLocks:
         """Release all of a process's fcntl(2) locks on the file, as close(2) requires."""
         taken_here = handle.locks is not None and (False, owner) in handle.locks
         if taken_here or self._locks.holds(LockTarget(handle.file.ino, False), owner):
-            await self.unlock(handle, LockClaim(owner))
+            await self.unlock(handle, LockSpec(owner))
 
     async def close(self, handle: FileHandle) -> None:
         """End the locks of a handle that has left the table, and close its file.
 
         The locks end after the earlier writes, even if the caller is cancelled. Errors are logged.
         """
-        claims = self._held_only_by(handle)
-        claims = [claim for claim in claims if not self.unlock_nowait(handle, claim)]
-        if not claims:
+        specs = self._held_only_by(handle)
+        specs = [spec for spec in specs if not self.unlock_nowait(handle, spec)]
+        if not specs:
             await self._files.close(handle.file)
             return
         self._closing[handle] = trio.Event()
-        work = partial(self._unlock_and_close, handle, claims)
+        work = partial(self._unlock_and_close, handle, specs)
         try:
             await self._files.tasks.run_for_caller(work, lambda: self._closing.pop(handle).set())
         except FsError as e:
             log.warning("closing inode %x: %s", handle.ino, e)
 
     async def _unlock_and_close(
-        self, handle: FileHandle, claims: list[LockClaim], caller: WaitingCaller
+        self, handle: FileHandle, specs: list[LockSpec], caller: WaitingCaller
     ) -> None:
         """Unlike `unlock`, this cannot tell the program that its writes are still buffered.
 
         The next owner would read the old data, and then overwrite them without any error. The locks
         therefore outlast an outage, although the caller stops waiting.
         """
-        for claim in claims:
-            target, lock = _to_request(handle, claim, shared=True)
+        for spec in specs:
+            target, lock = _to_request(handle, spec, shared=True)
             try:
-                await self._commit(handle, target, claim.owner)
+                await self._commit(handle, target, spec.owner)
             except FsError as e:
                 caller.resolve(e)
                 await self._commit_despite_outage(handle)
@@ -190,16 +190,16 @@ class FileLocks:
                 await done.wait()
         handle.require_valid()
 
-    def _held_only_by(self, handle: FileHandle) -> list[LockClaim]:
+    def _held_only_by(self, handle: FileHandle) -> list[LockSpec]:
         if handle.revoked or not handle.locks:
             return []
-        claims = set(handle.locks)
+        specs = set(handle.locks)
         for other in self._handles.of_inode(handle.ino):
             if isinstance(other, FileHandle) and not other.revoked:
-                claims -= other.locks or frozenset()
+                specs -= other.locks or frozenset()
         return [
-            LockClaim(owner, flock)
-            for flock, owner in sorted(claims)
+            LockSpec(owner, flock)
+            for flock, owner in sorted(specs)
             if self._locks.holds(LockTarget(handle.ino, flock), owner)
         ]
 
@@ -250,10 +250,10 @@ class FileLocks:
 
 
 def _to_request(
-    handle: FileHandle, claim: LockClaim, *, shared: bool
+    handle: FileHandle, spec: LockSpec, *, shared: bool
 ) -> tuple[LockTarget, RangeLock]:
-    if not 0 <= claim.start <= claim.end <= END:
-        raise fs_error(errno.EINVAL, f"bytes {claim.start} to {claim.end}")
+    if not 0 <= spec.start <= spec.end <= END:
+        raise fs_error(errno.EINVAL, f"bytes {spec.start} to {spec.end}")
     kind = SHARED if shared else EXCLUSIVE
-    start, end = (0, END) if claim.flock else (claim.start, claim.end)
-    return LockTarget(handle.file.ino, claim.flock), RangeLock(start, end, kind, (0, claim.owner))
+    start, end = (0, END) if spec.flock else (spec.start, spec.end)
+    return LockTarget(handle.file.ino, spec.flock), RangeLock(start, end, kind, (0, spec.owner))

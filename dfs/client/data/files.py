@@ -195,7 +195,7 @@ class Files:
         """Apply uncommitted writes and a running truncation to committed attributes, in place."""
         if (sizes := self.truncator.sizes) and (size := sizes.get(attr.ino)) is not None:
             attr.size = size
-        if attr.kind == DIR and (sums := self._session.claims.pending_sums(attr.ino)):
+        if attr.kind == DIR and (sums := self._session.oplocks.pending_sums(attr.ino)):
             attr.size += sums[0]
             attr.mtime = attr.ctime = time_after(attr.ctime, sums[1])
         file = self.dirty.files.get(attr.ino)

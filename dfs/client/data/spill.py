@@ -89,7 +89,7 @@ class InlineSpiller:
         group, end, remaining = b"", -1, items.MAX_EXTENT
         for first in range(0, len(keys), STEP):
             read_pieces = partial(_inline_pieces, keys[first : first + STEP])
-            # `read` would have lapsed claims flushed. `_replace` checks the pieces in any case.
+            # `read` would have lapsed oplocks flushed. `_replace` checks the pieces in any case.
             for piece in await self._session.peek(read_pieces):
                 if (remaining := remaining - len(piece.data)) < 0:
                     break
@@ -128,8 +128,8 @@ class InlineSpiller:
             await self._chunks.sync()
         for runs, chunk, gc_epoch in stored:  # one by one: the files may be in different leases
             ino = int.from_bytes(runs[0][0].key[:8])
-            # A claim usually lapses while its batch waits, and `transact` requests it again.
-            local = session.rights(ino).writable or session.claims.may_claim(ino)
+            # An oplock usually lapses while its batch waits, and `transact` requests it again.
+            local = session.rights(ino).writable or session.oplocks.may_acquire(ino)
             if session.generation == generation and local:
                 replace = partial(_replace, runs=runs, chunk=chunk)
                 self.bytes += await session.transact(replace, oldest=gc_epoch)

@@ -76,7 +76,7 @@ class VolumeReplicator:
 
     async def run(self) -> None:
         """Replicate until cancelled, or until a failure, which may be in an exception group."""
-        await self._store.claim(self._links.revision)
+        await self._store.become_worker(self._links.revision)
         await close_dead_sessions(self._cluster, self._store.info.volume_id)
         async with trio.open_nursery() as nursery:
             role = self._role(nursery)

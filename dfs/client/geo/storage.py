@@ -101,7 +101,7 @@ class FreshChunks:
 
 
 class ClusterTrees(TreeStore):
-    """The named trees of one volume. Every method raises `Fenced` once the claim is lost."""
+    """The named trees of one volume. Every method raises `Fenced` in a superseded worker."""
 
     def __init__(
         self, volumes: Registry, info: VolumeInfo, nodes: NodeCache, chunks: ChunkClient
@@ -124,7 +124,7 @@ class ClusterTrees(TreeStore):
             await trio.lowlevel.checkpoint()
         return await super().run(read, unsaved)
 
-    async def claim(self, revision: int) -> None:
+    async def become_worker(self, revision: int) -> None:
         """Become the volume's worker, if its settings still have this revision."""
         volume = self.info.volume_id
 
@@ -137,11 +137,11 @@ class ClusterTrees(TreeStore):
         self._remember(await self.volumes.read(partial(states.named_trees, volume_id=volume)))
 
     async def confirm(self) -> int:
-        """Check the claim, and return `oldest` for a commit that uses the named trees' chunks."""
-        await self.volumes.read(self._check_claim)
+        """Check the token, and return `oldest` for a commit that uses the named trees' chunks."""
+        await self.volumes.read(self._check_token)
         return self.volumes.session.min_gc_epoch
 
-    def _check_claim(self, txn: Txn) -> None:
+    def _check_token(self, txn: Txn) -> None:
         row = states.snapshot(txn, self.info.volume_id, WORKER)
         if row is None or row.made_by != (self._token,) or not self._certain:
             raise Fenced(f"the worker of volume {self.info.name} is being restarted")
@@ -179,7 +179,7 @@ class ClusterTrees(TreeStore):
 
         def write(txn: Txn, rows: list[State]) -> list[State]:
             nonlocal sent
-            self._check_claim(txn)
+            self._check_token(txn)
             for row in rows:
                 # An operator may have deleted the snapshot from which the new tree was made.
                 if (old := self.rows.get(row.name)) and not states.is_kept(txn, volume, old):

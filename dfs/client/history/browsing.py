@@ -19,7 +19,7 @@ import trio
 from dfs.base.codec import Buffer
 from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.chunks.store import ChunkStore
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.data.handles import DirHandle, FileHandle
 from dfs.client.data.openfile import OpenFile
 from dfs.client.filesystem import SCAN, Caller, FileSystem
@@ -283,7 +283,7 @@ class BrowsingFileSystem(FileSystem):
             await fs.flush(inner, owner=owner)
 
     async def lock(
-        self, handle: int, claim: LockClaim, *, shared: bool = False, wait: bool = True
+        self, handle: int, claim: LockSpec, *, shared: bool = False, wait: bool = True
     ) -> None:
         """See `FileSystem.lock`. Locks in a restore point are local to this client."""
         if handle < HISTORY_INO:
@@ -292,14 +292,14 @@ class BrowsingFileSystem(FileSystem):
             fs, inner, _ = self._inner(handle)
             await fs.lock(inner, claim, shared=shared, wait=wait)
 
-    def unlock_nowait(self, handle: int, claim: LockClaim) -> bool:
+    def unlock_nowait(self, handle: int, claim: LockSpec) -> bool:
         """See `FileSystem.unlock_nowait`."""
         if handle < HISTORY_INO:
             return super().unlock_nowait(handle, claim)
         fs, inner, _ = self._inner(handle)
         return fs.unlock_nowait(inner, claim)
 
-    async def unlock(self, handle: int, claim: LockClaim) -> None:
+    async def unlock(self, handle: int, claim: LockSpec) -> None:
         """See `FileSystem.unlock`."""
         if handle < HISTORY_INO:
             await super().unlock(handle, claim)
@@ -308,7 +308,7 @@ class BrowsingFileSystem(FileSystem):
             await fs.unlock(inner, claim)
 
     async def find_lock(
-        self, handle: int, claim: LockClaim, *, shared: bool = False
+        self, handle: int, claim: LockSpec, *, shared: bool = False
     ) -> RangeLock | None:
         """See `FileSystem.find_lock`."""
         if handle < HISTORY_INO:

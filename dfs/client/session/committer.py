@@ -25,8 +25,8 @@ from dfs.client.session.commit_trace import CommitTrace
 from dfs.client.session.follower import JournalFollower
 from dfs.client.session.intents import IntentSender
 from dfs.client.session.lease_holder import LeaseHolder, LeaseStatus
-from dfs.client.session.own_claims import Claimed
 from dfs.client.session.own_leases import OwnLease
+from dfs.client.session.own_oplocks import HeldOplocks
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.stall import STALLED, StallMonitor
 from dfs.client.session.state import SessionState
@@ -73,14 +73,14 @@ class Committer:
         self._direct_request: object | None = None  # the request of `_send_nowait` in flight
         self._sending = False  # the task has a batch in flight
         self._lingering = False  # the task sleeps in `_linger`
-        state.claims.committing = self._claims_in_commits
+        state.oplocks.committing = self._oplocks_in_commits
         state.hooks.opened.append(self._on_opened)
         state.hooks.fenced.append(self._on_fenced)
 
-    def _claims_in_commits(self) -> list[Claimed]:
+    def _oplocks_in_commits(self) -> list[HeldOplocks]:
         if not (self._queue or self._submitted):
             return []
-        return [submission.claimed for submission in (*self._queue, *self._submitted)]
+        return [submission.oplocks for submission in (*self._queue, *self._submitted)]
 
     def _on_opened(self) -> None:
         self._lease.last_op = self._lease.gate = 0
@@ -332,8 +332,8 @@ class Committer:
             elif self._leases.volume is not None:
                 self._resolve_queued(False)  # They predate the lease and run again under it.
                 await self._wakeup.park()
-            elif holder.unclaimed_epoch:
-                await holder.give_back(holder.unclaimed_epoch)
+            elif holder.lost_grant_epoch:
+                await holder.give_back(holder.lost_grant_epoch)
             elif self._queue:
                 await self._after_batches(self._send_transactions)
             elif holder.should_request():
@@ -383,9 +383,9 @@ class Committer:
     async def _send_transactions(self) -> None:
         state, number = self._state, self._lease.gate
         group, self._queue, conflicting = select_for_request(self._queue, state.view, number)
-        if unclaimed := [s for s in group if not state.claims.are_granted(s.claimed)]:
-            group = [s for s in group if s not in unclaimed]
-        for submission in (*conflicting, *unclaimed):
+        if without_oplocks := [s for s in group if not state.oplocks.are_granted(s.oplocks)]:
+            group = [s for s in group if s not in without_oplocks]
+        for submission in (*conflicting, *without_oplocks):
             self.counts["local_conflicts"] += 1
             submission.resolve(False)
         if not group:

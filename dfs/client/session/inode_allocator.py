@@ -117,7 +117,7 @@ class InodeAllocator:
         state = self._state
         if self._nursery and not (self._spare or self._nonce) and state.phase is SessionPhase.OPEN:
             # A new leader must not wait for a report of locks.
-            prefix = entries.REPORTS_ORPHANS + entries.KNOWS_CLAIMS
+            prefix = entries.REPORTS_ORPHANS + entries.KNOWS_OPLOCKS
             self._nonce = prefix + state.cluster.random.randbytes(16 - len(prefix))
             self._nursery.start_soon(self._reserve, state.generation)
 

@@ -16,7 +16,7 @@ commit therefore writes anything that a lease covers.
 A lease also protects its *path*: a change of a directory's name or permissions first ends all
 leases below that directory. A holder can therefore resolve the path to its lease without a request.
 
-`ClaimClient` and `SharedChanges` apply the rules of shared leases.
+`OplockClient` and `SharedChanges` apply the rules of shared leases.
 """
 
 import errno
@@ -28,9 +28,9 @@ from typing import TypeVar
 import trio
 
 from dfs.base.ids import ROOT_INO, Ino
-from dfs.client.session.claim_client import ClaimClient
 from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.lease_planner import SharedWish
+from dfs.client.session.oplock_client import OplockClient
 from dfs.client.session.own_leases import OwnLease
 from dfs.client.session.shared_changes import SharedChanges
 from dfs.client.session.state import SessionState
@@ -64,8 +64,8 @@ class LeaseGuard:
         self._subtrees = subtrees
         self._watcher = watcher
         self.leases_below = subtrees.below
-        self.claims = ClaimClient(state, subtrees, watcher)
-        self.shared = SharedChanges(state, subtrees, self.claims)
+        self.oplocks = OplockClient(state, subtrees, watcher)
+        self.shared = SharedChanges(state, subtrees, self.oplocks)
         self._coverage = LeaseCoverage(state.leases)
         self._now = state.clock.monotonic
         # Root -> a time before which the view has all that was acknowledged under leases on it.
@@ -145,8 +145,8 @@ class LeaseGuard:
             if state.active and (stale := self.unflushed(inos, began)):
                 await self._flush(stale)
                 return None
-            if self._table.shared and (claimed := self.claims.unflushed(txn.read, began)):
-                await self.claims.flush(claimed, set())
+            if self._table.shared and (unflushed := self.oplocks.unflushed(txn.read, began)):
+                await self.oplocks.flush(unflushed, set())
                 return None
             if not state.freshness.covers(began):
                 await state.wait_fresh(began + state.deadline, began)
@@ -185,18 +185,18 @@ class LeaseGuard:
         confirmed.update(inos)
         return True
 
-    async def confirm_with_claims(
+    async def confirm_with_oplocks(
         self, inos: Collection[Ino], confirmed: set[Ino], refresh: Callable[[], Awaitable[None]]
     ) -> bool:
-        """`confirm`, and flush other sessions' claims on these files and in these directories."""
+        """`confirm`, and flush other sessions' oplocks on these files and in these directories."""
         asked = False
         if self._table.shared:
-            if not (inos := [ino for ino in inos if not self.claims.holds_file(ino)]):
+            if not (inos := [ino for ino in inos if not self.oplocks.holds_file(ino)]):
                 return False
-            asked = await self.claims.flush(inos, confirmed)
+            asked = await self.oplocks.flush(inos, confirmed)
         asked = await self.confirm(inos, confirmed, refresh) or asked
         if asked and self._table.shared:  # A reply may have revealed the leases, or moved a file.
-            await self.claims.flush(inos, confirmed)
+            await self.oplocks.flush(inos, confirmed)
         return asked
 
     def _wanted_path(self) -> tuple[Ino, ...]:
@@ -371,15 +371,15 @@ class LeaseGuard:
             )
 
     async def end_lock_wait(self, inos: Collection[Ino]) -> None:
-        """Flush the claims that others have got on these files while a lock request was blocked."""
+        """Flush the oplocks that others have got on these files while a lock request waited."""
         await self._flush_locked(inos)
         with suppress(Missing):  # The next wait is counted instead.
             for ino in inos:
-                self.shared.note_lock_wait(self.claims.directory_of(ino))
+                self.shared.note_lock_wait(self.oplocks.directory_of(ino))
 
     async def _flush_locked(self, inos: Collection[Ino]) -> None:
         """The new owner of a lock must see what other sessions have closed."""
-        await self.claims.flush([ino for ino in inos if not self.claims.holds_file(ino)], set())
+        await self.oplocks.flush([ino for ino in inos if not self.oplocks.holds_file(ino)], set())
 
 
 def attempt(op: Callable[[Txn], T], txn: Txn) -> tuple[tuple[T] | None, DfsError | None]:

@@ -44,7 +44,7 @@ class LeaseHolder:
     def __init__(self, state: SessionState, follower: JournalFollower, *, delegate: bool) -> None:
         """Leases are requested only if `delegate` is true."""
         self.round_trips = 0  # that the lease would have saved since it was last requested
-        self.unclaimed_epoch = 0  # of a lease whose grant was lost and that must be returned
+        self.lost_grant_epoch = 0  # of a lease whose grant was lost and that must be returned
         self._wake = state.commit_wakeup.unpark_all
         self.subtrees = SubtreeLeases(state, follower, self._wake, ask=delegate)
         self._state = state
@@ -56,7 +56,7 @@ class LeaseHolder:
 
     def _on_opened(self) -> None:
         self.round_trips = 0
-        self.unclaimed_epoch = 0
+        self.lost_grant_epoch = 0
         self._request_at = 0.0
 
     # ------------------------------------------------------------------ renewal and recall
@@ -83,9 +83,9 @@ class LeaseHolder:
 
     def _note_without_lease(self, asked_at: float, status: LeaseStatus, *, flushed: bool) -> None:
         state = self._state
-        if self._is_recall(status) and not self.unclaimed_epoch:
+        if self._is_recall(status) and not self.lost_grant_epoch:
             # The reply to `vol.delegate` was lost or is late, and another session waits.
-            self.unclaimed_epoch = status.epoch
+            self.lost_grant_epoch = status.epoch
             self._wake()
         if flushed or status.holder in (0, state.sid):
             state.freshness.confirm(asked_at)
@@ -203,7 +203,7 @@ class LeaseHolder:
 
     def _begin(self, epoch: int, asked_at: float) -> None:
         state = self._state
-        self.unclaimed_epoch = 0
+        self.lost_grant_epoch = 0
         state.planner.forget_demands()
         row = Lease(sid=state.sid, root=ROOT_INO, write=True, epoch=epoch)
         self._leases.volume = OwnLease(row, state.clock.monotonic())
@@ -216,7 +216,7 @@ class LeaseHolder:
         """Return the lease of this epoch, retrying until the leader has answered."""
         state = self._state
         generation = state.generation
-        if self._leases.volume is not None:  # Otherwise it is the `unclaimed_epoch`.
+        if self._leases.volume is not None:  # Otherwise it is the `lost_grant_epoch`.
             self._leases.volume.enter(LeasePhase.RETURNING)
         attempt = 0
         while state.is_current(generation):
@@ -237,6 +237,6 @@ class LeaseHolder:
             state.freshness.invalidate()  # Other sessions may already have changed the volume.
             state.freshness.request_refresh()
             self._request_at = state.clock.monotonic() + REACQUIRE_DELAY
-            self.unclaimed_epoch = 0
+            self.lost_grant_epoch = 0
             state.lease.end()
             log.info("volume %s: returned the write lease", state.volume.hex())

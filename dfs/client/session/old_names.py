@@ -4,6 +4,7 @@ from typing import Any
 
 from dfs.base.clock import Clock
 from dfs.client.session.lease_guard import LeaseGuard
+from dfs.client.session.oplock_client import OplockClient
 from dfs.client.session.rights import InodeRights
 
 
@@ -48,6 +49,11 @@ class OldSessionNames:
 
     def _seconds_until(self, time: float) -> float:
         return max(0.0, time - self._clock.monotonic())
+
+    @property
+    def claims(self) -> OplockClient:
+        """`oplocks`."""
+        return self._guard.oplocks
 
     @property
     def fresh(self) -> bool:

@@ -19,7 +19,7 @@ class InodeRights:
     - `keeps_place`, `place_until`: `current` and `protected_until` for the names and permissions
       alone. A lease protects those for the directories above it too.
     - `pending_elsewhere`: another session may have changes that are not in the journal.
-    - `leased_elsewhere`: the same, but without the files that this session can claim. A change
+    - `leased_elsewhere`: the same, but without files whose oplock this session can get. A change
       would therefore have to end or join another session's lease.
     """
 

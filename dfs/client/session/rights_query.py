@@ -1,8 +1,8 @@
-"""Derives `InodeRights` from a session's leases and claims, and from the freshness of its view.
+"""Derives `InodeRights` from a session's leases and oplocks, and from the freshness of its view.
 
 Under an own lease, all rights follow from that lease. Otherwise each field is worked out when it is
-read. Some fields need the claims or the leases of other sessions, which would slow down every
-lookup that does not ask for them. Consulting a claim also counts as a use, and delays its release.
+read. Some fields need the oplocks or the leases of other sessions, which would slow down every
+lookup that does not ask for them. Consulting an oplock also counts as a use and delays its release.
 """
 
 from collections.abc import Sequence
@@ -135,9 +135,9 @@ class _UnleasedRights(_VolumeRights):
     def fresh(self) -> bool:
         state = self._state
         now = state.clock.monotonic()
-        unclaimed = state.leases.shared and not self.writable
+        without_oplocks = state.leases.shared and not self.writable
         try:
-            if unclaimed and self._guard.claims.unflushed(map(inode_key, self._inos), now):
+            if without_oplocks and self._guard.oplocks.unflushed(map(inode_key, self._inos), now):
                 return False
             return state.freshness.is_fresh and not self._guard.unflushed(self._inos, now)
         except Missing:
@@ -147,7 +147,7 @@ class _UnleasedRights(_VolumeRights):
     def writable(self) -> bool:
         if not self._state.leases.shared:
             return False
-        return all(map(self._guard.claims.holds_file, self._inos))
+        return all(map(self._guard.oplocks.holds_file, self._inos))
 
     @property
     def keeps_place(self) -> bool:
@@ -160,17 +160,17 @@ class _UnleasedRights(_VolumeRights):
 
     @property
     def pending_elsewhere(self) -> bool:
-        return self._is_foreign(claims=True)
+        return self._is_foreign(oplocks=True)
 
     @property
     def leased_elsewhere(self) -> bool:
-        return self._is_foreign(claims=False)
+        return self._is_foreign(oplocks=False)
 
-    def _is_foreign(self, *, claims: bool) -> bool:
+    def _is_foreign(self, *, oplocks: bool) -> bool:
         guard = self._guard
         try:
             for ino in self._inos if self._state.leases.shared else ():
-                if guard.claims.is_foreign(ino, claims=claims):
+                if guard.oplocks.is_foreign(ino, oplocks=oplocks):
                     return True
             return super().leased_elsewhere or bool(guard.foreign_writers(self._inos))
         except Missing:  # The view cannot tell which leases cover the inodes.

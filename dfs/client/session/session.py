@@ -96,7 +96,7 @@ class Session(OldSessionNames):
         self._holder = LeaseHolder(state, self._follower, delegate=delegate)
         self._watcher = Watcher(state, self._follower, self._holder, name, force=force)
         self._guard = LeaseGuard(state, self._holder.subtrees, self._watcher)
-        self.claims = self._guard.claims
+        self.oplocks = self._guard.oplocks
         self._rights = RightsQuery(state, self._guard)
         self._committer = Committer(state, self._follower, self._holder)
         self.locks = LockClient(state, self._follower, self._guard, self._committer)
@@ -380,18 +380,25 @@ class Session(OldSessionNames):
             return
         await self._guard.refresh(inos, self._holder.refresh)
         if self._table.shared:
-            await (self.claims.flush(inos, set()) if inos else self.claims.flush_all())
+            await (self.oplocks.flush(inos, set()) if inos else self.oplocks.flush_all())
 
     async def confirm(
-        self, inos: Collection[int], confirmed: set[int], *, claims: bool = True
+        self,
+        inos: Collection[int],
+        confirmed: set[int],
+        *,
+        oplocks: bool = True,
+        claims: bool | None = None,  # COMPAT(0.4): the released name of `oplocks`
     ) -> bool:
         """`refresh` inodes outside the own leases, unless an earlier request of the call did so.
 
         `confirmed` collects the inodes of the call's requests. Returns whether one was needed.
-        Without `claims`, the view may lack others' changes within shared directories.
+        Without `oplocks`, the view may lack others' changes within shared directories.
         """
+        if claims is not None:
+            oplocks = claims
         self._feed.warmup.note_used(inos)
-        confirm = self._guard.confirm_with_claims if claims else self._guard.confirm
+        confirm = self._guard.confirm_with_oplocks if oplocks else self._guard.confirm
         return await confirm(inos, confirmed, self._holder.refresh)
 
     def note_unleased_read(self, *inos: int, passing: bool = False) -> None:
@@ -416,7 +423,7 @@ class Session(OldSessionNames):
 
         Without arguments, the result is for the whole volume. `fresh` then says only that the view
         has the journal, and `leased_elsewhere` that another session holds the write lease on `/`.
-        The call counts as a use of the leases and claims on the inodes, which keeps them.
+        The call counts as a use of the leases and oplocks on the inodes, which keeps them.
         """
         return self._rights.ask(inos)
 
@@ -436,7 +443,7 @@ class Session(OldSessionNames):
         while left:
             try:
                 roots = self._guard.roots(left[-1]) if self._table.partitioned else None
-                shared = self.claims.directory_of(left[-1])
+                shared = self.oplocks.directory_of(left[-1])
             except Missing as e:
                 await self._follower.fetch(e.hashes)
             else:
@@ -454,7 +461,7 @@ class Session(OldSessionNames):
     @property
     def awaits_holder(self) -> bool:
         """Whether an operation waits for another session that holds a lease."""
-        return self._watcher.awaits_holder or self.claims.waiting > 0
+        return self._watcher.awaits_holder or self.oplocks.waiting > 0
 
     @property
     def added_usage(self) -> tuple[int, int]:
@@ -695,8 +702,9 @@ class Session(OldSessionNames):
             "opens": self.generation,
             "delegation": self._lease.epoch,
             "subtree_leases": len(self._leases.subtrees),
-            "shared_leases": sum(map(self.claims.is_holder, self._table.shared)),
-            "claims": self.claims.granted,
+            "shared_leases": sum(map(self.oplocks.is_holder, self._table.shared)),
+            "oplocks": self.oplocks.granted,
+            "claims": self.oplocks.granted,  # COMPAT(0.4)
             "pending": self._lease.pending_bytes,
             "fetched": self._feed.fetched,
             "warmed": self._feed.warmup.fetched,

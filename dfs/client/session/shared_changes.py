@@ -1,12 +1,12 @@
-"""Transactions in shared directories: rules 1 and 2 of `metadata/leader/CLAIMS.md`."""
+"""Transactions in shared directories: rules 1 and 2 of `metadata/leader/OPLOCKS.md`."""
 
 from collections.abc import Collection
 from stat import S_ISGID, S_ISUID
 
 from dfs.base.ids import Ino
-from dfs.client.session.claim_client import ClaimClient
 from dfs.client.session.lease_planner import SharedWish
-from dfs.client.session.own_claims import Claimed
+from dfs.client.session.oplock_client import OplockClient
+from dfs.client.session.own_oplocks import HeldOplocks
 from dfs.client.session.state import SessionState
 from dfs.client.session.subtree_leases import SubtreeLeases
 from dfs.volume import effects as fx
@@ -31,12 +31,12 @@ MAX_DEFICIT = 8  # in the same unit; a lease that has cost more than it saved by
 
 
 class SharedChanges:
-    """Decides whether a transaction is local, needs claims, or must end the shared leases.
+    """Decides whether a transaction is local, needs oplocks, or must end the shared leases.
 
     All methods raise `Missing`.
     """
 
-    def __init__(self, state: SessionState, subtrees: SubtreeLeases, client: ClaimClient) -> None:
+    def __init__(self, state: SessionState, subtrees: SubtreeLeases, client: OplockClient) -> None:
         self._state = state
         self._table = state.leases
         self._subtrees = subtrees
@@ -51,15 +51,15 @@ class SharedChanges:
     def apply_locally(
         self, txn: TrackedTxn, written: list[bytes], inos: set[Ino], oldest: int
     ) -> bool:
-        """Apply an operation that touches `inos`, if it stays within this session's claims."""
+        """Apply an operation that touches `inos`, if it stays within this session's oplocks."""
         state = self._state
         now = self._now()
         found = footprint(self._table, state.view, txn.read + written, inos)
-        if found.outside or found.scanned or not found.claims:
+        if found.outside or found.scanned or not found.oplocks:
             return False
-        keys = [*found.claims, *filter(txn.changes.__contains__, found.absent)]
+        keys = [*found.oplocks, *filter(txn.changes.__contains__, found.absent)]
         directories = found.directories | (self._table.shared.keys() & inos)
-        if not (state.claims.holds(keys, now) and all(map(self._subtrees.shares, directories))):
+        if not (state.oplocks.holds(keys, now) and all(map(self._subtrees.shares, directories))):
             return False
         if _gives_privileges(txn, written) or (sums := self._sums(txn, written)) is None:
             return False
@@ -116,7 +116,7 @@ class SharedChanges:
     def note_lock_wait(self, directory: Ino) -> None:
         """Return the lease if the session often waits for locks on the directory's files.
 
-        Each new owner of such a lock must also fetch the claim, while the other sessions wait.
+        Each new owner of such a lock must also fetch the oplock, while the other sessions wait.
         """
         if self._subtrees.shares(directory):
             deficit = self._deficits.pop(directory, 0) + LOCK_WAIT_COST
@@ -135,7 +135,7 @@ class SharedChanges:
     def obstacles(self, txn: Txn) -> set[Ino]:
         """The directories whose shared leases must end before the transaction."""
         found = self._footprint(txn)
-        if len(found.claims) > MAX_KEYS:
+        if len(found.oplocks) > MAX_KEYS:
             return found.directories
         altered = inodes_in(effect[1] for effect in txn.effects if not _commutes(effect))
         altered = (altered & self._table.shared.keys()) - _with_changed_names(txn)
@@ -148,23 +148,23 @@ class SharedChanges:
         active = self._versions.get(directory) != self._state.view.get(items.inode_key(directory))
         return active and self._subtrees.may_share(directory)
 
-    async def claims_for(self, txn: Txn) -> Claimed | None:
-        """The claims of a transaction without `obstacles`, at once; None after waiting for some."""
+    async def oplocks_for(self, txn: Txn) -> HeldOplocks | None:
+        """The oplocks of a transaction without `obstacles`, at once; None after a wait for some."""
         state, found = self._state, self._footprint(txn)
         for directory in found.directories:
             if directory not in self._subtrees.own:
                 await self._subtrees.join(directory)
                 return None
-        claimed = state.claims.find(found.claims, self._now())
-        if claimed is None:
-            keys = (*found.claims, *found.absent)[:MAX_KEYS]
-            await self._client.request(keys, claim=True, keep=True)
+        oplocks = state.oplocks.find(found.oplocks, self._now())
+        if oplocks is None:
+            keys = (*found.oplocks, *found.absent)[:MAX_KEYS]
+            await self._client.request(keys, acquire=True, keep=True)
             return None
         self._note_use(found.directories)
-        self._client.note_done(claimed)
+        self._client.note_done(oplocks)
         # A file that moves into a shared directory meanwhile must cause a conflict.
         txn.keys.update(dict.fromkeys(map(items.inode_key, inodes_in(e[1] for e in txn.effects))))
-        return claimed
+        return oplocks
 
     def plan(self, txn: Txn) -> None:
         """Request a shared lease where this session keeps changing names beside others."""

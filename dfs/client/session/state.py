@@ -16,8 +16,8 @@ from dfs.client.session.freshness import Freshness
 from dfs.client.session.hooks import SessionHooks
 from dfs.client.session.lease_planner import LeasePlanner
 from dfs.client.session.open_sessions import OpenSessions
-from dfs.client.session.own_claims import OwnClaims
 from dfs.client.session.own_leases import OwnLeases
+from dfs.client.session.own_oplocks import OwnOplocks
 from dfs.client.session.recovery import LastCommit, SessionRecovery
 from dfs.client.session.router import VolumeRouter
 from dfs.client.session.stranded import HeldLock, ReintegrationResult, StrandedChanges
@@ -82,7 +82,7 @@ class SessionState:
         self.own_leases = OwnLeases(self.hooks, self.commit_wakeup.unpark_all)
         self.freshness = Freshness(cluster.clock, self.own_leases)
         self.lease = WriteLease()
-        self.claims = OwnClaims(self.lease)
+        self.oplocks = OwnOplocks(self.lease)
         self.leases = LeaseTable()  # of all sessions, as of the view; `JournalFollower` writes it
         self.planner = LeasePlanner(self.leases)
         self.open_sessions = OpenSessions()

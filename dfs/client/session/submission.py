@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Iterable
 
 from dfs.client.session.commit_trace import CommitTrace
-from dfs.client.session.own_claims import Claimed
+from dfs.client.session.own_oplocks import HeldOplocks
 from dfs.system.future import ResultWaiter
 from dfs.volume import commitsize
 from dfs.volume import effects as fx
@@ -18,7 +18,7 @@ PER_READ = 20  # estimated bytes per key read
 class Submission(ResultWaiter):
     """A transaction that waits for its result: True if committed, False after a conflict."""
 
-    __slots__ = ("after_op", "claimed", "groups", "kept", "keys", "oldest", "size", "trace", "txn")
+    __slots__ = ("after_op", "groups", "kept", "keys", "oldest", "oplocks", "size", "trace", "txn")
 
     def __init__(
         self,
@@ -27,12 +27,12 @@ class Submission(ResultWaiter):
         *,
         kept: bool = False,
         trace: CommitTrace | None = None,
-        claimed: Claimed | None = None,
+        oplocks: HeldOplocks | None = None,
     ) -> None:
         """See `Session.transact` for the arguments. Raises `TooLarge` if no commit can hold it."""
         super().__init__()
         self.after_op = 0  # the last local operation before it; set by `Committer.submit`
-        self.claimed = claimed or {}  # what it needs in shared directories
+        self.oplocks = oplocks or {}  # what it needs in shared directories
         self.kept = kept
         self.trace = trace
         self.txn = txn

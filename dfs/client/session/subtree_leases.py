@@ -87,9 +87,9 @@ class SubtreeLeases:
         now = self._now()
         self._leases.subtrees = {row.root: known.get(row) or OwnLease(row, now) for row in rows}
         if any(row.shared and row not in rows for row in known):
-            state.claims.clear()
+            state.oplocks.clear()
         elif any(row.shared and row not in known for row in rows):
-            state.claims.distrust()
+            state.oplocks.distrust()
         lease.slack = min(1 + 2 * len(table.writers.keys() - {state.sid}), MAX_SLACK)
         epoch = table.writers.get(state.sid, 0) if table.partitioned else 0
         if lease.partial and epoch != lease.epoch:
@@ -106,7 +106,7 @@ class SubtreeLeases:
             self._leases.subtrees = {}
             self.wish = None
             self.echo = ()
-            self._state.claims.clear()
+            self._state.oplocks.clear()
 
     def shares(self, directory: Ino) -> bool:
         """Whether a shared lease on this directory may serve an operation now."""
@@ -142,7 +142,7 @@ class SubtreeLeases:
         if not state.recovery.redone:
             return  # The predecessor's acknowledged changes are not in the view yet.
         if ticket and self.echo[:1] != (ticket,):
-            state.claims.note_ticket(now)
+            state.oplocks.note_ticket(now)
             self.echo = ticket, state.lease.hurry()
             self._wake()
         for root, want, need in needs:
@@ -169,10 +169,10 @@ class SubtreeLeases:
                 self._leases.release(own)
 
     def answer(self) -> tuple[int, ...]:
-        """The `echo` of the next `vol.tail`, with the release of claims."""
+        """The `echo` of the next `vol.tail`, with the release of oplocks."""
         if self._state.sid not in self._state.leases.sharers:
             return self.echo
-        return *(self.echo or (0, 0)), *self._state.claims.report(self._now())
+        return *(self.echo or (0, 0)), *self._state.oplocks.report(self._now())
 
     def _ancestry(self, ino: Ino) -> tuple[Ino, ...]:
         with suppress(Missing):  # The next recall then narrows the lease further.

@@ -14,7 +14,7 @@ from dfs.client.session.follower import JournalFollower
 from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.lease_guard import LeaseGuard
 from dfs.client.session.lease_holder import LeaseHolder
-from dfs.client.session.own_claims import Claimed
+from dfs.client.session.own_oplocks import HeldOplocks
 from dfs.client.session.state import SessionState
 from dfs.client.session.submission import Submission
 from dfs.errors import DfsError, FsError, Outdated
@@ -102,12 +102,12 @@ class TransactionRunner:
                 txn.effects.clear()
             if txn.effects and self._state.mode != "rw" and not sets_limits(txn.effects):
                 raise FsError("volume is mounted read-only", errno.EROFS)
-            if (claimed := await self._make_way(txn, give_up)) is None:
+            if (oplocks := await self._make_way(txn, give_up)) is None:
                 continue
             trace = sent
             if trace is None and txn.effects:
                 trace = lease.recorder.trace_next_commit() or CommitTrace()
-            submission = Submission(txn, oldest, kept=kept, trace=trace, claimed=claimed)
+            submission = Submission(txn, oldest, kept=kept, trace=trace, oplocks=oplocks)
             self._committer.submit(submission)
             if await self._wait_for_result(submission, give_up):
                 if error is not None:
@@ -168,8 +168,8 @@ class TransactionRunner:
             self._committer.wake()
         return done
 
-    async def _make_way(self, txn: Txn, give_up: float) -> Claimed | None:
-        """The claims with which `txn` may be submitted. None: this has waited, so it runs again."""
+    async def _make_way(self, txn: Txn, give_up: float) -> HeldOplocks | None:
+        """The oplocks with which to submit `txn`. None: this has waited, so it runs again."""
         state = self._state
         if not state.leases_known:
             if outdated := self._state.leases.partitioned:
@@ -181,14 +181,14 @@ class TransactionRunner:
                     raise state.router.no_quorum(self._state.deadline)
                 await self._guard.clear(obstacles, give_up, self._committer.stall.check)
                 return None
-            claimed = await self._guard.shared.claims_for(txn) if state.leases.shared else {}
+            oplocks = await self._guard.shared.oplocks_for(txn) if state.leases.shared else {}
         except Missing as e:
             await self._follower.fetch(e.hashes)
             return None
-        if claimed is None and self._clock.monotonic() > give_up:
+        if oplocks is None and self._clock.monotonic() > give_up:
             raise state.router.no_quorum(state.deadline)
         txn.keys[items.LEASES_KEY] = None
-        return claimed
+        return oplocks
 
     def run_nowait(self, op: Callable[[Txn], T], oldest: int, *, settling: bool) -> tuple[T] | None:
         """See `Session.transact_nowait`."""

@@ -174,7 +174,7 @@ class Watcher:
         """Retry the open request; returns the send time of the answered attempt, and the reply."""
         state, router = self._state, self._state.router
         if not self._nonce:  # Otherwise reuse it, to find a session that the last request opened.
-            prefix = entries.REPORTS_LOCKS + entries.KNOWS_CLAIMS
+            prefix = entries.REPORTS_LOCKS + entries.KNOWS_OPLOCKS
             self._nonce = prefix + state.cluster.random.randbytes(16 - len(prefix))
             state.recovery.before_open(self._nonce)
         nonce, mode = self._nonce, self._mode
@@ -463,7 +463,7 @@ class Watcher:
                 return await send("vol.tail", args, timeout=timeout + waits - wait, waits=waits)
             except UnknownMethod:  # COMPAT(0.1), COMPAT(0.2)
                 self._note_unknown("vol.tail")
-            except InvalidArgument:  # COMPAT(0.3): the node does not accept a release of claims.
+            except InvalidArgument:  # COMPAT(0.3): the node does not accept a release of oplocks.
                 if state.sid in state.leases.sharers:
                     state.lose("a replica was downgraded to a release without shared leases")
                 raise

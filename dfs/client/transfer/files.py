@@ -58,7 +58,7 @@ class FileSync:
         self._copies = ScratchMap[bytes, TreeEntry](scratch)  # by the key of the original
         self._turns = WeakValueDictionary[bytes, trio.Lock]()  # likewise
         self._linked = ScratchMap[bytes, bytes](scratch)  # those keys, by the path of the copy
-        self._claimed = ScratchSet[bytes](scratch)  # kept target files that have several names
+        self._reused = ScratchSet[bytes](scratch)  # kept target files that have several names
         rate = job.options.bandwidth
         self._limit = BandwidthLimit(rate) if rate else None
         self._piece = min(PIECE, 1 << (rate // 4).bit_length()) if rate else PIECE
@@ -277,9 +277,9 @@ class FileSync:
             wanted = attributes.wanted(copy.kind, source, present, surroundings)
         if copy.nlink > 1:
             # Its other names may be files that only the target has, or copies of other originals.
-            if copy.key in self._claimed or adds_readers(wanted.permissions, present.permissions):
+            if copy.key in self._reused or adds_readers(wanted.permissions, present.permissions):
                 return False
-            self._claimed.add(copy.key)
+            self._reused.add(copy.key)
         if not differs:
             job.totals.unchanged += 1
             return True

@@ -107,8 +107,8 @@ class Gatekeeper:
 
     async def authenticate(self, head: RequestHead) -> S3Caller:
         """Return the sender of a request; raises `S3Error`."""
-        claim = sigv4.parse(head, self._clock.time_ns() / 1e9)
-        return await self._identify(head, claim, partial(sigv4.verify, head))
+        stated = sigv4.parse(head, self._clock.time_ns() / 1e9)
+        return await self._identify(head, stated, partial(sigv4.verify, head))
 
     async def authenticate_form(self, fields: Mapping[str, str], peer: str) -> S3Caller:
         """Return the signer of a form whose policy allows these fields; raises `S3Error`."""
@@ -117,22 +117,22 @@ class Gatekeeper:
             for name, value in fields.items()
             if name in ("content-md5", "x-amz-content-sha256") or name.startswith(HEADER_PREFIX)
         ]
-        head, claim = RequestHead("POST", b"", digests, peer), sigv4.parse_form(fields)
-        caller = await self._identify(head, claim, partial(sigv4.verify_form, fields))
+        head, stated = RequestHead("POST", b"", digests, peer), sigv4.parse_form(fields)
+        caller = await self._identify(head, stated, partial(sigv4.verify_form, fields))
         caller.require_policy(fields, self._clock.time_ns() / 1e9)
         return caller
 
     async def _identify(
         self,
         head: RequestHead,
-        claim: sigv4.SignatureClaim,
-        verify: Callable[[sigv4.SignatureClaim, str], sigv4.SignatureChain],
+        stated: sigv4.SignatureFields,
+        verify: Callable[[sigv4.SignatureFields, str], sigv4.SignatureChain],
     ) -> S3Caller:
         """Failures are audited only for existing keys, so port scanners cannot fill the log."""
         now = self._clock.time_ns()
-        key, grants = await self._keys.find(claim.key_id)
+        key, grants = await self._keys.find(stated.key_id)
         try:
-            chain = verify(claim, key.secret)
+            chain = verify(stated, key.secret)
             return S3Caller(head, chain, key, _current(key, grants, now), self._audit)
         except S3Error as e:
             if self._audit is not None:

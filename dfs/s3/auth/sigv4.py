@@ -31,7 +31,7 @@ _BAD_QUERY = "AuthorizationQueryParametersError"
 
 
 @dataclass(frozen=True, slots=True)
-class SignatureClaim:
+class SignatureFields:
     """What a request states about its signature."""
 
     key_id: str
@@ -45,22 +45,22 @@ class SignatureClaim:
 class SignatureChain:
     """Verifies the signatures of one request. That of a chunk also covers the one before it."""
 
-    def __init__(self, claim: SignatureClaim, secret: str) -> None:
-        self._claim = claim
-        self._previous = claim.signature
+    def __init__(self, stated: SignatureFields, secret: str) -> None:
+        self._stated = stated
+        self._previous = stated.signature
         self._key = f"AWS4{secret}".encode()
-        for part in claim.scope.split("/"):
+        for part in stated.scope.split("/"):
             self._key = hmac.digest(self._key, part.encode(WIRE), "sha256")
 
     def signs_request(self, canonical: str) -> bool:
-        """Whether the claimed signature is that of this canonical request."""
+        """Whether the stated signature is that of this canonical request."""
         digest = hashlib.sha256(canonical.encode(WIRE)).hexdigest()
-        return self._matches(self._claim.signature, ALGORITHM, digest)
+        return self._matches(self._stated.signature, ALGORITHM, digest)
 
     def signs_policy(self, policy: str) -> bool:
-        """Whether the claimed signature is that of a form's policy."""
+        """Whether the stated signature is that of a form's policy."""
         expected = hmac.digest(self._key, policy.encode(), "sha256").hex()
-        return hmac.compare_digest(expected.encode(), self._claim.signature.encode())
+        return hmac.compare_digest(expected.encode(), self._stated.signature.encode())
 
     def verify_chunk(self, signature: str, sha256: str) -> None:
         """Check the signature of the next chunk, given the chunk's digest; raises `S3Error`."""
@@ -80,13 +80,13 @@ class SignatureChain:
         self._previous = signature
 
     def _matches(self, signature: str, algorithm: str, *lines: str) -> bool:
-        text = "\n".join((algorithm, self._claim.stamp, self._claim.scope, *lines))
+        text = "\n".join((algorithm, self._stated.stamp, self._stated.scope, *lines))
         expected = hmac.digest(self._key, text.encode(WIRE), "sha256").hex()
         return hmac.compare_digest(expected.encode(), signature.encode(WIRE))
 
 
-def parse(head: RequestHead, now: float) -> SignatureClaim:
-    """Return the claim of a request that is valid at `now` (Unix time); raises `S3Error`."""
+def parse(head: RequestHead, now: float) -> SignatureFields:
+    """Return the signature of a request that is valid at `now` (Unix time); raises `S3Error`."""
     query = dict(head.query)
     in_header = "authorization" in head.headers
     in_query = not query.keys().isdisjoint(("X-Amz-Algorithm", "X-Amz-Signature", "AWSAccessKeyId"))
@@ -97,32 +97,32 @@ def parse(head: RequestHead, now: float) -> SignatureClaim:
             "AccessDenied",
             "The request is not signed. Create an access key with `dfs user key add`.",
         )
-    claim = _from_header(head, now) if in_header else _from_query(head, query, now)
+    stated = _from_header(head, now) if in_header else _from_query(head, query, now)
     if head.headers.get("x-amz-security-token") or query.get("X-Amz-Security-Token"):
         raise S3Error("InvalidToken", "Session tokens are not supported. Unset AWS_SESSION_TOKEN.")
     # Otherwise the holder of a presigned upload URL could, for example, turn it into a copy.
     required = {"host", *(name for name in head.headers if name.startswith("x-amz-"))}
-    if unsigned := required - {*claim.signed_headers, _PAYLOAD_HEADER}:
+    if unsigned := required - {*stated.signed_headers, _PAYLOAD_HEADER}:
         raise S3Error(
             "AccessDenied", f"These headers must be signed: {', '.join(sorted(unsigned))}."
         )
-    return claim
+    return stated
 
 
-def verify(head: RequestHead, claim: SignatureClaim, secret: str) -> SignatureChain:
+def verify(head: RequestHead, stated: SignatureFields, secret: str) -> SignatureChain:
     """Check a request's signature, and return the verifier for its body; raises `S3Error`."""
     pairs = sorted((_escape(k), _escape(v)) for k, v in head.query if k != "X-Amz-Signature")
     after_path = (
         "&".join(map("=".join, pairs)),
         *(
             f"{name}:{_BLANKS.sub(' ', head.headers.get(name, ''))}"
-            for name in claim.signed_headers
+            for name in stated.signed_headers
         ),
         "",
-        ";".join(claim.signed_headers),
-        claim.payload,
+        ";".join(stated.signed_headers),
+        stated.payload,
     )
-    chain = SignatureChain(claim, secret)
+    chain = SignatureChain(stated, secret)
     # Some clients sign the path as they send it, even if that is not its canonical form.
     canonical = "/".join(_escape(unquote(part, WIRE)) for part in head.path.split("/"))
     for path in (canonical, head.path):
@@ -135,8 +135,8 @@ def verify(head: RequestHead, claim: SignatureClaim, secret: str) -> SignatureCh
     )
 
 
-def parse_form(fields: Mapping[str, str]) -> SignatureClaim:
-    """Return the claim of a form, whose policy says how long it is valid; raises `S3Error`."""
+def parse_form(fields: Mapping[str, str]) -> SignatureFields:
+    """Return the signature of a form, whose policy says how long it is valid; raises `S3Error`."""
     if "policy" not in fields:
         raise S3Error("AccessDenied", "The form is not signed: it needs the field `policy`.")
     _check_algorithm(fields.get("x-amz-algorithm", ""))
@@ -151,12 +151,12 @@ def parse_form(fields: Mapping[str, str]) -> SignatureClaim:
             " KEY_ID/DATE/REGION/s3/aws4_request.",
         )
     stamp, signature = fields.get("x-amz-date", ""), fields["x-amz-signature"]
-    return SignatureClaim(credential[1], credential[2], stamp, (), signature, UNSIGNED_PAYLOAD)
+    return SignatureFields(credential[1], credential[2], stamp, (), signature, UNSIGNED_PAYLOAD)
 
 
-def verify_form(fields: Mapping[str, str], claim: SignatureClaim, secret: str) -> SignatureChain:
+def verify_form(fields: Mapping[str, str], stated: SignatureFields, secret: str) -> SignatureChain:
     """Check the signature of a form's policy; raises `S3Error`."""
-    chain = SignatureChain(claim, secret)
+    chain = SignatureChain(stated, secret)
     if not chain.signs_policy(fields["policy"]):
         raise S3Error(
             "SignatureDoesNotMatch",
@@ -165,7 +165,7 @@ def verify_form(fields: Mapping[str, str], claim: SignatureClaim, secret: str) -
     return chain
 
 
-def _from_header(head: RequestHead, now: float) -> SignatureClaim:
+def _from_header(head: RequestHead, now: float) -> SignatureFields:
     algorithm, _, rest = head.headers["authorization"].partition(" ")
     _check_algorithm(algorithm)
     fields = {k: v for k, _, v in (field.strip().partition("=") for field in rest.split(","))}
@@ -184,10 +184,10 @@ def _from_header(head: RequestHead, now: float) -> SignatureClaim:
             f"The time of the request differs from the gateway's by {skew:.0f} seconds, but the"
             f" limit is {MAX_SKEW}. Synchronize the clocks.",
         )
-    return _claim(head, fields, signed_at, _BAD_HEADER)
+    return _signature_fields(head, fields, signed_at, _BAD_HEADER)
 
 
-def _from_query(head: RequestHead, query: dict[str, str], now: float) -> SignatureClaim:
+def _from_query(head: RequestHead, query: dict[str, str], now: float) -> SignatureFields:
     _check_algorithm(query.get("X-Amz-Algorithm", ""))
     try:
         fields = {name: query[f"X-Amz-{name}"] for name in (*_FIELDS, "Date", "Expires")}
@@ -201,12 +201,12 @@ def _from_query(head: RequestHead, query: dict[str, str], now: float) -> Signatu
         raise S3Error("AccessDenied", "The presigned URL is not valid yet. Check the clocks.")
     if age > int(fields["Expires"]):
         raise S3Error("AccessDenied", "The presigned URL has expired. Ask for a new one.")
-    return _claim(head, fields, signed_at, _BAD_QUERY)
+    return _signature_fields(head, fields, signed_at, _BAD_QUERY)
 
 
-def _claim(
+def _signature_fields(
     head: RequestHead, fields: dict[str, str], signed_at: dt.datetime, code: str
-) -> SignatureClaim:
+) -> SignatureFields:
     stamp = signed_at.strftime(_STAMP_FORMAT)
     credential = _CREDENTIAL.fullmatch(fields["Credential"])
     if credential is None or not credential[2].startswith(stamp[:8]):
@@ -215,7 +215,7 @@ def _claim(
     if len(set(names)) < len(names):  # repeats would multiply the size of the canonical request
         raise S3Error(code, "SignedHeaders must name each header only once.")
     payload = head.headers.get(_PAYLOAD_HEADER, UNSIGNED_PAYLOAD)
-    return SignatureClaim(credential[1], credential[2], stamp, names, fields["Signature"], payload)
+    return SignatureFields(credential[1], credential[2], stamp, names, fields["Signature"], payload)
 
 
 def _check_algorithm(algorithm: str) -> None:

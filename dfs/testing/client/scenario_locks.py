@@ -22,7 +22,7 @@ from typing import Any
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.filelocks import FileLocks, LockClaim
+from dfs.client.data.filelocks import FileLocks, LockSpec
 from dfs.client.data.handles import FileHandle
 from dfs.client.filesystem import FileSystem
 from dfs.client.reintegration.crash import AfterConflict
@@ -143,23 +143,21 @@ class LockingProgram:
         attr = await fs.lookup(ROOT_INO, name)
         handle = await fs.open(attr.ino, writable=True)
         shared = random.random() < 0.3
-        claim = LockClaim(self.owner, flock, at, at + SIZE - 1)
+        spec = LockSpec(self.owner, flock, at, at + SIZE - 1)
         try:
             with trio.move_on_after(random.choice((0.05, 60))) as timeout_scope:
-                await fs.lock(handle, claim, shared=shared, wait=random.random() < 0.7)
+                await fs.lock(handle, spec, shared=shared, wait=random.random() < 0.7)
             if timeout_scope.cancelled_caught:
                 self.history.counts["interrupted"] += 1
                 return
             self.history.counts["local"] += fs.session.locks.answers_locally(
                 fs.handles.file(handle).file.ino
             )
-            await self.use(record, handle, claim, shared=shared)
+            await self.use(record, handle, spec, shared=shared)
         finally:
             await fs.release(handle)
 
-    async def use(
-        self, record: LockedRecord, handle: int, claim: LockClaim, *, shared: bool
-    ) -> None:
+    async def use(self, record: LockedRecord, handle: int, spec: LockSpec, *, shared: bool) -> None:
         """Check a locked record, change it if the lock is exclusive, and unlock it."""
         fs, random, history = self.fs, self.random, self.history
         if fs.session.fresh and record.is_owned(shared=shared):
@@ -168,7 +166,7 @@ class LockingProgram:
         record.owners.append(mine)
         try:
             await trio.sleep(random.choice((0, 0, 0.02, 0.5, 3)) * random.random())
-            found = bytes(await fs.read(handle, claim.start, SIZE))
+            found = bytes(await fs.read(handle, spec.start, SIZE))
             possible = record.possible(fs, history.dead)
             if found not in possible:
                 history.violations.append(
@@ -180,13 +178,13 @@ class LockingProgram:
             if not shared:
                 new = history.new()
                 record.values.add(new)
-                await fs.write(handle, claim.start, new)
+                await fs.write(handle, spec.start, new)
                 await trio.sleep(random.choice((0, 0, 0.5, 3)) * random.random())
         finally:
             record.owners.remove(mine)
         if not shared and fs.session.statistics()["delegation"]:
             record.before.setdefault((fs, fs.session.generation), set()).add(found)
-        await fs.unlock(handle, claim)
+        await fs.unlock(handle, spec)
         if not shared and record.values == {found, new}:
             record.values = {new}
         history.counts["shared" if shared else "exclusive"] += 1

@@ -26,7 +26,7 @@ from unittest import mock
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.data.write_errors import WriteErrors
 from dfs.client.filesystem import FileSystem
 from dfs.client.reintegration import merge, replay
@@ -220,20 +220,20 @@ class _Run:
         for step in range(6):  # The leader moves to the machine of the lease holder.
             await trio.sleep(0.5)
             await fs.setattr(attr.ino, mtime=step)
-        await fs.lock(handle, claim := LockClaim(handle, flock=True))
-        await fs.unlock(handle, claim)
+        await fs.lock(handle, spec := LockSpec(handle, flock=True))
+        await fs.unlock(handle, spec)
         await fs.release(handle)
         await trio.sleep(5)
 
     async def _write_while_cut_off(self) -> None:
         fs, random = self.writer, self.random
         attr, handle = await fs.create(self.top, b"lock", 0o644)
-        claim = LockClaim(handle, flock=True)
+        spec = LockSpec(handle, flock=True)
         self.lock_file = attr.ino
         while not fs.session.locks.answers_locally(attr.ino):  # It is lent with a stable lease.
             await _change(fs, self.private, random)
-            await fs.lock(handle, claim)
-            await fs.unlock(handle, claim)
+            await fs.lock(handle, spec)
+            await fs.unlock(handle, spec)
             await trio.sleep(0.3)
         self.trace.subtree_lease = not fs.session.commits_locally
         self.cut_off()
@@ -241,7 +241,7 @@ class _Run:
         for step in range(random.randint(5, 40)):
             if step == lock_at:
                 self.before_lock = await _walk(fs, self.top)
-                await fs.lock(handle, claim)
+                await fs.lock(handle, spec)
             await _change(fs, random.choice((self.private, self.contested)), random)
             if random.random() < 0.1:
                 fs.session.start_sync()
@@ -268,7 +268,7 @@ class _Run:
         is_first_visit = not self.trace.interruptions and not self.interrupted
         if is_first_visit and (b"lock",) in tree and random.random() < 0.5:
             handle = await fs.open(self.lock_file)
-            await fs.lock(handle, LockClaim(handle, flock=True))
+            await fs.lock(handle, LockSpec(handle, flock=True))
             await fs.release(handle)
             self.rival_locked = True
         self.rival_left = await _walk(fs, self.top)

@@ -20,8 +20,8 @@ from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import Session
 from dfs.cluster.map import METADATA
 from dfs.errors import DfsError, FsError
-from dfs.testing.client.claim_mutants import MUTANTS, broken
 from dfs.testing.client.lease_audit import JournalAudit, Journals, recorded_journals
+from dfs.testing.client.oplock_mutants import MUTANTS, broken
 from dfs.testing.client.spool_calls import ANSWERS, RecordingMount
 from dfs.testing.client.spool_history import SpoolHistory
 from dfs.testing.client.spool_programs import READERS, Spool, SpoolPrograms, choose_programs
@@ -54,7 +54,7 @@ class SpoolTrace:
     """The results of one run."""
 
     violations: list[str] = field(default_factory=list)
-    claims: int = 0  # granted to the mount processes that were alive at the end
+    oplocks: int = 0  # granted to the mount processes that were alive at the end
     history: SpoolHistory = field(default_factory=SpoolHistory)
     audit: JournalAudit = field(default_factory=JournalAudit)
 
@@ -174,7 +174,7 @@ async def _judge(run: _Run) -> None:
         await session.refresh()
         await session.commit_pending()
         alive.add(session.sid)
-        found.claims += session.statistics()["claims"]
+        found.oplocks += session.statistics()["oplocks"]
         if session.generation > 1 and not client.disturbed:
             found.violations.append(f"D5: {client.name} lost its session")
     found.violations += found.history.violations(alive)

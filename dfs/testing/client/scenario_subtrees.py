@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.filesystem import FileSystem
 from dfs.client.registry import open_volume_by_name
 from dfs.client.reintegration.crash import AfterConflict
@@ -257,8 +257,8 @@ class _Client:
         fs, file, sid = self.fs, self.run.locked[area % WRITERS], self.fs.session.sid
         handle = await fs.open(file.ino, writable=True)
         try:
-            claim = LockClaim(handle, flock=True)
-            await fs.lock(handle, claim, wait=self._random.random() < 0.7)
+            spec = LockSpec(handle, flock=True)
+            await fs.lock(handle, spec, wait=self._random.random() < 0.7)
             if file.owner:
                 self.run.overlaps.append((file.owner, sid))
             file.owner, began = sid, trio.current_time()

@@ -4,7 +4,7 @@
 """
 
 from dfs.gossip.member_table import Member
-from dfs.gossip.messages import DEAD, MemberClaim
+from dfs.gossip.messages import DEAD, MemberBelief
 from dfs.gossip.swim import Swim
 
 MUTANTS = {
@@ -15,7 +15,7 @@ MUTANTS = {
     "endless": "updates are retransmitted without limit",
     "mute": "an update is sent only once",
     "forgetdead": "the dead are forgotten at once",
-    "bootless": "a claim of an earlier run outranks the present one",
+    "bootless": "a belief of an earlier run outranks the present one",
     "squatter": "a process goes on when a later one has its identity",
     "sleeper": "a paused member blames its peers for the silence during its pause",
     "loner": "dead members are never contacted",
@@ -26,7 +26,7 @@ MUTANTS = {
 
 
 class _NoRefute(Swim):
-    def rule_refuted(self, claim: MemberClaim) -> int:
+    def rule_refuted(self, belief: MemberBelief) -> int:
         return self.me.incarnation
 
 
@@ -56,19 +56,19 @@ class _Mute(Swim):
 
 
 class _ForgetDead(Swim):
-    def _adopt(self, claim: MemberClaim, raw: bytes, now: float, *, relay: bool) -> None:
-        super()._adopt(claim, raw, now, relay=relay)
-        if claim.status >= DEAD:
-            self.table.forget(claim.key)
+    def _adopt(self, belief: MemberBelief, raw: bytes, now: float, *, relay: bool) -> None:
+        super()._adopt(belief, raw, now, relay=relay)
+        if belief.status >= DEAD:
+            self.table.forget(belief.key)
 
 
 class _Bootless(Swim):
-    def rule_outranks(self, new: MemberClaim, old: MemberClaim) -> bool:
+    def rule_outranks(self, new: MemberBelief, old: MemberBelief) -> bool:
         return (new.incarnation, new.status) > (old.incarnation, old.status)
 
 
 class _Squatter(Swim):
-    def rule_usurps(self, claim: MemberClaim) -> bool:
+    def rule_usurps(self, belief: MemberBelief) -> bool:
         return False
 
 

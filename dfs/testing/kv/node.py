@@ -33,7 +33,7 @@ class KvSimNode:
         self.batches = 0  # written so far
         self.restored = False
         self.ends = 0  # number of calls of `end`
-        self.pushed: dict[int, dict[int, None]] = {}  # durable claims: member of B -> partitions
+        self.pushed: dict[int, dict[int, None]] = {}  # durable reports: member of B -> partitions
         self.pushed_in = 0  # the transition that `pushed` refers to, as the epoch of its phase 1
 
     def wall_us(self) -> int:

@@ -195,10 +195,10 @@ class LeaseWorld(LeaderWorld):
         if sid:
             standing.touch(sid, now)
         if m["k"] == "delegate":
-            if sid not in core.sessions or core.claimant == sid:
+            if sid not in core.sessions or core.lessee == sid:
                 self.confirm(replica, ("watch", m))
             elif self.mutant == "grant_at_once" or (
-                not core.claimant and not standing.grant_delay(sid, core.sessions, now)
+                not core.lessee and not standing.grant_delay(sid, core.sessions, now)
             ):
                 request: Request = GrantLease(sid)
                 request.token = m
@@ -233,8 +233,8 @@ class LeaseWorld(LeaderWorld):
 
     def blocked(self, replica: ModelReplica, core: LeaderCore, sid: int, past: str) -> bool:
         """Whether the lease blocks a linearizable reply to this session; if so, recall it."""
-        claimant = core.holder if self.mutant == "unclaimed" else core.claimant
-        if claimant not in (0, sid):
+        lessee = core.holder if self.mutant == "unclaimed" else core.lessee
+        if lessee not in (0, sid):
             self.want(replica, core)
             return self.mutant != past
         return core.is_being_fenced(sid)

@@ -112,14 +112,14 @@ class OperatorRun:
         while True:
             report = await self.health()
             alarms = _alarms(report)
-            claims = [
+            reported = [
                 (v.health.state, v.health.readable, v.health.writable) for v in report.volumes
             ]
             only_losses = set(alarms) - {"HISTORY_DAMAGED"} == {"DATA_LOST"}
             if done := not alarms and self._room.map.transition is None:
                 await self._check_ok(report)
-            if claims != compared or only_losses or done:
-                compared = claims
+            if reported != compared or only_losses or done:
+                compared = reported
                 await self._compare(report, check_lists=only_losses or done)
             if done:
                 return

@@ -43,7 +43,7 @@ def test_a_stream_uses_only_what_others_leave_and_gives_it_back(shared_cluster, 
         service.end(signal.SIGKILL)
         other = stack.enter_context(contextlib.closing(MemoryLedger(ledger_path(service.secrets))))
         budget = cache_budget(1024 * MIB, 2)
-        other.claim(budget - 32 * MIB)
+        other.allot(budget - 32 * MIB)
         pids = servers_of(service.holder(tmp_path / "m"))
         peak = before = memory(pids)
         running = stack.enter_context(ThreadPoolExecutor()).submit(stream, tmp_path / "m" / "file")
@@ -51,5 +51,5 @@ def test_a_stream_uses_only_what_others_leave_and_gives_it_back(shared_cluster, 
             peak = max(peak, memory(pids))
         assert running.result()
         assert before < peak < before + 80 * MIB  # a standalone mount needs several times as much
-        wait_until(lambda: other.claim(budget) == budget, 180, "the idle mount's share")
+        wait_until(lambda: other.allot(budget) == budget, 180, "the idle mount's share")
         wait_until(lambda: memory(pids) < before + 8 * MIB, 120, "the idle mount's memory")

@@ -1,4 +1,4 @@
-"""Nodes and mounts of release 0.3, which knows no claims, beside new mounts that share directories."""
+"""Nodes and mounts of release 0.3, which knows no oplocks, beside new mounts that share directories."""
 
 from concurrent.futures import ThreadPoolExecutor, wait
 
@@ -38,7 +38,7 @@ def new_mounts(cluster, base):
     return mounts
 
 
-def claims(mounts):
+def oplocks(mounts):
     return [mount.metric("claims_total") for mount in mounts]
 
 
@@ -50,9 +50,9 @@ def test_an_old_mount_ends_the_sharing_and_misses_no_file(cluster, released_with
         mounting = pool.submit(cluster.mount, "mail", tmp_path / "old")
         while not wait([mounting], 0.2).done:  # Idle mounts would return their leases.
             wanted |= deliver_everywhere(mounts, f"before{len(wanted)}", 1)
-    old, before = mounting.result(), claims(mounts)
+    old, before = mounting.result(), oplocks(mounts)
     wanted |= deliver_everywhere([*mounts, old], "beside", 10)
-    assert claims(mounts) == before
+    assert oplocks(mounts) == before
 
     def current():
         try:
@@ -73,7 +73,7 @@ def test_sharing_waits_for_the_last_node_and_survives_a_downgrade(
     cluster.exchange(cluster.nodes[0], released_with_sites)
     mounts, wanted = new_mounts(cluster, tmp_path), dict.fromkeys(DIRECTORIES)
     wanted |= deliver_everywhere(mounts, "mixed", 20)
-    assert claims(mounts) == [0, 0]
+    assert oplocks(mounts) == [0, 0]
     cluster.exchange(cluster.nodes[0], ROOT)
     acquire_shared_leases(mounts, *DIRECTORIES)
     wanted |= deliver_everywhere(mounts, "upgraded", 10)

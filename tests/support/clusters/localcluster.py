@@ -52,13 +52,13 @@ def block_of_ports():
     search elsewhere. The reservation ends with this process.
     """
     for first in range(21000, 32000, BLOCK):  # the kernel gives out those from 32768 on
-        claim = socket.socket(socket.AF_UNIX)
+        port_lock = socket.socket(socket.AF_UNIX)
         try:
-            claim.bind(f"\0dfs-test-ports-{first}")
+            port_lock.bind(f"\0dfs-test-ports-{first}")
         except OSError:
-            claim.close()
+            port_lock.close()
             continue
-        _blocks[first] = claim
+        _blocks[first] = port_lock
         return first
     raise RuntimeError("no free ports")
 

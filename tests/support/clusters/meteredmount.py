@@ -83,7 +83,7 @@ def acquire_write_leases(*places):
 
 
 def try_to_share(mounts, directory):
-    """Change a directory on each mount in turn; returns whether all of them have used claims."""
+    """Change a directory on each mount in turn; returns whether all of them have used oplocks."""
     before = [mount.metric("claims_total") for mount in mounts]
     for _ in range(SHARE_AFTER):
         for n, mount in enumerate(mounts):

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.session.local_locks import LocalLocks, PendingLockRequest
 from dfs.client.session.lock_client import LockMode
 from dfs.errors import FsError
@@ -30,8 +30,8 @@ async def test_an_exclusive_client_locks_without_requests():
     leader = new_leader()
     async with filesystem(leader, mode="rwx") as fs:
         one, two = await opened(fs), await opened(fs)
-        await fs.lock(one, LockClaim(1))
-        await refused(errno.EAGAIN, fs.lock(two, LockClaim(2), wait=False))
+        await fs.lock(one, LockSpec(1))
+        await refused(errno.EAGAIN, fs.lock(two, LockSpec(2), wait=False))
         assert "vol.lock" not in leader.calls
         await fs.release(one)
         await fs.release(two)
@@ -41,24 +41,24 @@ async def test_locks_are_local_if_the_leader_does_not_support_them():
     """This is the behaviour of releases without cluster-wide locks."""
     async with filesystem(new_leader()) as fs:
         one, two = await opened(fs), await opened(fs)
-        await fs.lock(one, LockClaim(1, start=0, end=9))
-        await refused(errno.EAGAIN, fs.lock(two, LockClaim(2), wait=False))
-        found = await fs.find_lock(two, LockClaim(2), shared=True)
+        await fs.lock(one, LockSpec(1, start=0, end=9))
+        await refused(errno.EAGAIN, fs.lock(two, LockSpec(2), wait=False))
+        found = await fs.find_lock(two, LockSpec(2), shared=True)
         assert (found.start, found.end, found.owner[1]) == (0, 9, 1)
-        await fs.lock(two, LockClaim(2, flock=True))  # the other kind of lock
+        await fs.lock(two, LockSpec(2, flock=True))  # the other kind of lock
         with trio.move_on_after(5) as scope:
-            await fs.lock(two, LockClaim(2))
+            await fs.lock(two, LockSpec(2))
         assert scope.cancelled_caught
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(fs.lock, two, LockClaim(2))
+            nursery.start_soon(fs.lock, two, LockSpec(2))
             await trio.sleep(1)
-            await fs.unlock(one, LockClaim(1))
-        await refused(errno.EAGAIN, fs.lock(one, LockClaim(1), wait=False))
+            await fs.unlock(one, LockSpec(1))
+        await refused(errno.EAGAIN, fs.lock(one, LockSpec(1), wait=False))
         await fs.release(two)  # ends what was locked through it
-        await fs.lock(one, LockClaim(1), wait=False)
+        await fs.lock(one, LockSpec(1), wait=False)
         await fs.flush(one, owner=1)  # as does a process that closes the file
-        assert await fs.find_lock(one, LockClaim(2)) is None
-        await refused(errno.EINVAL, fs.lock(one, LockClaim(1, start=5, end=4)))
+        assert await fs.find_lock(one, LockSpec(2)) is None
+        await refused(errno.EINVAL, fs.lock(one, LockSpec(1, start=5, end=4)))
         await fs.release(one)
 
 
@@ -96,7 +96,7 @@ async def test_a_grant_that_arrives_while_the_locks_are_being_resent_is_ignored(
 
         router.ask = ask
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(fs.lock, handle, LockClaim(1))
+            nursery.start_soon(fs.lock, handle, LockSpec(1))
             await trio.sleep(1)
             locks._report_now()  # as by a watch
             await trio.sleep(2)
@@ -125,9 +125,9 @@ async def test_the_lock_table_is_not_local_while_a_grant_is_undelivered():
 
         router.ask = ask
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(fs.lock, one, LockClaim(1))
+            nursery.start_soon(fs.lock, one, LockSpec(1))
             await trio.sleep(1)
-            await fs.lock(two, LockClaim(2))
+            await fs.lock(two, LockSpec(2))
             assert locks._mode is LockMode.REMOTE
             nursery.cancel_scope.cancel()
         router.ask = asked
@@ -138,11 +138,11 @@ async def test_writes_are_committed_before_the_lock_is_released():
         handle = await opened(fs)
         file = fs.handles.file(handle).file
         for give_up in (
-            lambda: fs.unlock(handle, LockClaim(1)),
-            lambda: fs.lock(handle, LockClaim(1), shared=True),
+            lambda: fs.unlock(handle, LockSpec(1)),
+            lambda: fs.lock(handle, LockSpec(1), shared=True),
             lambda: fs.release(handle),
         ):
-            await fs.lock(handle, LockClaim(1))
+            await fs.lock(handle, LockSpec(1))
             await fs.write(handle, 0, b"x")
             assert file.buffer
             await give_up()
@@ -153,13 +153,13 @@ async def test_writes_that_fail_to_commit_at_unlock_are_not_committed_later():
     leader = new_leader()
     async with filesystem(leader) as fs:
         handle, other = await opened(fs), await opened(fs)
-        await fs.lock(handle, LockClaim(1, start=0, end=9))
-        await fs.lock(other, LockClaim(2, start=10, end=19))
+        await fs.lock(handle, LockSpec(1, start=0, end=9))
+        await fs.lock(other, LockSpec(2, start=10, end=19))
         await fs.write(handle, 0, b"x" * 10_000)
         leader.chunks.full = True
-        await refused(errno.ENOSPC, fs.unlock(handle, LockClaim(1)))
+        await refused(errno.ENOSPC, fs.unlock(handle, LockSpec(1)))
         leader.chunks.full = False
-        await refused(errno.ENOSPC, fs.unlock(other, LockClaim(2)))  # it may have written, too
+        await refused(errno.ENOSPC, fs.unlock(other, LockSpec(2)))  # it may have written, too
         await refused(errno.ENOSPC, fs.fsync(handle))
         await fs.fsync(handle)
         assert (await fs.getattr(fs.handles.file(handle).file.ino)).size == 0
@@ -170,11 +170,11 @@ async def test_writes_that_fail_to_commit_at_unlock_are_not_committed_later():
 async def test_a_local_downgrade_admits_waiters_and_too_many_locks_are_refused(monkeypatch):
     async with filesystem(new_leader(), mode="rwx") as fs:
         one, two = await opened(fs), await opened(fs)
-        await fs.lock(one, LockClaim(1))
+        await fs.lock(one, LockSpec(1))
         with trio.fail_after(5):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(lambda: fs.lock(two, LockClaim(2), shared=True))
+                nursery.start_soon(lambda: fs.lock(two, LockSpec(2), shared=True))
                 await trio.sleep(1)
-                await fs.lock(one, LockClaim(1), shared=True)
+                await fs.lock(one, LockSpec(1), shared=True)
         monkeypatch.setattr("dfs.volume.locks.MAX_LOCKS", 2)
-        await refused(errno.ENOLCK, fs.lock(two, LockClaim(3), shared=True))
+        await refused(errno.ENOLCK, fs.lock(two, LockSpec(3), shared=True))

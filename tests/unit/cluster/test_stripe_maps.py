@@ -49,8 +49,8 @@ def test_the_golden_map_stays_readable():
     """It has 2+1 on hosts of 2, 1 and 1 disks, and server 2 is being marked out."""
     m = ClusterMap.decode(GOLDEN.read_bytes())
     (table,) = m.stripes
-    assert (m.encode()[7], table.scheme, len(table.claims)) == (4, SMALL, PARTITIONS // 2)
-    assert {(table.old[p][i], table.rows[p][i], x) for p, i, x in table.claims} == {(2, 1, 2)}
+    assert (m.encode()[7], table.scheme, len(table.earmarks)) == (4, SMALL, PARTITIONS // 2)
+    assert {(table.old[p][i], table.rows[p][i], x) for p, i, x in table.earmarks} == {(2, 1, 2)}
 
 
 @pytest.mark.full
@@ -68,7 +68,7 @@ def test_only_a_map_with_a_scheme_has_the_new_format(coded):
         ({"scheme": SMALL}, "wrong size"),
         ({"rows": ((1, 2, 3, 4, 5, 99),) * PARTITIONS}, "must not"),
         ({"old": ((1, 2, 3, 4, 5, 6),) * PARTITIONS}, "no fragments are moving"),
-        ({"claims": ((0, 6, 1),)}, "claims"),
+        ({"earmarks": ((0, 6, 1),)}, "earmarks"),
     ],
 )
 def test_malformed_tables_are_refused(coded, damage, text):
@@ -129,7 +129,7 @@ def test_an_outage_leaves_no_trace_and_other_changes_move_nothing(coded):
     assert admit_node(m, new_disk(3, 0)).stripes == m.stripes
     assert apply_edits(m, [SetAddress("h2d1", "", "unix:///new")]).stripes == m.stripes
     removed = after_transition(apply_edits(m, [Remove("h0d1")]))
-    assert {x for _, _, x in removed.stripes[0].claims} == {5}
+    assert {x for _, _, x in removed.stripes[0].earmarks} == {5}
     assert after_transition(m.begin(m.nodes, out=((), ()), bend=False)).stripes == coded.stripes
 
 

@@ -93,7 +93,7 @@ input()
 
 
 def test_the_lock_ends_with_its_process(tmp_path):
-    async def claim():
+    async def take_lock():
         async with lock_mountpoint(str(tmp_path)):
             pass
 
@@ -104,7 +104,7 @@ def test_the_lock_ends_with_its_process(tmp_path):
             lock(tmp_path)
         other.send_signal(signal.SIGKILL)
         other.wait()
-        trio.run(claim)
+        trio.run(take_lock)
 
 
 async def test_any_mounted_file_system_blocks_the_mount_and_is_named():

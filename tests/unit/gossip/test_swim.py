@@ -31,10 +31,10 @@ from dfs.gossip.messages import (
     SYNC,
     TABLE,
     VERSION,
-    MemberClaim,
+    MemberBelief,
     Vitals,
     check_message,
-    decode_claim,
+    decode_belief,
     decode_vitals,
     encode,
     key_number,
@@ -62,22 +62,22 @@ def a_core(size=5, mutant=None, boot=3, me=0):
     return core
 
 
-def claim(i, status=ALIVE, incarnation=0, boot=1, by=NOBODY, **more):
+def belief(i, status=ALIVE, incarnation=0, boot=1, by=NOBODY, **more):
     key, node_id, address = node(i)
-    return MemberClaim(key, node_id, address, boot, incarnation, status, by)._replace(**more)
+    return MemberBelief(key, node_id, address, boot, incarnation, status, by)._replace(**more)
 
 
 def vitals(i, heartbeat=1, epoch=1, digest=bytes(32), boot=1):
     return Vitals(i * 2, boot, heartbeat, epoch, digest, 100, 50, 0.5)
 
 
-def message(kind, sender, serial=0, subject=0, claims=(), others=(), **more):
-    return (VERSION, kind, encode(claim(sender, **more)), encode(vitals(sender)), serial, subject,
-            tuple(encode(c) for c in claims), tuple(encode(v) for v in others))  # fmt: skip
+def message(kind, sender, serial=0, subject=0, beliefs=(), others=(), **more):
+    return (VERSION, kind, encode(belief(sender, **more)), encode(vitals(sender)), serial, subject,
+            tuple(encode(c) for c in beliefs), tuple(encode(v) for v in others))  # fmt: skip
 
 
-def deliver(core, *claims, now=1.0, sender=4):
-    return core.handle(message(GOSSIP, sender, claims=claims), now)
+def deliver(core, *beliefs, now=1.0, sender=4):
+    return core.handle(message(GOSSIP, sender, beliefs=beliefs), now)
 
 
 def sends(effects, kind=None):
@@ -106,43 +106,43 @@ def test_a_key_is_number_and_role():
     assert (key_number(15), key_role(15), key_role(14)) == (7, "chunk", "metadata")
 
 
-def test_claims_win_by_boot_then_incarnation_then_status():
+def test_beliefs_win_by_boot_then_incarnation_then_status():
     order = [
-        claim(1, ALIVE, 0, 1), claim(1, SUSPECT, 0, 1), claim(1, DEAD, 0, 1), claim(1, LEFT, 0, 1),
-        claim(1, ALIVE, 1, 1), claim(1, DEAD, 1, 1), claim(1, ALIVE, 0, 2), claim(1, SUSPECT, 0, 2),
+        belief(1, ALIVE, 0, 1), belief(1, SUSPECT, 0, 1), belief(1, DEAD, 0, 1), belief(1, LEFT, 0, 1),
+        belief(1, ALIVE, 1, 1), belief(1, DEAD, 1, 1), belief(1, ALIVE, 0, 2), belief(1, SUSPECT, 0, 2),
     ]  # fmt: skip
     for i, held in enumerate(order):
         if held.status >= DEAD:
-            continue  # claims about unknown members are not adopted
+            continue  # beliefs about unknown members are not adopted
         for j, new in enumerate(order):
             core = a_core()
             deliver(core, held)
             deliver(core, new)
-            got = core.table.members[2].claim
+            got = core.table.members[2].belief
             assert got == order[max(i, j)], (held, new)
 
 
 def test_the_death_of_an_unknown_member_is_ignored():
     core = a_core(3)
-    assert changes(deliver(core, claim(9, DEAD), sender=1)) == [(1, "unknown", "alive")]
+    assert changes(deliver(core, belief(9, DEAD), sender=1)) == [(1, "unknown", "alive")]
     assert core.snapshot(18) is None
-    assert changes(deliver(core, claim(9), sender=1)) == [(9, "unknown", "alive")]
+    assert changes(deliver(core, belief(9), sender=1)) == [(9, "unknown", "alive")]
 
 
 def test_a_banned_node_is_forgotten_and_refused():
     core = a_core()
-    deliver(core, claim(2))
+    deliver(core, belief(2))
     core.configure([node(i) for i in (0, 1, 3, 4)], [(2, bytes([2]) * 16)], 1.0)
     assert core.snapshot(4) is None
-    assert deliver(core, claim(2)) == []
+    assert deliver(core, belief(2)) == []
     assert core.handle(message(PING, 2, 1, 0), 1.0) == []
     assert core.counts["refused"] == 2
 
 
 def test_a_number_with_another_node_id_is_refused():
     core = a_core()
-    deliver(core, claim(2))
-    deliver(core, claim(2, boot=9, node_id=b"x" * 16))
+    deliver(core, belief(2))
+    deliver(core, belief(2, boot=9, node_id=b"x" * 16))
     assert core.snapshot(4).node_id == bytes([2]) * 16
     assert core.counts["refused"] == 1
 
@@ -173,7 +173,7 @@ def test_a_silent_peer_is_probed_indirectly_then_suspected_then_declared_dead():
     suspicion = core._suspicions[target]
     assert suspicion.deadline - now == pytest.approx(24.0)
     for i in [i for i in (1, 2, 3, 4) if i * 2 != target]:
-        deliver(core, claim(target // 2, SUSPECT, by=i * 2), now=now)
+        deliver(core, belief(target // 2, SUSPECT, by=i * 2), now=now)
     assert suspicion.deadline - now == pytest.approx(4.0)
     effects = []
     while core.status(target) == "suspect":
@@ -200,7 +200,7 @@ def test_a_relay_asks_and_passes_the_answer_on():
     assert (ping.address, ping.message[1], ping.message[5]) == ("tcp://10.0.0.2:1", PING, 4)
     (ack,) = sends(core.handle(message(ACK, 2, ping.message[4]), 1.1))
     assert (ack.address, ack.message[1], ack.message[4]) == ("tcp://10.0.0.1:1", ACK, 77)
-    assert ack.message[6][0] == encode(claim(2)), (
+    assert ack.message[6][0] == encode(belief(2)), (
         "the update about the unresponsive member comes first"
     )
 
@@ -238,7 +238,7 @@ def test_missing_nacks_lower_the_local_health_of_the_prober(nacks, awareness):
 def test_every_peer_is_probed_once_per_round():
     core = a_core(9)
     for _ in range(3):
-        assert len({core.table.next_peer().claim.key for _ in range(8)}) == 8
+        assert len({core.table.next_peer().belief.key for _ in range(8)}) == 8
 
 
 # ----------------------------------------------------------------------------- about this member
@@ -246,9 +246,9 @@ def test_every_peer_is_probed_once_per_round():
 
 def test_an_accusation_is_refuted():
     core = a_core(boot=3)
-    effects = core.handle(message(PING, 1, 5, 0, [claim(0, SUSPECT, 4, boot=3, by=2)]), 1.0)
+    effects = core.handle(message(PING, 1, 5, 0, [belief(0, SUSPECT, 4, boot=3, by=2)]), 1.0)
     (ack,) = sends(effects, ACK)
-    mine = decode_claim(ack.message[2])
+    mine = decode_belief(ack.message[2])
     assert (mine.incarnation, mine.status) == (5, ALIVE)
     assert core.awareness == 1
     gossiped = [core.tick(1.0 + i / 4) for i in range(1, 20)]
@@ -257,16 +257,16 @@ def test_an_accusation_is_refuted():
 
 def test_an_accusation_of_an_earlier_boot_is_ignored():
     core = a_core(boot=3)
-    deliver(core, claim(0, DEAD, 4, boot=2))
+    deliver(core, belief(0, DEAD, 4, boot=2))
     assert core.me.incarnation == 0
 
 
 def test_a_suspect_is_notified_first():
-    accused = claim(2, SUSPECT, by=6)
+    accused = belief(2, SUSPECT, by=6)
     for mutant, first in ((None, True), ("nobuddy", False)):
         core = a_core(mutant=mutant)
         deliver(core, accused)
-        core._claims = Rumours()
+        core._beliefs = Rumours()
         for i in range(30):
             pings = [e for e in sends(core.tick(1.0 + i), PING) if e.message[5] == 4]
             if pings:
@@ -274,18 +274,20 @@ def test_a_suspect_is_notified_first():
         assert (encode(accused) in pings[0].message[6]) is first, mutant
 
 
-def test_a_sender_with_an_outdated_claim_gets_the_current_one():
+def test_a_sender_with_an_outdated_belief_gets_the_current_one():
     core = a_core()
-    deliver(core, claim(2, DEAD))
+    deliver(core, belief(2, DEAD))
     (ack,) = sends(core.handle(message(PING, 2, 5, 0), 1.0))
-    assert ack.message[6][0] == encode(claim(2, DEAD)) or not ack.message[6]
-    deliver(core, claim(3))
-    deliver(core, claim(3, DEAD))
+    assert ack.message[6][0] == encode(belief(2, DEAD)) or not ack.message[6]
+    deliver(core, belief(3))
+    deliver(core, belief(3, DEAD))
     (ack,) = sends(core.handle(message(PING, 3, 5, 0), 1.0))
-    assert ack.message[6][0] == encode(claim(3, DEAD))
+    assert ack.message[6][0] == encode(belief(3, DEAD))
 
 
-@pytest.mark.parametrize("other", [claim(0, boot=4), claim(0, boot=3, address="tcp://10.9.9.9:1")])
+@pytest.mark.parametrize(
+    "other", [belief(0, boot=4), belief(0, boot=3, address="tcp://10.9.9.9:1")]
+)
 def test_a_second_process_with_this_identity_ends_this_one(other):
     core = a_core(boot=3)
     (effect,) = [e for e in deliver(core, other) if isinstance(e, DuplicateNodeSeen)]
@@ -301,7 +303,7 @@ def test_leaving_is_announced_and_stops_the_member():
     assert {e.address for e in sends(effects, GOSSIP)} == {
         f"tcp://10.0.0.{i}:1" for i in range(1, 5)
     }
-    assert {decode_claim(e.message[2]).status for e in sends(effects)} == {LEFT}
+    assert {decode_belief(e.message[2]).status for e in sends(effects)} == {LEFT}
     other = a_core(me=1)
     assert changes(other.handle(message(GOSSIP, 0, status=LEFT), 1.0)) == [(0, "unknown", "left")]
     assert other.status(0) == "dead"
@@ -319,7 +321,7 @@ def test_a_member_that_was_paused_suspects_no_peer():
 
 def test_a_suspicion_is_extended_by_a_pause_of_the_observer():
     core = a_core()
-    deliver(core, claim(2, SUSPECT, by=6), now=0.5)
+    deliver(core, belief(2, SUSPECT, by=6), now=0.5)
     core.tick(0.6)
     deadline = core._suspicions[4].deadline
     core.tick(100.0)
@@ -332,7 +334,7 @@ def test_a_suspicion_is_extended_by_a_pause_of_the_observer():
 
 def test_tables_that_differ_are_exchanged():
     one, other = a_core(40, me=0), a_core(40, me=1)
-    one.handle(message(GOSSIP, 7, claims=[claim(i) for i in range(20, 30)]), 0.5)
+    one.handle(message(GOSSIP, 7, beliefs=[belief(i) for i in range(20, 30)]), 0.5)
     sync = (VERSION, SYNC, other.my_raw, other.my_vitals_raw, 0, other.table.sums(), (), ())
     tables = sends(one.handle(sync, 1.0), TABLE)
     assert tables[-1].message[5][1] is True
@@ -364,7 +366,7 @@ def test_a_newcomer_asks_for_tables_more_than_once():
 def test_messages_other_than_tables_are_small():
     core = a_core(5)
     for i in range(5, 200):
-        deliver(core, claim(i), now=0.1)
+        deliver(core, belief(i), now=0.1)
         core.handle(message(GOSSIP, 4, others=[vitals(i)]), 0.1)
     for effect in sends(core.tick(1.5)) + sends(core.handle(message(PING, 1, 5, 0), 1.6)):
         size = len(codec.pack(effect.message))
@@ -376,8 +378,8 @@ def test_messages_other_than_tables_are_small():
 def test_dead_members_of_the_map_are_kept_and_others_eventually_forgotten():
     core = a_core()
     for i in (2, 9):
-        deliver(core, claim(i))
-        deliver(core, claim(i, DEAD))
+        deliver(core, belief(i))
+        deliver(core, belief(i, DEAD))
     now = 1.0
     while now < m.DEAD_KEEP + 100:
         now = max(now + 0.25, core.next_deadline())
@@ -395,7 +397,7 @@ def test_another_map_is_reported_and_not_too_often():
 
     def hear(epoch, digest, now):
         raw = encode(vitals(1, heartbeat=int(now * 100), epoch=epoch, digest=digest))
-        sent = (VERSION, GOSSIP, encode(claim(1)), raw, 0, 0, (), ())
+        sent = (VERSION, GOSSIP, encode(belief(1)), raw, 0, 0, (), ())
         return [e[1:] for e in core.handle(sent, now) if isinstance(e, OtherMapSeen)]
 
     assert hear(5, b"m" * 32, 1.0) == []
@@ -450,11 +452,11 @@ BAD = [
     (*message(GOSSIP, 1)[:6], ("text",), ()),
     (*message(GOSSIP, 1)[:2], b"\xc1", *message(GOSSIP, 1)[3:]),
     (*message(GOSSIP, 1)[:3], encode(vitals(2)), *message(GOSSIP, 1)[4:]),
-    message(GOSSIP, 1, claims=[claim(2, status=7)]),
-    message(GOSSIP, 1, claims=[claim(2, node_id=b"short")]),
-    message(GOSSIP, 1, claims=[claim(2, address="x")]),
-    message(GOSSIP, 1, claims=[claim(2, key=1 << 20)]),
-    message(GOSSIP, 1, claims=[claim(2, incarnation=True)]),
+    message(GOSSIP, 1, beliefs=[belief(2, status=7)]),
+    message(GOSSIP, 1, beliefs=[belief(2, node_id=b"short")]),
+    message(GOSSIP, 1, beliefs=[belief(2, address="x")]),
+    message(GOSSIP, 1, beliefs=[belief(2, key=1 << 20)]),
+    message(GOSSIP, 1, beliefs=[belief(2, incarnation=True)]),
     message(GOSSIP, 1, others=[vitals(2, digest=b"")]),
 ]
 
@@ -469,17 +471,17 @@ def test_malformed_messages_are_refused(bad):
 def golden():
     """(name, value) of everything that travels, in its first version."""
     buckets = bytes(range(256)) * 2
-    accused = MemberClaim(9, bytes(range(16)), "unix:///run/dfs/c4", 1 << 40, 3, SUSPECT, 14)
-    gossiped = [claim(1), accused, claim(2, LEFT, 2, 7)]
+    accused = MemberBelief(9, bytes(range(16)), "unix:///run/dfs/c4", 1 << 40, 3, SUSPECT, 14)
+    gossiped = [belief(1), accused, belief(2, LEFT, 2, 7)]
     return [
-        ("claim", claim(1)),
+        ("claim", belief(1)),
         ("accusation", accused),
         ("vitals", Vitals(9, 3, 70000, 12, bytes(range(32)), 1 << 42, 1 << 41, 0.25)),
         ("ping", message(PING, 1, 300, 9, gossiped, [vitals(2)])),
         ("ack", message(ACK, 1, 300, 0, gossiped)),
         ("nack", message(NACK, 1, 300)),
         ("ping_req", message(PING_REQ, 1, 301, (9, "unix:///run/dfs/c4"))),
-        ("gossip", message(GOSSIP, 1, claims=gossiped)),
+        ("gossip", message(GOSSIP, 1, beliefs=gossiped)),
         ("sync", message(SYNC, 1, 0, buckets)),
         ("table", message(TABLE, 1, 0, ((1 << 63) | 5, True), gossiped, [vitals(2)])),
     ]
@@ -492,7 +494,7 @@ def test_the_bytes_of_version_1_stay_as_they_are():
     for name, text in kept.items():
         value = codec.unpack(bytes.fromhex(text))
         if name in ("claim", "accusation"):
-            assert encode(decode_claim(bytes.fromhex(text))).hex() == text
+            assert encode(decode_belief(bytes.fromhex(text))).hex() == text
         elif name == "vitals":
             assert encode(decode_vitals(bytes.fromhex(text))).hex() == text
         else:

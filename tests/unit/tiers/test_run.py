@@ -91,7 +91,7 @@ def test_the_gate_runs_each_of_its_parts_once_and_repeats_no_failure(project):
     seeds = "parametrize('seed', range(3, 9))"
     project.add("sim/test_lease_hazards.py", "note(f'seed{seed}')", ["full", seeds], "seed")
     project.add("unit/test_old.py", "note('old')", ["full"], "released")
-    project.add("sim/test_claim_hazards.py", "note('mutant')", ["full", "mutant"])
+    project.add("sim/test_oplock_hazards.py", "note('mutant')", ["full", "mutant"])
     project.add("unit/test_costly.py", "note('costly')", ["full"])
     project.add("unit/test_red.py", "note('red'); assert 1 == 2")
     status, output = project.run("gate")

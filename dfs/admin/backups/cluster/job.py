@@ -1,7 +1,7 @@
 """Makes one backup of the cluster: first of each volume, and then of the cluster's records.
 
 A volume's job keeps every backup that the policy's catalog names, and its newest one, which a
-successor may reuse. It checks the policy's generation after it has claimed the volume's, so it
+successor may reuse. It checks the policy's generation after it has begun the volume's, so it
 never acts on an outdated list. A backup of the cluster reuses that of a volume only if no earlier
 one names it. A folder is erased only after a commit that does not name it, and only if its volume
 no longer exists.
@@ -163,7 +163,7 @@ class ClusterBackupJob:
         owner = BackupCatalog(source.cluster_id, policy.volume_id, policy.volume)
         await replace_damaged_catalog(store, owner, random, warn)
         if (catalog := await find_catalog(store)) is None:
-            writer = await CatalogWriter.claim(store, random)
+            writer = await CatalogWriter.begin(store, random)
             await writer.commit(await owned_catalog(store, source.cluster_id, policy))
         elif catalog.chains and not volume.error:
             chain = catalog.chains[-1]

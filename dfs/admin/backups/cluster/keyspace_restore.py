@@ -169,7 +169,7 @@ class _KeyspaceAttempt:
                     await self._keys.drop_keyspace(found.prefix)
                     continue
                 if found.type == STRICT or not await _has_keys(self._keys, found.prefix):
-                    return await self._claim(found)
+                    return await self._assign_to_job(found)
             step = f"name another prefix, or delete its keys with `dfs kv drop {found.name}`"
             if job and not await restore_marks.is_done(self._marks, _mark(found.id)):
                 step += f"; to continue its interrupted restore, add --at {backup.decode()}"
@@ -197,9 +197,9 @@ class _KeyspaceAttempt:
             async for part in self._reader():
                 self._entries(part)  # This refuses a key that would be too long.
         await self._marks.put(restore_marks.PREFIX + self._creating, restore_marks.BEGUN)
-        return await self._claim(await self._admin.create(wanted))
+        return await self._assign_to_job(await self._admin.create(wanted))
 
-    async def _claim(self, keyspace: Keyspace) -> Keyspace:
+    async def _assign_to_job(self, keyspace: Keyspace) -> Keyspace:
         value = self._job + b" " + self._source.backup.name.encode()
         await self._marks.put(restore_marks.PREFIX + _mark(keyspace.id, b"job"), value)
         await restore_marks.mark_done(self._marks, self._creating)

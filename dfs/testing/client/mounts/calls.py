@@ -11,7 +11,7 @@ from typing import TypeVar
 
 import trio
 
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.filesystem import Attr
 from dfs.client.posix.attributes import Misled
 from dfs.errors import FsError
@@ -62,7 +62,7 @@ class ProgramDescriptor:
     opened_at: float
     position: int = 0  # of a log's next record
     hold: LockHold | None = None
-    claim: LockClaim | None = None
+    spec: LockSpec | None = None
 
 
 class ProgramCalls:
@@ -257,7 +257,7 @@ class ProgramCalls:
         await self._close(file, writable=writable)
 
     async def _close(self, file: ProgramDescriptor, *, writable: bool) -> None:
-        has_flock = file.claim is not None and file.claim.flock
+        has_flock = file.spec is not None and file.spec.flock
         try:
             if writable:
                 call = await self._begin(CallKind.CLOSE, file=file)
@@ -336,26 +336,26 @@ class ProgramCalls:
 
     async def lock(self, file: ProgramDescriptor, cell: int | None = None) -> None:
         """Wait for an exclusive lock: that of `fcntl` on a cell, or else that of `flock`."""
-        claim = LockClaim(file.number, flock=True)
+        spec = LockSpec(file.number, flock=True)
         if cell is not None:
             size = self._history.cell_size
-            claim = LockClaim(self._owner, start=cell * size, end=(cell + 1) * size - 1)
+            spec = LockSpec(self._owner, start=cell * size, end=(cell + 1) * size - 1)
         call = await self._begin(CallKind.LOCK, file=file)
-        await self._make(call, lambda process: process.lock(file.handle, file.ino, claim))
+        await self._make(call, lambda process: process.lock(file.handle, file.ino, spec))
         lock = Place(file.ino, b"flock" if cell is None else cell)
         self._hold = LockHold(lock, self._mount.name, call.end)
         self._history.holds.append(self._hold)
         file.hold = self._hold
-        file.claim = claim
+        file.spec = spec
 
     async def unlock(self, file: ProgramDescriptor) -> None:
-        claim = file.claim
-        assert claim is not None
+        spec = file.spec
+        assert spec is not None
         call = await self._begin(CallKind.UNLOCK, file=file)
         self._end_hold(file, call)
-        await self._make(call, lambda process: process.unlock(file.handle, file.ino, claim))
+        await self._make(call, lambda process: process.unlock(file.handle, file.ino, spec))
         file.hold = None
-        file.claim = None
+        file.spec = None
 
     def _end_hold(self, file: ProgramDescriptor, call: MountCall) -> None:
         if file.hold is not None:

@@ -194,7 +194,7 @@ def _in_use(session: Session) -> list[Mechanism]:
     used = {
         Mechanism.VOLUME_LEASE: session.commits_locally,
         Mechanism.SUBTREE_LEASES: counts["subtree_leases"] > counts["shared_leases"],
-        Mechanism.CLAIMS: counts["claims"],
+        Mechanism.OPLOCKS: counts["oplocks"],
         Mechanism.THIN_ENTRIES: session.view.gaps,
         Mechanism.INTENT_LOG: counts["intents"],
         Mechanism.LENT_LOCKS: session.locks._mode.name == "LENT",

@@ -19,7 +19,7 @@ class Mechanism(Enum):
 
     VOLUME_LEASE = "the lease on /"
     SUBTREE_LEASES = "subtree leases"
-    CLAIMS = "claims"
+    OPLOCKS = "oplocks"
     THIN_ENTRIES = "thin entries"
     INTENT_LOG = "the intent log"
     LENT_LOCKS = "lent locks"
@@ -31,7 +31,7 @@ class Mechanism(Enum):
 # Each of these functions returns 0 to refuse its mechanism.
 _SWITCHES: dict[Mechanism, tuple[object, str]] = {
     Mechanism.VOLUME_LEASE: (LeaseHolder, "should_request"),
-    Mechanism.CLAIMS: (SubtreeLeases, "may_share"),
+    Mechanism.OPLOCKS: (SubtreeLeases, "may_share"),
     Mechanism.THIN_ENTRIES: (Omissions, "note_full_part"),
     Mechanism.INTENT_LOG: (IntentSender, "send"),
     Mechanism.LENT_LOCKS: (lock_service, "_lend"),

@@ -35,7 +35,7 @@ MUTANTS = {
     "own_truncation": "a truncation runs in its caller's task, and may commit without it",
     "own_commit": "a commit runs in its caller's task, and is repeated after a cancellation",
     "early_record": "the handoff log has an append as placed before its operation can fail",
-    "hasty_snapshot": "a snapshot does not wait for the holders of leases and claims",
+    "hasty_snapshot": "a snapshot does not wait for the holders of leases and oplocks",
     "silent_unlock": "a failed unlock silently discards the writes of other lock owners",
 }
 

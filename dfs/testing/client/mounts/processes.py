@@ -6,7 +6,7 @@ from typing import Any
 
 import trio
 
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.filesystem import FileSystem
 from dfs.client.session.recovery import SessionRecovery
 from dfs.testing.client.mounts.history import CallKind
@@ -50,11 +50,11 @@ class SimulatedMountProcess:
     def answered(self) -> None:
         """Record that a call has returned."""
 
-    async def lock(self, handle: int, _ino: int, claim: LockClaim) -> None:
-        await self.fs.lock(handle, claim)
+    async def lock(self, handle: int, _ino: int, spec: LockSpec) -> None:
+        await self.fs.lock(handle, spec)
 
-    async def unlock(self, handle: int, _ino: int, claim: LockClaim) -> None:
-        await self.fs.unlock(handle, claim)
+    async def unlock(self, handle: int, _ino: int, spec: LockSpec) -> None:
+        await self.fs.unlock(handle, spec)
 
     async def close(self, handle: int, _ino: int, owner: int) -> None:
         await self.fs.flush(handle, owner=owner)

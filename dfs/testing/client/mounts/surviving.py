@@ -8,7 +8,7 @@ import socket
 from typing import Any
 from unittest import mock
 
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.filesystem import FileSystem
 from dfs.client.session.recovery import SessionRecovery
 from dfs.fuse.cache.coherence import KernelCache
@@ -59,15 +59,15 @@ class SurvivingProcess(SimulatedMountProcess):
     def answered(self) -> None:
         self._steps.handles.answered()
 
-    async def lock(self, handle: int, ino: int, claim: LockClaim) -> None:
-        await self._set_lock(handle, ino, claim, fcntl.F_WRLCK)
+    async def lock(self, handle: int, ino: int, spec: LockSpec) -> None:
+        await self._set_lock(handle, ino, spec, fcntl.F_WRLCK)
 
-    async def unlock(self, handle: int, ino: int, claim: LockClaim) -> None:
-        await self._set_lock(handle, ino, claim, fcntl.F_UNLCK)
+    async def unlock(self, handle: int, ino: int, spec: LockSpec) -> None:
+        await self._set_lock(handle, ino, spec, fcntl.F_UNLCK)
 
-    async def _set_lock(self, handle: int, ino: int, claim: LockClaim, kind: int) -> None:
-        lock = KernelLock(claim.start, claim.end, kind, pid=1)
-        await self._locks.set(ino, handle, claim.owner, lock, flock=claim.flock, wait=True)
+    async def _set_lock(self, handle: int, ino: int, spec: LockSpec, kind: int) -> None:
+        lock = KernelLock(spec.start, spec.end, kind, pid=1)
+        await self._locks.set(ino, handle, spec.owner, lock, flock=spec.flock, wait=True)
 
     async def close(self, handle: int, ino: int, owner: int) -> None:
         if self._locks.has_no_locks(handle):

@@ -14,7 +14,7 @@ from dfs.client.backup import stores
 async def test_parts_are_checked_and_deleted_page_by_page(tmp_path, monkeypatch):
     monkeypatch.setattr(stores, "PAGE", 50)
     store = stores.DirectoryStore(tmp_path)
-    writer = await CatalogWriter.claim(store, Random(1))
+    writer = await CatalogWriter.begin(store, Random(1))
     runs = PartRun("0000000000-00000000", 500), PartRun(writer.generation, 1000)
     backup = StoredBackup(writer.generation, "b", 0, "00", parts=runs)
     (folder := tmp_path / backup.folder).mkdir(parents=True)

@@ -6,7 +6,7 @@ from math import inf
 import pytest
 import trio
 
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.data.writebuffer import WINDOW
 from dfs.errors import FsError
 from tests.unit.client.support import filesystem, new_leader, read_file, write_file
@@ -133,15 +133,15 @@ async def test_a_large_append_does_not_repeat_a_small_one_in_flight(cancelled):
 
 
 async def test_a_cancelled_close_releases_the_file_and_all_its_locks():
-    claims = LockClaim(1), LockClaim(1, flock=True)
+    specs = LockSpec(1), LockSpec(1, flock=True)
     async with slow_file() as (fs, other, ino, handle):
-        for claim in claims:
-            await fs.lock(handle, claim)
+        for spec in specs:
+            await fs.lock(handle, spec)
         await fs.write(handle, 4, b"BB")
         await cancel(fs.release(handle))
         with trio.fail_after(10):
-            for claim in claims:
-                await other.lock(await other.open(ino, writable=True), claim)
+            for spec in specs:
+                await other.lock(await other.open(ino, writable=True), spec)
         await trio.sleep(1)
         assert not fs.files.is_open(ino)
         assert not fs.session.locks.any_held

@@ -6,7 +6,7 @@ import errno
 import pytest
 import trio
 
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.errors import FsError
 from tests.sim.plain_mounts import cluster_with_volume, content, mount, open_file
 from tests.unit.client.support import write_file
@@ -14,7 +14,7 @@ from tests.unit.client.support import write_file
 pytestmark = pytest.mark.full
 DEADLINE = 2.0
 LARGE = 20_000  # bytes that need a chunk
-FLOCK = LockClaim(1, flock=True)
+FLOCK = LockSpec(1, flock=True)
 
 
 @contextlib.asynccontextmanager

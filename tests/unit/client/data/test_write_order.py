@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from dfs.client.data import dirty
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.posix.namespace import RENAME_EXCHANGE
 from dfs.errors import FsError
 from tests.unit.client.support import filesystem, names, new_leader, read_file, write_file
@@ -62,7 +62,7 @@ async def test_a_file_whose_data_does_not_fit_is_not_published():
 async def append_under_a_lock_on_full_disks(leader, fs):
     _, lock = await fs.create(1, b"lock", 0o644)
     attr, journal = await fs.create(1, b"journal", 0o644)
-    await fs.lock(lock, LockClaim(1, flock=True))
+    await fs.lock(lock, LockSpec(1, flock=True))
     await fs.append(journal, LARGE)
     leader.chunks.full = True
     return lock, journal, attr.ino
@@ -79,10 +79,10 @@ async def append_elsewhere(leader, other, ino):
 async def test_an_unlock_fails_if_earlier_writes_to_another_file_do_not_fit():
     async with two_clients() as (leader, fs, _):
         lock, journal, ino = await append_under_a_lock_on_full_disks(leader, fs)
-        claim = LockClaim(1, flock=True)
-        assert await error_of(fs.unlock(lock, claim)) == errno.ENOSPC
-        await fs.lock(lock, claim)
-        await fs.unlock(lock, claim)  # Nothing was written under this lock.
+        spec = LockSpec(1, flock=True)
+        assert await error_of(fs.unlock(lock, spec)) == errno.ENOSPC
+        await fs.lock(lock, spec)
+        await fs.unlock(lock, spec)  # Nothing was written under this lock.
         leader.chunks.full = False
         await fs.fsync(journal)
         assert await read_file(fs, ino) == LARGE
@@ -95,13 +95,13 @@ async def test_one_unlock_fails_for_writes_from_before_its_lock():
         await fs.write(data, 0, LARGE)
         leader.chunks.full = True
         await trio.sleep(0.1)
-        claim = LockClaim(1, flock=True)
-        await fs.lock(lock, claim, shared=True)
-        await fs.unlock(lock, claim)  # A reader goes on working.
-        await fs.lock(lock, claim)
-        assert await error_of(fs.unlock(lock, claim)) == errno.ENOSPC
-        await fs.lock(lock, claim)
-        await fs.unlock(lock, claim)
+        spec = LockSpec(1, flock=True)
+        await fs.lock(lock, spec, shared=True)
+        await fs.unlock(lock, spec)  # A reader goes on working.
+        await fs.lock(lock, spec)
+        assert await error_of(fs.unlock(lock, spec)) == errno.ENOSPC
+        await fs.lock(lock, spec)
+        await fs.unlock(lock, spec)
         leader.chunks.full = False
 
 
@@ -177,16 +177,16 @@ async def test_a_new_handle_syncs_no_loss_that_only_a_close_has_reported(replace
 
 @pytest.mark.parametrize("how", ["unlock", "close", "downgrade"])
 async def test_the_end_of_a_lock_follows_the_writes_to_all_files(how):
-    claim = LockClaim(1, flock=how == "close")
+    spec = LockSpec(1, flock=how == "close")
     async with two_clients() as (_, fs, other):
         _, lock = await fs.create(1, b"lock", 0o644)
         attr, data = await fs.create(1, b"data", 0o644)
-        await fs.lock(lock, claim)
+        await fs.lock(lock, spec)
         await fs.write(data, 0, b"counted")
         end = {
-            "unlock": lambda: fs.unlock(lock, claim),
+            "unlock": lambda: fs.unlock(lock, spec),
             "close": lambda: fs.release(lock),
-            "downgrade": lambda: fs.lock(lock, claim, shared=True),
+            "downgrade": lambda: fs.lock(lock, spec, shared=True),
         }[how]
         await end()
         assert await read_file(other, attr.ino) == b"counted"
@@ -196,12 +196,12 @@ async def test_a_lock_is_free_for_the_program_that_has_just_closed_it():
     async with two_clients() as (_, fs, _):
         attr, first = await fs.create(1, b"lock", 0o644)
         second = await fs.open(attr.ino)
-        await fs.lock(first, LockClaim(1, flock=True))
+        await fs.lock(first, LockSpec(1, flock=True))
         await fs.write((await fs.create(1, b"data", 0o644))[1], 0, LARGE)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(fs.release, first)  # The kernel does not wait for this.
             await trio.sleep(0.0001)
-            await fs.lock(second, LockClaim(2, flock=True), wait=False)
+            await fs.lock(second, LockSpec(2, flock=True), wait=False)
 
 
 async def test_writes_whose_close_has_failed_are_never_committed():

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from dfs.base.ids import HISTORY_INO, ROOT_INO
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.filesystem import FileSystem
 from dfs.client.history import inode_numbers as numbers_module
 from dfs.client.history import pool
@@ -263,7 +263,7 @@ async def test_a_snapshot_file_can_be_locked_and_unlocked():
         ((name, _, attr),) = await fs.list(root)
         assert (name, attr.ino) == (b"file", (await v.stat(".snapshots/then/file")).ino)
         first, second = await fs.open(attr.ino), await fs.open(attr.ino)
-        await fs.lock(first, LockClaim(1, flock=True))
-        assert await fs.find_lock(second, LockClaim(2, flock=True)) is not None
-        assert fs.unlock_here(first, LockClaim(1, flock=True))
-        await fs.lock(second, LockClaim(2, flock=True), wait=False)
+        await fs.lock(first, LockSpec(1, flock=True))
+        assert await fs.find_lock(second, LockSpec(2, flock=True)) is not None
+        assert fs.unlock_here(first, LockSpec(1, flock=True))
+        await fs.lock(second, LockSpec(2, flock=True), wait=False)

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.errors import FsError
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.cache.stale_sizes import StaleSizes
@@ -87,5 +87,5 @@ async def test_a_close_concerns_the_locks_of_its_own_file_only():
             (await fs.create(ROOT_INO, name, 0o644, exclusive=False))[1]
             for name in (b"database", b"database", b"journal")
         ]
-        await fs.lock(handles[0], LockClaim(1))
+        await fs.lock(handles[0], LockSpec(1))
         assert [*map(MountLocks(fs, None).has_no_locks, handles)] == [False, False, True]

@@ -82,10 +82,10 @@ def test_a_stopped_mount_blocks_no_other_and_a_dead_one_leaks_nothing(mounts):
     assert survivor.fill() == cache_budget(LIMIT, 1)
 
 
-def test_two_simultaneous_claims_do_not_get_the_same_memory(mounts, monkeypatch):
+def test_two_simultaneous_allotments_do_not_get_the_same_memory(mounts, monkeypatch):
     first, second = mounts(2)
     write = first.ledger._write
-    monkeypatch.setattr(first.ledger, "_write", lambda *claim: (second.fill(), write(*claim)))
+    monkeypatch.setattr(first.ledger, "_write", lambda *slot: (second.fill(), write(*slot)))
     assert (first.fill(), second.used) == (FLOOR, cache_budget(LIMIT, 2))
 
 
@@ -118,7 +118,7 @@ def test_caches_follow_the_free_memory_of_the_machine(mounts, monkeypatch, resid
 
 def test_the_format_is_stable_and_another_is_refused(mounts):
     (mount,) = mounts(1)
-    mount.ledger.claim(5, 7)
+    mount.ledger.allot(5, 7)
     path, words = mount.ledger.path, (1, LIMIT, 1, 5, 7)
     assert path.read_bytes() == b"dfsmemry" + b"".join(n.to_bytes(8, "little") for n in words)
     path.write_bytes(b"other")

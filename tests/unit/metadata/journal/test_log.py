@@ -213,11 +213,11 @@ async def test_recovery_without_the_marks_would_forget_promises():
     name = segment_name(disk)
     disk.flip(name, 200)
     data = disk.open(name).pread(1 << 20, 0)
-    claimed, journalformat._claimed = journalformat._claimed, lambda *_: 0
+    real, journalformat._furthest_synced = journalformat._furthest_synced, lambda *_: 0
     try:
         found, _ = parse(data, 1, last=True)
     finally:
-        journalformat._claimed = claimed
+        journalformat._furthest_synced = real
     assert len(found) < 6, "the mutant would have gone on with fewer records than acknowledged"
     with pytest.raises(Corrupt):
         parse(data, 1, last=True)

@@ -155,7 +155,7 @@ def test_a_checkpoint_that_covers_less_changes_nothing():
 
 
 def test_two_clients_with_the_same_nonce_do_not_share_a_session():
-    j, nonce = Journal(0), entries.REPORTS_LOCKS + entries.KNOWS_CLAIMS + bytes(5)
+    j, nonce = Journal(0), entries.REPORTS_LOCKS + entries.KNOWS_OPLOCKS + bytes(5)
     assert j.run(Open(1, "rw", nonce, "mount on a")) == 1
     assert isinstance(j.run(Open(2, "rw", nonce, "mount on b")), Fenced)
     j.core.submit(again := Open(3, "rw", nonce, "mount on a"))

@@ -560,7 +560,7 @@ BROKEN = {
         "== (epoch + 1, 0, False)",
     ),
     "a grant that is not chosen yet does not count": (
-        (LeaderCore, "claimant", property(lambda self: self.holder)),
+        (LeaderCore, "lessee", property(lambda self: self.holder)),
         lambda m: test_no_reply_overtakes_a_grant_in_flight(m),
         "DID NOT RAISE Busy",
     ),

@@ -135,11 +135,11 @@ def test_pending_grants_and_revocations_are_visible():
     j = Journal()
     core = j.core
     core.submit(GrantLease(1))
-    assert (core.claimant, core.holder) == (1, 0)
+    assert (core.lessee, core.holder) == (1, 0)
     formed = core.form_batch(1)
-    assert (core.claimant, core.holder) == (1, 0)
+    assert (core.lessee, core.holder) == (1, 0)
     j.learn(formed.payload)
-    assert core.claimant == core.holder == 1
+    assert core.lessee == core.holder == 1
     for taking in (RevokeLease(1), Close((2, 1))):
         assert not core.is_being_fenced(1)
         core.submit(taking)

@@ -12,7 +12,7 @@ from botocore.httpchecksum import AwsChunkedWrapper, Crc32Checksum
 
 from dfs.s3.auth import checksums
 from dfs.s3.auth.body import BLOCK, VerifiedBody
-from dfs.s3.auth.sigv4 import SignatureChain, SignatureClaim
+from dfs.s3.auth.sigv4 import SignatureChain, SignatureFields
 from dfs.s3.errors import S3Error
 from tests.unit.s3.auth.signing import SCOPE, SECRET, STAMP, refused
 
@@ -38,7 +38,7 @@ def body_of(pieces, headers, seed="", **options):
         for piece in pieces:
             yield piece
 
-    chain = SignatureChain(SignatureClaim("id", SCOPE, STAMP, (), seed, ""), SECRET)
+    chain = SignatureChain(SignatureFields("id", SCOPE, STAMP, (), seed, ""), SECRET)
     return VerifiedBody(source(), headers, chain, **options)
 
 

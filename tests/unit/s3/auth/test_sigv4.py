@@ -21,9 +21,9 @@ both_forms = pytest.mark.parametrize("expires", [None, 600], ids=["header", "pre
 
 
 def check(head, now=None, secret=SECRET):
-    claim = sigv4.parse(head, now or SystemClock().time_ns() / 1e9)
-    sigv4.verify(head, claim, secret)
-    return claim
+    stated = sigv4.parse(head, now or SystemClock().time_ns() / 1e9)
+    sigv4.verify(head, stated, secret)
+    return stated
 
 
 def example(method, target, signature, headers=(), body=b""):

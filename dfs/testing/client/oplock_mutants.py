@@ -1,4 +1,4 @@
-"""Mutants that each break one rule of `metadata/leader/CLAIMS.md`, for `scenario_spool`."""
+"""Mutants that each break one rule of `metadata/leader/OPLOCKS.md`, for `scenario_spool`."""
 
 import contextlib
 import math
@@ -8,32 +8,32 @@ from typing import Any
 from unittest import mock
 
 from dfs.client.session import lease_guard
-from dfs.client.session.claim_client import ClaimClient
 from dfs.client.session.lease_guard import LeaseGuard
-from dfs.client.session.own_claims import OwnClaims
+from dfs.client.session.oplock_client import OplockClient
+from dfs.client.session.own_oplocks import OwnOplocks
 from dfs.client.session.shared_changes import SharedChanges
 from dfs.client.session.subtree_leases import SubtreeLeases
-from dfs.metadata.leader.claim_service import ClaimService
-from dfs.metadata.leader.claim_table import ClaimTable
+from dfs.metadata.leader.oplock_service import OplockService
+from dfs.metadata.leader.oplock_table import OplockTable
 from dfs.testing.simulator.wrapping import wrapped
 from dfs.volume import entries, sharing
 from dfs.volume.sharing import DirectorySums
 
 MUTANTS = {
-    "claims_forgotten": "a new leader assumes that the holders have no claims",
+    "claims_forgotten": "a new leader assumes that the holders have no oplocks",
     "trusts_deposed": "a holder accepts unconfirmed grants after it has answered a new leader",
-    "used_after_release": "a holder goes on using the claims that it has released",
-    "released_early": "a holder releases claims whose changes are not in the journal",
+    "used_after_release": "a holder goes on using the oplocks that it has released",
+    "released_early": "a holder releases oplocks whose changes are not in the journal",
     "released_in_flight": "a release includes the requests that have no reply yet",
-    "released_in_commit": "a holder releases the claims of a validated commit in flight",
-    "claims_never_expire": "a claim serves after its lease has expired",
-    "file_unflushed": "an open does not flush the session that has claimed the file",
+    "released_in_commit": "a holder releases the oplocks of a validated commit in flight",
+    "claims_never_expire": "an oplock serves after its lease has expired",
+    "file_unflushed": "an open does not flush the session that has an oplock on the file",
     "listing_unflushed": "a listing does not flush the holders of its directory",
     "summed_twice": "the sums of a directory are added again after a partial replay",
     "time_goes_back": "a late batch sets the mtime of its directory back",
     "directory_unprotected": "rmdir and chmod of a directory do not recall its shared leases",
-    "holds_and_waits": "an operation keeps its claims for as long as it waits for others",
-    "redone_unclaimed": "a successor redoes operations whose claims ended with its predecessor",
+    "holds_and_waits": "an operation keeps its oplocks for as long as it waits for others",
+    "redone_unclaimed": "a successor redoes operations whose oplocks ended with its predecessor",
     "redone_without_sums": "a successor redoes operations without the sums of their directories",
     "old_client_ignored": "shared leases stay while a client of release 0.3 is connected",
 }
@@ -43,7 +43,7 @@ async def _not_needed(*_args: Any) -> bool:
     return False
 
 
-def _keeps_using(real: Any, self: OwnClaims, *args: Any) -> None:
+def _keeps_using(real: Any, self: OwnOplocks, *args: Any) -> None:
     usable = dict(self._usable)
     real(self, *args)
     self._usable = usable
@@ -64,35 +64,35 @@ def _never_expired(real: Any, self: SubtreeLeases, directory: int) -> Any:
         return real(self, directory)
 
 
-def _holds_and_waits(real: Any, self: OwnClaims, grant: Any, ballot: object) -> None:
+def _holds_and_waits(real: Any, self: OwnOplocks, grant: Any, ballot: object) -> None:
     collects = grant.keep_until > grant.used_at
     real(self, replace(grant, keep_until=math.inf) if collects else grant, ballot)
 
 
 # A mutant replaces attributes by functions, whose first argument is the original.
 _PATCHES: dict[str, list[tuple[Any, str, Callable[..., Any]]]] = {
-    "claims_forgotten": [(ClaimTable, "__init__", lambda real, self, _: real(self, ()))],
-    "trusts_deposed": [(OwnClaims, "note_ticket", _with("distrust", lambda: None))],
-    "used_after_release": [(OwnClaims, "_drop", _keeps_using)],
-    "released_early": [(OwnClaims, "_is_final", lambda *_: True)],
-    "released_in_flight": [(OwnClaims, "report", _with("_in_flight", ()))],
-    "released_in_commit": [(OwnClaims, "_drop", _with("committing", tuple))],
+    "claims_forgotten": [(OplockTable, "__init__", lambda real, self, _: real(self, ()))],
+    "trusts_deposed": [(OwnOplocks, "note_ticket", _with("distrust", lambda: None))],
+    "used_after_release": [(OwnOplocks, "_drop", _keeps_using)],
+    "released_early": [(OwnOplocks, "_is_final", lambda *_: True)],
+    "released_in_flight": [(OwnOplocks, "report", _with("_in_flight", ()))],
+    "released_in_commit": [(OwnOplocks, "_drop", _with("committing", tuple))],
     "claims_never_expire": [(SubtreeLeases, "shares", _never_expired)],
     "file_unflushed": [
-        (ClaimClient, "flush", _not_needed),
-        (ClaimClient, "unflushed", lambda *_: []),
+        (OplockClient, "flush", _not_needed),
+        (OplockClient, "unflushed", lambda *_: []),
     ],
-    "listing_unflushed": [(ClaimTable, "has_claims", lambda *_: False)],
+    "listing_unflushed": [(OplockTable, "has_oplocks", lambda *_: False)],
     "summed_twice": [(DirectorySums, "settle", lambda real, s, fx, _, *a: real(s, fx, 0, *a))],
     "time_goes_back": [(sharing, "time_after", lambda _real, _previous, time: time)],
     "directory_unprotected": [
         (SharedChanges, "obstacles", lambda *_: set()),
         (LeaseGuard, "_below_displaced", lambda *_: {}),
     ],
-    "holds_and_waits": [(OwnClaims, "note_grant", _holds_and_waits)],
-    "redone_unclaimed": [(ClaimService, "succeeded", lambda *_: None)],
+    "holds_and_waits": [(OwnOplocks, "note_grant", _holds_and_waits)],
+    "redone_unclaimed": [(OplockService, "succeeded", lambda *_: None)],
     "redone_without_sums": [(lease_guard, "entries_added", lambda *_: {})],
-    "old_client_ignored": [(entries, "knows_claims", lambda *_: True)],
+    "old_client_ignored": [(entries, "knows_oplocks", lambda *_: True)],
 }
 
 

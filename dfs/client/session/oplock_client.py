@@ -1,7 +1,7 @@
-"""Requests for claims, and reads in shared directories; see `metadata/leader/CLAIMS.md`.
+"""Requests for oplocks, and reads in shared directories; see `metadata/leader/OPLOCKS.md`.
 
 A call collects the inodes that it has *confirmed* (`dfs.client.lookups`). This module adds the
-negated number of each file or shared directory whose claims it has had flushed.
+negated number of each file or shared directory whose oplocks it has had flushed.
 """
 
 from collections.abc import Awaitable, Collection, Iterable, Sequence
@@ -11,7 +11,7 @@ from typing import Any
 
 from dfs.base.ids import Ino
 from dfs.client.session.freshness import FRESH_SECONDS
-from dfs.client.session.own_claims import ClaimGrant
+from dfs.client.session.own_oplocks import OplockGrant
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
 from dfs.client.session.subtree_leases import UNSUPPORTED, SubtreeLeases
@@ -22,13 +22,13 @@ from dfs.volume.leases import LeaseNeed
 from dfs.volume.sharing import EVERYTHING, MAX_KEYS, covering_directory, footprint
 from dfs.volume.tree import Missing
 
-# An operation that collects claims keeps them for this many round trips, within these seconds.
+# An operation that collects oplocks keeps them for this many round trips, within these seconds.
 KEEP_TRIPS, KEEP_MIN, KEEP_MAX = 4, 0.05, 0.5
 MAX_FLUSHED = 4096  # inodes whose last flush is remembered
-MAX_PROBED = 4096  # names that are remembered as claimed but not created
+MAX_PROBED = 4096  # names that are remembered as acquired but not created
 
 
-class ClaimClient:
+class OplockClient:
     """Sends `vol.claim`. The methods without `async` raise `Missing`, unless they say otherwise."""
 
     def __init__(self, state: SessionState, subtrees: SubtreeLeases, watcher: Watcher) -> None:
@@ -36,15 +36,15 @@ class ClaimClient:
         self.waiting = 0  # requests in flight
         self._state = state
         self._table = state.leases
-        self._own = state.claims
+        self._own = state.oplocks
         self._subtrees = subtrees
         self._watcher = watcher
         self._now = state.clock.monotonic
         self._flushed: dict[Ino, float] = {}  # as in `LeaseGuard`, for files and directories
         self._next_stop: dict[Ino, Ino] = {}  # where a directory's files move under the same name
-        self._probed: set[bytes] = set()  # names that a lookup has claimed, and nothing has used
+        self._probed: set[bytes] = set()  # names that a lookup has acquired, and nothing has used
 
-    # ------------------------------------------------------------------ own claims
+    # ------------------------------------------------------------------ own oplocks
 
     def directory_of(self, ino: Ino) -> Ino:
         """The inode itself if it is shared, or else the shared directory that covers it, or 0."""
@@ -72,20 +72,20 @@ class ClaimClient:
         sums = [charge for at, charge in lease.sums_after(lease.last_journaled) if at == key]
         return (sum([charge[1] for charge in sums]), sums[-1][2]) if sums else None
 
-    def is_foreign(self, ino: Ino, *, claims: bool) -> bool:
-        """Whether a change of the inode needs a shared lease, or `claims`, that are not held."""
-        if claims and self.holds_file(ino):
+    def is_foreign(self, ino: Ino, *, oplocks: bool) -> bool:
+        """Whether a change of the inode needs a shared lease, or `oplocks`, that are not held."""
+        if oplocks and self.holds_file(ino):
             return False
         if not (directory := self.directory_of(ino)):
             return False
-        return (claims and directory != ino) or not self.is_holder(directory)
+        return (oplocks and directory != ino) or not self.is_holder(directory)
 
     def holds_file(self, ino: Ino) -> bool:
-        """Whether a claim lets this session read and change a file locally. Raises nothing."""
-        return self._own.holds((inode_key(ino),), self._now()) and self.may_claim(ino)
+        """Whether an oplock lets this session read and change a file locally. Raises nothing."""
+        return self._own.holds((inode_key(ino),), self._now()) and self.may_acquire(ino)
 
-    def may_claim(self, ino: Ino) -> bool:
-        """Whether a claim is all that a local change of a file needs. Raises nothing."""
+    def may_acquire(self, ino: Ino) -> bool:
+        """Whether an oplock is all that a local change of a file needs. Raises nothing."""
         if ino in self._table.by_root:
             return False
         try:
@@ -108,25 +108,25 @@ class ClaimClient:
         if not (state.active and state.recovery.redone):  # Two successors would block each other.
             return []
         found = footprint(self._table, state.view, read)
-        inos = found.scanned.union(int.from_bytes(key[:8]) for key in found.claims)
+        inos = found.scanned.union(int.from_bytes(key[:8]) for key in found.oplocks)
         since, flushed = began - FRESH_SECONDS, self._flushed
         stale = (i for i in inos if flushed.get(i, -inf) < since and not self.holds_file(i))
         return [ino for ino in stale if flushed.get(self.directory_of(ino), -inf) < since]
 
     def named_keys(self, read: Collection[bytes]) -> set[bytes]:
-        """The claims that a read depends on; none if it needs a flush of a whole directory."""
+        """The oplocks that a read depends on; none if it needs a flush of a whole directory."""
         shared = self._table.shared
         if not shared or any(key[8] != ENTRY and int.from_bytes(key[:8]) in shared for key in read):
             return set()
         found = footprint(self._table, self._state.view, read)
-        return set() if found.scanned else set(found.claims)
+        return set() if found.scanned else set(found.oplocks)
 
     async def flush_keys(self, keys: Collection[bytes], confirmed: set[int]) -> None:
-        """Flush the claims on the result of `named_keys`."""
+        """Flush the oplocks on the result of `named_keys`."""
         await self._read(sorted(keys), (), confirmed)
 
     async def flush(self, inos: Collection[Ino], confirmed: set[int]) -> bool:
-        """Flush the claims on these files and in these directories; False if none is shared."""
+        """Flush the oplocks on these files and in these directories; False if none is shared."""
         while True:
             try:
                 places = {ino: self.directory_of(ino) for ino in inos if -ino not in confirmed}
@@ -140,14 +140,14 @@ class ClaimClient:
 
     async def flush_all(self) -> None:
         """Wait until the view has what any holder of a shared lease has acknowledged."""
-        await self.request((EVERYTHING,), claim=False)
+        await self.request((EVERYTHING,), acquire=False)
 
     async def look_up(
         self, parent: Ino, key: bytes, ino: Ino, upcoming: Iterable[Ino], confirmed: set[int]
     ) -> None:
         """Make the view current for a name, and for its file `ino` unless that is 0.
 
-        A holder claims an absent name and the `upcoming` inode numbers, as a creation may follow.
+        A holder acquires an absent name and the `upcoming` inode numbers, as a creation may follow.
         If none followed the last time, it only reads: all mounts may be looking for that name.
         """
         if ino or key in self._probed or not self._subtrees.shares(parent):
@@ -159,10 +159,10 @@ class ClaimClient:
         keys = (key, *map(inode_key, upcoming))
         if self._subtrees.shares(target := self._next_stop.get(parent, 0)):
             keys += (entry_key(target, suffix_u64(key)),)
-        await self.request(keys, claim=True)
+        await self.request(keys, acquire=True)
 
     def note_done(self, keys: Collection[bytes]) -> None:
-        """Record that a transaction has used these claims. Raises nothing."""
+        """Record that a transaction has used these oplocks. Raises nothing."""
         self._own.note_done(keys)
         self._probed.difference_update(keys)
 
@@ -176,7 +176,7 @@ class ClaimClient:
         self, keys: Sequence[bytes], inos: Collection[Ino], confirmed: set[int]
     ) -> None:
         asked_at, keys = self._now(), (*keys, *map(inode_key, inos))
-        await self.request(keys if len(keys) <= MAX_KEYS else (EVERYTHING,), claim=False)
+        await self.request(keys if len(keys) <= MAX_KEYS else (EVERYTHING,), acquire=False)
         confirmed.update([0], (-ino for ino in inos))  # Inode 0 stands for the journal alone.
         if len(self._flushed) > MAX_FLUSHED:
             self._flushed.clear()
@@ -184,25 +184,25 @@ class ClaimClient:
 
     # ------------------------------------------------------------------ requests
 
-    async def request(self, keys: tuple[bytes, ...], *, claim: bool, keep: bool = False) -> None:
-        """Make the view current for the keys, and try to `claim` them. Raises `FsError` EIO.
+    async def request(self, keys: tuple[bytes, ...], *, acquire: bool, keep: bool = False) -> None:
+        """Make the view current for the keys, and try to `acquire` oplocks. Raises `FsError` EIO.
 
-        With `keep`, the claims withstand other sessions' requests for a few round trips.
+        With `keep`, the oplocks withstand other sessions' requests for a few round trips.
         """
         give_up = self._now() + self._state.deadline
         self.waiting += 1
         try:
             if error := await self._watcher.retry(
-                lambda: self._attempt(keys, claim, keep), give_up
+                lambda: self._attempt(keys, acquire, keep), give_up
             ):
                 raise error
         finally:
             self.waiting -= 1
 
-    async def _attempt(self, keys: tuple[bytes, ...], claim: bool, keep: bool) -> bool:
+    async def _attempt(self, keys: tuple[bytes, ...], acquire: bool, keep: bool) -> bool:
         state, own, watcher = self._state, self._own, self._watcher
         generation, asked_at = state.generation, self._now()
-        serial, trusted = (own.begin_request(), own.trusted_ballot) if claim else (0, None)
+        serial, trusted = (own.begin_request(), own.trusted_ballot) if acquire else (0, None)
         try:
             send = self._send_confirmed if trusted is None else self._send
             *reply, granted, leadership = await send(serial, keys)
@@ -221,7 +221,7 @@ class ClaimClient:
                 now = keep_until = self._now()
                 if keep:
                     keep_until += min(max(KEEP_TRIPS * state.router.latency, KEEP_MIN), KEEP_MAX)
-                own.note_grant(ClaimGrant(serial, keys, now, keep_until), ballot)
+                own.note_grant(OplockGrant(serial, keys, now, keep_until), ballot)
         except UnknownMethod:  # COMPAT(0.3): that node takes shared leases for write leases.
             self._subtrees.stop_sharing(UNSUPPORTED)
             await watcher.look([(root, 0, int(LeaseNeed.RECALL)) for root in self._table.shared])

@@ -1,10 +1,10 @@
-"""Each fixed schedule for claims passes on the real code, and fails as stated on its mutant."""
+"""Each fixed schedule for oplocks passes on the real code, and fails as stated on its mutant."""
 
 import pytest
 
-from dfs.testing.client.claim_mutants import MUTANTS, broken
+from dfs.testing.client.oplock_mutants import MUTANTS, broken
 from dfs.testing.simulator.seeded import run_seeded
-from tests.sim.claim_stories import STORIES, WITHOUT_MUTANT
+from tests.sim.oplock_stories import STORIES, WITHOUT_MUTANT
 from tests.support.plugins.pinned import expect_violation
 
 pytestmark = pytest.mark.full

@@ -1,4 +1,4 @@
-"""Fixed schedules for the hazards of claims in shared directories."""
+"""Fixed schedules for the hazards of oplocks in shared directories."""
 
 import contextlib
 import errno
@@ -7,7 +7,7 @@ from unittest import mock
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.lease_planner import SharedWish
 from dfs.errors import FsError
@@ -141,7 +141,7 @@ async def slow_batch():
 
 async def slow_grant():
     async with sharing() as (_, a, _b, first, second):
-        with delayed(first.session.claims, "_send", after=0.5):
+        with delayed(first.session.oplocks, "_send", after=0.5):
             won = await together(creates(first, a), later(0.1, creates(second, a)))
         assert sum(won) == 1, "two winners"
 
@@ -179,7 +179,7 @@ async def paused_holder():
 
 
 async def crosswise_renames():
-    """Each rename learns from its first claim that it needs a file which the other has claimed."""
+    """Each rename learns from its first oplock that it needs a file under the other's oplock."""
     async with sharing("rw") as (_, a, b, first, second, third):
         await share(third, a)
         await share(third, b)
@@ -216,7 +216,7 @@ async def file_that_is_already_open():
         await trio.sleep(FRESH_SECONDS + 0.1)
         assert bytes(await reader.read(handle, 0, 1)) == b"1"
         await overwrite(writer, ino, b"2")
-        await reader.lock(handle, LockClaim(1))
+        await reader.lock(handle, LockSpec(1))
         assert bytes(await reader.read(handle, 0, 1)) == b"2"
 
 
@@ -246,7 +246,7 @@ async def client_of_release_0_3():
     async with sharing() as (world, a, _b, first, _second):
         await creates(first, a)
         with mock.patch("dfs.client.session.watcher.entries", wraps=entries) as seen:
-            seen.REPORTS_LOCKS, seen.KNOWS_CLAIMS = entries.REPORTS_LOCKS, b"old"
+            seen.REPORTS_LOCKS, seen.KNOWS_OPLOCKS = entries.REPORTS_LOCKS, b"old"
             async with world.filesystem(world.connect("old"), "v") as old:
                 subtrees(first).wish_for(SharedWish(a))
                 await trio.sleep(1)
@@ -342,7 +342,7 @@ async def successor_with_a_pending_create():
         await require_consistent(other)
 
 
-async def successor_after_the_release_of_a_claim():
+async def successor_after_the_release_of_an_oplock():
     async with sharing() as (world, a, _b, other, _), surviving(world, "mount") as (mount,):
         await share(mount.fs, a)
         await sync_through_witnesses(mount.fs, a)
@@ -384,5 +384,5 @@ WITHOUT_MUTANT = (
     time_that_is_set_after_a_pending_create,
     holder_that_syncs_and_dies,
     holder_that_returns_after_its_revocation,
-    successor_after_the_release_of_a_claim,
+    successor_after_the_release_of_an_oplock,
 )

@@ -1,4 +1,4 @@
-"""The claims of one session, from request to release; see `metadata/leader/CLAIMS.md`.
+"""The oplocks of one session, from request to release; see `metadata/leader/OPLOCKS.md`.
 
 This module does no I/O and reads no clock.
 """
@@ -10,12 +10,12 @@ from math import inf
 
 from dfs.client.session.write_lease import LeaseBatch, WriteLease
 
-UNUSED = 0.1  # seconds after which the next watch releases a claim
+UNUSED = 0.1  # seconds after which the next watch releases an oplock
 MAX_GRANTS = 128  # above this number, the older half is dropped, which keeps releases short
 
 
 @dataclass(slots=True, eq=False)
-class ClaimGrant:
+class OplockGrant:
     """The keys of one granted request."""
 
     serial: int
@@ -24,22 +24,22 @@ class ClaimGrant:
     keep_until: float  # until when a ticket does not end it, unless its operation has run
 
 
-Claimed = Mapping[bytes, ClaimGrant]
+HeldOplocks = Mapping[bytes, OplockGrant]
 
 
-class OwnClaims:
+class OwnOplocks:
     """A request is in flight, then granted, then dropped, and at last part of a release."""
 
     def __init__(self, lease: WriteLease) -> None:
-        # The claims of the validated transactions that have no result yet. `Committer` sets it.
-        self.committing: Callable[[], Collection[Claimed]] = tuple
+        # The oplocks of the validated transactions that have no result yet. `Committer` sets it.
+        self.committing: Callable[[], Collection[HeldOplocks]] = tuple
         self.trusted_ballot: object = None  # of the leader whose grants need no confirmation
         self._lease = lease
         self._serial = 0
         self._distrusted = 0  # the requests up to this one cannot set `trusted_ballot`
         self._in_flight: set[int] = set()
-        self._grants: dict[int, ClaimGrant] = {}
-        self._usable: dict[bytes, ClaimGrant] = {}
+        self._grants: dict[int, OplockGrant] = {}
+        self._usable: dict[bytes, OplockGrant] = {}
         # A release is (last serial number, *those that it omits). It waits for a batch.
         self._waiting: deque[tuple[LeaseBatch | None, tuple[int, ...]]] = deque()
         self._release: tuple[int, ...] = (0,)
@@ -56,7 +56,7 @@ class OwnClaims:
         """Record that no reply to this request will be used any more."""
         self._in_flight.discard(serial)
 
-    def note_grant(self, grant: ClaimGrant, ballot: object) -> None:
+    def note_grant(self, grant: OplockGrant, ballot: object) -> None:
         """Start to use a grant, after the view has reached its reply."""
         if grant.serial not in self._in_flight:
             return
@@ -77,7 +77,7 @@ class OwnClaims:
 
     # ------------------------------------------------------------------ use
 
-    def find(self, keys: Iterable[bytes], now: float) -> Claimed | None:
+    def find(self, keys: Iterable[bytes], now: float) -> HeldOplocks | None:
         """The grants of all these keys, or None. This counts as a use."""
         found = {}
         for key in keys:
@@ -94,28 +94,28 @@ class OwnClaims:
         return not committing or all(map(found.keys().isdisjoint, committing))
 
     def note_done(self, keys: Iterable[bytes]) -> None:
-        """Record that the operation which has collected these claims needs no more."""
+        """Record that the operation which has collected these oplocks needs no more."""
         for key in keys:
             self._usable[key].keep_until = -inf
 
-    def are_granted(self, claimed: Claimed) -> bool:
-        """Whether a queued transaction still has its claims."""
-        return all(grant.serial in self._grants for grant in claimed.values())
+    def are_granted(self, oplocks: HeldOplocks) -> bool:
+        """Whether a queued transaction still has its oplocks."""
+        return all(grant.serial in self._grants for grant in oplocks.values())
 
     # ------------------------------------------------------------------ release
 
     def note_ticket(self, now: float) -> None:
-        """Stop using the claims, because another session waits or the leader is new."""
+        """Stop using the oplocks, because another session waits or the leader is new."""
         self.distrust()
         self._drop(now, inf)
 
     def clear(self) -> None:
-        """Give up all claims and requests, because a shared lease or the session has ended."""
+        """Give up all oplocks and requests, because a shared lease or the session has ended."""
         self.distrust()
         self._in_flight, self._grants, self._usable = set(), {}, {}
 
     def _drop(self, now: float, used_by: float) -> None:
-        needed = {grant for claimed in self.committing() for grant in claimed.values()}
+        needed = {grant for oplocks in self.committing() for grant in oplocks.values()}
         for grant in [*self._grants.values()]:
             if grant.used_at <= used_by and grant.keep_until <= now:
                 for key in grant.keys:

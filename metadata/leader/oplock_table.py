@@ -1,13 +1,13 @@
-"""The claims that a leader has granted in its term; see CLAIMS.md. This module does no I/O."""
+"""The oplocks that a leader has granted in its term; see OPLOCKS.md. This module does no I/O."""
 
 from collections.abc import Collection, Container, Iterable
 
 from dfs.base.ids import SessionId
 
-MAX_CLAIMS = 16_384  # keys in the unreleased requests of one session
+MAX_OPLOCKS = 16_384  # keys in the unreleased requests of one session
 
 
-class _HolderClaims:
+class _HolderOplocks:
     __slots__ = ("count", "requests")
 
     def __init__(self) -> None:
@@ -15,30 +15,30 @@ class _HolderClaims:
         self.count = 0
 
 
-class ClaimTable:
-    """The owner of each claimed key. A key is free when all requests for it are released."""
+class OplockTable:
+    """The owner of each key's oplock. A key is free when all requests for it are released."""
 
     def __init__(self, inherited: Iterable[SessionId]) -> None:
-        """`inherited` are the sessions that may have claims from an earlier leader."""
+        """`inherited` are the sessions that may have oplocks from an earlier leader."""
         # Each with the last serial number that another leader may have granted, once it is known.
         self.unknown: dict[SessionId, int | None] = dict.fromkeys(inherited)
         self._owners: dict[bytes, tuple[SessionId, int]] = {}  # with the number of its requests
-        self._holders: dict[SessionId, _HolderClaims] = {}
+        self._holders: dict[SessionId, _HolderOplocks] = {}
 
     def owners(self, keys: Iterable[bytes]) -> set[SessionId]:
-        """The sessions that have claimed any of the keys in this term."""
+        """The sessions that have an oplock on any of the keys in this term."""
         return {self._owners[key][0] for key in keys if key in self._owners}
 
-    def has_claims(self, sid: SessionId) -> bool:
-        """Whether the session has a claim of this term."""
+    def has_oplocks(self, sid: SessionId) -> bool:
+        """Whether the session has an oplock of this term."""
         return sid in self._holders
 
     def grant(self, sid: SessionId, serial: int, keys: Collection[bytes]) -> bool:
         """Give keys that no other session owns to `sid`; False if it has too many."""
-        holder = self._holders.get(sid) or _HolderClaims()
+        holder = self._holders.get(sid) or _HolderOplocks()
         if serial in holder.requests:
             return holder.requests[serial] == keys
-        if not keys or holder.count + len(keys) > MAX_CLAIMS:
+        if not keys or holder.count + len(keys) > MAX_OPLOCKS:
             return False
         self._holders[sid] = holder
         holder.requests[serial] = keys

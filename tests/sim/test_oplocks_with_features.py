@@ -5,11 +5,10 @@ import trio
 
 from dfs.base import ids
 from dfs.client.data.atimes import AccessTimes
-from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.filelocks import LockSpec
 from dfs.s3.store.bucket import Bucket
 from dfs.s3.store.objects import Condition
 from dfs.testing.simulator.seeded import run_seeded
-from tests.sim.claim_stories import crash_leader, creates, later, overwrite, share, sharing
 from tests.sim.lease_stories import (
     lease,
     mkdir,
@@ -18,6 +17,7 @@ from tests.sim.lease_stories import (
     sync_through_witnesses,
     two_directories,
 )
+from tests.sim.oplock_stories import crash_leader, creates, later, overwrite, share, sharing
 from tests.sim.shared_mounts import round_trips, together
 from tests.sim.surviving_mounts import surviving
 from tests.unit.client.support import read_file, write_file
@@ -112,13 +112,13 @@ async def blocked_lock_sees_what_was_closed_meanwhile():
         ino = await write_file(writer, a, b"file", b"0")
         await owner.lookup(a, b"file")
         held, wanted = [await fs.open(ino, writable=True) for fs in (owner, waiter)]
-        await owner.lock(held, LockClaim(1))
+        await owner.lock(held, LockSpec(1))
 
         async def hand_over():
             await overwrite(writer, ino, b"1")
-            await owner.unlock(held, LockClaim(1))
+            await owner.unlock(held, LockSpec(1))
 
-        await together(waiter.lock(wanted, LockClaim(1)), later(0.3, hand_over()))
+        await together(waiter.lock(wanted, LockSpec(1)), later(0.3, hand_over()))
         assert bytes(await waiter.read(wanted, 0, 1)) == b"1"
 
 
@@ -127,7 +127,7 @@ async def only_frequent_lock_waits_end_the_lease():
         ino = await write_file(owner, a, b"log", b"")
         await waiter.lookup(a, b"log")
         held, wanted = [await fs.open(ino, writable=True) for fs in (owner, waiter)]
-        lock = LockClaim(1)
+        lock = LockSpec(1)
         for turn, uploads in enumerate((5, 5, 5, 1, 1)):
             assert subtrees(waiter).shares(a)
             for n in range(uploads):
@@ -136,10 +136,10 @@ async def only_frequent_lock_waits_end_the_lease():
             await together(waiter.lock(wanted, lock), later(0.3, owner.unlock(held, lock)))
             await waiter.unlock(wanted, lock)
         await creates(waiter, a)
-        assert not waiter.session.claims.is_shared(a)
+        assert not waiter.session.oplocks.is_shared(a)
 
 
-async def synced_writes_are_spilled_after_their_claim_has_lapsed():
+async def synced_writes_are_spilled_after_their_oplock_has_lapsed():
     async with sharing() as (_, a, _b, first, second):
         await sync_through_witnesses(first, a)
         attr, handle = await first.create(a, b"log", 0o644)
@@ -201,7 +201,7 @@ async def leader_fails_while_a_successor_recovers():
         absent_name_that_all_mounts_probe_costs_one_round_trip,
         blocked_lock_sees_what_was_closed_meanwhile,
         only_frequent_lock_waits_end_the_lease,
-        synced_writes_are_spilled_after_their_claim_has_lapsed,
+        synced_writes_are_spilled_after_their_oplock_has_lapsed,
         gateway_sees_pending_changes_and_waits_only_for_its_key,
         leader_fails_while_a_successor_recovers,
     ],

@@ -1,12 +1,12 @@
-"""Waiting for the owners of claims, during one term; see CLAIMS.md."""
+"""Waiting for the owners of oplocks, during one term; see OPLOCKS.md."""
 
 from collections.abc import Collection, Sequence
 
 from dfs.base.clock import Clock
 from dfs.base.ids import SessionId
 from dfs.errors import InvalidArgument
-from dfs.metadata.leader.claim_table import ClaimTable
 from dfs.metadata.leader.core import LeaderCore
+from dfs.metadata.leader.oplock_table import OplockTable
 from dfs.metadata.leader.recall import RECALL_WAIT, LeaseRecall
 from dfs.metadata.leader.write_lease import lease_busy
 from dfs.volume.items import GROUP_SIZE
@@ -38,11 +38,11 @@ class _Flushes:
         self._due.pop(holder, None)
 
 
-class ClaimService:
-    """Grants claims, and makes their owners flush. Its waits raise `Busy` after a second."""
+class OplockService:
+    """Grants oplocks, and makes their owners flush. Its waits raise `Busy` after a second."""
 
     def __init__(self, core: LeaderCore, recall: LeaseRecall, clock: Clock) -> None:
-        self.table = ClaimTable(core.leases.sharers)
+        self.table = OplockTable(core.leases.sharers)
         self._core = core
         self._leases = core.leases
         self._recall = recall
@@ -50,7 +50,7 @@ class ClaimService:
         self._queue: dict[_Flushes, frozenset[bytes]] = {}  # waiting requests, the oldest first
 
     def succeeded(self, successor: SessionId) -> None:
-        """Record a successor, which redoes the operations under its predecessor's claims."""
+        """Record a successor, which redoes the operations under its predecessor's oplocks."""
         if successor in self._leases.sharers:
             self.table.unknown[successor] = None
 
@@ -64,20 +64,20 @@ class ClaimService:
         if self._queue:
             self._recall.wake()
 
-    def claim_nowait(self, sid: SessionId, serial: int, keys: Sequence[bytes]) -> bool:
-        """Claim the keys if `serial` is not 0, no other session owns one, and no request waits."""
+    def acquire_nowait(self, sid: SessionId, serial: int, keys: Sequence[bytes]) -> bool:
+        """Grant oplocks if `serial` is not 0, no other session owns one, and no request waits."""
         if len(keys) > MAX_KEYS or not _KEY_SIZES.issuperset(map(len, keys)):
-            raise InvalidArgument(f"a claim names at most {MAX_KEYS} keys of entries or inodes")
+            raise InvalidArgument(f"a request names at most {MAX_KEYS} keys of entries or inodes")
         if not serial or self._queue or self.table.owners(keys) - {sid}:
             return False
         return self._may_grant(sid) and self.table.grant(sid, serial, keys)
 
     async def serve(self, sid: SessionId, serial: int, keys: Sequence[bytes]) -> bool:
-        """Claim the keys if `serial` is not 0. False means that their owners have only flushed."""
-        if self.claim_nowait(sid, serial, keys):
+        """Grant oplocks if `serial` is not 0. False means that their owners have only flushed."""
+        if self.acquire_nowait(sid, serial, keys):
             return True
         deadline = self._now() + RECALL_WAIT
-        if serial and await self._claim(sid, serial, keys, deadline):
+        if serial and await self._acquire_oplocks(sid, serial, keys, deadline):
             return True
         await self._flush(sid, keys, deadline)
         return False
@@ -85,7 +85,7 @@ class ClaimService:
     def _may_grant(self, sid: SessionId) -> bool:
         return sid in self._leases.sharers and self.table.unknown.keys() <= {sid}
 
-    async def _claim(
+    async def _acquire_oplocks(
         self, sid: SessionId, serial: int, keys: Sequence[bytes], deadline: float
     ) -> bool:
         stuck = self.table.owners(keys) - {sid}
@@ -122,7 +122,7 @@ class ClaimService:
         for key in keys:
             if len(key) <= GROUP_SIZE:
                 holders = leases.shared.get(int.from_bytes(key[:8]), ()) if key else leases.sharers
-                found.update(filter(self.table.has_claims, holders))
+                found.update(filter(self.table.has_oplocks, holders))
         return found
 
     async def _flush(self, sid: SessionId, keys: Sequence[bytes], deadline: float) -> None:
