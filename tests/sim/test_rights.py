@@ -11,6 +11,7 @@ from dfs.client.posix.attributes import get_attr
 from dfs.client.session.lease_planner import SharedWish
 from dfs.client.session.write_lease import LEASE_SECONDS
 from tests.sim.lease_stories import lease, mkdir, subtrees, two_directories
+from tests.sim.oplock_stories import sharing
 from tests.sim.shared_mounts import mounts
 from tests.unit.client.session.lease_holders import delegating, holder
 from tests.unit.client.support import VOLUME, filesystem, new_leader
@@ -105,6 +106,20 @@ async def test_an_oplock_makes_a_file_of_a_shared_directory_writable():
         await trio.sleep(0.5)
         assert granted(sharer, attr.ino) == {"pending_elsewhere"}
         assert granted(outsider, attr.ino) == FOREIGN
+
+
+async def test_the_released_names_of_oplocks_still_work():
+    async with sharing() as (_, directory, _, writer, reader):
+        _, handle = await writer.create(directory, b"file", 0o644)
+        await writer.release(handle)
+        counts = writer.session.statistics()
+        assert counts["claims"] == counts["oplocks"] > 0
+        session = reader.session
+        assert session.claims is session.oplocks  # COMPAT(0.4)
+        confirmed = set()
+        await session.confirm([directory], confirmed, oplocks=False)
+        assert not await session.confirm([directory], confirmed, claims=False)  # COMPAT(0.4)
+        assert await session.confirm([directory], confirmed, claims=True)  # COMPAT(0.4)
 
 
 async def test_a_read_without_a_wait_never_misses_the_changes_of_a_lease_holder():
