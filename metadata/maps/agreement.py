@@ -119,6 +119,15 @@ class MapService:
         """Whether this node leads the map journal, and therefore drives transitions."""
         return self._journal is not None and self._journal.is_leader
 
+    def seconds_leaving(self, number: int) -> float | None:
+        """The age of a node's removal by the wall clock; None if the journal here lacks it."""
+        age = None
+        for _seq, stamp, _note, chosen in reversed(self._counted):
+            if number not in chosen.leaving:
+                break
+            age = max(0.0, (self._env.clock.time_ns() - stamp) / 1e9)
+        return age
+
     def status(self) -> dict[str, Any]:
         """For `node.status`."""
         journal = self._journal

@@ -40,6 +40,7 @@ FOLLOW = 0.5  # seconds a node may take to get the map that it is asked about
 LEADER_TIMEOUT = 10.0  # seconds without a step until the next voter acts as well
 LOG_INTERVAL = 10.0  # seconds between log lines that say the same
 RESTART_PATIENCE = 600.0  # most seconds that a removal waits for a silent node with KV writes
+SEEN_LATE = 2.0  # seconds of a removal after which a voter that is new to it has missed reports
 
 Report = Callable[[], Awaitable[MetadataProgress]]
 
@@ -77,6 +78,7 @@ class MapDriver:
         self.steps = 0
         self._silence = LostNodes()
         self._awaited: dict[int, float] = {}  # leaving node with KV writes -> when to give it up
+        self._leaving_since: dict[int, float] = {}  # by node, in monotonic seconds
 
     def handlers(self) -> dict[str, Handler]:
         """`map.progress() -> MetadataProgress`, `map.waiting() -> (epoch, phases, reasons)`."""
@@ -107,8 +109,10 @@ class MapDriver:
             if current.transition is None:
                 self.waiting = ()
                 self._awaited.clear()
+                self._leaving_since.clear()
                 await self._keeper.wait_for(current.epoch + 1)
                 continue
+            self._note_removals(current)
             mine = self._should_drive(current)
             if mine:
                 try:
@@ -178,12 +182,28 @@ class MapDriver:
                 await self._ask(node, METADATA, current.epoch, reports)
         self._note_keys(reports)
 
+    def _note_removals(self, current: ClusterMap) -> None:
+        """Record when each removal began.
+
+        A voter that has restarted since then does not know the node's last report. It assumes that
+        the node has KV writes to hand over, until a report says otherwise.
+        """
+        now = self._env.clock.monotonic()
+        for number in current.leaving:
+            age = self._maps.seconds_leaving(number)
+            if age is None or number in self._leaving_since:
+                continue
+            self._leaving_since[number] = now - age
+            if age > SEEN_LATE and current.node(number).metadata_addr:
+                self._awaited[number] = now + min(age, RESTART_PATIENCE)
+
     def _note_keys(self, reports: Mapping[int, MetadataProgress]) -> None:
         """Record which nodes have KV writes to hand over."""
         now = self._env.clock.monotonic()
         for number, report in reports.items():
             if any(name.startswith(KEYS_VETO) for name, *_ in report.journals):
-                self._awaited[number] = now + min(now - self._since[1], RESTART_PATIENCE)
+                since = self._leaving_since.get(number, self._since[1])
+                self._awaited[number] = now + min(now - since, RESTART_PATIENCE)
             else:
                 self._awaited.pop(number, None)
 
@@ -201,7 +221,7 @@ class MapDriver:
             is_lost = any(is_nowhere(current.address(role, number)) for role in ROLES)
             if number not in reports and not is_lost and now < self._awaited.get(number, now):
                 reasons.append(
-                    f"{current.name_of(number)} went silent before it had handed over its KV"
+                    f"{current.name_of(number)} is silent, and may not have handed over its KV"
                     f" writes: start it now, or they are given up within {RESTART_PATIENCE:.0f} s"
                 )
         return reasons

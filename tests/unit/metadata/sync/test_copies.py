@@ -386,3 +386,27 @@ def test_a_removal_outlasts_the_restart_of_the_node_that_it_waits_for(returns):
         assert found.values == ((b"value",) if returns else ())
 
     play(story)
+
+
+@pytest.mark.parametrize("returns", [True, pytest.param(False, marks=pytest.mark.full)])
+def test_a_removal_still_waits_for_its_node_after_a_restart_of_the_voters(returns):
+    async def story(nodes):
+        await nodes.store(doubtful.keep_ops(nodes.row, VALUE[1], 1))
+        await nodes.change(Remove)
+        assert not await nodes.settle(25)
+        for host in nodes.cluster.hosts:
+            host.crash()
+        async with trio.open_nursery() as nursery:
+            for host in nodes.cluster.hosts[:3]:
+                nursery.start_soon(host.start)
+        assert not await nodes.settle(20)
+        if returns:
+            await nodes.host.start()
+            await trio.sleep(3)
+            ((kept,),) = await nodes.ask("hints.doubtful", b"")
+            await nodes.ask("hints.resolve", (kept["id"],), True)
+        assert await nodes.settle()
+        found = await nodes.operator.get(nodes.key, level="all")
+        assert found.values == ((b"value",) if returns else ())
+
+    play(story)
