@@ -189,6 +189,10 @@ class KvCoordinator:
             if known.register:
                 operation.register, operation.reply = known.register, known.minted
                 operation.register_epoch = known.epoch
+                # Only a lone mint checks that this node stays, and makes a removal wait for the
+                # write. After any other mint, a moving partition may have been pushed without it.
+                if known.epoch and (plan.joint or self.number in self.map.leaving):
+                    operation.is_lone = False
                 operation.write(now)
                 if operation.phase == OVER:
                     self._close(now, operation)

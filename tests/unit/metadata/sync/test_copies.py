@@ -16,7 +16,7 @@ from dfs.cluster.edits import Drain, NewNode, Remove, Replace, apply_edits
 from dfs.cluster.joint_quorum import Blockers
 from dfs.cluster.keyspaces import Keyspace
 from dfs.cluster.map import METADATA
-from dfs.errors import AlreadyExists, Busy, ConfigError, DfsError, StaleEpoch
+from dfs.errors import AlreadyExists, Busy, ConfigError, DfsError, NoQuorum, StaleEpoch
 from dfs.metadata.kv import versions
 from dfs.metadata.kv.replica import HINT, LONE_MINT, row_of
 from dfs.metadata.maps import departures, driver
@@ -408,5 +408,34 @@ def test_a_removal_still_waits_for_its_node_after_a_restart_of_the_voters(return
         assert await nodes.settle()
         found = await nodes.operator.get(nodes.key, level="all")
         assert found.values == ((b"value",) if returns else ())
+
+    play(story)
+
+
+@pytest.mark.parametrize("value", [None, pytest.param(b"new", marks=pytest.mark.full)])
+def test_a_leaving_node_does_not_acknowledge_a_resent_write_that_only_it_has(value, monkeypatch):
+    async def story(nodes):
+        replicas = nodes.cluster.newest.read_replicas
+        keys = (b"own/%d" % number for number in count())
+        key = next(k for k in keys if 4 in replicas(METADATA, partition_of_key(k)))
+        await nodes.operator.put(key, b"old", level="all")
+        options = {"level": "one", "request": b"r" * 16}
+        expected = (b"old",)
+        with monkeypatch.context() as patch:
+            patch.setattr(driver, "blockers_of", lambda *_: Blockers((), (), ("held",)))
+            await nodes.change(Remove)
+            await trio.sleep(4)
+            nodes.cut()
+            with pytest.raises(NoQuorum):
+                await nodes.ask("kv.put", USER_SPACE, key, value, None, options)
+            await trio.sleep(45)
+            assert not any(map(nodes.host.node.kv.core.is_up, (1, 2, 3)))
+            with contextlib.suppress(NoQuorum):
+                await nodes.ask("kv.put", USER_SPACE, key, value, None, {**options, "resent": True})
+                expected = () if value is None else (value,)
+        assert await nodes.settle()
+        nodes.host.crash()
+        found = await nodes.operator.get(key, level="all")
+        assert found.values in (expected, () if value is None else (value,))
 
     play(story)
