@@ -13,6 +13,7 @@ from itertools import islice
 from typing import Any, Protocol
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.data.inode_paths import PathSearch
 from dfs.client.filesystem import ROOT, FileSystem
 from dfs.client.lookups import PathWalk, read_current
 from dfs.client.posix.attributes import Attr, fs_error
@@ -376,30 +377,5 @@ async def write_path(fs: FileSystem, path: bytes, data: bytes, mode: int | None 
 
 async def path_of(fs: FileSystem, ino: int) -> bytes | None:
     """Return a current path of an inode, or None if it has none."""
-    names: list[bytes] = []
-    while ino != ROOT_INO:
-        found = await _primary_name(fs, ino)
-        if found is None:
-            return None
-        ino, name = found
-        names.append(name)
-    return b"/" + b"/".join(reversed(names))
-
-
-async def _primary_name(fs: FileSystem, ino: int) -> tuple[int, bytes] | None:
-    """(directory, name) of an inode's first name."""
-    value = await fs.session.read(lambda txn: txn.get(items.inode_key(ino)))
-    if value is None:
-        return None
-    parent, after = items.Inode.decode(value).parent, b""
-
-    def next_page(txn: Txn) -> list[tuple[bytes, bytes]]:
-        return txn.scan(items.group(parent, items.ENTRY), after, PAGE)
-
-    while page := await fs.session.read(next_page):
-        after = page[-1][0]
-        for _, entries in page:
-            for name, number, _kind in items.decode_entries(entries):
-                if number == ino:
-                    return parent, name
-    return None
+    names = await PathSearch(fs.session.read, PAGE).path_of(ino)
+    return None if names is None else b"/" + b"/".join(names)

@@ -9,16 +9,17 @@ from typing import NamedTuple
 import trio
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.data.inode_paths import PathSearch
 from dfs.client.session.session import Session
 from dfs.errors import FsError, InvalidArgument, UnknownMethod
 from dfs.volume import items
 from dfs.volume.coverage import ancestry
 from dfs.volume.directory_quotas import MAX_QUOTAS, DirectoryQuota, decode_quotas, encode_quotas
+from dfs.volume.inode_names import Link, climb
 from dfs.volume.items import Inode
 from dfs.volume.view import Txn
 
 PAGE = 1000  # directory entries in one read
-MAX_PATH = 1 << 20  # bytes; renames during the search could make the path a loop
 
 
 class LocatedQuota(NamedTuple):
@@ -105,15 +106,17 @@ async def locate_quotas(session: Session, quotas: Iterable[DirectoryQuota]) -> l
     for quota in listed:
         above = await session.read(partial(_ancestry, quota))
         parents |= dict(pairwise(above))
-    names: dict[int, bytes] = {}
+    search = PathSearch(session.read, PAGE)
+    links: dict[int, Link] = {}
     for parent in dict.fromkeys(parents.values()):
-        names |= await _names_in(session, parent, {i for i, p in parents.items() if p == parent})
+        children = [ino for ino, its_parent in parents.items() if its_parent == parent]
+        for ino, name in (await search.names(parent, children)).items():
+            links[ino] = parent, name
+        await trio.lowlevel.checkpoint()
 
     def path_of(ino: int) -> bytes | None:
-        path = b""
-        while ino in names and len(path) < MAX_PATH:
-            path, ino = b"/" + names[ino] + path, parents[ino]
-        return path if ino == ROOT_INO else None
+        top, path = climb(ino, links.get)
+        return path if top == ROOT_INO else None
 
     found = (LocatedQuota(quota, path_of(quota.ino)) for quota in listed)
     return sorted(found, key=lambda each: (each.path is None, each.path or b""))
@@ -121,17 +124,3 @@ async def locate_quotas(session: Session, quotas: Iterable[DirectoryQuota]) -> l
 
 def _ancestry(quota: DirectoryQuota, txn: Txn) -> tuple[int, ...]:
     return ancestry(txn.view, quota.ino) if quota.applies_to(_inode(txn, quota.ino)) else ()
-
-
-async def _names_in(session: Session, parent: int, wanted: set[int]) -> dict[int, bytes]:
-    def page_after(key: bytes, txn: Txn) -> list[tuple[bytes, bytes]]:
-        return txn.scan(items.group(parent, items.ENTRY), key, PAGE)
-
-    found: dict[int, bytes] = {}
-    after = b""
-    while len(found) < len(wanted) and (page := await session.read(partial(page_after, after))):
-        after = page[-1][0]
-        for _, value in page:
-            found |= {ino: name for name, ino, _ in items.decode_entries(value) if ino in wanted}
-        await trio.lowlevel.checkpoint()
-    return found

@@ -30,7 +30,7 @@ from dfs.volume import items
 from dfs.volume.check import LOST_FOUND, VolumeChecker, inode_fields
 from dfs.volume.directory_quotas import decode_quotas
 from dfs.volume.effects import DELETE, DELETE_RANGE, PUT, Effect
-from dfs.volume.inode_names import Link
+from dfs.volume.inode_names import Link, path_by_links
 from dfs.volume.items import DIR, LNK, REG, EntryRecord, Inode
 
 MODES = {DIR: 0o700, REG: 0o600, LNK: 0o777}
@@ -433,18 +433,10 @@ class _Repair:
         """Format a message about an inode, with its path if it has one."""
         if not ino:
             return text
-        path = self._path(ino)
-        return f"inode {ino}{f' ({path})' if path else ''}: {text}"
-
-    def _path(self, ino: int) -> str:
-        parts: list[bytes] = []
-        while ino != ROOT_INO:
-            links = self.links.get(ino)
-            if not links or len(parts) > 4096:
-                return ""
-            ino, name = links[0]
-            parts.append(name)
-        return "/" + b"/".join(reversed(parts)).decode(errors="surrogateescape")
+        path = path_by_links(ino, lambda at: next(iter(self.links.get(at, ())), None))
+        if not path.startswith("/"):
+            return f"inode {ino}: {text}"
+        return f"inode {ino} ({path}): {text}"
 
 
 class ExcerptRepair(_Repair):

@@ -1,14 +1,142 @@
-"""Finding the paths of inodes, for reports. An inode knows its directory, but not its name."""
+"""Finds the paths of inodes. An inode records its directory but not its name, so this is a search.
 
-from collections.abc import Iterable
+`PathSearch` reads page by page with flat memory, in a session, a restore point or a watch.
+`InodePaths` is for code that cannot wait, or whose names exist only in uncommitted changes.
+Checks of a damaged volume cannot trust an inode's directory, and use `dfs.volume.inode_names`.
+"""
+
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable
+from contextlib import aclosing
+from typing import Protocol, TypeVar
 
 from dfs.base.ids import ROOT_INO
 from dfs.errors import NotFound
+from dfs.system.pacing import Paced
+from dfs.system.scratch import Scratch, ScratchMap, ScratchSet
 from dfs.volume import items
+from dfs.volume.inode_names import Link, climb
+from dfs.volume.items import EntryRecord, Inode
 from dfs.volume.tree import Missing
 from dfs.volume.view import Txn
 
-PAGE = 256  # entries per scan
+T = TypeVar("T")
+
+PAGE = 256  # entries per scan of `InodePaths`
+
+
+class ReadableState(Protocol):
+    """The part of a `Txn` that a search needs."""
+
+    def get(self, key: bytes) -> bytes | None:
+        """See `Txn.get`."""
+
+    def scan(self, group: bytes, after: bytes, limit: int) -> list[tuple[bytes, bytes]]:
+        """See `Txn.scan`."""
+
+
+class ReadState(Protocol):
+    """A function like `Session.read`."""
+
+    async def __call__(self, op: Callable[[ReadableState], T], /) -> T:
+        """Run `op`, and fetch the tree nodes that it needs."""
+
+
+class PathSearch:
+    """Finds names and paths in one state. It remembers where directories are."""
+
+    def __init__(self, read: ReadState, page_size: int) -> None:
+        """Each call of `read` scans at most `page_size` items."""
+        self._read = read
+        self._page_size = page_size
+        self._directories = ScratchMap[int, Link](Scratch())
+
+    async def inode(self, ino: int) -> Inode | None:
+        """Return an inode, or None if the state lacks it."""
+        value = await self._read(lambda state: state.get(items.inode_key(ino)))
+        return None if value is None else Inode.decode(value)
+
+    async def _page(self, group: bytes, after: bytes) -> list[tuple[bytes, bytes]]:
+        return await self._read(lambda state: state.scan(group, after, self._page_size))
+
+    async def entries(self, parent: int) -> AsyncGenerator[list[EntryRecord], None]:
+        """Yield the entries of a directory, one page at a time."""
+        group = items.group(parent, items.ENTRY)
+        after = b""
+        while page := await self._page(group, after):
+            after = page[-1][0]
+            yield [record for _, value in page for record in items.decode_entries(value)]
+
+    async def links(self, ino: int) -> list[Link]:
+        """The names of a file besides its first one."""
+        found: list[Link] = []
+        group = items.group(ino, items.BACKLINK)
+        after = b""
+        while page := await self._page(group, after):
+            after = page[-1][0]
+            for key, value in page:
+                found += [(items.suffix_u64(key), name) for name in items.decode_backlinks(value)]
+        return found
+
+    async def names(self, parent: int, wanted: Collection[int], most: int = 0) -> dict[int, bytes]:
+        """Find one name in a directory for each wanted inode that has one.
+
+        The search stops after `most` entries, unless that is 0.
+        """
+        inodes = set(wanted)
+        found = await self.search(parent, inodes, len(inodes), most)
+        return dict(found.items())
+
+    async def search(
+        self, parent: int, wanted: set[int] | ScratchSet[int], count: int, most: int = 0
+    ) -> ScratchMap[int, bytes]:
+        """Like `names`, for `count` inodes that need not fit into memory."""
+        found = ScratchMap[int, bytes](Scratch())
+        seen = 0
+        async with aclosing(self.entries(parent)) as pages:
+            while count and (not most or seen < most) and (page := await anext(pages, None)):
+                seen += len(page)
+                async for name, ino, kind in Paced(page):
+                    if kind == items.DIR:
+                        self._passed_directory(ino, (parent, name))
+                    if ino in wanted and ino not in found:
+                        found[ino] = name
+                        count -= 1
+        return found
+
+    def _passed_directory(self, ino: int, link: Link) -> None:
+        """Called for each directory that a search sees, so that a subclass can remember it."""
+
+    async def _link_of(self, ino: int, most: int) -> Link | None:
+        inode = await self.inode(ino)
+        if inode is None:
+            return None
+        names = await self.names(inode.parent, (ino,), most)
+        return (inode.parent, names[ino]) if ino in names else None
+
+    async def path(self, parent: int, name: bytes, most: int = 0) -> tuple[bytes, ...] | None:
+        """Return the path of an entry; None if it has none, or a search exceeds `most` entries."""
+        names = [name]
+        visited: set[int] = set()  # The directories of a damaged tree may form a loop.
+        while parent != ROOT_INO:
+            if parent in visited:
+                return None
+            visited.add(parent)
+            link = self._directories.get(parent)
+            if link is None:
+                link = await self._link_of(parent, most)
+                if link is None:
+                    return None
+                self._directories[parent] = link
+            parent, name = link
+            names.append(name)
+        return tuple(reversed(names))
+
+    async def path_of(self, ino: int, most: int = 0) -> tuple[bytes, ...] | None:
+        """Return the path of an inode's first name, or None if it is not found."""
+        if ino == ROOT_INO:
+            return ()
+        link = await self._link_of(ino, most)
+        return None if link is None else await self.path(*link, most)
 
 
 class InodePaths:
@@ -38,7 +166,7 @@ class InodePaths:
     def place(self, ino: int, txn: Txn) -> tuple[int, bytes]:
         """Return the directory and name of an inode. Raises `Missing` or `NotFound`."""
         value = txn.get(items.inode_key(ino))
-        if value is not None and (inode := items.Inode.decode(value)).nlink:
+        if value is not None and (inode := Inode.decode(value)).nlink:
             parent, group = inode.parent, items.group(inode.parent, items.ENTRY)
             while not self._is_found_in(parent, ino, txn) and (
                 page := txn.scan(group, self._searched.get(parent, b""), PAGE)
@@ -54,18 +182,18 @@ class InodePaths:
 
         Raises `Missing`, unless `cached` limits the search to the cached tree nodes.
         """
-        names: dict[int, bytes] = {}
-        while ino != ROOT_INO and ino not in names:
+
+        def link_of(at: int) -> Link | None:
             try:
-                place = self.place(ino, txn)
+                return self.place(at, txn)
             except NotFound:
-                break
+                return None
             except Missing:
                 if not cached:
                     raise
-                if ino not in self._places:
-                    break
-                place = self._places[ino]
-            names[ino], ino = place[1], place[0]
-        top = b"" if ino == ROOT_INO else b"(inode %x)" % ino
-        return b"/".join((top, *reversed(names.values()))) or b"/"
+                return self._places.get(at)
+
+        top, path = climb(ino, link_of)
+        if top != ROOT_INO:
+            return b"(inode %x)" % top + path
+        return path or b"/"

@@ -2,22 +2,23 @@
 
 import contextlib
 import errno
-from collections.abc import AsyncIterator, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable
+from functools import partial
 from typing import NamedTuple
 
 import trio
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.data.inode_paths import PathSearch
 from dfs.client.paths import real_path, split
 from dfs.client.posix.attributes import Attr, fs_error, get_attr, get_target
 from dfs.client.posix.namespace import Namespace
 from dfs.client.session.fixed import FixedSession
 from dfs.client.states import State
 from dfs.errors import FsError
-from dfs.system.pacing import Paced
-from dfs.system.scratch import Scratch, ScratchMap, ScratchSet
 from dfs.volume import items
-from dfs.volume.items import DIR, Inode
+from dfs.volume.inode_names import Link
+from dfs.volume.items import Inode
 from dfs.volume.view import Txn
 
 PAGE = 2000  # entries looked at in one step
@@ -34,7 +35,7 @@ class FoundInode(NamedTuple):
     inode: Inode
 
 
-class TreePaths:
+class TreePaths(PathSearch):
     """Path lookups in the tree `root` of a session's volume.
 
     `hints` holds the names that inodes had in other restore points of the same query. They are
@@ -42,20 +43,11 @@ class TreePaths:
     """
 
     def __init__(self, session: FixedSession, root: bytes, hints: dict[int, bytes]) -> None:
+        super().__init__(partial(session.read_tree, root), PAGE)
         self._session = session
         self._root = root
         self._hints = hints
         self._namespace = Namespace(session.params["salt"])
-        self._above = ScratchMap[int, tuple[int, bytes]](Scratch())  # directory -> its location
-
-    async def inode(self, ino: int) -> Inode | None:
-        """Return an inode, or None if the restore point lacks it."""
-
-        def op(txn: Txn) -> Inode | None:
-            value = txn.get(items.inode_key(ino))
-            return None if value is None else Inode.decode(value)
-
-        return await self._session.read_tree(self._root, op)
 
     async def find(self, names: Names) -> FoundInode | None:
         """Look up a path without following symbolic links. Return None if it is absent."""
@@ -92,10 +84,7 @@ class TreePaths:
         return await self._session.read_tree(self._root, lambda txn: get_target(txn, ino))
 
     async def names(self, parent: int, wanted: Collection[int], most: int = 0) -> dict[int, bytes]:
-        """Find one name in a directory for each wanted inode that has one.
-
-        The search stops after `most` entries, unless that is 0.
-        """
+        """See `PathSearch.names`. The hints are tried first."""
         left = set(wanted)
         found: dict[int, bytes] = {}
 
@@ -113,23 +102,9 @@ class TreePaths:
                 self._hints[ino] = name
         return found
 
-    async def search(
-        self, parent: int, wanted: set[int] | ScratchSet[int], count: int, most: int = 0
-    ) -> ScratchMap[int, bytes]:
-        """Like `names`, without hints, for `count` inodes that need not fit into memory."""
-        found = ScratchMap[int, bytes](Scratch())
-        group, after, seen = items.group(parent, items.ENTRY), b"", 0
-        while count and (not most or seen < most) and (page := await self._entries(group, after)):
-            after = page[-1][0]
-            async for _, value in Paced(page):
-                for name, ino, kind in items.decode_entries(value):
-                    seen += 1
-                    if kind == DIR:
-                        self._above[ino] = (parent, name)
-                    if ino in wanted and ino not in found:
-                        found[ino] = name
-                        count -= 1
-        return found
+    def _passed_directory(self, ino: int, link: Link) -> None:
+        """Remember it, because a comparison of two trees asks for the paths of many siblings."""
+        self._directories[ino] = link
 
     async def has_entry(self, parent: int, name: bytes, ino: int) -> bool:
         """Whether a name in a directory refers to this inode."""
@@ -140,23 +115,10 @@ class TreePaths:
 
     async def all_names(self, parent: int) -> AsyncIterator[bytes]:
         """The names in a directory."""
-        group, after = items.group(parent, items.ENTRY), b""
-        while page := await self._entries(group, after):
-            after = page[-1][0]
-            for _, value in page:
-                for name, _, _ in items.decode_entries(value):
+        async with contextlib.aclosing(self.entries(parent)) as pages:
+            async for page in pages:
+                for name, _, _ in page:
                     yield name
-
-    async def links(self, ino: int) -> list[tuple[int, bytes]]:
-        """The names of a file besides its first one, as (directory, name)."""
-        found = await self._session.read_tree(
-            self._root, lambda txn: txn.scan(items.group(ino, items.BACKLINK))
-        )
-        return [
-            (items.suffix_u64(key), name)
-            for key, value in found
-            for name in items.decode_backlinks(value)
-        ]
 
     async def data(self, ino: int, after: bytes = b"") -> list[tuple[bytes, bytes]]:
         """Return a file's or link's content items after `after`, without the inode in the keys."""
@@ -169,36 +131,6 @@ class TreePaths:
             return [(key[8:], extent) for key, extent in found]
 
         return await self._session.read_tree(self._root, op)
-
-    async def _entries(self, group: bytes, after: bytes) -> Sequence[tuple[bytes, bytes]]:
-        return await self._session.read_tree(self._root, lambda txn: txn.scan(group, after, PAGE))
-
-    async def path(self, parent: int, name: bytes, most: int = 0) -> Names | None:
-        """Return the path of an entry, or None if a search exceeds `most` entries."""
-        names = [name]
-        while parent != ROOT_INO:
-            above = self._above.get(parent)
-            if above is None:
-                inode = await self.inode(parent)
-                if inode is None:
-                    return None
-                found = await self.names(inode.parent, (parent,), most)
-                if parent not in found:
-                    return None
-                above = self._above[parent] = (inode.parent, found[parent])
-            parent, name = above
-            names.append(name)
-        return tuple(reversed(names))
-
-    async def path_of(self, ino: int, most: int = 0) -> Names | None:
-        """Return the path of an inode's first name, or None if it is not found."""
-        if ino == ROOT_INO:
-            return ()
-        inode = await self.inode(ino)
-        if inode is None:
-            return None
-        names = await self.names(inode.parent, (ino,), most)
-        return await self.path(inode.parent, names[ino], most) if ino in names else None
 
 
 async def names_of(session: FixedSession, path: bytes, states: Iterable[State]) -> Names:

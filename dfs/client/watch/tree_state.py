@@ -1,24 +1,27 @@
 """Paths and inodes of a volume just before or just after a commit."""
 
-from collections.abc import AsyncGenerator, Container, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Container, Sequence
+from contextlib import aclosing
 from functools import partial
 from itertools import islice
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.data.inode_paths import PathSearch, ReadableState
 from dfs.client.history.tree_paths import Names
 from dfs.client.watch.journal import JournalReader
 from dfs.client.watch.temporary_names import is_internal
 from dfs.system.pacing import Paced
 from dfs.system.scratch import Scratch, ScratchMap
 from dfs.volume import items
+from dfs.volume.inode_names import Link
 from dfs.volume.items import DIR, EntryRecord, Inode
 from dfs.volume.overlay import Overlay
 
+T = TypeVar("T")
+
 PAGE = 500  # items that are read in one step
 MAX_HINTS = 4  # names of one inode
-
-Link = tuple[int, bytes]  # a directory and a name in it
 
 
 class NameHints:
@@ -52,7 +55,30 @@ class WatchedPlace(NamedTuple):
     stable: bool
 
 
-class WatchedTree:
+class _OverlaidView:
+    """The reader's view with the changes of `overlay`, as a `ReadableState`."""
+
+    def __init__(self, reader: JournalReader, overlay: Overlay) -> None:
+        self._reader = reader
+        self._overlay = overlay
+
+    async def read(self, op: Callable[[ReadableState], T]) -> T:
+        """See `Session.read`."""
+        return await self._reader.read(lambda: op(self))
+
+    def get(self, key: bytes) -> bytes | None:
+        """See `Txn.get`."""
+        return self._overlay.get(key)
+
+    def scan(self, group: bytes, after: bytes, limit: int) -> list[tuple[bytes, bytes]]:
+        """See `Txn.scan`."""
+        start = after + b"\0" if after else group
+        end = items.group_end(group)
+        found = self._overlay.merge(self._reader.view.scan(start, end), start, end)
+        return list(islice(found, limit))
+
+
+class WatchedTree(PathSearch):
     """The reader's view with the changes of `overlay`. It is valid until the view advances.
 
     The temporary names of dfs, and all below them, count as outside the watched path. The rename
@@ -60,6 +86,7 @@ class WatchedTree:
     """
 
     def __init__(self, reader: JournalReader, hints: NameHints, overlay: Overlay) -> None:
+        super().__init__(_OverlaidView(reader, overlay).read, PAGE)
         self.top = 0  # the inode of the watched path, or 0; see `resolve`
         self._reader = reader
         self._hints = hints
@@ -77,11 +104,6 @@ class WatchedTree:
 
     def _get_all(self, keys: Sequence[bytes]) -> list[bytes | None]:
         return [self._overlay.get(key) for key in keys]
-
-    async def inode(self, ino: int) -> Inode | None:
-        """Return an inode, if it exists."""
-        (value,) = await self.values([items.inode_key(ino)])
-        return None if value is None else Inode.decode(value)
 
     async def resolve(self, path: Names) -> None:
         """Look up the watched path, without following symbolic links."""
@@ -122,11 +144,8 @@ class WatchedTree:
         if ino == self.top:
             return [()]
         links: set[Link] = set()
-        after, group = b"", items.group(ino, items.BACKLINK)
-        while inode.kind != DIR and inode.nlink > 1 and (page := await self._page(group, after)):
-            after = page[-1][0]
-            for key, value in page:
-                links.update((items.suffix_u64(key), n) for n in items.decode_backlinks(value))
+        if inode.kind != DIR and inode.nlink > 1:
+            links.update(await self.links(ino))
         if await self.place(inode.parent, b"") is not None:
             links.update((inode.parent, name) for name in await self._names(ino, inode, links))
         places = [await self.place(*link) for link in links]
@@ -138,14 +157,15 @@ class WatchedTree:
         for name in (*self._own_names.get(ino, ()), *self._hints.of(ino)):
             if (parent, name) not in backlinks and await self._child(parent, name) == ino:
                 return [name]
+        if not inode.nlink:
+            return []
         found = []
-        after, group = b"", items.group(parent, items.ENTRY)
-        while inode.nlink and (page := await self._page(group, after)):
-            after = page[-1][0]
-            async for name, child, _ in Paced(_records_of(page)):
-                self._hints.add(child, name)  # One search serves all later changes there.
-                if child == ino and (parent, name) not in backlinks:
-                    found.append(name)
+        async with aclosing(self.entries(parent)) as pages:
+            async for page in pages:
+                async for name, child, _ in Paced(page):
+                    self._hints.add(child, name)  # One search serves all later changes there.
+                    if child == ino and (parent, name) not in backlinks:
+                        found.append(name)
         for name in found:
             self._hints.add(ino, name)
         return found
@@ -162,7 +182,8 @@ class WatchedTree:
                 todo.append((parent, path, page[-1][0]))
             records = [
                 record
-                for record in _records_of(page)
+                for _, value in page
+                for record in items.decode_entries(value)
                 if (parent, record[0]) not in omit and not is_internal(parent, record[0])
             ]
             values = await self.values([items.inode_key(child) for _, child, _ in records])
@@ -172,18 +193,7 @@ class WatchedTree:
                     if kind == DIR:
                         todo.append((child, (*path, name), b""))
 
-    async def _page(self, group: bytes, after: bytes) -> list[tuple[bytes, bytes]]:
-        start, end = after + b"\0" if after else group, items.group_end(group)
-        view, merge = self._reader.view, self._overlay.merge
-        return await self._reader.read(
-            lambda: [*islice(merge(view.scan(start, end), start, end), PAGE)]
-        )
-
 
 def records_in(value: bytes | None) -> tuple[EntryRecord, ...]:
     """The names in an ENTRY item, which may be absent."""
     return () if value is None else items.decode_entries(value)
-
-
-def _records_of(page: Iterable[tuple[bytes, bytes]]) -> list[EntryRecord]:
-    return [record for _, value in page for record in items.decode_entries(value)]
