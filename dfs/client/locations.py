@@ -13,7 +13,7 @@ from typing import Literal
 import trio
 
 from dfs.base.ids import scheme_of, stored_ids
-from dfs.client.chunks.replica_check import LOCATE_BATCH
+from dfs.client.chunks.replica_check import LOCATE_BATCH, held_by, is_missing, parts_needed
 from dfs.client.chunks.stripe_quorum import require_homes
 from dfs.client.connect import Cluster
 from dfs.client.posix.attributes import get_attr
@@ -134,19 +134,16 @@ class _ChunkSurvey:
 
     async def _ask(self, number: int, address: str, wanted: list[bytes]) -> None:
         for start in range(0, len(wanted), LOCATE_BATCH):
-            batch = tuple(wanted[start : start + LOCATE_BATCH])
+            batch = wanted[start : start + LOCATE_BATCH]
             try:
-                (_, places), _ = await self._cluster.rpc.call(
-                    address, "chunk.locate", (batch,), timeout=TIMEOUT
-                )
+                held = await held_by(self._cluster, address, batch, TIMEOUT)
             except Forbidden:
                 raise
             except DfsError:
                 self.unreachable.add(number)
                 return
-            for part, place in zip(batch, places, strict=True):
-                if place is not None:
-                    self._holders[part].add(number)
+            for part in held:
+                self._holders[part].add(number)
 
     def describe(self, extent: extents.Extent) -> RangeLocation:
         if extent.data is not None:
@@ -157,7 +154,7 @@ class _ChunkSurvey:
             for index, part in enumerate(parts)
             for copy in self._copies(part, index if scheme else None)
         )
-        if sum(bool(self._holders[part]) for part in parts) < (scheme.k if scheme else 1):
+        if is_missing((bool(self._holders[part]) for part in parts), parts_needed(extent.chunk_id)):
             state = "unavailable" if self.unreachable else "lost"
         else:
             state = "healthy" if all(copy.state == "present" for copy in copies) else "degraded"

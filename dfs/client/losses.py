@@ -5,11 +5,14 @@ chunkservers which chunks they have. Only if some are missing do further scans f
 Concurrent writes may or may not be seen.
 """
 
-from collections.abc import AsyncIterator, Container, Iterable, Sequence
+import errno
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import Any
+
+import trio
 
 from dfs.base.formatting import count, human_size
 from dfs.client.chunks.replica_check import Progress, check_replicas, find_missing
@@ -28,7 +31,8 @@ from dfs.client.history.tree_walk import chunk_uses as chunk_uses  # COMPAT(0.3)
 from dfs.client.registry import open_registry, open_volume_by_name
 from dfs.client.session.session import DEADLINE, Session, open_session
 from dfs.client.states import State
-from dfs.volume import items
+from dfs.errors import FsError
+from dfs.volume.check import Range
 from dfs.volume.inode_names import InodeNames
 
 PAGE = 4000  # items per page
@@ -36,7 +40,7 @@ BATCH_CHUNKS = 100_000  # chunks that are collected before the servers are queri
 REPORTED = 2000  # lost chunks of a volume that are reported to the chunkservers
 SHOWN = 5  # servers named in a message
 
-Links = dict[int, set[tuple[int, bytes]]]  # inode -> its (directory, name) pairs
+ChunkUses = list[tuple[bytes, Range]]  # chunk ID, and (inode, offset, length)
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,10 +135,7 @@ async def find_damage(
     if not missing and not walk.lost:
         return []
     gone = await missing_ranges(cluster, session)
-    names = InodeNames()
-    if gone:
-        async for page in _pages(session):
-            names.read(page, gone)
+    names = await StateScan(session).find_names(gone)
     past = await trace_chunks(session, restore_points, missing)
     await check_replicas(cluster, [c for c in past.chunks if not missing[c]][:REPORTED])
 
@@ -185,38 +186,18 @@ async def referenced_chunks(
 async def missing_ranges(cluster: Cluster, session: Session) -> dict[int, list[_Range]]:
     """Map each inode to its ranges that no chunkserver has, and report those chunks as lost."""
     gone: dict[int, list[_Range]] = {}
-    uses: dict[bytes, list[tuple[int, int, int]]] = {}  # inode, offset, length
 
-    async def ask() -> None:
-        missing = await find_missing(cluster, uses)
+    async def ask(uses: ChunkUses) -> None:
+        missing = await find_missing(cluster, {chunk_id for chunk_id, _ in uses})
         lost = [chunk_id for chunk_id, unresponsive in missing.items() if not unresponsive]
         if not gone:  # A sample is enough to raise the health check.
             await check_replicas(cluster, lost[:REPORTED])
-        for chunk_id, unresponsive in missing.items():
-            for ino, offset, length in uses[chunk_id]:
-                gone.setdefault(ino, []).append((offset, length, unresponsive))
-        uses.clear()
+        for chunk_id, (ino, offset, length) in uses:
+            if chunk_id in missing:
+                gone.setdefault(ino, []).append((offset, length, missing[chunk_id]))
 
-    collected = 0  # A file may use one chunk any number of times.
-    async for page in _pages(session):
-        for chunk_id, use in chunk_uses(page):
-            uses.setdefault(chunk_id, []).append(use)
-            collected += 1
-        if collected >= BATCH_CHUNKS:
-            collected = 0
-            await ask()
-    await ask()
+    await StateScan(session).visit_chunks(ask, BATCH_CHUNKS)
     return {ino: sorted(ranges) for ino, ranges in gone.items()}
-
-
-def note_links(page: ItemPage, inodes: Container[int], links: Links) -> None:
-    """COMPAT(0.3): add the names of these inodes, and of all directories, to `links`."""
-    for key, value in page:
-        parent, kind, _ = items.split_key(key)
-        if parent != items.ADMIN_INO and kind == items.ENTRY:
-            for name, ino, what in items.decode_entries(value):
-                if what == items.DIR or ino in inodes:
-                    links.setdefault(ino, set()).add((parent, name))
 
 
 async def read_page(session: Session, start: bytes) -> ItemPage:
@@ -224,8 +205,56 @@ async def read_page(session: Session, start: bytes) -> ItemPage:
     return await session.read(lambda _txn: list(islice(session.view.scan(start), PAGE)))
 
 
-async def _pages(session: Session) -> AsyncIterator[ItemPage]:
-    start = b""
-    while page := await read_page(session, start):
-        yield page
-        start = page[-1][0] + b"\0"
+class StateScan:
+    """The passes over a volume's current state that lead from lost chunks to paths.
+
+    `fsck --lost`, the census and the monitor's search for lost files all use it. A pass that was
+    cancelled continues when it is called again, and a finished pass reads nothing more.
+    """
+
+    def __init__(
+        self, session: Session, reopen: Callable[[], Awaitable[Session]] | None = None
+    ) -> None:
+        """`reopen` supplies a newer state if GC removes the tree during a long scan."""
+        self._session = session
+        self._reopen = reopen
+        # The next key of each pass, or None at its end.
+        self._chunks_from: bytes | None = b""
+        self._names_from: bytes | None = b""
+        self._names = InodeNames()
+
+    async def visit_chunks(
+        self, visit: Callable[[ChunkUses], Awaitable[None]], batch: int = 0
+    ) -> None:
+        """Pass all uses of chunks to `visit`, whenever a page brings their number to `batch`."""
+        uses: ChunkUses = []
+        start = self._chunks_from
+        while start is not None:
+            page, start = await self._read(start)
+            uses += chunk_uses(page)
+            if len(uses) >= batch or start is None:
+                await visit(uses)
+                uses = []
+                self._chunks_from = start
+
+    async def find_names(self, inodes: Collection[int]) -> InodeNames:
+        """Return the names that the paths of these inodes need."""
+        while inodes and self._names_from is not None:
+            page, self._names_from = await self._read(self._names_from)
+            self._names.read(page, inodes)
+        return self._names
+
+    async def _read(self, start: bytes) -> tuple[ItemPage, bytes | None]:
+        """Return a page, and the start of the next one if there may be one."""
+        await trio.lowlevel.checkpoint()
+        try:
+            page = await read_page(self._session, start)
+        except FsError as e:
+            if e.errno != errno.ESTALE or self._reopen is None:
+                raise
+            self._session = await self._reopen()
+            page = await read_page(self._session, start)
+        if len(page) < PAGE:
+            return page, None
+        last_key, _ = page[-1]
+        return page, last_key + b"\0"

@@ -1,5 +1,7 @@
 """COMPAT(0.3): functions with lists and sets, whose successors use temporary files."""
 
+from collections.abc import Container
+
 from dfs.cli.common.location import VolumeLocation
 from dfs.cli.common.lookup import expand_locations
 from dfs.client.connect import Cluster
@@ -10,7 +12,11 @@ from dfs.client.geo.merge.receipts import receipts_between
 from dfs.client.geo.merge.settle import settle_families
 from dfs.client.geo.merge.state import SharedState
 from dfs.client.geo.trees import TreeDraft
+from dfs.client.history.tree_walk import ItemPage
 from dfs.system.scratch import Scratch, ScratchSet
+from dfs.volume import items
+
+Links = dict[int, set[tuple[int, bytes]]]  # inode -> its (directory, name) pairs
 
 
 async def expand_location(fs: FileSystem, place: VolumeLocation) -> list[VolumeLocation]:
@@ -33,3 +39,13 @@ async def settle(state: SharedState, bindings: BindingTable, changed: set[bytes]
     families = ScratchSet[bytes](Scratch())
     families.update(changed)
     await settle_families(state, bindings, families)
+
+
+def note_links(page: ItemPage, inodes: Container[int], links: Links) -> None:
+    """Add the names of these inodes, and of all directories, to `links`."""
+    for key, value in page:
+        parent, kind, _ = items.split_key(key)
+        if parent != items.ADMIN_INO and kind == items.ENTRY:
+            for name, ino, what in items.decode_entries(value):
+                if what == items.DIR or ino in inodes:
+                    links.setdefault(ino, set()).add((parent, name))

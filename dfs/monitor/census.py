@@ -5,7 +5,6 @@ trees. It reads each tree node once, and looks chunks up in the servers' indexes
 only if erasing a disk would leave them without a spare copy.
 """
 
-import errno
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -15,13 +14,14 @@ from itertools import islice
 import trio
 
 from dfs.base.hashing import partition_of
-from dfs.base.ids import SYSTEM_VOLUME, scheme_of, stored_ids
+from dfs.base.ids import SYSTEM_VOLUME, stored_ids
 from dfs.client import states
 from dfs.client.chunks import replica_check
+from dfs.client.chunks.replica_check import held_by, is_missing, parts_needed
 from dfs.client.connect import Cluster
 from dfs.client.history.damage import decodable_uses
 from dfs.client.history.tree_walk import TreeWalk
-from dfs.client.losses import chunk_uses, read_page
+from dfs.client.losses import ChunkUses, StateScan
 from dfs.client.session.fixed import FixedSession
 from dfs.cluster.address import is_nowhere
 from dfs.cluster.availability import DaemonKey
@@ -34,23 +34,10 @@ from dfs.monitor.replicas import TIMEOUT, best_replicas, peek
 from dfs.system.scratch import Scratch, ScratchSet
 from dfs.volume.node import TreeNode, decode
 
-BATCH = {CHUNK: 1000, METADATA: 128}  # IDs in one request
+BATCH = {CHUNK: replica_check.LOCATE_BATCH, METADATA: 128}  # IDs in one request
 USES = 10_000  # references to chunks that are located together
 REPEATS = 4  # passes that may follow the first one, to confirm what is missing
 NEWEST = 1 << 62  # a journal position that no replica has reached
-
-
-class _CensusWalk(TreeWalk):
-    """A walk that gets its nodes from a function, which leaves out the missing ones."""
-
-    def __init__(
-        self, cluster: Cluster, load: Callable[[Sequence[bytes]], Awaitable[dict[bytes, TreeNode]]]
-    ) -> None:
-        super().__init__(cluster)
-        self._loader = load
-
-    async def _load(self, names: Sequence[bytes]) -> dict[bytes, TreeNode]:
-        return await self._loader(names)
 
 
 @dataclass(slots=True)
@@ -167,7 +154,7 @@ class CensusTaker:
         Trees are collected during every long walk. The walk therefore continues into their
         successors, at the cost of the differences, and forgets what only the former trees lack.
         """
-        walk = _CensusWalk(self._cluster, partial(self._count_nodes, found, current))
+        walk = TreeWalk(self._cluster, load=partial(self._count_nodes, found, current))
         trees = await newest()
 
         def lacks() -> bool:
@@ -218,20 +205,12 @@ class CensusTaker:
 
     async def _scan(self, found: VolumeCensus, volume: bytes, session: FixedSession) -> None:
         """Count the chunks of the current state."""
-        start = b""
-        while True:
-            try:
-                page = await read_page(session, start)
-            except FsError as e:
-                if e.errno != errno.ESTALE:
-                    raise
-                session = await self._newest(volume)  # The tree was collected during a long scan.
-                page = await read_page(session, start)
-            if not page:
-                return
-            missing = await self._count(found, CHUNK, dict(chunk_uses(page)))
+
+        async def count_chunks(uses: ChunkUses) -> None:
+            missing = await self._count(found, CHUNK, dict(uses))
             found.missing.add(MissingUse(name, CHUNK, True, b"") for name in missing)
-            start = page[-1][0] + b"\0"
+
+        await StateScan(session, partial(self._newest, volume)).visit_chunks(count_chunks)
 
     async def _count(self, found: VolumeCensus, role: str, names: Iterable[bytes]) -> set[bytes]:
         """Add objects to the census, and return those that cannot be read."""
@@ -246,10 +225,9 @@ class CensusTaker:
                     holders[part].discard(number)
         working, leaving, missing = self._working[role], self._leaving[role], set()
         for name, ids in parts.items():
-            scheme = scheme_of(name) if role == CHUNK else None
-            needed = scheme.k if scheme else 1
+            needed = parts_needed(name) if role == CHUNK else 1
             held = [holders[part] for part in ids]
-            readable = _copies(held, self._asked[role]) >= needed
+            readable = not is_missing((bool(nodes & self._asked[role]) for nodes in held), needed)
             if (readable or self.silent(role)) and _copies(held, leaving):
                 found.depends |= _copies(held, working - leaving) < needed
             if readable and leaving:
@@ -272,11 +250,12 @@ class CensusTaker:
         self, chunk_id: bytes, homes: dict[bytes, Row], holders: dict[bytes, set[int]]
     ) -> list[tuple[bytes, int]]:
         """The copies that stay, if the chunk would need all of them without the leaving daemons."""
-        ids, scheme, leaving = stored_ids(chunk_id), scheme_of(chunk_id), self._leaving[CHUNK]
+        ids = stored_ids(chunk_id)
+        leaving = self._leaving[CHUNK]
         staying = self._working[CHUNK] - leaving
         affected = any(leaving & {*homes[part], *holders[part]} for part in ids)
         left = _copies([holders[part] for part in ids], staying)
-        if not affected or left != (scheme.k if scheme else 1):
+        if not affected or left != parts_needed(chunk_id):
             return []
         return [(part, number) for part in ids for number in sorted(holders[part] & staying)]
 
@@ -347,10 +326,11 @@ class CensusTaker:
         call, address = self._cluster.rpc.call, self._map.address(role, number)
         failed = number not in self._working[role]
         timeout = TIMEOUT / 8 if failed else TIMEOUT  # A hung disk must not use up a poll's time.
-        method = "chunk.locate" if role == CHUNK else "blob.has"
-        (*_, answers), _ = await call(address, method, (names,), timeout=timeout)
-        held = [name for name, answer in zip(names, answers, strict=True) if answer]
-        if held and failed and role == CHUNK:  # The index is in memory, and outlives the disk.
+        if role == METADATA:
+            (*_, answers), _ = await call(address, "blob.has", (names,), timeout=timeout)
+            return [name for name, answer in zip(names, answers, strict=True) if answer]
+        held = await held_by(self._cluster, address, names, timeout)
+        if held and failed:  # The index is in memory, and outlives the disk.
             await call(address, "chunk.get", (held[0], 0, 1), timeout=timeout)
         return held
 

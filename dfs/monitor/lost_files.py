@@ -11,11 +11,10 @@ from typing import NamedTuple
 import trio
 
 from dfs.client.connect import Cluster
-from dfs.client.losses import PAGE, chunk_uses, read_page
+from dfs.client.losses import ChunkUses, StateScan
 from dfs.client.session.fixed import FixedSession
 from dfs.errors import DfsError
 from dfs.monitor.replicas import ReplicaPosition, peek
-from dfs.volume.inode_names import InodeNames
 
 # a changed volume is scanned again after this many times the duration of its scan
 RESCAN_FACTOR = 10
@@ -32,36 +31,23 @@ class _ScanResult(NamedTuple):
 
 
 class _VolumeScan:
-    """Two passes over a volume: one for the damaged inodes, and one for their names."""
+    """Sums up the lost bytes of each file in one volume. `run` continues after a cancellation."""
 
     def __init__(self, session: FixedSession, chunks: frozenset[bytes]) -> None:
         self._session = session
         self._chunks = chunks
         self._began = trio.current_time()
-        self._start = b""
+        self._scan = StateScan(session)
         self._lost: Counter[int] = Counter()
-        self._links: InodeNames | None = None  # in the second pass
+
+    async def _add(self, uses: ChunkUses) -> None:
+        for chunk_id, (ino, _, length) in uses:
+            if chunk_id in self._chunks and (ino in self._lost or len(self._lost) < MAX_FILES):
+                self._lost[ino] += length
 
     async def run(self) -> _ScanResult:
-        while True:
-            await trio.lowlevel.checkpoint()
-            page = await read_page(self._session, self._start)
-            if self._links is not None:
-                self._links.read(page, self._lost)
-            else:
-                for chunk_id, (ino, _, length) in chunk_uses(page):
-                    if chunk_id in self._chunks and (
-                        ino in self._lost or len(self._lost) < MAX_FILES
-                    ):
-                        self._lost[ino] += length
-            if len(page) == PAGE:
-                self._start = page[-1][0] + b"\0"
-            elif self._lost and self._links is None:
-                self._start, self._links = b"", InodeNames()
-            else:
-                return self._result(self._links or InodeNames())
-
-    def _result(self, names: InodeNames) -> _ScanResult:
+        await self._scan.visit_chunks(self._add)
+        names = await self._scan.find_names(self._lost)
         now, complete = trio.current_time(), len(self._lost) < MAX_FILES
         files = {names.path(ino): size for ino, size in self._lost.items() if ino in names}
         rest = max(RESCAN_FACTOR * (now - self._began), 0 if files else REST_IF_INTACT)

@@ -109,13 +109,13 @@ async def test_a_monitor_follows_changes_through_crashes_and_checkpoints(seed):
 
 @pytest.mark.full
 async def test_the_search_for_lost_files_continues_across_polls(monkeypatch):
-    async def slow_page(*args):
-        await trio.sleep(0.75 * poller.SEARCH)
-        return await losses.read_page(*args)
+    class SlowScan(losses.StateScan):
+        async def _read(self, start):
+            await trio.sleep(0.75 * poller.SEARCH)
+            return await super()._read(start)
 
-    for module in (losses, lost_files):
-        monkeypatch.setattr(module, "PAGE", 5)
-    monkeypatch.setattr(lost_files, "read_page", slow_page)
+    monkeypatch.setattr(losses, "PAGE", 5)
+    monkeypatch.setattr(lost_files, "StateScan", SlowScan)
 
     async def poll_until(wanted):
         for polls in range(50):

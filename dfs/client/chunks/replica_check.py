@@ -3,9 +3,13 @@
 Each server verifies its own copy against the chunk's ID (`chunk.report`), so no data crosses the
 network. The check also starts the repair: a server quarantines a bad copy, and fetches a bad or
 missing one from another server. A fragment is checked like a chunk with one replica.
+
+All searches for lost data use the rule of this module. A chunk is *missing* if the servers that
+replied cannot supply it (`is_missing`). A missing chunk is *lost* if every server replied. The
+`lost` of a checked chunk covers both cases, and its `unresponsive` tells them apart.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import trio
 
@@ -26,6 +30,25 @@ GOOD = "ok"
 ABSENT = ("absent", "quarantined")  # the replies of a server that has no copy
 
 Progress = Callable[[str, int, int], None]  # (what, done, total)
+
+
+def parts_needed(chunk_id: bytes) -> int:
+    """How many of its `stored_ids` a read of a chunk needs: k fragments, or the chunk itself."""
+    scheme = scheme_of(chunk_id)
+    return scheme.k if scheme else 1
+
+
+def is_missing(held: Iterable[bool], needed: int) -> bool:
+    """Whether too few parts are left. `held` says for each part whether any server has it."""
+    return sum(held) < needed
+
+
+async def held_by(
+    cluster: Cluster, address: str, ids: Sequence[bytes], timeout: float
+) -> list[bytes]:
+    """Return those of up to `LOCATE_BATCH` IDs that a server's index has. Raises `DfsError`."""
+    (_, places), _ = await cluster.rpc.call(address, "chunk.locate", (tuple(ids),), timeout=timeout)
+    return [part for part, place in zip(ids, places, strict=True) if place is not None]
 
 
 class ChunkReplicas:
@@ -95,7 +118,7 @@ class StripeFragments:
     @property
     def lost(self) -> bool:
         """Whether the servers that replied have fewer than k good fragments."""
-        return sum(not fragment.lost for fragment in self.fragments) < self.k
+        return is_missing((not fragment.lost for fragment in self.fragments), self.k)
 
     @property
     def repairable(self) -> bool:
@@ -156,14 +179,8 @@ async def find_missing(cluster: Cluster, chunks: Iterable[bytes]) -> dict[bytes,
     return {
         chunk_id: unresponsive
         for chunk_id in wanted
-        if sum(i not in absent for i in stored_ids(chunk_id)) < _needed(chunk_id)
+        if is_missing((i not in absent for i in stored_ids(chunk_id)), parts_needed(chunk_id))
     }
-
-
-def _needed(chunk_id: bytes) -> int:
-    """The number of replicas or fragments from which a chunk can be read."""
-    scheme = scheme_of(chunk_id)
-    return scheme.k if scheme else 1
 
 
 async def _locate(cluster: Cluster, ids: list[bytes]) -> tuple[set[bytes], tuple[int, ...]]:
@@ -175,19 +192,17 @@ async def _locate(cluster: Cluster, ids: list[bytes]) -> tuple[set[bytes], tuple
     async def ask(number: int, wanted: list[bytes]) -> None:
         address = node_map.address(CHUNK, number)
         for start in range(0, len(wanted), LOCATE_BATCH):
-            part = tuple(wanted[start : start + LOCATE_BATCH])
             if number in unresponsive:
                 return
             try:
-                (_, places), _ = await cluster.rpc.call(
-                    address, "chunk.locate", (part,), timeout=TIMEOUT
+                held = await held_by(
+                    cluster, address, wanted[start : start + LOCATE_BATCH], TIMEOUT
                 )
             except DfsError:
                 unresponsive.add(number)
                 return
-            for chunk_id, place in zip(part, places, strict=True):
-                if place is not None:
-                    left.pop(chunk_id, None)
+            for chunk_id in held:
+                left.pop(chunk_id, None)
 
     async def ask_all(wanted: dict[int, list[bytes]]) -> None:
         async with trio.open_nursery() as nursery:

@@ -1,12 +1,12 @@
 """Reads one state of a volume in key order, with only a few tree nodes in memory."""
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import trio
 
 from dfs.client.chunks.replica_check import Progress
-from dfs.client.history.tree_walk import ItemPage
+from dfs.client.history.tree_walk import ItemPage, LoadNodes
 from dfs.client.session.session import Session
 from dfs.volume.check import VolumeChecker
 from dfs.volume.node import Missing, TreeNode
@@ -16,8 +16,6 @@ from dfs.volume.shape import ShapeCheck
 
 FETCH = 64  # tree nodes per request
 STEP = 4096  # rows that are processed before other tasks, such as heartbeats, get a turn
-
-LoadNodes = Callable[[Sequence[bytes]], Awaitable[Mapping[bytes, TreeNode]]]
 
 
 async def run_steps(

@@ -1,6 +1,15 @@
 """Reads many trees of a volume at the cost of their differences."""
 
-from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 
 import trio
 
@@ -19,6 +28,7 @@ from dfs.volume.view import Txn
 FETCH = 256  # tree nodes per request
 
 ItemPage = list[tuple[bytes, bytes]]
+LoadNodes = Callable[[Sequence[bytes]], Awaitable[Mapping[bytes, TreeNode]]]
 
 
 def retained(txn: Txn, volume_id: bytes) -> list[State]:
@@ -44,9 +54,18 @@ class TreeWalk:
     """
 
     def __init__(
-        self, cluster: Cluster, cached: NodeCache | None = None, deadline: float = DEADLINE
+        self,
+        cluster: Cluster,
+        cached: NodeCache | None = None,
+        deadline: float = DEADLINE,
+        *,
+        load: LoadNodes | None = None,
     ) -> None:
-        """Nodes that are in `cached` are not fetched."""
+        """Nodes that are in `cached` are not fetched.
+
+        `load` replaces the fetching. It leaves out the missing nodes, and `lost` stays empty.
+        """
+        self._load = load
         self.lost: set[bytes] = set()
         self._cluster = cluster
         self._cached = NodeCache() if cached is None else cached
@@ -67,10 +86,11 @@ class TreeWalk:
 
     async def leaves(self, roots: Iterable[bytes]) -> AsyncIterator[tuple[bytes, ItemPage]]:
         """Yield the ID and the items of each unvisited leaf. Raises `NoQuorum`."""
+        load: LoadNodes = self._load or self._fetch
         pending = self._unvisited(roots)
         while pending:
             batch, pending[-FETCH:] = pending[-FETCH:], []
-            for name, node in (await self._load(batch)).items():
+            for name, node in (await load(batch)).items():
                 if not node.level:
                     yield name, list(zip(node.keys, node.values, strict=True))
                     continue
@@ -86,7 +106,7 @@ class TreeWalk:
             above |= row
         return [state for state in points if state.root in above]
 
-    async def _load(self, names: Sequence[bytes]) -> dict[bytes, TreeNode]:
+    async def _fetch(self, names: Sequence[bytes]) -> dict[bytes, TreeNode]:
         await trio.lowlevel.checkpoint()
         found = {name: self._cached.get(name) for name in names if name in self._cached}
         while wanted := [name for name in names if name not in found and name not in self.lost]:
