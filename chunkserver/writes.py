@@ -1,6 +1,7 @@
 """Decides which record a requested write needs, once the append lock is held.
 
 The index may have changed while the caller waited, so a PUT may become a TOUCH or be dropped.
+`dfs.chunkserver.records` describes the kinds of records.
 """
 
 from collections.abc import Sequence
@@ -16,7 +17,7 @@ class PendingRecord(NamedTuple):
 
     kind: int
     chunk_id: bytes
-    extra: int
+    extra: int  # a PUT's plain length, or the segment of the PUT that a TOMBSTONE or DROP cancels
     stamp: int
     buffers: Sequence[Buffer] = ()
     size: int = 0
@@ -43,21 +44,33 @@ def resolve_write(write: PendingRecord, ledger: SegmentLedger) -> PendingRecord 
 def _resolve_moved(write: PendingRecord, ledger: SegmentLedger) -> PendingRecord | None:
     """Resolve a record that compaction moves. Return None if the next start does not need it.
 
-    A dead PUT that only a tombstone in this segment answers needs another answer. That is a DROP,
-    which does not mark the chunk as garbage, or the chunk's newer PUT.
+    A PUT or TOUCH is needed if the index still points to it.
+
+    The PUT of a deleted chunk stays in its segment, and the next start would bring the chunk back
+    unless a TOMBSTONE or DROP cancels that PUT. While such a segment exists, the moved record needs
+    a replacement. That is the chunk's newer PUT if there is one. Otherwise it is a DROP, which does
+    not mark the chunk as garbage.
     """
-    number = write.moved_from
+    source = write.moved_from
     entry = ledger.index.get(write.chunk_id)
     if write.kind == PUT:
-        in_segment = entry is not None and entry.segment == number
-        return write._replace(stamp=entry.stamp) if entry and in_segment else None
+        if entry is None or entry.segment != source:
+            return None
+        return write._replace(stamp=entry.stamp)
     if write.kind == TOUCH:
-        in_segment = entry is not None and entry.touched == number and entry.segment != number
-        return write._replace(stamp=entry.stamp) if entry and in_segment else None
+        if entry is None or entry.touched != source:
+            return None
+        if entry.segment == source:  # The PUT moves too, and takes the stamp along.
+            return None
+        return write._replace(stamp=entry.stamp)
     record = SegmentRecord(write.kind, 0, write.chunk_id, 0, write.extra, 0)
-    left = [n for n in ledger.answers(record) if n != number and ledger.is_read_at_start(n)]
-    if left and entry is None:
-        return write._replace(kind=DROP, extra=left[0], stamp=0)
-    for target in left:
-        ledger.note_dead_put(write.chunk_id, target)
+    with_dead_puts = [
+        segment
+        for segment in ledger.answers(record)
+        if segment != source and ledger.is_read_at_start(segment)
+    ]
+    if with_dead_puts and entry is None:
+        return write._replace(kind=DROP, extra=with_dead_puts[0], stamp=0)
+    for segment in with_dead_puts:
+        ledger.note_dead_put(write.chunk_id, segment)
     return None

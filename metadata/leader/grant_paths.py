@@ -5,6 +5,9 @@ that were granted since. Each request lists its root's ancestors, so that needs 
 
 A newer grant counts as a conflict only if one root is on the other's path, that path has changed,
 or the path is unknown.
+
+For example, a client requests /a/b as of entry 10, which is the request's `base`. If entry 11 has
+granted /c to another session, the request passes. If that entry has granted /a, it is refused.
 """
 
 from collections import deque
@@ -23,10 +26,10 @@ ChangedSince = Callable[[int, Iterable[bytes], Iterable[bytes]], bool]
 
 
 class _Grant(NamedTuple):
-    seq: int
+    seq: int  # the journal entry of the grant
     previous: int  # `LeaseTable.granted_at` before this grant
     write: bool
-    path: tuple[bytes, ...]
+    path: tuple[bytes, ...]  # see `_path_of`
     shared: bool
 
 
@@ -45,33 +48,45 @@ class GrantPaths:
     def allow(self, request: GrantSubtree, granted_at: int) -> bool:
         """Whether no grant after the request's base can conflict with it.
 
-        `granted_at` is that of the table of leases.
+        `granted_at` is `LeaseTable.granted_at`: no lease was granted after this entry.
         """
-        newer = [*takewhile(lambda grant: grant.seq > request.base, reversed(self._grants))]
+        newest_first = reversed(self._grants)
+        newer = [*takewhile(lambda grant: grant.seq > request.base, newest_first)]
+        if not _is_complete(newer, request.base, granted_at):
+            return False
         path = _path_of(request)
-        rivals = [grant for grant in newer if grant.write or request.write]
-        rivals = [grant for grant in rivals if not (grant.shared and request.shared)]
-        return _are_all(newer, request.base, granted_at) and not any(
-            _nested(path, grant.path) or self._has_moved(grant) for grant in rivals
-        )
+        for grant in newer:
+            both_read = not grant.write and not request.write
+            both_share = grant.shared and request.shared
+            if both_read or both_share:
+                continue
+            if _may_be_nested(path, grant.path) or self._has_moved(grant):
+                return False
+        return True
 
     def _has_moved(self, grant: _Grant) -> bool:
+        """Whether the recorded path may be out of date, because an ancestor has changed."""
         # A leased root cannot move, and its holder may change its other fields all the time.
-        return self._changed_since(grant.seq, grant.path[1:], ())
+        ancestors = grant.path[1:]
+        return self._changed_since(grant.seq, ancestors, ())
 
 
 def _path_of(request: GrantSubtree) -> tuple[bytes, ...]:
-    """The INODE keys from the root up to `/`, with which the evidence begins; () if it does not."""
+    """The INODE keys from the lease's root up to `/`, or () if the path is unknown.
+
+    The path is known if the keys of the request begin with it.
+    """
     keys = request.keys
-    return (
-        keys[: keys.index(_TOP) + 1] if _TOP in keys and keys[0] == inode_key(request.root) else ()
-    )
+    if _TOP not in keys or keys[0] != inode_key(request.root):
+        return ()
+    return keys[: keys.index(_TOP) + 1]
 
 
-def _are_all(newer: list[_Grant], base: int, granted_at: int) -> bool:
+def _is_complete(newer: list[_Grant], base: int, granted_at: int) -> bool:
     """Whether these grants, the newest first, are all that advanced `granted_at` after `base`.
 
-    A grant of an earlier term, an inheritance or a change of members breaks the chain.
+    Each grant names the value that `granted_at` had before it, so the grants form a chain back to
+    `base`. A grant of an earlier term, an inheritance or a change of members breaks the chain.
     """
     for grant in newer:
         if grant.seq == granted_at:
@@ -79,5 +94,10 @@ def _are_all(newer: list[_Grant], base: int, granted_at: int) -> bool:
     return granted_at <= base
 
 
-def _nested(one: tuple[bytes, ...], other: tuple[bytes, ...]) -> bool:
-    return not (one and other) or one[0] in other or other[0] in one
+def _may_be_nested(path: tuple[bytes, ...], other_path: tuple[bytes, ...]) -> bool:
+    """Whether one lease's root lies at or below the other's, or a path is unknown."""
+    if not path or not other_path:
+        return True
+    root = path[0]
+    other_root = other_path[0]
+    return root in other_path or other_root in path

@@ -4,11 +4,14 @@ It runs on every voter, but normally only the leader of the map journal acts. If
 advance for a while, the next voter acts too, and becomes the leader by proposing. Concurrent
 drivers are harmless, because only one map is chosen. `TransitionRules` decides whether a step is
 safe. Its thresholds allow for nodes that do not answer.
+
+Metadata moves in two phases, in both of which writes go to the old and the new replicas. Reads go
+to the old replicas in phase 1, and to the new ones in phase 2. Chunks need only one phase.
 """
 
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
 import trio
@@ -32,9 +35,8 @@ from dfs.rpc.mapkeeper import MapKeeper
 
 log = logging.getLogger(__name__)
 
-# seconds between polls: at the beginning of an epoch, when nothing happens
-POLL_INTERVAL = (0.05, 1.0)
-SLOWER = 0.1  # of the age of the epoch: how the first becomes the second
+POLL_INTERVAL = (0.05, 1.0)  # the shortest and the longest pause between polls, in seconds
+SLOWER = 0.1  # the pause grows by this fraction of the epoch's age
 REPLY_TIMEOUT = (1.0, 4.0)  # seconds a node may take to report, in each attempt
 FOLLOW = 0.5  # seconds a node may take to get the map that it is asked about
 LEADER_TIMEOUT = 10.0  # seconds without a step until the next voter acts as well
@@ -71,8 +73,10 @@ class MapDriver:
         self._maps = maps
         self._report = report
         self.is_gone = is_gone
-        self._since = (0, 0.0)  # epoch, when it was first seen
-        self._logged: tuple[str, float] = ("", 0.0)
+        self._epoch = 0  # of the map in the last poll
+        self._epoch_seen_at = 0.0  # when this node first saw that epoch
+        self._logged_text = ""
+        self._logged_at = 0.0
         self.waiting: tuple[str, ...] = ()  # messages that say what blocks the transition
         self.steps = 0
         self._silence = LostNodes()
@@ -85,8 +89,10 @@ class MapDriver:
     async def _on_progress(
         self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview
     ) -> Reply:
-        if ctx.epoch > self._keeper().epoch:  # the question is how this node learns of the map
-            with contextlib.suppress(Busy):  # then what it says is of the map it has
+        # The request may be this node's first news of a map. If the node cannot fetch that map in
+        # time, it reports its progress under the map that it has.
+        if ctx.epoch > self._keeper().epoch:
+            with contextlib.suppress(Busy):
                 await self._keeper.catch_up(ctx.epoch, self._voters(), timeout=FOLLOW)
         return (await self._report()).fields(), b""
 
@@ -109,8 +115,7 @@ class MapDriver:
                 self._awaited.clear()
                 await self._keeper.wait_for(current.epoch + 1)
                 continue
-            mine = self._should_drive(current)
-            if mine:
+            if self._should_drive(current):
                 try:
                     await self._drive(current)
                 except DfsError as e:
@@ -119,21 +124,23 @@ class MapDriver:
             else:
                 self.waiting = ()
                 await self._watch_leaving(current)
-            age = self._env.clock.monotonic() - self._since[1]
-            pause = min(
-                POLL_INTERVAL[1], POLL_INTERVAL[0] + SLOWER * age
-            ) * self._env.random.uniform(0.8, 1.2)
+            age = self._env.clock.monotonic() - self._epoch_seen_at
+            shortest, longest = POLL_INTERVAL
+            jitter = self._env.random.uniform(0.8, 1.2)
+            pause = min(longest, shortest + SLOWER * age) * jitter
             with trio.move_on_after(pause):
                 await self._keeper.wait_for(current.epoch + 1)
 
     def _should_drive(self, current: ClusterMap) -> bool:
+        """Whether this node leads the map journal, or the voters before it have had their time."""
         now = self._env.clock.monotonic()
-        if self._since[0] != current.epoch:
-            self._since = (current.epoch, now)
+        if self._epoch != current.epoch:
+            self._epoch = current.epoch
+            self._epoch_seen_at = now
         if self._number not in current.voters:
             return False
         rank = current.voters.index(self._number)
-        return self._maps.is_leader or now - self._since[1] > LEADER_TIMEOUT * rank + 1.0
+        return self._maps.is_leader or now - self._epoch_seen_at > LEADER_TIMEOUT * rank + 1.0
 
     async def _drive(self, current: ClusterMap) -> None:
         """Propose the next step of the transition, if it is safe."""
@@ -183,7 +190,7 @@ class MapDriver:
         now = self._env.clock.monotonic()
         for number, report in reports.items():
             if any(name.startswith(KEYS_VETO) for name, *_ in report.journals):
-                self._awaited[number] = now + min(now - self._since[1], RESTART_PATIENCE)
+                self._awaited[number] = now + min(now - self._epoch_seen_at, RESTART_PATIENCE)
             else:
                 self._awaited.pop(number, None)
 
@@ -197,7 +204,7 @@ class MapDriver:
         """
         now = self._env.clock.monotonic()
         reasons = []
-        for number in current.leaving if current.phase(METADATA) == 1 else ():
+        for number in _handing_over(current):
             is_lost = any(is_nowhere(current.address(role, number)) for role in ROLES)
             if number not in reports and not is_lost and now < self._awaited.get(number, now):
                 reasons.append(
@@ -221,15 +228,16 @@ class MapDriver:
         return [
             f"{current.name_of(number)} is running, but has not confirmed its removal: if this"
             " lasts, see its log, or stop it to give up the KV writes that only it has"
-            for number in (current.leaving if current.phase(METADATA) == 1 else ())
+            for number in _handing_over(current)
             if is_unaware(number)
         ]
 
     def _log_waiting(self) -> None:
         text = "; ".join(self.waiting[:5])
         now = self._env.clock.monotonic()
-        if text != self._logged[0] or now > self._logged[1] + LOG_INTERVAL:
-            self._logged = (text, now)
+        if text != self._logged_text or now > self._logged_at + LOG_INTERVAL:
+            self._logged_text = text
+            self._logged_at = now
             log.info("the transition is waiting: %s", text)
 
     async def _ask_all(self, current: ClusterMap, role: str) -> Mapping[int, Any]:
@@ -257,6 +265,11 @@ class MapDriver:
             except DfsError as e:
                 log.debug("node %d reports nothing: %s", node.number, e)
             return
+
+
+def _handing_over(current: ClusterMap) -> Iterable[int]:
+    """The leaving nodes that may have KV writes to hand over. Only phase 1 waits for those."""
+    return current.leaving if current.phase(METADATA) == 1 else ()
 
 
 def _describe_step(current: ClusterMap, new: ClusterMap, role: str) -> str:

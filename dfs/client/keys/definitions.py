@@ -1,5 +1,8 @@
 """Creates, changes and drops keyspaces. `dfs.cluster.keyspaces` describes their states.
 
+Each metadata node has a catalog of the keyspaces. One request serves for reading and for writing:
+the node merges the catalog in the request into its own, and replies with the result.
+
 A creation reserves the prefix on every metadata node, in the order of their numbers. The first
 node thus decides between concurrent creations. Only the creator activates its keyspace.
 """
@@ -52,7 +55,6 @@ from dfs.volume.parameters import KEYSPACE
 NODE_TIMEOUT = 5.0  # seconds for a node that a step can do without
 BYTES_PER_KEY = 512  # of a strict keyspace's quota, which also limits the number of its keys
 SAMPLED_FILES = 32  # of a volume that is taken over
-_NOTHING = KeyspaceCatalog()
 
 
 class KeyspaceAdmin:
@@ -65,22 +67,24 @@ class KeyspaceAdmin:
     async def create(self, wanted: Keyspace) -> Keyspace:
         """Create a keyspace with the prefix and the settings of `wanted`.
 
-        A strict one gets a new volume, unless `wanted` names an existing one. That must have
-        keys or be empty, unless `wanted` has an ID, and so is known to have been stored there.
+        A strict keyspace gets a new volume, unless `wanted` names an existing one. An existing
+        volume must be empty or contain keys. That check is skipped if `wanted` has an ID, because
+        the keyspace is then known to have been stored there.
         """
         wanted.check()
         new = wanted._replace(
             id=self._cluster.random.randbytes(ID_SIZE), state=CREATING, ttl=float(wanted.ttl)
         )
         await self._cluster.refresh_map()
-        known = await self._tell(_NOTHING, f"keyspace {new.name} is not created", everyone=True)
+        known = await self._read_catalog(f"keyspace {new.name} is not created", everyone=True)
         for other in known.overlapping(new.prefix):
             raise AlreadyExists(
                 f"keyspace {other.name} exists ({STATE_NAMES[other.state]}), and prefixes cannot"
                 f" overlap: choose another prefix, or run `dfs kv drop {other.name}`"
             )
         await self._require_empty(new)  # first, because a reservation blocks the existing keys
-        if has_new_volume := new.type == STRICT and not new.volume:
+        has_new_volume = new.type == STRICT and not new.volume
+        if has_new_volume:
             new = new._replace(volume=volume_name(new))
         elif new.volume:
             await self._check_volume(new, known, is_known=bool(wanted.id))
@@ -88,17 +92,18 @@ class KeyspaceAdmin:
             if has_new_volume:
                 await self._create_volume(new)
             await self._reserve(known, new)
-            await self._require_empty(new)
+            await self._require_empty(new)  # A key may have been written before the reservation.
         except BaseException:
             # A node that misses this learns it from the others. `drop` repairs the remaining cases.
             with trio.CancelScope(shield=True), contextlib.suppress(DfsError):
-                await self._ask_all(KeyspaceCatalog((), [new.id]))
+                await self._merge_at_all(KeyspaceCatalog(dropped=[new.id]))
                 if has_new_volume:
                     await self._delete_volume(new)
             raise
         active = new._replace(state=ACTIVE)
-        what = f"keyspace {new.name} may not be active (see `dfs kv list`)"
-        if new.id in (await self._tell(KeyspaceCatalog([active]), what)).discarded:
+        if_failed = f"keyspace {new.name} may not be active (see `dfs kv list`)"
+        merged = await self._publish(KeyspaceCatalog([active]), if_failed)
+        if new.id in merged.discarded:
             raise NotFound(f"keyspace {new.name} was dropped while it was being created")
         if new.volume and not has_new_volume:  # Only now may dropping the keyspace delete it.
             await self.take_over(new)
@@ -106,15 +111,17 @@ class KeyspaceAdmin:
 
     async def _reserve(self, known: KeyspaceCatalog, new: Keyspace) -> None:
         """Reserve on all nodes, including those that join meanwhile and may not inherit it."""
-        catalog, done, epoch = known.merge(KeyspaceCatalog([new])), set[int](), 0
+        catalog = known.merge(KeyspaceCatalog([new]))
+        done: set[int] = set()
+        epoch = 0  # of the newest cluster map that a node has reported
         while left := [node for node in self._nodes() if node.number not in done]:
             for node in left:
                 try:
-                    _, newest = await self._ask(node, catalog, new.id, needed=True)
+                    _, node_epoch = await self._merge_at(node, catalog, new.id, needed=True)
                 except (Unreachable, DeadlineExceeded, Busy) as e:
                     raise _incomplete(f"keyspace {new.name} is not created", {node.name: e}) from e
                 done.add(node.number)
-                epoch = max(epoch, newest)
+                epoch = max(epoch, node_epoch)
                 if epoch > self._cluster.get_map().epoch:
                     await self._cluster.refresh_map(node.metadata_addr)
             if epoch > self._cluster.get_map().epoch:
@@ -126,7 +133,8 @@ class KeyspaceAdmin:
         The replicas are scanned last, so a copy that is handed over meanwhile is found there. A
         copy that the scan lacks may be outdated, and gets some time to go away.
         """
-        deadline, attempt = trio.current_time() + self._timeout, 0
+        deadline = trio.current_time() + self._timeout
+        attempt = 0
         while True:
             copy = await self._find_copy(new)
             await self._require_no_keys(new)
@@ -137,7 +145,8 @@ class KeyspaceAdmin:
                     f"keyspace {new.name} is not created, because {copy} that it has yet to hand"
                     " over to the key's replicas: try again in a minute"
                 )
-            await trio.sleep(backoff(attempt := attempt + 1, 0.2, 2.0))
+            attempt += 1
+            await trio.sleep(backoff(attempt, 0.2, 2.0))
 
     async def _find_copy(self, new: Keyspace) -> str | None:
         """Describe a plain value under the prefix that some node stores, in whatever form."""
@@ -151,7 +160,8 @@ class KeyspaceAdmin:
             return found
 
         copy = None
-        for name, answer in sorted((await all_answers(nodes, find, enough=len(nodes))).items()):
+        answers = await all_answers(nodes, find, enough=len(nodes))
+        for name, answer in sorted(answers.items()):
             if isinstance(answer, UnknownMethod):  # COMPAT(0.4)
                 continue
             if isinstance(answer, Unreachable | DeadlineExceeded | Busy):
@@ -181,7 +191,8 @@ class KeyspaceAdmin:
 
     async def change(self, prefix: bytes, changes: Mapping[str, Any]) -> Keyspace:
         """Change settings. Of concurrent changes to one setting, the later one wins."""
-        old = _find(await self._tell(_NOTHING, "the keyspace is not changed"), prefix)
+        known = await self._read_catalog("the keyspace is not changed")
+        old = _find(known, prefix)
         if old.state != ACTIVE:
             raise InUse(f"keyspace {old.name} has the state {STATE_NAMES[old.state]}")
         new = old.changed(changes, self._cluster.clock.time_ns() // 1000)
@@ -190,24 +201,28 @@ class KeyspaceAdmin:
         if new.type == STRICT and "quota" in changes:
             async with registry(self._cluster, timeout=self._timeout) as volumes:
                 await change_limits(volumes, new.volume, *_volume_limits(new.quota))
-        what = f"the change of keyspace {new.name} may not be in effect (see `dfs kv list`)"
-        return _find(await self._tell(KeyspaceCatalog([new]), what), prefix)
+        if_failed = f"the change of keyspace {new.name} may not be in effect (see `dfs kv list`)"
+        merged = await self._publish(KeyspaceCatalog([new]), if_failed)
+        return _find(merged, prefix)
 
     async def drop(self, prefix: bytes) -> Keyspace:
         """Close a keyspace on all nodes, delete its data, and then free its prefix."""
         await self._cluster.refresh_map()
-        old = _find(await self._tell(_NOTHING, "the keyspace is not dropped"), prefix)
+        known = await self._read_catalog("the keyspace is not dropped")
+        old = _find(known, prefix)
         if old.type == STRICT:
             async with registry(self._cluster, timeout=self._timeout) as volumes:
-                if (info := await _own_volume(volumes, old)) is not None:
+                info = await _own_volume(volumes, old)
+                if info is not None:
                     await volumes.check_deletable(info, with_keyspace=True)
         closed = KeyspaceCatalog([old._replace(state=DROPPING)])
-        what = f"the prefix {old.name} is closed but not yet free"
-        await self._tell(closed, what)
+        if_failed = f"the prefix {old.name} is closed but not yet free"
+        # A majority suffices to delete the data. Freeing the prefix needs every node.
+        await self._publish(closed, if_failed)
         if old.type == STRICT:
             await self._delete_volume(old)
-        await self._tell(closed, what, everyone=True)
-        await self._tell(KeyspaceCatalog((), [old.id]), what)
+        await self._publish(closed, if_failed, everyone=True)
+        await self._publish(KeyspaceCatalog(dropped=[old.id]), if_failed)
         return old
 
     # ------------------------------------------------------------------------------------ volumes
@@ -234,15 +249,15 @@ class KeyspaceAdmin:
                 lambda txn: [record_of(txn, attr.ino) for _, _, attr in names]
             )
         keys = [record.key for record in records if record is not None]
-        if (
-            alien := next((key for key in keys if not key.startswith(new.prefix)), None)
-        ) is not None:
-            raise InvalidArgument(
-                f"volume {new.volume} has the key {alien!r:.80}: name the prefix that it had"
-            )
+        for key in keys:
+            if not key.startswith(new.prefix):
+                raise InvalidArgument(
+                    f"volume {new.volume} has the key {key!r:.80}: name the prefix that it had"
+                )
         if names and not keys:
+            example, _, _ = names[0]
             raise InvalidArgument(
-                f"volume {new.volume} has files such as {names[0][0]!r:.80}, but no keys: name the"
+                f"volume {new.volume} has files such as {example!r:.80}, but no keys: name the"
                 " volume of a strict keyspace"
             )
 
@@ -255,7 +270,8 @@ class KeyspaceAdmin:
 
     async def _delete_volume(self, keyspace: Keyspace) -> None:
         async with registry(self._cluster, timeout=self._timeout) as volumes:
-            if (info := await _own_volume(volumes, keyspace)) is not None:
+            info = await _own_volume(volumes, keyspace)
+            if info is not None:
                 await volumes.delete(
                     info.name, force=True, by="dfs kv drop", volume_id=info.volume_id
                 )
@@ -266,12 +282,16 @@ class KeyspaceAdmin:
         nodes = (node for node in self._cluster.get_map().nodes if node.metadata_addr)
         return sorted(nodes, key=lambda node: node.number)
 
-    async def _ask(
+    async def _merge_at(
         self, node: ClusterNode, catalog: KeyspaceCatalog, reserved: bytes = b"", *, needed: bool
     ) -> tuple[KeyspaceCatalog, int]:
-        """Merge a catalog into the node's, and return the result and the node's map epoch."""
+        """Merge a catalog into the node's, and return the result and the node's map epoch.
+
+        `reserved` is the ID of a keyspace to reserve. A `needed` node gets the operator's timeout.
+        """
         timeout = max(NODE_TIMEOUT, self._timeout) if needed else NODE_TIMEOUT
-        deadline, attempt = trio.current_time() + timeout, 0
+        deadline = trio.current_time() + timeout
+        attempt = 0
         while True:
             try:
                 (data, epoch), _ = await self._cluster.rpc.call(
@@ -286,31 +306,47 @@ class KeyspaceAdmin:
             except Busy:  # It is starting.
                 if trio.current_time() >= deadline:
                     raise
-                await trio.sleep(backoff(attempt := attempt + 1, 0.05, 0.5))
+                attempt += 1
+                await trio.sleep(backoff(attempt, 0.05, 0.5))
             else:
                 return KeyspaceCatalog.decode(data), epoch
 
-    async def _ask_all(self, catalog: KeyspaceCatalog, *, needed: bool = False) -> dict[str, Any]:
+    async def _merge_at_all(
+        self, catalog: KeyspaceCatalog, *, needed: bool = False
+    ) -> dict[str, Any]:
         nodes = {node.name: node for node in self._nodes()}
         return await all_answers(
-            nodes, lambda name: self._ask(nodes[name], catalog, needed=needed), enough=len(nodes)
+            nodes,
+            lambda name: self._merge_at(nodes[name], catalog, needed=needed),
+            enough=len(nodes),
         )
 
-    async def _tell(
-        self, catalog: KeyspaceCatalog, what: str, *, everyone: bool = False
+    async def _read_catalog(self, if_failed: str, *, everyone: bool = False) -> KeyspaceCatalog:
+        """Return what the nodes know. The arguments are those of `_publish`."""
+        return await self._publish(KeyspaceCatalog(), if_failed, everyone=everyone)
+
+    async def _publish(
+        self, catalog: KeyspaceCatalog, if_failed: str, *, everyone: bool = False
     ) -> KeyspaceCatalog:
-        """Send a catalog to all nodes, and return what they know. `what` describes a failure."""
-        merged, failures = catalog, {}
-        answers = await self._ask_all(catalog, needed=everyone)
+        """Send a catalog to all nodes, and return what they know.
+
+        A majority must answer, or all nodes with `everyone`. Otherwise this raises `NoQuorum`, with
+        a message that begins with `if_failed`.
+        """
+        merged = catalog
+        failures = {}
+        answers = await self._merge_at_all(catalog, needed=everyone)
         for name, answer in answers.items():
             if isinstance(answer, Unreachable | DeadlineExceeded | Busy):
                 failures[name] = answer
             elif isinstance(answer, DfsError):
                 raise answer
             else:
-                merged = merged.merge(answer[0])
-        if failures and (everyone or 2 * len(failures) >= len(answers)):
-            raise _incomplete(what, failures)
+                node_catalog, _ = answer
+                merged = merged.merge(node_catalog)
+        lacks_majority = 2 * len(failures) >= len(answers)
+        if failures and (everyone or lacks_majority):
+            raise _incomplete(if_failed, failures)
         return merged
 
 
@@ -323,10 +359,10 @@ async def _own_volume(volumes: Registry, keyspace: Keyspace) -> VolumeInfo | Non
     return info if info.params.get(KEYSPACE) == keyspace.id else None
 
 
-def _incomplete(what: str, failures: Mapping[str, DfsError]) -> NoQuorum:
+def _incomplete(if_failed: str, failures: Mapping[str, DfsError]) -> NoQuorum:
     reasons = "; ".join(f"{name}: {error}" for name, error in sorted(failures.items()))
     return NoQuorum(
-        f"{what}, because metadata nodes do not answer ({reasons}): start or remove them, and"
+        f"{if_failed}, because metadata nodes do not answer ({reasons}): start or remove them, and"
         " repeat the command"
     )
 
@@ -346,4 +382,6 @@ def volume_name(keyspace: Keyspace) -> str:
 
 def _volume_limits(quota: int) -> tuple[int, int]:
     """The quotas of bytes and inodes. The root directory and one large write need an inode each."""
-    return quota, quota and quota // BYTES_PER_KEY + 2
+    if not quota:
+        return 0, 0  # unlimited
+    return quota, quota // BYTES_PER_KEY + 2

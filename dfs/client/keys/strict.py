@@ -104,7 +104,10 @@ class StrictKeys:
                 continue
             if _checksum(value) == found.record.checksum:
                 return _entry(key, (value,), found.record)
-            if await self.fs.session.read(partial(self._find, key=key)) == found:
+            # The file was replaced during the read, is damaged, or has no checksum because it is
+            # encrypted. A second lookup rules out the replacement.
+            found_again = await self.fs.session.read(partial(self._find, key=key))
+            if found_again == found:
                 if not found.record.checksum:
                     return _entry(key, (value,), found.record)
                 raise Corrupt(
@@ -114,7 +117,8 @@ class StrictKeys:
 
     async def _value(self, ino: int) -> bytes | None:
         """The content of a file, or None if it has been replaced."""
-        fs, handle = self.fs, None
+        fs = self.fs
+        handle = None
         try:
             handle = await fs.open(ino, refreshed=True)
             size = (await fs.getattr(ino)).size
@@ -129,18 +133,27 @@ class StrictKeys:
     async def write(
         self, key: bytes, value: bytes | None, expires: int, condition: WriteCondition | None
     ) -> Entry:
-        """Put a value, or delete the key. Raises `ConditionFailed` or the errors of a volume."""
-        fs, name = self.fs, file_name(key)
+        """Put a value, or delete the key. Raises `ConditionFailed` or the errors of a volume.
+
+        A value that can be stored inline is written in the transaction. Any other is first uploaded
+        to an unnamed file, which the transaction links.
+        """
+        fs = self.fs
+        name = file_name(key)
         checksum = _checksum(value or b"") if fs.stores_inline else b""
         record = KeyRecord(key, self._cluster.random.randbytes(12).hex(), expires, checksum)
-        ino, handle = 0, None
+        ino = 0  # of the unnamed file, if there is one
+        handle = None
 
         def op(txn: Txn, _: object) -> ConditionFailed | None:
-            now, old = self._cluster.clock.time_ns(), self._find(txn, key)
+            # A failure is returned where possible, so that the removal of an expired value commits.
+            now = self._cluster.clock.time_ns()
+            old = self._find(txn, key)
             version = "" if old is None or self._has_expired(old.record) else old.record.version
             failure = None if condition is None else condition.failure(key, version)
             freed = 0
-            if old is not None and not (failure and version):
+            old_value_stays = failure is not None and version != ""
+            if old is not None and not old_value_stays:
                 freed = get_inode(txn, old.ino).size
                 fs.namespace.unlink(txn, ROOT_INO, name, now, _never_open)
             if failure and handle is not None:
@@ -156,8 +169,10 @@ class StrictKeys:
         try:
             if value and (len(value) > INLINE or not fs.stores_inline):
                 # The read saves a hopeless upload, and removes an expired value.
-                if condition and (failure := condition.failure(key, (await self.get(key)).version)):
-                    raise failure
+                if condition:
+                    current = await self.get(key)
+                    if failure := condition.failure(key, current.version):
+                        raise failure
                 attr, handle = await fs.create_unnamed(ROOT_INO, _MODE)
                 ino = attr.ino
                 await fs.write(handle, 0, value)
@@ -168,6 +183,7 @@ class StrictKeys:
         return _entry(key, (), None if value is None else record)
 
     def _link(self, txn: Txn, name: bytes, unnamed: int, value: bytes, now: int) -> int:
+        """Give the name to the inode `unnamed`, or to a new inline file if that is 0."""
         fs = self.fs
         if unnamed:
             attr = fs.namespace.link(txn, unnamed, ROOT_INO, name, now, unnamed=True)
@@ -186,16 +202,20 @@ class StrictKeys:
 
         A page ends after `PAGE_TIME`, even if it is empty, so that a slow scan makes progress.
         """
-        entries, size, until = list[Entry](), 0, trio.current_time() + PAGE_TIME
+        entries: list[Entry] = []
+        size = 0
+        until = trio.current_time() + PAGE_TIME
         while buckets := await self._buckets(after, PAGE_STEP):
             due = [r.key for _, records in buckets for r in records if self._has_expired(r)]
             if self._writable and (due := [key for key in due if key.startswith(prefix)]):
                 await self._remove_if_expired(*due)
-            for after, records in buckets:
+            for cursor, records in buckets:
+                after = cursor
                 for record in records:
                     if record.key.startswith(prefix):
                         entry = await self.get(record.key, refreshed=True)
-                        entries += [entry] if entry.values else []
+                        if entry.values:
+                            entries += [entry]
                         size += len(entry.value or b"")
                 if len(entries) >= limit or size >= PAGE_BYTES or trio.current_time() >= until:
                     return entries, after
@@ -208,17 +228,24 @@ class StrictKeys:
         buckets = await self._buckets(after, limit)
         due = [r.key for _, records in buckets for r in records if self._has_expired(r)]
         removed = await self._remove_if_expired(*due) if due else 0
-        return removed, buckets[-1][0] if len(buckets) == limit else b""
+        if len(buckets) != limit:
+            return removed, b""
+        cursor, _ = buckets[-1]
+        return removed, cursor
 
     async def _buckets(self, after: bytes, limit: int) -> list[tuple[bytes, list[KeyRecord]]]:
-        """The cursors and records of the next directory items. Other files are left out."""
+        """The cursors and records of the next directory items. Other files are left out.
+
+        One item, a bucket, holds the names that have the same hash.
+        """
         if len(after) not in (0, _CURSOR_SIZE):
             raise InvalidArgument("not a cursor: pass the cursor that the previous page returned")
         group = items.group(ROOT_INO, items.ENTRY)
+        start_after = group + after if after else b""
 
         def op(txn: Txn) -> list[tuple[bytes, list[KeyRecord]]]:
             found = []
-            for item, value in txn.scan(group, after and group + after, limit):
+            for item, value in txn.scan(group, start_after, limit):
                 entries = items.decode_entries(value)
                 records = ((name, record_of(txn, ino)) for name, ino, _ in entries)
                 own = [r for name, r in records if r is not None and file_name(r.key) == name]
@@ -230,7 +257,8 @@ class StrictKeys:
 
     async def _remove_if_expired(self, *keys: bytes) -> int:
         def op(txn: Txn, _: object) -> int:
-            now, removed = self._cluster.clock.time_ns(), 0
+            now = self._cluster.clock.time_ns()
+            removed = 0
             for key in keys:
                 if (found := self._find(txn, key)) and self._has_expired(found.record):
                     self.fs.namespace.unlink(txn, ROOT_INO, file_name(key), now, _never_open)
@@ -243,16 +271,18 @@ class StrictKeys:
         return 0 < record.expires <= self._now()
 
     def _find(self, txn: Txn, key: bytes) -> _KeyFile | None:
-        entry = self.fs.namespace.find(txn, ROOT_INO, name := file_name(key))
+        name = file_name(key)
+        entry = self.fs.namespace.find(txn, ROOT_INO, name)
         if entry is None:
             return None
-        record = record_of(txn, entry[1])
+        _, ino, _ = entry
+        record = record_of(txn, ino)
         if record is None or record.key != key:
             raise Corrupt(
                 f"the file {name.decode()} of the key {key!r:.60} lacks its attribute"
                 f" {XATTR.decode()}: remove it from the keyspace's volume, or restore it"
             )
-        return _KeyFile(entry[1], record)
+        return _KeyFile(ino, record)
 
     async def _release(self, handle: int | None) -> None:
         if handle is not None:

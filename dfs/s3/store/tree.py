@@ -1,17 +1,19 @@
 """Objects in the directory tree: transactions, and the pure operations that run in them.
 
-A directory is the object `name/` if it was put under that key or is empty. Deleting an object
-removes the parent directories that become empty, if they are implicit: a gateway created them, they
-were not put as objects, and they still have the owner, mode and ACLs in their attribute
-`user.dfs.s3.parent`. Any other directory stays until a client deletes its own key while it is
-empty. If the next key would not recreate it as it is, with its quota, permissions and attributes,
-it stays even then, and only stops being an object.
+A directory is the object `name/` if it was put under that key or is empty.
+
+A directory is *implicit* if a gateway created it as the parent of a key, it was not put as an
+object, and it still has the owner, mode and ACLs in its attribute `user.dfs.s3.parent`.
+
+- Deleting an object removes the implicit parent directories that become empty.
+- Any other directory stays until a client deletes its own key while it is empty.
+- A directory stays even then if the next key would not recreate it as it is, with its quota,
+  permissions and attributes. It only stops being an object.
 """
 
 import stat
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import chain
 from typing import TypeVar
 
 from dfs.base.ids import ROOT_INO
@@ -97,9 +99,12 @@ class ObjectTree:
         found = [ROOT_INO]
         for name in names:
             entry = self._namespace.find(txn, found[-1], name)
-            if entry is None or entry[2] != DIR:
+            if entry is None:
                 break
-            found.append(entry[1])
+            _, ino, kind = entry
+            if kind != DIR:
+                break
+            found.append(ino)
         return found
 
     def find(self, txn: Txn, path: KeyPath) -> Attr | None:
@@ -112,9 +117,12 @@ class ObjectTree:
     def child(self, txn: Txn, parent: int, name: bytes, *, is_dir: bool = False) -> Attr | None:
         """Return a directory's entry if it has the wanted type."""
         entry = self._namespace.find(txn, parent, name)
-        if entry is None or entry[2] != (DIR if is_dir else REG):
+        if entry is None:
             return None
-        return get_attr(txn, entry[1])
+        _, ino, kind = entry
+        if kind != (DIR if is_dir else REG):
+            return None
+        return get_attr(txn, ino)
 
     def info(self, txn: Txn, key: bytes, attr: Attr | None) -> ObjectInfo | None:
         """Describe an inode. A directory is an object only if it was put as one or is empty."""
@@ -137,19 +145,24 @@ class ObjectTree:
         if condition != ALWAYS:
             condition.check(path.key, self.info(txn, path.key, self.find(txn, path)))
         found = self.directories(txn, path.names if path.is_dir else path.names[:-1])
-        depth = len(found)
-        if depth <= len(path.names):
-            entry = self._namespace.find(txn, found[-1], path.names[depth - 1])
-            replaces = depth == len(path.names) and not path.is_dir
-            if entry is not None and not (replaces and entry[2] == REG):
-                kind = {DIR: "directory", REG: "file"}.get(entry[2], "link or special file")
-                raise S3Error(
-                    "KeyConflict",
-                    f"The key {shown(path.key)} cannot be stored, because"
-                    f" {shown(b'/'.join(path.names[:depth]))} is a {kind}. Remove it or choose"
-                    " another key.",
-                )
-        return found[-1]
+        deepest = found[-1]
+        depth = len(found)  # of the name below `deepest`, because `found` begins with the root
+        if depth > len(path.names):  # The path is an existing directory.
+            return deepest
+        entry = self._namespace.find(txn, deepest, path.names[depth - 1])
+        if entry is None:
+            return deepest
+        _, _, kind = entry
+        replaces_file = depth == len(path.names) and not path.is_dir and kind == REG
+        if replaces_file:
+            return deepest
+        obstacle = {DIR: "directory", REG: "file"}.get(kind, "link or special file")
+        raise S3Error(
+            "KeyConflict",
+            f"The key {shown(path.key)} cannot be stored, because"
+            f" {shown(b'/'.join(path.names[:depth]))} is a {obstacle}. Remove it or choose"
+            " another key.",
+        )
 
     # ------------------------------------------------------------------ changes
 
@@ -197,22 +210,27 @@ class ObjectTree:
             return
         if condition != ALWAYS and (current := self.info(txn, path.key, attr)):
             condition.check(path.key, current)
-        names, now = path.names, self.now()
+        names = path.names
+        now = self.now()
         found = self.directories(txn, names)
         if not path.is_dir:
             self._namespace.unlink(txn, found[-1], names[-1], now, is_open)
         elif records.has_record(txn, attr.ino):
             txn.delete(items.xattr_key(attr.ino, OBJECT_XATTR))
         cookie = self._namespace.cookie(names[-1])
-        for depth in range(len(found) - 1, 0, -1):
-            ino, named = found[depth], depth == len(names)
-            if _has_entries(txn, ino, cookie) or not (named or records.is_implicit(txn, ino)):
+        for depth in range(len(found) - 1, 0, -1):  # from the deepest directory upwards
+            ino = found[depth]
+            parent = found[depth - 1]
+            if _has_entries(txn, ino, cookie):
                 break
-            if not self._can_be_recreated(txn, found[depth - 1], ino):
+            is_the_object = depth == len(names)
+            if not is_the_object and not records.is_implicit(txn, ino):
+                break
+            if not self._can_be_recreated(txn, parent, ino):
                 hide = partial(records.mark_deleted_key, txn, ino, now)
                 self._namespace.change_xattrs(txn, ino, [records.PARENT_XATTR], hide)
                 break
-            self._namespace.rmdir(txn, found[depth - 1], names[depth - 1], now)
+            self._namespace.rmdir(txn, parent, names[depth - 1], now)
 
     def _can_be_recreated(self, txn: Txn, parent: int, ino: int) -> bool:
         """Whether the next key would create a directory with the same permissions and quota."""
@@ -238,7 +256,10 @@ def _has_entries(txn: Txn, ino: int, cookie: int = 0) -> bool:
     A scan would conflict with every change of the directory. One entry is proof enough, so the
     transaction depends only on the next one after `cookie`.
     """
-    group, middle = items.group(ino, items.ENTRY), items.entry_key(ino, cookie)
-    ranges = (middle, items.group_end(group)), (group, middle)
-    known = chain.from_iterable(txn.view.scan(start, end, 1) for start, end in ranges)
-    return any(txn.get(key) is not None for key, _ in known) or bool(txn.scan(group, limit=1))
+    group = items.group(ino, items.ENTRY)
+    middle = items.entry_key(ino, cookie)
+    for start, end in (middle, items.group_end(group)), (group, middle):
+        for key, _ in txn.view.scan(start, end, 1):  # The view does not record a read.
+            if txn.get(key) is not None:  # The transaction itself may have removed the entry.
+                return True
+    return bool(txn.scan(group, limit=1))

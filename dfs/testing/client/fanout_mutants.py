@@ -51,9 +51,9 @@ def _without_orphans(real: Any, *args: Any) -> Any:
 _WRAPPERS: dict[str, Wrapper] = {
     "notice_paced": (VolumeReplica, "wait_for_notice", _sleep_through),
     "rests_with_lock": (RestTimer, "_holds_something", lambda *_: False),
-    "nested_granted": (grant_paths, "_nested", lambda *_: False),
+    "nested_granted": (grant_paths, "_may_be_nested", lambda *_: False),
     "moved_path_trusted": (GrantPaths, "_has_moved", lambda *_: False),
-    "old_term_trusted": (grant_paths, "_are_all", lambda *_: True),
+    "old_term_trusted": (grant_paths, "_is_complete", lambda *_: True),
     "gaps_end_with_lease": (View, "note_leases_changed", lambda _, view: view.gaps.clear()),
     "patch_overtakes": (Gaps, "effects_on", _patch_overtakes),
     "only_names_missed": (Gaps, "require", _only_names),
