@@ -3,6 +3,7 @@
 import errno
 from ctypes import Structure, c_int32, c_int64, c_uint16, c_uint32, c_uint64, sizeof
 from types import SimpleNamespace
+from typing import NamedTuple
 
 import pytest
 from hypothesis import given, settings
@@ -60,93 +61,143 @@ SetattrIn = struct(
     **dict.fromkeys(("atimensec", "mtimensec", "ctimensec", "mode", "_2", "uid", "gid", "_3"), u32),
 )
 NAME, TARGET = b"name", b"a/longer name"
-NAMES = NAME + b"\0", NAME + b"\0" + TARGET + b"\0"
+ONE_NAME = NAME + b"\0"
+TWO_NAMES = ONE_NAME + TARGET + b"\0"
 
-# opcode: (first structure of the body, the rest of the body, the expected call)
+
+class Process(NamedTuple):
+    uid: int
+    gid: int
+    pid: int
+    umask: int
+
+
+# The header of every request names this inode and this process.
+INO = 7
+CALLER = Process(uid=1, gid=2, pid=3, umask=0)
+
+FATTR_FH = 64
+FOPEN_KEEP_CACHE = 2
+FOPEN_CACHE_DIR = 8
+FUSE_WRITE_CACHE = 1
+FUSE_WRITE_KILL_SUIDGID = 4
+DT_REG = 8
+DIRENT_AT = 128  # in fuse_direntplus
+NAME_AT = 152
+
+CopyIn = struct(
+    "fuse_copy_file_range_in",
+    **dict.fromkeys(("fh", "off", "nodeid_out", "fh_out", "off_out", "len", "flags"), u64),
+)
+
+
+def copy_call(body):
+    return "copy_file_range", body.fh, body.off, body.fh_out, body.off_out, body.len, CALLER
+
+
+def write_call(body):
+    caller = None if body.x_flags & FUSE_WRITE_CACHE else CALLER  # A write-back has no caller.
+    drops_privileges = bool(body.x_flags & FUSE_WRITE_KILL_SUIDGID)
+    return "write", body.fh, body.offset, b"data", caller, drops_privileges, body.flags
+
+
+# opcode: (first structure of the body, the rest of the body, the expected handler and arguments)
 CALLS = {
-    "LOOKUP": (None, NAMES[0], lambda b, c: ("lookup", 7, NAME, c)),
-    "FORGET": (struct("forget", nlookup=u64), b"", lambda b, c: ("forget", [(7, b.nlookup)])),
+    "LOOKUP": (None, ONE_NAME, lambda body: ("lookup", INO, NAME, CALLER)),
+    "FORGET": (struct("forget", nlookup=u64), b"", lambda body: ("forget", [(INO, body.nlookup)])),
     "GETATTR": (
         struct("getattr", f=u32, _1=u32, fh=u64),
         b"",
-        lambda b, c: ("getattr", 7, c, bool(b.f & 1)),
+        lambda body: ("getattr", INO, CALLER, bool(body.f & 1)),
     ),
-    "READLINK": (None, b"", lambda b, c: ("readlink", 7, c)),
-    "SYMLINK": (None, NAMES[1], lambda b, c: ("symlink", 7, NAME, TARGET, c)),
+    "READLINK": (None, b"", lambda body: ("readlink", INO, CALLER)),
+    "SYMLINK": (None, TWO_NAMES, lambda body: ("symlink", INO, NAME, TARGET, CALLER)),
     "MKNOD": (
         struct("mknod", mode=u32, rdev=u32, umask=u32, _1=u32),
-        *(NAMES[0], lambda b, c: ("mknod", 7, NAME, b.mode, b.rdev, (*c[:3], b.umask))),
+        ONE_NAME,
+        lambda body: ("mknod", INO, NAME, body.mode, body.rdev, CALLER._replace(umask=body.umask)),
     ),
     "MKDIR": (
         struct("mkdir", mode=u32, umask=u32),
-        *(NAMES[0], lambda b, c: ("mkdir", 7, NAME, b.mode, (*c[:3], b.umask))),
+        ONE_NAME,
+        lambda body: ("mkdir", INO, NAME, body.mode, CALLER._replace(umask=body.umask)),
     ),
-    "UNLINK": (None, NAMES[0], lambda b, c: ("unlink", 7, NAME, c)),
-    "RMDIR": (None, NAMES[0], lambda b, c: ("rmdir", 7, NAME, c)),
+    "UNLINK": (None, ONE_NAME, lambda body: ("unlink", INO, NAME, CALLER)),
+    "RMDIR": (None, ONE_NAME, lambda body: ("rmdir", INO, NAME, CALLER)),
     "RENAME": (
         struct("rename", newdir=u64),
-        *(NAMES[1], lambda b, c: ("rename", 7, NAME, b.newdir, TARGET, 0, c)),
+        TWO_NAMES,
+        lambda body: ("rename", INO, NAME, body.newdir, TARGET, 0, CALLER),
     ),
     "RENAME2": (
         struct("rename2", newdir=u64, flags=u32, _1=u32),
-        *(NAMES[1], lambda b, c: ("rename", 7, NAME, b.newdir, TARGET, b.flags, c)),
+        TWO_NAMES,
+        lambda body: ("rename", INO, NAME, body.newdir, TARGET, body.flags, CALLER),
     ),
-    "LINK": (struct("link", old=u64), NAMES[0], lambda b, c: ("link", b.old, 7, NAME, c)),
-    "OPEN": (struct("open", flags=u32, more=u32), b"", lambda b, c: ("open", 7, b.flags, c)),
+    "LINK": (struct("link", old=u64), ONE_NAME, lambda body: ("link", body.old, INO, NAME, CALLER)),
+    "OPEN": (
+        struct("open", flags=u32, more=u32),
+        b"",
+        lambda body: ("open", INO, body.flags, CALLER),
+    ),
     "CREATE": (
         struct("create", flags=u32, mode=u32, umask=u32, more=u32),
-        *(NAMES[0], lambda b, c: ("create", 7, NAME, b.mode, b.flags, (*c[:3], b.umask))),
+        ONE_NAME,
+        lambda body: (
+            "create",
+            INO,
+            NAME,
+            body.mode,
+            body.flags,
+            CALLER._replace(umask=body.umask),
+        ),
     ),
     "TMPFILE": (
         struct("create", flags=u32, mode=u32, umask=u32, more=u32),
-        *(NAMES[0], lambda b, c: ("tmpfile", 7, b.mode, b.flags, (*c[:3], b.umask))),
+        ONE_NAME,
+        lambda body: ("tmpfile", INO, body.mode, body.flags, CALLER._replace(umask=body.umask)),
     ),
-    "READ": (RwIn, b"", lambda b, c: ("read", b.fh, b.offset, b.size)),
-    "WRITE": (  # bit 0: write-back, which has no caller; bit 2: drop privileges
-        RwIn,
-        b"data",
-        lambda b, c: (
-            *("write", b.fh, b.offset, b"data"),
-            *(None if b.x_flags & 1 else c, bool(b.x_flags & 4), b.flags),
-        ),
-    ),
-    "STATFS": (None, b"", lambda b, c: ("statfs", c, 7)),
-    "FLUSH": (struct("flush", fh=u64, _1=u64, owner=u64), b"", lambda b, c: ("flush", b.fh)),
+    "READ": (RwIn, b"", lambda body: ("read", body.fh, body.offset, body.size)),
+    "WRITE": (RwIn, b"data", write_call),
+    "STATFS": (None, b"", lambda body: ("statfs", CALLER, INO)),
+    "FLUSH": (struct("flush", fh=u64, _1=u64, owner=u64), b"", lambda body: ("flush", body.fh)),
     "RELEASE": (
         struct("release", fh=u64, flags=u32, release_flags=u32, owner=u64),
-        *(b"", lambda b, c: ("release", b.fh)),
+        b"",
+        lambda body: ("release", body.fh),
     ),
     "FSYNC": (
         struct("fsync", fh=u64, flags=u32, _1=u32),
-        *(b"", lambda b, c: ("fsync", b.fh, bool(b.flags & 1))),
+        b"",
+        lambda body: ("fsync", body.fh, bool(body.flags & 1)),
     ),
-    "OPENDIR": (struct("open", flags=u32, more=u32), b"", lambda b, c: ("opendir", 7, c)),
-    "READDIRPLUS": (RwIn, b"", lambda b, c: ("readdir", b.fh, b.offset, b.size)),
-    "RELEASEDIR": (struct("release", fh=u64, more=u64), b"", lambda b, c: ("releasedir", b.fh)),
+    "OPENDIR": (struct("open", flags=u32, more=u32), b"", lambda body: ("opendir", INO, CALLER)),
+    "READDIRPLUS": (RwIn, b"", lambda body: ("readdir", body.fh, body.offset, body.size)),
+    "RELEASEDIR": (struct("release", fh=u64, more=u64), b"", lambda body: ("releasedir", body.fh)),
     "FSYNCDIR": (
         struct("fsync", fh=u64, flags=u32, _1=u32),
-        *(b"", lambda b, c: ("fsyncdir", b.fh, bool(b.flags & 1))),
+        b"",
+        lambda body: ("fsyncdir", body.fh, bool(body.flags & 1)),
     ),
-    "ACCESS": (struct("access", mask=u32, _1=u32), b"", lambda b, c: ("access", 7, b.mask, c)),
+    "ACCESS": (
+        struct("access", mask=u32, _1=u32),
+        b"",
+        lambda body: ("access", INO, body.mask, CALLER),
+    ),
     "FALLOCATE": (
         struct("fallocate", fh=u64, offset=u64, length=u64, mode=u32, _1=u32),
-        *(b"", lambda b, c: ("fallocate", b.fh, b.mode, b.offset, b.length, c)),
+        b"",
+        lambda body: ("fallocate", body.fh, body.mode, body.offset, body.length, CALLER),
     ),
-    "SYNCFS": (struct("syncfs", _1=u64), b"", lambda b, c: ("syncfs", c)),
+    "SYNCFS": (struct("syncfs", _1=u64), b"", lambda body: ("syncfs", CALLER)),
     "LSEEK": (
         struct("lseek", fh=u64, offset=u64, whence=u32, _1=u32),
-        *(b"", lambda b, c: ("lseek", b.fh, b.offset, b.whence)),
-    ),
-    "COPY_FILE_RANGE": (
-        CopyIn := struct(
-            "fuse_copy_file_range_in",
-            **dict.fromkeys(("fh", "off", "nodeid_out", "fh_out", "off_out", "len", "flags"), u64),
-        ),
         b"",
-        copied := lambda b, c: ("copy_file_range", b.fh, b.off, b.fh_out, b.off_out, b.len, c),
+        lambda body: ("lseek", body.fh, body.offset, body.whence),
     ),
-    "COPY_FILE_RANGE_64": (CopyIn, b"", copied),
-    "REMOVEXATTR": (None, NAMES[0], lambda b, c: ("removexattr", 7, NAME, c)),
+    "COPY_FILE_RANGE": (CopyIn, b"", copy_call),
+    "COPY_FILE_RANGE_64": (CopyIn, b"", copy_call),
+    "REMOVEXATTR": (None, ONE_NAME, lambda body: ("removexattr", INO, NAME, CALLER)),
 }
 
 
@@ -207,8 +258,10 @@ class Operations:
         return handler
 
 
-def call(operations, opcode, body=b"", node=7, uid=1, gid=2, pid=3):
-    head = wire.RequestHeader(40 + len(body), opcode, 99, node, uid, gid, pid, 0)
+def call(operations, opcode, body=b""):
+    head = wire.RequestHeader(
+        40 + len(body), opcode, 99, INO, CALLER.uid, CALLER.gid, CALLER.pid, 0
+    )
     handler = getattr(RequestDecoder(operations), opcode.name.lower())
     return drive(handler(tuple(head), memoryview(body)))
 
@@ -226,7 +279,7 @@ def test_each_request_is_decoded_into_its_call(opcode, data):
     body = filled(kind, data) if kind else None
     operations = Operations()
     call(operations, Opcode[opcode], bytes(body or b"") + more)
-    assert operations.called == expected(body, (1, 2, 3, 0))
+    assert operations.called == expected(body)
 
 
 @given(data=st.data())
@@ -238,7 +291,7 @@ def test_new_attributes(data):
     operations = Operations()
     call(operations, Opcode.SETATTR, bytes(body))
     _, ino, new, fields, handle, _ = operations.called
-    assert (ino, handle) == (7, body.fh if body.valid & 64 else None)
+    assert (ino, handle) == (INO, body.fh if body.valid & FATTR_FH else None)
     bits = {"mode": 0, "uid": 1, "gid": 2, "size": 3, "atime": 4, "mtime": 5, "ctime": 10}
     for name, bit in bits.items():
         assert getattr(fields, f"update_{name}") == bool(body.valid >> bit & 1)
@@ -253,8 +306,8 @@ def test_opendir_reply_carries_the_cache_flags():
     operations = Operations()
     for operations.listings, flags in (
         (ListingCache.NOTHING, 0),
-        (ListingCache.NEXT, 8),
-        (ListingCache.OLD, 10),
+        (ListingCache.NEXT, FOPEN_CACHE_DIR),
+        (ListingCache.OLD, FOPEN_CACHE_DIR | FOPEN_KEEP_CACHE),
     ):
         assert call(operations, Opcode.OPENDIR) == bytes(u64(9)) + bytes(u32(flags)) + bytes(4)
 
@@ -313,7 +366,7 @@ def test_a_listing_page_holds_the_entries_that_fit(entries, room):
     page, taken = replies.DirectoryPage(room), 0
     for n, (name, is_bare) in enumerate(entries):
         if is_bare:
-            added = replies.add_name(page, name, n + 1, 8, n + 10)
+            added = replies.add_name(page, name, n + 1, DT_REG, n + 10)
         else:
             added = replies.add_entry(page, name, node(n + 1), n + 10)
         if not added:
@@ -323,16 +376,17 @@ def test_a_listing_page_holds_the_entries_that_fit(entries, room):
     assert len(data) <= room
     found = 0
     while data:
-        entry, dirent = EntryOut.from_buffer_copy(data), Dirent.from_buffer_copy(data, 128)
+        entry = EntryOut.from_buffer_copy(data)
+        dirent = Dirent.from_buffer_copy(data, DIRENT_AT)
         name, is_bare = entries[found]
-        assert (dirent.ino, dirent.off, data[152 : 152 + dirent.namelen]) == (
+        assert (dirent.ino, dirent.off, data[NAME_AT : NAME_AT + dirent.namelen]) == (
             found + 1,
             found + 10,
             name,
         )
         assert entry.nodeid == (0 if is_bare else found + 1)
-        assert dirent.type == (8 if is_bare else (found + 1) >> 12)
-        data = data[152 + (dirent.namelen + 7) // 8 * 8 :]
+        assert dirent.type == (DT_REG if is_bare else (found + 1) >> 12)
+        data = data[NAME_AT + (dirent.namelen + 7) // 8 * 8 :]
         found += 1
     assert found == taken
 
@@ -380,7 +434,7 @@ def test_xattr_replies_respect_the_buffer_size():
     operations = Operations()
     operations.answers = {"getxattr": b"value", "listxattr": [b"a", b"bc"]}
     for opcode, more, value in (
-        (Opcode.GETXATTR, NAMES[0], b"value"),
+        (Opcode.GETXATTR, ONE_NAME, b"value"),
         (Opcode.LISTXATTR, b"", b"a\0bc\0"),
     ):
         assert call(operations, opcode, bytes(8) + more) == bytes(u32(len(value))) + bytes(4)
@@ -394,8 +448,8 @@ def test_an_extended_attribute_is_made_or_replaced_as_asked():
     operations = Operations()
     kind = struct("setxattr", size=u32, flags=u32)
     for flags in (0, 1, 2):  # the commit checks them
-        call(operations, Opcode.SETXATTR, bytes(kind(5, flags)) + NAMES[0] + b"v\0lue")
-        assert operations.called == ("setxattr", 7, NAME, b"v\0lue", (1, 2, 3, 0), flags)
+        call(operations, Opcode.SETXATTR, bytes(kind(5, flags)) + ONE_NAME + b"v\0lue")
+        assert operations.called == ("setxattr", INO, NAME, b"v\0lue", CALLER, flags)
 
 
 class Table:
@@ -431,7 +485,7 @@ def test_lock_requests_reach_the_lock_table(data):
     operations.locks = table
     assert RequestDecoder(operations).wanted() & InitFeature.POSIX_LOCKS
     lock = KernelLock(body.start, body.end, body.type, body.pid)
-    who = (7, body.fh, body.owner)
+    who = (INO, body.fh, body.owner)
     out = struct("fuse_lk_out", start=u64, end=u64, type=u32, pid=u32)
     found = out.from_buffer_copy(call(operations, Opcode.GETLK, bytes(body)))
     assert (found.start, found.end, found.type) == ((1, 2, 1) if body.type else (0, 0, 2))
@@ -444,8 +498,8 @@ def test_lock_requests_reach_the_lock_table(data):
         ("test", *who, lock),
         ("set", *who, lock, {"flock": flock, "wait": False}),
         ("set", *who, lock, {"flock": flock, "wait": True}),
-        ("closed", 7, 4, 6),
-        ("released", 7, 4, 6),
+        ("closed", INO, 4, 6),
+        ("released", INO, 4, 6),
     ]
 
 
@@ -504,9 +558,9 @@ def test_notifications_match_the_kernel_layout(tmp_path):
         numbers((u64, 5), (s64, -1), (s64, 0)),
     )
     head = numbers((u64, 5), (u32, 4), (u32, 1))  # expire only
-    assert encoded(notifications.invalidate_entry, 5, NAME) == (3, head + NAMES[0])
+    assert encoded(notifications.invalidate_entry, 5, NAME) == (3, head + ONE_NAME)
     head = numbers((u64, 5), (u64, 6), (u32, 4), (u32, 0))
-    assert encoded(notifications.delete, 5, NAME, 6) == (6, head + NAMES[0])
+    assert encoded(notifications.delete, 5, NAME, 6) == (6, head + ONE_NAME)
     assert encoded(notifications.store, 5, 6, b"data") == (4, head + b"data")
     head = numbers((u32, 2), (u32, 0), (u64, 0), (u64, 3), (u64, 1 << 60))
     assert encoded(notifications.prune, [3, 1 << 60]) == (9, head)

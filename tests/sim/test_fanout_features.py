@@ -1,4 +1,11 @@
-"""Thin entries and resting sessions, together with the features that are older than they are."""
+"""Thin entries and resting sessions, together with the features that are older than they are.
+
+A thin entry names the items that another mount has changed, but omits the changes. That leaves a
+gap in the receiver's view, which the receiver fills with `vol.parts` when it needs the items.
+A session rests when it has been idle for `REST_AFTER`.
+
+`two_directories` yields the cluster, the inodes of /a and /b, and two mounts.
+"""
 
 from math import inf
 from unittest import mock
@@ -21,6 +28,54 @@ from tests.unit.client.support import read_file, write_file
 
 pytestmark = pytest.mark.full
 
+SECOND_MOUNT = "client1"  # its name in the simulated network
+
+
+def has_gap(fs, key):
+    """Whether the mount's view lacks changes of this item or group."""
+    return fs.session.view.gaps.absent([key])
+
+
+def longest_gap(fs):
+    return max(map(len, fs.session.view.gaps.values()), default=0)
+
+
+def has_replaced_its_session(fs):
+    return fs.session.generation == 2
+
+
+def allow_lease_requests(fs):
+    subtrees(fs)._ask = True
+
+
+def fetches_hang():
+    return mock.patch.object(Omissions, "_request", stall)
+
+
+def fetches_fail():
+    return mock.patch.object(Omissions, "_request", side_effect=NoQuorum("still cut off"))
+
+
+def slow_replies(client, *, bytes_per_second):
+    def post(real, self, source, stream, method, ok, meta, data):
+        arrival = trio.current_time()
+        if source.name == client:
+            arrival += len(meta) / bytes_per_second
+        self.network.timers.at(arrival, real, self, source, stream, method, ok, meta, data)
+
+    return wrapped([(SimEndpoint, "_post_reply", post)])
+
+
+async def fill_journal(fs, directory, *, prefix):
+    """Write files that are small enough to be stored in journal entries."""
+    for name in range(12):
+        await write_file(fs, directory, b"%d.%d" % (prefix, name), bytes(range(250)) * 12)
+
+
+async def overwrite_and_sync(fs, handle, *, version):
+    await fs.write(handle, 0, b"%04d" % version * 200)
+    await fs.fsync(handle)
+
 
 def test_an_append_that_waits_for_omitted_changes_survives_the_death_of_the_process():
     async def story():
@@ -29,21 +84,27 @@ def test_an_append_that_waits_for_omitted_changes_survives_the_death_of_the_proc
             surviving(world, "mount") as (mount,),
             trio.open_nursery() as nursery,
         ):
-            logs, fs = await mkdir(first, b"logs", a), mount.fs
+            fs = mount.fs
+            # The mount gets the lease on /a with a gap in /a/logs.
+            logs = await mkdir(first, b"logs", a)
             ino = await write_file(first, logs, b"log", b"old")
             await lease(first, a)
             await first.mknod(logs, b"unrelated", 0o644)
             await give_back(first, a)
             await lease(fs, a)
             handle = await mount.open(ino)
-            assert fs.session.view.gaps.absent([items.group(logs, items.ENTRY)])
-            with lingering(), mock.patch.object(Omissions, "_request", stall):
+            assert has_gap(fs, items.group(logs, items.ENTRY))
+
+            # Its process dies while the flush of an append waits for the fetch.
+            with lingering(), fetches_hang():
                 await fs.append(handle, b"+new")
                 nursery.start_soon(fs.flush, handle)
                 await trio.sleep(0.01)
                 await fs.mknod(a, b"meanwhile", 0o644)
                 nursery.cancel_scope.cancel()
                 mount.kill()
+
+            # The next process completes the append.
             with trio.CancelScope(shield=True):
                 await mount.start()
                 await mount.restore()
@@ -62,15 +123,14 @@ def test_a_buffered_write_outlives_the_lease_although_another_mount_wrote_the_fi
             await lease(second, b)
             await first.setattr(ino, size=0)
             await trio.sleep(3)
-            world.network.isolate("client1")
+            world.network.isolate(SECOND_MOUNT)
             await second.write(handle, 0, b"own")
-            for n in range(3):  # This revokes the lease, and trims the journal.
-                for name in range(12):
-                    await write_file(first, b, b"%d.%d" % (n, name), bytes(range(250)) * 12)
+            for n in range(3):  # This revokes the lease on /b, and trims the journal.
+                await fill_journal(first, b, prefix=n)
                 await checkpoint(world, first)
             world.network.heal()
             await trio.sleep(8)
-            assert second.session.generation == 2
+            assert has_replaced_its_session(second)
             await second.fsync(handle)
             assert await read_file(first, ino) == b"own"
 
@@ -81,9 +141,13 @@ def test_reading_many_uploads_of_another_mount_takes_few_fetches():
     async def story():
         async with two_directories() as (world, a, _b, writer, reader):
             contents = [world.random.randbytes(2000) for _ in range(60)]
-            files = [(await write_file(writer, a, d[:8].hex().encode(), d), d) for d in contents]
+            files = []
+            for data in contents:
+                name = data[:8].hex().encode()
+                ino = await write_file(writer, a, name, data)
+                files.append((ino, data))
             world.random.shuffle(files)
-            with replies("client1") as seen:
+            with replies(SECOND_MOUNT) as seen:
                 for ino, data in files:
                     assert await read_file(reader, ino) == data
             assert 1 <= seen["vol.parts"] <= 7
@@ -94,13 +158,13 @@ def test_reading_many_uploads_of_another_mount_takes_few_fetches():
 def test_a_reader_requests_no_lease_above_a_file_whose_writes_are_omitted():
     async def story():
         async with two_directories() as (_, a, _b, writer, reader):
-            handle = await writer.open(await write_file(writer, a, b"busy", b""), writable=True)
+            ino = await write_file(writer, a, b"busy", b"")
+            handle = await writer.open(ino, writable=True)
             await write_file(writer, a, b"quiet", b"")
             await trio.sleep(2)
-            subtrees(reader)._ask = True
+            allow_lease_requests(reader)
             for n in range(10):
-                await writer.write(handle, 0, b"%04d" % n * 200)
-                await writer.fsync(handle)
+                await overwrite_and_sync(writer, handle, version=n)
                 for _ in range(4):
                     await reader.find(a, b"quiet")
                 assert a not in subtrees(reader).own
@@ -126,14 +190,10 @@ def test_a_resting_hard_mount_notices_an_outage_with_its_first_failed_watch():
 
 
 def test_a_mount_behind_a_slow_link_can_read_a_directory_with_megabytes_of_omitted_changes():
-    def post(real, self, source, stream, method, ok, meta, data):
-        arrival = trio.current_time() + (len(meta) / 1e6 if source.name == "client1" else 0)
-        self.network.timers.at(arrival, real, self, source, stream, method, ok, meta, data)
-
     async def story():
         async with two_directories() as (world, a, _b, writer, reader):
             await lease(writer, a)
-            with wrapped([(SimEndpoint, "_post_reply", post)]):
+            with slow_replies(SECOND_MOUNT, bytes_per_second=1e6):
                 for n in range(300):
                     await write_file(writer, a, b"%d" % n, world.random.randbytes(16_000))
                     await trio.sleep(0.03)
@@ -144,32 +204,37 @@ def test_a_mount_behind_a_slow_link_can_read_a_directory_with_megabytes_of_omitt
 
 @pytest.mark.parametrize("written", ["before", "after"])
 def test_a_write_outlives_the_lease_although_an_outage_prevents_the_fetch_of_its_inode(written):
+    """`written` says whether the program writes before or after the outage begins."""
+
     async def story():
         async with two_directories() as (world, a, b, first, second), trio.open_nursery() as tasks:
             ino = await write_file(second, a, b"file", b"old")
             handle = await second.open(ino, writable=True)
             await lease(first, a)
             await lease(second, b)
+
+            # The truncation leaves a gap in the second mount's view of its open file.
             with mock.patch.object(second.session, "prefetch_inode"):
                 await first.setattr(ino, size=0)
                 if written == "before":
                     await second.write(handle, 0, b"own")
                 await first.session.sync()
                 await second.session.refresh()
-            assert second.session.view.gaps.absent([items.inode_key(ino)])
-            world.network.isolate("client1")
+            assert has_gap(second, items.inode_key(ino))
+            world.network.isolate(SECOND_MOUNT)
             if written == "after":
                 tasks.start_soon(second.write, handle, 0, b"own")
-            for n in range(3):  # This revokes the lease, and the checkpoints trim the journal.
-                for name in range(12):
-                    await write_file(first, b, b"%d.%d" % (n, name), bytes(range(250)) * 12)
+            for n in range(
+                3
+            ):  # This revokes the lease on /b, and the checkpoints trim the journal.
+                await fill_journal(first, b, prefix=n)
                 if written == "after":
                     await checkpoint(world, first)
-            with mock.patch.object(Omissions, "_request", side_effect=NoQuorum("still cut off")):
+            with fetches_fail():
                 await trio.sleep(3)  # The lost session's own fetch must not win the race.
                 world.network.heal()
                 await trio.sleep(8)
-            assert second.session.generation == 2
+            assert has_replaced_its_session(second)
             await second.fsync(handle)
             assert await read_file(first, ino) == b"own"
 
@@ -181,13 +246,13 @@ def test_many_small_commits_cause_a_checkpoint_that_shortens_the_gaps(monkeypatc
 
     async def story():
         async with two_directories() as (_, a, _b, writer, idle):
-            handle = await writer.open(await write_file(writer, a, b"hot", b""), writable=True)
+            ino = await write_file(writer, a, b"hot", b"")
+            handle = await writer.open(ino, writable=True)
             longest = 0
             for n in range(120):
-                await writer.write(handle, 0, b"%04d" % n * 200)
-                await writer.fsync(handle)
+                await overwrite_and_sync(writer, handle, version=n)
                 await trio.sleep(0.1)
-                longest = max([longest, *map(len, idle.session.view.gaps.values())])
+                longest = max(longest, longest_gap(idle))
             assert 10 < longest < 80
 
     run_seeded(story, seed=1)
@@ -201,7 +266,7 @@ def test_the_changes_of_an_open_file_do_not_queue_up_behind_its_fetched_inode():
             await lease(writer, a)
             await trio.sleep(1)
             await writer.setattr(ino, size=0)
-            with replies("client1") as seen:
+            with replies(SECOND_MOUNT) as seen:
                 await trio.sleep(1)
             assert seen["vol.parts"]
             await give_back(writer, a)

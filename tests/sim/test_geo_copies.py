@@ -28,6 +28,13 @@ from tests.unit.s3.store.support import get, put, upload
 pytestmark = pytest.mark.full
 
 
+def keep_two_full_backups(volume_id, target):
+    """A policy. Without a target it makes only snapshots."""
+    return BackupPolicy(
+        "p", VOLUME, volume_id, created=0, start=0, every=3600, keep=2, target=target, full_every=1
+    )
+
+
 @pytest.mark.parametrize("role", [MIRROR, SITE])
 async def test_a_copy_that_is_behind_is_never_backed_up_silently(role, monkeypatch):
     monkeypatch.setattr(trio.to_thread, "run_sync", inline)
@@ -39,10 +46,11 @@ async def test_a_copy_that_is_behind_is_never_backed_up_silently(role, monkeypat
         await write(a, first=b"1")
         a.cut_off()
         await a.add(b, role)
-        store, chunks = MemoryStore(), partial(chunk_client, volumes.cluster)
+        store = MemoryStore()
+        chunks = partial(chunk_client, volumes.cluster)
         runner = BackupRunner(volumes, chunks, open_store=lambda *_: store)
         volume_id = (await volumes.find(VOLUME)).volume_id.hex()
-        await runner.add(BackupPolicy("p", VOLUME, volume_id, 0, 0, 3600, 2, "memory", 1))
+        await runner.add(keep_two_full_backups(volume_id, "memory"))
 
         async def back_up():
             return (await runner.run(force=True))[0]
@@ -76,12 +84,19 @@ async def test_backups_of_a_site_that_is_behind_expire_only_each_other(target, m
     monkeypatch.setattr(trio.to_thread, "run_sync", inline)
     async with linked() as (a, b), open_registry(b.connect()) as volumes:
         await write(a, first=b"1")
-        store, chunks = MemoryStore(), partial(chunk_client, volumes.cluster)
+        store = MemoryStore()
+        chunks = partial(chunk_client, volumes.cluster)
         runner = BackupRunner(volumes, chunks, open_store=lambda *_: store)
         volume_id = (await volumes.find(VOLUME)).volume_id.hex()
-        await runner.add(policy := BackupPolicy("p", VOLUME, volume_id, 0, 0, 3600, 2, target, 1))
+        policy = keep_two_full_backups(volume_id, target)
+        await runner.add(policy)
         made, expired = [], []
-        for paused, expected in ((False, [1, 2]), (True, [1, 2, 4, 5]), (False, [7, 8])):
+        # Each phase makes three backups, numbered from 0. `expected` are those that remain.
+        for paused, expected in (
+            (False, [1, 2]),
+            (True, [1, 2, 4, 5]),  # The site is behind, so the last current backups stay too.
+            (False, [7, 8]),
+        ):
             await b.operate(control.set_paused, paused=paused)
             for _ in range(3):
                 await trio.sleep(1)
@@ -91,7 +106,8 @@ async def test_backups_of_a_site_that_is_behind_expire_only_each_other(target, m
             snapshots = await own_snapshots(volumes, policy)
             kept = (await read_catalog(store)).backups if target else snapshots
             assert [made.index(each.name) for each in kept] == expected
-            assert sorted([*map(made.index, expired), *expected]) == [*range(len(made))]
+            reported_as_expired = [made.index(name) for name in expired]
+            assert sorted(reported_as_expired + expected) == [*range(len(made))]
 
 
 async def test_the_mirror_of_a_site_is_behind_while_that_site_is(monkeypatch):
@@ -125,6 +141,7 @@ async def test_objects_and_uploads_keep_their_etags_at_another_site(copies):
         await set_copies(other.session, copies)
         stored = {key: await put(here, key, data, color="red") for key, data in objects.items()}
         begun = await upload(here, b"multipart", large)
+        # A program changes one file behind the gateway, and keeps its size and time.
         edited = await resolve(fs, b"edited")
         await write_path(fs, b"edited", large[::-1])
         await fs.setattr(edited.ino, mtime=edited.mtime)

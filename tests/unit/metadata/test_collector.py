@@ -1,6 +1,5 @@
 """One metadata node collects garbage, even if no client uses the system volume."""
 
-from functools import partial
 from random import Random
 
 import pytest
@@ -13,20 +12,44 @@ from dfs.metadata.gc.report import GcReport
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 
 
+def searched(*, cycles, in_vain=0):
+    """`in_vain` is the number of the last cycle if that found nothing to free."""
+    return cycles, in_vain
+
+
+def cycle_report(*, waiting=0, **fields):
+    return GcReport(**fields, totals={"waiting": waiting}).as_dict()
+
+
+def let_cycles_return(collector, report):
+    async def collect(_urgent, _dry):
+        return report
+
+    collector._collect = collect
+
+
+async def leading_collector(world):
+    """Make the first node the leader of the system volume, and return its collector."""
+    await create_volume(world.connect("operator"), "v")
+    collector = world.machines[0].services["metadata"].collector
+    await collector._volumes.find(SYSTEM_VOLUME).take_over()
+    return collector
+
+
 async def test_another_node_collects_after_the_collector_dies():
     async with make_whole_cluster(Random(3)) as world:
         await create_volume(world.connect("operator"), "v")
         rounds = []
 
-        async def look():
-            """Run the periodic check of every node, and return the nodes that would collect."""
+        async def collecting_machine():
+            """Run the periodic check of every node, and return the one that would collect."""
             rounds.clear()
             for machine in world.machines:
                 if machine.up:
 
                     async def collect(_urgent, _dry, machine=machine):
                         rounds.append(machine)
-                        return GcReport(totals={"waiting": 0}).as_dict()
+                        return cycle_report()
 
                     collector = machine.services["metadata"].collector
                     collector._collect = collect
@@ -40,93 +63,87 @@ async def test_another_node_collects_after_the_collector_dies():
                 await machine.services["metadata"].homes.ensure_leader(SYSTEM_VOLUME)
 
         for _ in world.machines:  # the first node in the map's order dies too
-            before = await look()
+            before = await collecting_machine()
             before.crash()
             await trio.sleep(5)
-            assert await look() is not before
+            assert await collecting_machine() is not before
             await before.start()
             await see_each_other()
 
 
 async def test_empty_cycles_are_reported_and_a_paused_collector_promises_no_space():
     async with make_whole_cluster(Random(3)) as world:
-        await create_volume(world.connect("operator"), "v")
-        collector = world.machines[0].services["metadata"].collector
-        await collector._volumes.find(SYSTEM_VOLUME).take_over()
-        assert (collector.can_free_space, collector.searched) == (True, (0, 0))
-        for found, waiting, reported in (
-            ({}, 0, (1, 0)),  # deletes nothing yet
-            ({"swept": True}, 0, (2, 2)),
-            ({"swept": True, "expiring": True}, 0, (3, 0)),
-            ({"swept": True}, 1, (4, 0)),
-            ({"swept": True}, 0, (5, 5)),
+        collector = await leading_collector(world)
+        assert collector.can_free_space
+        assert collector.searched == searched(cycles=0)
+        for report, expected, can_free_space in (
+            (cycle_report(), searched(cycles=1), True),  # deletes nothing yet
+            (cycle_report(swept=True), searched(cycles=2, in_vain=2), False),
+            (cycle_report(swept=True, expiring=True), searched(cycles=3), True),
+            (cycle_report(swept=True, waiting=1), searched(cycles=4), True),
+            (cycle_report(swept=True), searched(cycles=5, in_vain=5), False),
         ):
-            report = GcReport(**found, totals={"waiting": waiting}).as_dict()
-            collector._collect = partial(answer, report)
+            let_cycles_return(collector, report)
             await collector.run_once()
-            assert collector.searched == reported
-            assert collector.can_free_space is (reported[1] == 0)
+            assert collector.searched == expected
+            assert collector.can_free_space is can_free_space
         collector.pause()
-        assert (collector.can_free_space, collector.searched) == (False, (0, 0))
+        assert not collector.can_free_space
+        assert collector.searched == searched(cycles=0)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("dry", [False, True])
 async def test_unfinished_work_continues_at_once_and_stays_urgent_unless_it_was_dry(dry):
     async with make_whole_cluster(Random(3)) as world:
-        await create_volume(world.connect("operator"), "v")
-        collector, calls, wakes = world.machines[0].services["metadata"].collector, [], []
-        await collector._volumes.find(SYSTEM_VOLUME).take_over()
+        collector = await leading_collector(world)
+        calls = []
+        wakes = []
 
         async def collect(urgent, _dry):
             calls.append(urgent)
-            return GcReport(swept=True, unfinished=["work"], totals={"waiting": 0}).as_dict()
+            return cycle_report(swept=True, unfinished=["work"])
 
-        collector._collect, collector.wake = collect, lambda: wakes.append(len(calls))
+        collector._collect = collect
+        collector.wake = lambda: wakes.append(len(calls))
         collector.run_urgently(dry=dry)
         for _ in range(6):
             await collector.run_once()
-        assert (calls, wakes) == ([True] + [not dry] * 5, [*range(7)])
+        assert calls == [True] + [not dry] * 5  # whether each cycle was urgent
+        assert wakes == [*range(7)]  # one for the request, and one after each cycle
         assert collector.can_free_space
 
 
 @pytest.mark.full
 async def test_a_client_that_waits_for_space_starts_the_next_cycle_after_a_pause():
     async with make_whole_cluster(Random(3)) as world:
-        await create_volume(world.connect("operator"), "v")
-        collector = world.machines[0].services["metadata"].collector
-        await collector._volumes.find(SYSTEM_VOLUME).take_over()
-        report = GcReport(swept=True, took=3.0, totals={"waiting": 0}).as_dict()
-        collector._collect = partial(answer, report)
+        collector = await leading_collector(world)
+        report = cycle_report(swept=True, took=3.0)
+        let_cycles_return(collector, report)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(collector.run)
             await trio.sleep(0.1)
-            for seconds, rounds in ((0.1, 1), (2, 1), (2, 1), (1, 2)):
+            for seconds, cycles in ((0.1, 1), (2, 1), (2, 1), (1, 2)):
                 collector.request_space()
                 await trio.sleep(seconds)
-                assert collector.searched == (rounds, rounds)
+                assert collector.searched == searched(cycles=cycles, in_vain=cycles)
             nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("dry", [False, True])
 async def test_a_requested_cycle_that_fails_is_soon_repeated_in_the_same_mode(dry):
     async with make_whole_cluster(Random(3)) as world:
-        await create_volume(world.connect("operator"), "v")
-        collector, calls = world.machines[0].services["metadata"].collector, []
-        await collector._volumes.find(SYSTEM_VOLUME).take_over()
+        collector = await leading_collector(world)
+        calls = []
 
-        async def collect(*mode):
-            calls.append(mode)
+        async def collect(urgent, dry):
+            calls.append({"urgent": urgent, "dry": dry})
             if len(calls) == 1:
                 raise NoQuorum("the system volume does not answer")
-            return GcReport(swept=True, totals={"waiting": 0}).as_dict()
+            return cycle_report(swept=True)
 
         collector._collect = collect
         collector.run_urgently(dry=dry)
         with trio.move_on_after(10):
             await collector.run()
-        assert calls[:2] == [(True, dry), (True, dry)]
-
-
-async def answer(report, _urgent, _dry):
-    return report
+        assert calls[:2] == [{"urgent": True, "dry": dry}] * 2

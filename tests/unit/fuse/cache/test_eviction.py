@@ -1,4 +1,7 @@
-"""A mount is remounted only when that is necessary and may help."""
+"""A mount is remounted only when that is necessary and may help.
+
+A remount makes the kernel evict unused inodes. A kernel that can prune single inodes needs none.
+"""
 
 from types import SimpleNamespace
 
@@ -14,17 +17,20 @@ from dfs.fuse.processes.remount import remount
     [
         (True, [500], []),
         (False, [100, 101, 5, 90, 102], [101, 102]),
-        (False, [120, 120, 170, 171], [120, 171]),  # The inodes are in use.
+        # The first remount frees nothing, so the next waits for half a budget of growth.
+        (False, [120, 120, 170, 171], [120, 171]),
     ],
 )
 async def test_remounts_follow_the_size_of_the_table(monkeypatch, can_prune, sizes, expected):
-    inodes, remounts = SimpleNamespace(used=0, freed=0, budget=100), []
+    """The table has one of `sizes` at each check. `expected` are those that cause a remount."""
+    inodes = SimpleNamespace(used=0, freed=0, budget=100)
+    remounts = []
 
-    async def visit(*_):
+    async def attempt_remount(*_):
         remounts.append(inodes.used)
         raise OSError("no process can be started")
 
-    monkeypatch.setattr(eviction, "run_visitor", visit)
+    monkeypatch.setattr(eviction, "run_visitor", attempt_remount)
     async with trio.open_nursery() as nursery:
         invalidator = SimpleNamespace(can_prune=can_prune)
         nursery.start_soon(eviction.evict_by_remounting, inodes, invalidator, "m", "0:1")

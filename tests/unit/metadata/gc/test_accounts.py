@@ -1,4 +1,7 @@
-"""Users store unreferenced chunks on nearly full disks that they share with other users."""
+"""Users store unreferenced chunks on nearly full disks that they share with other users.
+
+A chunkserver charges each new chunk to its user's account, until the collector finds a reference.
+"""
 
 import contextlib
 from random import Random
@@ -22,6 +25,7 @@ from tests.unit.metadata.gc.gc_cluster import gc_cluster
 
 MIB = 1 << 20
 DISK = 24 * MIB
+CHUNK_SIZE = MIB // 4
 
 
 @contextlib.asynccontextmanager
@@ -54,7 +58,7 @@ async def fill(gc, chunks, most=1000):
     put = []
     with contextlib.suppress(DiskFull):
         while len(put) < most:
-            put.append(await chunks.put(gc.world.random.randbytes(MIB // 4), durable=True))
+            put.append(await chunks.put(gc.world.random.randbytes(CHUNK_SIZE), durable=True))
     return put
 
 
@@ -67,29 +71,29 @@ async def test_unreferenced_chunks_leave_space_for_other_users(monkeypatch):
     async with small_disks(monkeypatch) as gc:
         before = room(gc)
         eve, mallory = chunks_of(gc, "eve"), chunks_of(gc, "mallory")
-        assert len(await fill(gc, eve)) * MIB // 4 < before * 0.6
+        assert len(await fill(gc, eve)) * CHUNK_SIZE < before * 0.6
         await fill(gc, mallory)
         assert room(gc) > before / 5
         async with gc.world.filesystem(gc.world.connect("c"), "v") as fs:
             await gc.write(fs, b"name", 2 * MIB)
             assert await gc.read(fs, b"name") == gc.data[b"name"]
-        await gc.round(4)  # which were asked to hurry: no day is waited for
+        await gc.round(4)  # The chunks are marked as urgent, so they get no grace period.
         assert max(gc.chunks()) <= 2
-        assert await fill(gc, eve, 5)
+        assert await fill(gc, eve, most=5)
 
 
 @pytest.mark.full
 async def test_a_user_who_keeps_renewing_garbage_is_charged_for_it(monkeypatch):
     async with small_disks(monkeypatch) as gc:
         eve = chunks_of(gc, "eve")
-        mine = await fill(gc, eve, 12)
-        for node in gc.world.nodes("chunk"):  # as after something named them for a while
+        mine = await fill(gc, eve, most=12)
+        for node in gc.world.nodes("chunk"):  # as if files had referenced them for a while
             node.accounts.release(mine)
         for _ in range(6):
             await eve.touch(mine)
             await gc.round(1, urgent=True)
         assert max(gc.chunks()) == 12
-        assert len(await fill(gc, eve)) * MIB // 4 < DISK * 0.5 - 12 * MIB // 4
+        assert len(await fill(gc, eve)) * CHUNK_SIZE < DISK * 0.5 - 12 * CHUNK_SIZE
 
 
 @pytest.mark.full
@@ -118,26 +122,41 @@ async def test_a_user_who_references_all_chunks_never_reaches_the_limit(monkeypa
 
 async def test_charged_chunks_are_listed_and_referenced_ones_are_reported():
     """Pages are requested until one is empty; the last request reports the last references."""
-    owed, reported = [b"%d" % n * 32 for n in range(3)], []
+    charged = [b"%d" % n * 32 for n in range(3)]
+    referenced, urgent, ordinary = charged
+    working_server, old_server, dead_server = servers = (1, 2, 3)
+    found_at = 7  # when the grace period began; 0 means that there is none
+    reported = []
     counts = RefCounts(":memory:")
-    counts.ref_chunks([Reference(owed[0], 1, 1)], b"family")
+    counts.ref_chunks([Reference(referenced, size=1, ino=1)], b"family")
     counts.add_garbage(
-        Garbage(kind, i, AT_REPLICAS, b"", 7, 1) for kind in (CHUNK_TABLE, NODE) for i in owed
+        Garbage(kind, chunk, AT_REPLICAS, family=b"", since=found_at, size=1)
+        for kind in (CHUNK_TABLE, NODE)
+        for chunk in charged
     )
 
-    async def ask(number, args):
+    async def ask(server, args):
+        """Answer `chunk.accounts` with pages of two chunks."""
         await trio.lowlevel.checkpoint()
-        if number > 1:
-            raise UnknownMethod if number == 2 else Unreachable("it is down")
-        at, _, named = args
-        reported.extend(named)
-        return min(at + 2, 3), tuple((i, i == owed[1]) for i in owed[at : at + 2])
+        if server == old_server:
+            raise UnknownMethod
+        if server == dead_server:
+            raise Unreachable("it is down")
+        start, _, references = args
+        reported.extend(references)
+        page = charged[start : start + 2]
+        return start + len(page), tuple((chunk, chunk == urgent) for chunk in page)
 
-    assert [*await settle(counts, (1, 2, 3), ask, believe=False)] == [3]
-    assert reported == owed[:1]
-    since = {row.id: row.since for row in counts.garbage(CHUNK_TABLE, (b"", AT_REPLICAS), 9)}
-    assert since == {owed[0]: 7, owed[1]: 0, owed[2]: 7}
-    assert all(row.since for row in counts.garbage(NODE, (b"", AT_REPLICAS), 9))
+    def garbage(kind):
+        return counts.garbage(kind, (b"", AT_REPLICAS), 9)
+
+    errors = await settle(counts, servers, ask, believe=False)
+    assert [*errors] == [dead_server]
+    assert reported == [referenced]
+    since = {row.id: row.since for row in garbage(CHUNK_TABLE)}
+    assert since == {referenced: found_at, urgent: 0, ordinary: found_at}
+    assert all(row.since for row in garbage(NODE))
+
     reported.clear()
-    await settle(counts, (1,), ask, believe=True)
-    assert reported == owed
+    await settle(counts, (working_server,), ask, believe=True)  # Every chunk counts as referenced.
+    assert reported == charged
