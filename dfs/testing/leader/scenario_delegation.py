@@ -10,10 +10,21 @@ of `scenario_home`:
   - A linearizable read includes all that a holder acknowledged before the read began.
   - Entries under a lease come from its holder and have its current epoch.
   - A holder's acknowledged operations reach the journal in order, so only a suffix can be lost.
+
+A message `m` is a dict. "k" is its kind, "sid" the session, "no" the number of the request, and
+"asked" the client's time when it sent the request. Client number n has the address `~n`.
+
+    request      usual replies
+    "delegate"   "granted", or "later" if the lease is not available yet
+    "return"     "returned"
+    "commit"     "done"
+    "watch"      "watched"
+
+A request that must wait for a recall gets "busy", and that of an ended session gets "fenced".
 """
 
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 from dfs.errors import Fenced
 from dfs.metadata.leader.batches import Answer
@@ -35,6 +46,14 @@ SECONDS = 0.05  # of a step
 DRIFT = 0.05  # of clocks
 LEASE = 12.0  # seconds for which a holder serves, counted from its request
 FRESH = 10.0  # the same for a fresh view; longer than in real clients, to provoke overlaps
+
+
+class _Acknowledgement(NamedTuple):
+    """A holder has answered an operation from its own view."""
+
+    step: int
+    sid: int
+    number: int  # counts the operations of the session
 
 
 class ModelLeaseHolder(ModelClient):
@@ -64,12 +83,13 @@ class LeaseWorld(LeaderWorld):
     take_overs = 0.0003
 
     def __init__(self, seed: int, mutant: str | None = None) -> None:
+        # The speeds of the clocks: first those of the four clients, then those of the replicas.
         self.rates = [1 + Random(f"{seed}/{i}").uniform(-DRIFT, DRIFT) for i in range(8)]
-        self.standings: dict[int, LeaseTimers] = {}
+        self.standings: dict[int, LeaseTimers] = {}  # by replica
         self.apart: dict[int, int] = {}  # replica -> step until which it is partitioned
         self.epoch = self.holder = 0  # by the chosen journal
         self.epochs: dict[tuple[int, int], int] = {}  # request -> epoch it names
-        self.acks: dict[int, tuple[int, int, int]] = {}  # operation -> (time, sid, number)
+        self.acks: dict[int, _Acknowledgement] = {}  # by operation
         self.flushed: dict[int, int] = {}  # session -> number of its last operation in the journal
         self.leaving: set[int] = set()  # sessions whose successors are open
         self.counts = dict.fromkeys(("grants", "served", "returns", "revoked", "lost"), 0)
@@ -103,20 +123,20 @@ class LeaseWorld(LeaderWorld):
     def choose(self, payload: bytes) -> None:
         """Check that a chosen entry comes from the holder and keeps its operations in order."""
         kind, _, body = entries.decode(payload)
-        others = self.holder and kind == entries.SESSION and self.holder not in self.leaving
+        intrudes = self.holder and kind == entries.SESSION and self.holder not in self.leaving
         if kind == entries.DATA:
             for sid, no, _, _ in body[0]:
                 epoch = self.epochs.get((sid, no), 0)
-                others = others or self.holder not in (0, sid)
+                intrudes = intrudes or self.holder not in (0, sid)
                 if epoch and (epoch, sid) != (self.epoch, self.holder):
                     raise Violation("a commit with an old epoch")
                 for op_id, _ in self.ledger.requests[sid, no]:
                     if epoch:
-                        number = self.acks[op_id][2]
+                        number = self.acks[op_id].number
                         if number != self.flushed.get(sid, 0) + 1:
                             raise Violation("acknowledged operations got in out of order")
                         self.flushed[sid] = number
-        if others:
+        if intrudes:
             raise Violation("an entry of another session under a delegation")
         super().choose(payload)
         before = self.epoch
@@ -145,6 +165,7 @@ class LeaseWorld(LeaderWorld):
             self.standing(replica).leases_changed(core.leases.by_session, self.now(replica))
 
     def standing(self, replica: ModelReplica) -> LeaseTimers:
+        """Return the lease timers of a replica's latest term."""
         return self.standings[self.replicas.index(replica)]
 
     # ------------------------------------------------------------------------------ replicas
@@ -190,15 +211,17 @@ class LeaseWorld(LeaderWorld):
             super().replica_message(replica, m)
 
     def serve(self, replica: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
-        now, standing, sid = self.now(replica), self.standing(replica), m["sid"]
+        now = self.now(replica)
+        timers = self.standing(replica)
+        sid = m["sid"]
         m = {**m, "mark": core.batches_proposed}
         if sid:
-            standing.touch(sid, now)
+            timers.touch(sid, now)
         if m["k"] == "delegate":
             if sid not in core.sessions or core.lessee == sid:
                 self.confirm(replica, ("watch", m))
             elif self.mutant == "grant_at_once" or (
-                not core.lessee and not standing.grant_delay(sid, core.sessions, now)
+                not core.lessee and not timers.grant_delay(sid, core.sessions, now)
             ):
                 request: Request = GrantLease(sid)
                 request.token = m
@@ -216,27 +239,24 @@ class LeaseWorld(LeaderWorld):
         """Revoke the lease if that is due, then let the leaders work."""
         core = replica.core
         if core is not None and core.holder:
-            standing = self.standing(replica)
+            timers = self.standing(replica)
             session = core.sessions.get(core.holder)
-            due = standing.revoke_delay(
-                core.holder, session.no if session else 0, self.now(replica)
-            )
-            if (
-                core.holder in standing.recalls
-                and due <= 0
-                and not core.is_being_fenced(core.holder)
-            ):
+            due = timers.revoke_delay(core.holder, session.no if session else 0, self.now(replica))
+            if core.holder in timers.recalls and due <= 0 and not core.is_being_fenced(core.holder):
                 core.submit(RevokeLease(core.epoch))
         for _ in range(3):  # only leaders have work
             owners = [h for h in self.replicas if h.core is not None]
             super().turn(self.random.choice(owners or self.replicas))
 
-    def blocked(self, replica: ModelReplica, core: LeaderCore, sid: int, past: str) -> bool:
-        """Whether the lease blocks a linearizable reply to this session; if so, recall it."""
+    def blocked(self, replica: ModelReplica, core: LeaderCore, sid: int, ignored_by: str) -> bool:
+        """Whether the lease blocks a linearizable reply to this session; if so, recall it.
+
+        `ignored_by` names the mutant that replies nevertheless.
+        """
         lessee = core.holder if self.mutant == "unclaimed" else core.lessee
         if lessee not in (0, sid):
             self.want(replica, core)
-            return self.mutant != past
+            return self.mutant != ignored_by
         return core.is_being_fenced(sid)
 
     def want(self, replica: ModelReplica, core: LeaderCore) -> None:
@@ -268,12 +288,13 @@ class LeaseWorld(LeaderWorld):
 
     def speak(self, m: dict[str, Any], kind: str, seq: int, state: Any, **more: Any) -> None:
         """Send a linearizable reply, and check that it has all that a holder acknowledged."""
-        asked = m["asked"] / SECONDS / self.rates[m["client"]]
+        asked = m["asked"] / SECONDS / self.rates[m["client"]]  # in steps
         for client in self.clients:
             if isinstance(client, ModelLeaseHolder) and client.sid == self.holder != m["sid"]:
                 for op_id, _ in client.pending + client.sent:
-                    at, seq_of = self.acks[op_id][0], self.ledger.applied.get(op_id)
-                    if client.epoch == self.epoch and at < asked - 1 and seq_of is None:
+                    was_acknowledged = self.acks[op_id].step < asked - 1
+                    is_missing = self.ledger.applied.get(op_id) is None
+                    if client.epoch == self.epoch and was_acknowledged and is_missing:
                         raise Violation("an answer leaves out what the holder acknowledged")
         about = {key: m[key] for key in ("sid", "no", "asked")}
         self.send(~m["client"], {**about, **more, "k": kind, "seq": seq, "state": state})
@@ -311,12 +332,13 @@ class LeaseWorld(LeaderWorld):
         self, replica: ModelReplica, core: LeaderCore, request: Commit, answer: Answer
     ) -> None:
         """Answer a commit, unless its session is about to lose the lease."""
-        reported = True in answer[1] or core.is_being_fenced(request.sid)
+        seq, verdicts = answer
+        reported = True in verdicts or core.is_being_fenced(request.sid)
         if reported and self.blocked(replica, core, request.sid, "memory_past"):
             self.reply(request, {"k": "busy"})
             return
         self.standing(replica).touch(request.sid, self.now(replica))
-        message = {"k": "done", "seq": answer[0], "verdicts": answer[1]}
+        message = {"k": "done", "seq": seq, "verdicts": verdicts}
         self.reply(request, {**message, "state": self.state(replica, core)})
 
     def confirmed(self, replica: ModelReplica, kind: str, what: Any) -> None:
@@ -361,15 +383,15 @@ class LeaseWorld(LeaderWorld):
     def hold(self, client: ModelLeaseHolder) -> None:
         """Run one turn of a client that holds or requests the lease."""
         r = self.random
-        if r.random() < 0.01:
+        if r.random() < 0.01:  # a pause, often about as long as the lease
             client.stopped = self.time + r.choice((r.randint(10, 700), r.randint(230, 330)))
             return
         if client.sent and client.sent[0][0] in self.ledger.applied and r.random() < 0.05:
             self.strand(client)  # before it receives the reply
             return
-        if r.random() < 0.01:
+        if r.random() < 0.01:  # a network partition
             client.cut = self.time + r.randint(150, 400)
-        if r.random() < 0.002:
+        if r.random() < 0.002:  # a crash
             self.dead.add(client.sid)
             client.restart()
             return
@@ -428,7 +450,7 @@ class LeaseWorld(LeaderWorld):
             number = self.flushed.get(client.sid, 0) + len(client.pending) + len(client.sent) + 1
             if client.sent and client.sent[0][0] in self.ledger.applied:
                 number -= len(client.sent)
-            self.acks[self.ids] = (self.time, client.sid, number)
+            self.acks[self.ids] = _Acknowledgement(self.time, client.sid, number)
             client.pending.append((self.ids, op))
 
     def flush(self, client: ModelLeaseHolder) -> None:
@@ -438,7 +460,7 @@ class LeaseWorld(LeaderWorld):
         state = ModelState(self.ledger.states[client.seq])
         txns = []
         for _, op in client.sent:
-            effects = run_op(state, op)[3]
+            _, _, _, effects = run_op(state, op)
             apply(state, effects)
             txns.append(((), (), tuple(effects)))
         client.no += 1
@@ -469,8 +491,9 @@ class LeaseWorld(LeaderWorld):
             self.returned(client, m)
             return
         if kind == "granted" and m["no"] == client.question and client.asking > self.time:
-            client.epoch, client.asking = m["state"][0], 0.0
-            client.recalled, client.question = m["state"][2], 0
+            client.epoch, _, client.recalled = m["state"]
+            client.asking = 0.0
+            client.question = 0
             client.seq = max(client.seq, m["seq"])
             client.state = ModelState(self.ledger.states[client.seq])
             client.ops.clear()
