@@ -17,6 +17,7 @@ from dfs.metadata.leader import checkpointer, service
 from dfs.testing.clusters.changing_cluster import MapCluster, member
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.network import SimNetwork
+from tests.support.protocol.changes import put, txn
 from tests.unit.metadata.leader import routed_cluster as routing
 
 SPACE_METHODS = ("node.survey", "node.space", "node.status")
@@ -68,7 +69,8 @@ async def test_the_replies_to_an_idle_mount_do_not_grow_with_the_number_of_volum
 async def test_daemons_of_all_releases_report_their_free_space(unknown):
     async with make_whole_cluster(Random(2)) as world, trio.open_nursery() as nursery:
         cluster = world.connect("mount")
-        sizes, watch = record_replies(cluster, unknown=unknown), ClusterWatch(cluster)
+        sizes = record_replies(cluster, unknown=unknown)
+        watch = ClusterWatch(cluster)
         nursery.start_soon(watch.run)
         await watch.wait_looked()
         nursery.cancel_scope.cancel()
@@ -155,7 +157,7 @@ async def test_timers_of_a_volume_without_new_entries_still_fire(monkeypatch, ev
     monkeypatch.setattr(service, "SESSION_TTL", 15.0)
     async with routing.cluster() as c:
         client = await routing.opened(c)
-        seq, _ = await client.commit(routing.txn([routing.put(5)]))
+        seq, _ = await client.commit(txn(put(5)))
         await trio.sleep(3)
         first, second, _ = routing.replicas_of(c)
         volumes = c.nodes[second if event == "failover" else first].node.homes

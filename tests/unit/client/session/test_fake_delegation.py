@@ -6,14 +6,9 @@ import trio
 from dfs.errors import Busy, Fenced
 from dfs.testing.client.fake_cluster import FakeLeader
 from dfs.volume import entries
-from dfs.volume.effects import PUT
-from dfs.volume.items import DIR, Inode, inode_key
-
-VOLUME = b"v" * 16
-
-
-def txn(ino):
-    return ((), (), ((PUT, inode_key(ino), Inode(DIR, 0).encode()),))
+from tests.support.protocol import vol
+from tests.support.protocol.changes import put, txn
+from tests.support.protocol.vol import VOLUME, no_lease, recalled_from
 
 
 async def holding():
@@ -21,13 +16,16 @@ async def holding():
     leader = FakeLeader()
     leader.create(VOLUME, {"salt": b"s" * 16})
 
-    async def ask(method, *args):
-        return await leader.handle("vol." + method, (VOLUME, *args))
+    async def ask(request):
+        fields = await leader.handle(request.method, (VOLUME, *request.args))
+        return vol.named_reply(request.method, fields)
 
-    sid = (await ask("open", "rw", b"a" * 16, "a"))[0]
-    assert (await ask("delegate", sid))[:3] == (0, 0, 1.0)
+    sid = (await ask(vol.open_session("rw", b"a" * 16, name="a"))).sid
+    reply = await ask(vol.request_lease(sid))
+    assert (reply.epoch, reply.seq, reply.wait) == (0, 0, 1.0)
     leader.delegates = True
-    assert (await ask("delegate", sid))[:3] == (1, 3, 0.0)
+    reply = await ask(vol.request_lease(sid))
+    assert (reply.epoch, reply.seq, reply.wait) == (1, 3, 0.0)
     return leader, sid, ask
 
 
@@ -36,29 +34,30 @@ async def test_a_recall_wakes_the_holder_and_waits_for_the_return():
     reported = []
 
     async def holder():
-        reported.append((await ask("watch", sid, 3, 0.5))[4])
-        assert (await ask("commit", sid, 1, 3, 3, (txn(5),), 0, 1))[5] == (1, sid, True)
-        await ask("return", sid, 1)
+        reported.append((await ask(vol.watch(sid, have=3, wait=0.5))).lease)
+        reply = await ask(vol.commit(sid, txn(put(5)), no=1, base=3, epoch=1))
+        assert reply.lease == recalled_from(sid, epoch=1)
+        await ask(vol.return_lease(sid, epoch=1))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(holder)
         await trio.sleep(0.1)
-        other, seq, *_ = await ask("open", "rw", b"b" * 16, "b")
-    assert reported == [(1, sid, True)]
+        other, seq, *_ = await ask(vol.open_session("rw", b"b" * 16, name="b"))
+    assert reported == [recalled_from(sid, epoch=1)]
     assert seq == 6
-    assert (await ask("watch", other, seq, 0.0))[4] == (2, 0, False)
+    assert (await ask(vol.watch(other, have=seq, wait=0.0))).lease == no_lease(epoch=2)
     with pytest.raises(Fenced):
-        await ask("commit", sid, 2, 3, 3, (txn(6),), 0, 1)
-    assert (await ask("delegate", sid))[0] == 0  # there are two sessions
+        await ask(vol.commit(sid, txn(put(6)), no=2, base=3, epoch=1))
+    assert (await ask(vol.request_lease(sid))).epoch == 0  # there are two sessions
 
 
 async def test_others_get_busy_and_revocation_ends_the_session():
     leader, sid, ask = await holding()
     with pytest.raises(Busy):
-        await ask("sync")
+        await ask(vol.sync())
     leader.revoke(VOLUME)
     with pytest.raises(Fenced):
-        await ask("watch", sid, 3, 0.0)
+        await ask(vol.watch(sid, have=3, wait=0.0))
     entry = entries.decode(leader.volumes[VOLUME].log[-1])
     assert entries.closed(entry) == (sid,)
 
@@ -66,13 +65,13 @@ async def test_others_get_busy_and_revocation_ends_the_session():
 async def test_revocation_after_a_time():
     leader, sid, ask = await holding()
     leader.revoke_after = 0.2
-    assert (await ask("sync"))[0] == 4
+    assert (await ask(vol.sync())).seq == 4
     with pytest.raises(Fenced):
-        await ask("delegate", sid)
+        await ask(vol.request_lease(sid))
 
 
 async def test_closing_the_holder_ends_the_lease():
     leader, sid, ask = await holding()
     leader.fence(VOLUME, sid)
-    assert leader.volumes[VOLUME].delegation == (2, 0, False)
-    assert (await ask("sync"))[0] == 4
+    assert leader.volumes[VOLUME].delegation == no_lease(epoch=2)
+    assert (await ask(vol.sync())).seq == 4

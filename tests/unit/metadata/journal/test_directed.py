@@ -7,9 +7,9 @@ from dfs.metadata.journal.messages import (
     ACCEPT,
     ACK,
     ANNOUNCE,
+    CONFIRM,
     CONFIRMED,
     FILL,
-    LEARNED,
     NEED,
     PERSIST,
     PREPARE,
@@ -22,40 +22,41 @@ from dfs.metadata.journal.thrifty import PROBES
 from dfs.testing.journal.simulation import genesis, operation
 from dfs.volume import entries
 from tests.support.plugins.pinned import violates
-from tests.unit.metadata.journal.directed_replicas import Bench
+from tests.support.protocol import paxos
+from tests.unit.metadata.journal.directed_replicas import ALL_KINDS, Bench
 
 
-def config(version, *members):
+def config(*, version, members):
     return entries.encode(entries.CONFIG, 0, version, members)
 
 
 def disturbed(mutant, kinds):
     """An entry waits behind a config; another's entry comes before the new members promise."""
-    b = Bench(4, (0, 1, 2), mutant)
-    b.own(0)
-    b.go({0, 1, 2})
-    b.propose(0, config(2, 0, 1, 3))
+    b = Bench(nodes=4, members=(0, 1, 2), mutant=mutant)
+    b.campaign(0)
+    b.deliver({0, 1, 2})
+    b.propose(0, config(version=2, members=(0, 1, 3)))
     waiting = b.propose(0, operation(1))
     b.replicas[0].proposer.refused = (9, 0)  # so that its next ballot is the higher one
-    b.go({0, 1}, (ACCEPT, ACK), rounds=2)
+    b.deliver({0, 1}, only=(ACCEPT, ACK), rounds=2)
     assert b.replicas[0].state.members == (0, 1, 3)
     held, b.net = b.net, []  # that ballot is on its way
-    b.own(1)
-    b.go({1, 2})
-    b.go({1, 3})
+    b.campaign(1)
+    b.deliver({1, 2})
+    b.deliver({1, 3})
     b.propose(1, operation(2))
-    b.go({1, 3}, kinds)
+    b.deliver({1, 3}, only=kinds)
     assert b.replicas[1].state.chosen >= 2
     assert b.replicas[3].state.pending or b.replicas[3].state.chosen == 3
     b.net += held
-    b.go({0, 3})
-    b.go({0, 1, 3})
-    b.agree()
+    b.deliver({0, 3})
+    b.deliver({0, 1, 3})
+    b.assert_agreement()
     assert isinstance(b.results.get(waiting), NotHome)
 
 
 def disturbed_by_chosen(mutant):
-    disturbed(mutant, range(1, 12))
+    disturbed(mutant, ALL_KINDS)
 
 
 def disturbed_by_accepted(mutant):
@@ -64,104 +65,105 @@ def disturbed_by_accepted(mutant):
 
 def replace(mutant):
     """The old proposer's ballot is high, the fresh members start low."""
-    b = Bench(5, (0, 1, 2), mutant)
+    b = Bench(nodes=5, members=(0, 1, 2), mutant=mutant)
     b.replicas[0].proposer.refused = (5, 0)
-    b.own(0)
-    b.go({0, 1, 2}, (PREPARE, PROMISE))
-    b.propose(0, config(2, 0, 3, 4))
-    b.go({0, 1, 2})
-    b.go({0, 3, 4}, (ANNOUNCE, NEED, FILL))
-    b.own(3)
-    b.go({3, 4})
+    b.campaign(0)
+    b.deliver({0, 1, 2}, only=(PREPARE, PROMISE))
+    b.propose(0, config(version=2, members=(0, 3, 4)))
+    b.deliver({0, 1, 2})
+    b.deliver({0, 3, 4}, only=(ANNOUNCE, NEED, FILL))
+    b.campaign(3)
+    b.deliver({3, 4})
     y = b.propose(3, operation(1))
-    b.go({3, 4})
+    b.deliver({3, 4})
     assert b.results[y] == 3, "y is chosen by 3 and 4"
-    b.own(0)
+    b.campaign(0)
     b.propose(0, operation(2))
-    b.go({0, 4})
-    b.agree()
+    b.deliver({0, 4})
+    b.assert_agreement()
 
 
 def takeover(mutant):
     """The acks of seq 2 reach node 0 after it accepted seq 3 of a higher ballot."""
-    b = Bench(3, (0, 1, 2), mutant)
-    b.own(0)
-    b.go({0, 1, 2})
+    b = Bench(nodes=3, members=(0, 1, 2), mutant=mutant)
+    b.campaign(0)
+    b.deliver({0, 1, 2})
     b.propose(0, operation(1))
-    b.go({0, 1, 2}, (ACCEPT,))
+    b.deliver({0, 1, 2}, only=(ACCEPT,))
     late = b.take(ACK)
     assert late
-    b.own(1)
-    b.go({1, 2})  # finds and chooses the entry of node 0, and then receives nothing from node 0
-    b.net = []
+    b.campaign(1)
+    # finds and chooses the entry of node 0, and then receives nothing from node 0
+    b.deliver({1, 2})
+    b.drop_messages()
     b.propose(1, operation(2))
-    b.net = [m for m in b.net if m[0] == 0]
-    b.go({0, 1})
+    b.net = [m for m in b.net if m.to == 0]
+    b.deliver({0, 1})
     b.net += late
-    b.go({0, 1, 2})
-    b.own(2)
+    b.deliver({0, 1, 2})
+    b.campaign(2)
     b.propose(2, operation(4))
-    b.go({0, 2})
-    b.agree()
+    b.deliver({0, 2})
+    b.assert_agreement()
 
 
 def atonce(mutant):
     """A config must not be chosen by the members it names."""
-    b = Bench(5, (0, 1, 2), mutant)
-    b.own(0)
-    b.go({0, 1, 2})
-    b.propose(0, config(2, 0, 3))
-    b.go({0, 3}, (ACCEPT, ACK, NEED, FILL))
-    b.net = []
-    b.own(1)
-    b.go({1, 2})
+    b = Bench(nodes=5, members=(0, 1, 2), mutant=mutant)
+    b.campaign(0)
+    b.deliver({0, 1, 2})
+    b.propose(0, config(version=2, members=(0, 3)))
+    b.deliver({0, 3}, only=(ACCEPT, ACK, NEED, FILL))
+    b.drop_messages()
+    b.campaign(1)
+    b.deliver({1, 2})
     b.propose(1, operation(1))
-    b.go({1, 2})
-    b.agree()
+    b.deliver({1, 2})
+    b.assert_agreement()
 
 
 def amnesia(mutant):
     """Node 2 forgets that it accepted an entry that node 0 considers chosen."""
-    b = Bench(3, (0, 1, 2))
-    b.own(0)
-    b.go({0, 2})
-    b.net = []
+    b = Bench(nodes=3, members=(0, 1, 2))
+    b.campaign(0)
+    b.deliver({0, 2})
+    b.drop_messages()
     done = b.propose(0, operation(1))
-    b.go({0, 2})
+    b.deliver({0, 2})
     assert b.results[done] == 2
-    b.net = []
+    b.drop_messages()
     if mutant == "vote":
         b.records[2] = []
-        b.replicas[2] = b.make(2)
+        b.restart(2)
         b.history[2] = {}
-        b.own(1)
-        b.go({1, 2})
+        b.campaign(1)
+        b.deliver({1, 2})
         b.propose(1, operation(2))
-        b.go({1, 2})
-    b.agree()
+        b.deliver({1, 2})
+    b.assert_agreement()
 
 
 def ownack(mutant):
     """The proposer's vote is not durable when the entry is called chosen; then it crashes."""
-    b = Bench(3, (0, 1, 2))
-    b.own(0)
-    b.go({0, 1})
-    b.net = []
+    b = Bench(nodes=3, members=(0, 1, 2))
+    b.campaign(0)
+    b.deliver({0, 1})
+    b.drop_messages()
     if mutant is None:
         b.hold_own = {0}
     durable = list(b.records[0])
     done = b.propose(0, operation(1))
-    b.go({0, 1}, (ACCEPT, ACK)) if mutant else b.go({1, 0}, (ACCEPT,))
+    b.deliver({0, 1}, only=(ACCEPT, ACK) if mutant else (ACCEPT,))
     b.records[0] = durable
     if mutant is None:
         assert done not in b.results
-    b.replicas[0] = b.make(0)
-    b.net = []
+    b.restart(0)
+    b.drop_messages()
     b.hold_own = set()
-    b.own(2)
-    b.go({0, 2})
+    b.campaign(2)
+    b.deliver({0, 2})
     b.propose(2, operation(2))
-    b.go({0, 2})
+    b.deliver({0, 2})
     history = [dict(h) for h in b.history]
     for h in history:
         for g in history:
@@ -170,56 +172,56 @@ def ownack(mutant):
 
 def forgetful(mutant):
     """Node 2 restarts between its promise to 1 and the accept of 0's older ballot."""
-    b = Bench(3, (0, 1, 2))
-    b.own(0)
-    b.go({0, 1, 2})
-    b.own(1)
-    b.go({1, 2})
-    b.net = []
+    b = Bench(nodes=3, members=(0, 1, 2))
+    b.campaign(0)
+    b.deliver({0, 1, 2})
+    b.campaign(1)
+    b.deliver({1, 2})
+    b.drop_messages()
     assert replay(b.records[2]).promised == (2, 1)
     if mutant == "forgetful":
         b.records[2] = [r for r in b.records[2] if r[0] == ENTRY]
-    b.replicas[2] = b.make(2)
+    b.restart(2)
     b.propose(0, operation(1))
-    b.go({0, 2})
-    b.net = []
+    b.deliver({0, 2})
+    b.drop_messages()
     b.propose(1, operation(2))
-    b.go({1, 2})
-    b.agree()
+    b.deliver({1, 2})
+    b.assert_agreement()
 
 
 def confirm_round(mutant):
     """A confirm that began before a leader change is not valid for a later request."""
-    b = Bench(3, (0, 1, 2), mutant)
-    b.own(0)
-    b.go({0, 1, 2})
-    b.do(0, "confirm")
-    b.go({0, 1, 2}, (10,))
+    b = Bench(nodes=3, members=(0, 1, 2), mutant=mutant)
+    b.campaign(0)
+    b.deliver({0, 1, 2})
+    b.confirm(0)
+    b.deliver({0, 1, 2}, only=(CONFIRM,))
     held = b.take(CONFIRMED)
-    b.own(1)
-    b.go({1, 2})
+    b.campaign(1)
+    b.deliver({1, 2})
     acked = b.propose(1, operation(1))
-    b.go({1, 2})
+    b.deliver({1, 2})
     assert b.results[acked] == 2
-    b.net = []
-    asked = b.do(0, "confirm")
+    b.drop_messages()
+    asked = b.confirm(0)
     b.net += held
-    b.go({0, 1, 2}, (CONFIRMED,))
+    b.deliver({0, 1, 2}, only=(CONFIRMED,))
     assert asked not in b.results, "confirmed by answers given before it was asked"
-    b.go({0, 1, 2})
+    b.deliver({0, 1, 2})
     assert isinstance(b.results[asked], NotHome)
 
 
 def confirm_deposed(mutant):
     """Acceptors that promised a higher ballot do not confirm the old one."""
-    b = Bench(3, (0, 1, 2), mutant)
-    b.own(0)
-    b.go({0, 1, 2})
-    b.own(1)
-    b.go({1, 2})
-    b.net = []
-    asked = b.do(0, "confirm")
-    b.go({0, 2})
+    b = Bench(nodes=3, members=(0, 1, 2), mutant=mutant)
+    b.campaign(0)
+    b.deliver({0, 1, 2})
+    b.campaign(1)
+    b.deliver({1, 2})
+    b.drop_messages()
+    asked = b.confirm(0)
+    b.deliver({0, 2})
     assert isinstance(b.results[asked], NotHome), "a deposed owner was confirmed"
 
 
@@ -246,62 +248,62 @@ def test_each_rule_holds_and_its_mutant_is_caught(schedule, mutant, violation):
 
 
 def test_one_round_trip_per_entry_and_no_more_messages_than_needed():
-    b = Bench(3, (0, 1, 2))
-    b.own(0)
-    b.go({0, 1, 2})
-    for k in range(PROBES):  # after that few are asked: test_journal_few.py
+    b = Bench(nodes=3, members=(0, 1, 2))
+    b.campaign(0)
+    b.deliver({0, 1, 2})
+    for k in range(PROBES):  # after that few are asked: test_few.py
         ticket = b.propose(0, operation(k))
-        assert sorted(m[0] for m in b.net) == [1, 2]
-        assert {m[2][0] for m in b.net} == {ACCEPT}
-        b.go({0, 1, 2}, rounds=1)
-        assert sorted((m[0], m[2][0]) for m in b.net) == [(0, ACK), (0, ACK)]
-        b.go({0, 1, 2}, rounds=1)
+        assert sorted(m.to for m in b.net) == [1, 2]
+        assert {m.kind for m in b.net} == {ACCEPT}
+        b.deliver({0, 1, 2}, rounds=1)
+        assert sorted((m.to, m.kind) for m in b.net) == [(0, ACK), (0, ACK)]
+        b.deliver({0, 1, 2}, rounds=1)
         assert b.results[ticket] == k + 2
     assert not b.net
-    b.agree()
+    b.assert_agreement()
 
 
 def test_proposals_wait_in_line():
-    b = Bench(3, (0, 1, 2))
-    b.own(0)
-    b.go({0, 1, 2})
+    b = Bench(nodes=3, members=(0, 1, 2))
+    b.campaign(0)
+    b.deliver({0, 1, 2})
     tickets = [b.propose(0, operation(k)) for k in range(4)]
     assert len(b.net) == 2, "only the first is sent"
-    b.go({0, 1, 2})
+    b.deliver({0, 1, 2})
     assert [b.results[t] for t in tickets] == [2, 3, 4, 5]
 
 
 def test_followers_learn_the_last_entry_when_the_leader_is_idle():
-    b = Bench(3, (0, 1, 2))
-    b.own(0)
-    b.go({0, 1, 2})
+    b = Bench(nodes=3, members=(0, 1, 2))
+    b.campaign(0)
+    b.deliver({0, 1, 2})
     b.propose(0, operation(1))
-    b.go({0, 1, 2})
+    b.deliver({0, 1, 2})
     assert [r.state.chosen for r in b.replicas] == [2, 1, 1]
     due = b.replicas[0].due()
     assert due == pytest.approx(0.2)
     b.now = due
-    b.run(0, b.replicas[0].tick(due))
-    b.go({0, 1, 2})
+    b.tick(0, now=due)
+    b.deliver({0, 1, 2})
     assert [r.state.chosen for r in b.replicas] == [2, 2, 2]
     assert b.replicas[0].due() is None, "an informed, idle journal needs no timer"
 
 
 def test_a_wait_ends_at_its_deadline_and_names_the_members_that_replied():
-    b = Bench(3, (0, 1, 2))
-    late = b.do(0, "acquire", until=1.0)
-    b.run(0, b.replicas[0].tick(1.0))
+    b = Bench(nodes=3, members=(0, 1, 2))
+    late = b.campaign(0, until=1.0)
+    b.tick(0, now=1.0)
     assert isinstance(b.results[late], NoQuorum)
     assert "nodes [0] did, nodes [1, 2] did not" in str(b.results[late])
     b.now = 2.0
     assert b.replicas[0].due() is None
-    b.net = []
-    b.own(0)
-    b.go({0, 1})
-    b.net = []
-    lost, waiting = (b.do(0, "propose", operation(k), until=3.0) for k in range(2))
-    confirm = b.do(0, "confirm", until=3.0)
-    b.run(0, b.replicas[0].tick(3.0))
+    b.drop_messages()
+    b.campaign(0)
+    b.deliver({0, 1})
+    b.drop_messages()
+    lost, waiting = (b.propose(0, operation(k), until=3.0) for k in range(2))
+    confirm = b.confirm(0, until=3.0)
+    b.tick(0, now=3.0)
     for ticket in (lost, waiting, confirm):
         assert isinstance(b.results[ticket], NoQuorum)
     assert "accept entry 2" in str(b.results[lost])
@@ -309,98 +311,106 @@ def test_a_wait_ends_at_its_deadline_and_names_the_members_that_replied():
 
 
 def test_the_leader_finishes_an_undecided_entry_when_the_others_return():
-    b = Bench(3, (0, 1, 2))
-    b.own(0)
-    b.go({0, 1, 2})
-    doubt = b.do(0, "propose", operation(1), until=1.0)
-    b.net = []
+    b = Bench(nodes=3, members=(0, 1, 2))
+    b.campaign(0)
+    b.deliver({0, 1, 2})
+    doubt = b.propose(0, operation(1), until=1.0)
+    b.drop_messages()
     b.now = 1.0
-    b.run(0, b.replicas[0].tick(1.0))
+    b.tick(0, now=1.0)
     assert isinstance(b.results[doubt], NoQuorum)
     b.now = 3.0
-    b.run(0, b.replicas[0].tick(3.0))
-    b.go({0, 1, 2})
+    b.tick(0, now=3.0)
+    b.deliver({0, 1, 2})
     assert b.history[0][2] == operation(1)
     after = b.propose(0, operation(2))
-    b.go({0, 1, 2})
-    b.agree()
+    b.deliver({0, 1, 2})
+    b.assert_agreement()
     assert b.results[after] == 3
 
 
 def test_a_deposed_proposer_learns_that_its_successor_chose_its_entry():
-    b = Bench(3, (0, 1, 2))
-    b.own(0)
-    b.go({0, 1, 2})
+    b = Bench(nodes=3, members=(0, 1, 2))
+    b.campaign(0)
+    b.deliver({0, 1, 2})
     doubt = b.propose(0, operation(1))
-    b.go({0, 1}, (ACCEPT,))
-    b.net = []
-    b.own(1)
-    b.go({1, 2})
-    b.net = [(0, 1, (ANNOUNCE, b.replicas[1].state.chosen, b.replicas[1].state.head))]
-    b.go({0, 1, 2})
+    b.deliver({0, 1}, only=(ACCEPT,))
+    b.drop_messages()
+    b.campaign(1)
+    b.deliver({1, 2})
+    b.replace_messages(
+        paxos.announce(seq=b.replicas[1].state.chosen, head=b.replicas[1].state.head),
+        sender=1,
+        to=0,
+    )
+    b.deliver({0, 1, 2})
     assert b.results[doubt] == 2
     assert not b.replicas[0].is_leader
 
 
 def test_a_non_member_names_the_members_and_notifies_them():
-    b = Bench(4, (0, 1, 2))
-    b.own(0)
-    b.go({0, 1, 2})
-    done = b.propose(0, config(2, 1, 2, 3))
-    b.go({0, 1, 2})
+    b = Bench(nodes=4, members=(0, 1, 2))
+    b.campaign(0)
+    b.deliver({0, 1, 2})
+    done = b.propose(0, config(version=2, members=(1, 2, 3)))
+    b.deliver({0, 1, 2})
     assert b.results[done] == 2
-    assert {(m[0], m[2][0]) for m in b.net} >= {(3, ANNOUNCE)}
-    b.net = []
-    moved = b.own(0)
+    assert {(m.to, m.kind) for m in b.net} >= {(3, ANNOUNCE)}
+    b.drop_messages()
+    moved = b.campaign(0)
     assert isinstance(b.results[moved], NotHome)
     assert b.results[moved].details == (1, 2, 3)
-    b.go({0, 1, 2, 3})
+    b.deliver({0, 1, 2, 3})
     assert b.replicas[3].state.members == (1, 2, 3)
-    b.own(3)
-    b.go({1, 3})
+    b.campaign(3)
+    b.deliver({1, 3})
     assert b.replicas[3].is_leader
-    b.agree()
+    b.assert_agreement()
 
 
 def test_a_config_out_of_turn_is_refused_and_ignored():
-    b = Bench(3, (0, 1, 2))
-    b.own(0)
-    b.go({0, 1, 2})
-    for payload in (config(1, 0), config(3, 0, 1), genesis((0, 1, 2))):
+    b = Bench(nodes=3, members=(0, 1, 2))
+    b.campaign(0)
+    b.deliver({0, 1, 2})
+    for payload in (
+        config(version=1, members=(0,)),
+        config(version=3, members=(0, 1)),
+        genesis((0, 1, 2)),
+    ):
         ticket = b.propose(0, payload)
         assert isinstance(b.results[ticket], InvalidArgument)
     assert not b.net
 
 
 def test_a_blank_replica_proposes_nothing_but_fills_itself():
-    b = Bench(4, (0, 1, 2), tail_bytes=20)
-    b.own(0)
-    b.go({0, 1, 2})
+    b = Bench(nodes=4, members=(0, 1, 2), tail_bytes=20)
+    b.campaign(0)
+    b.deliver({0, 1, 2})
     for k in range(30):
         b.propose(0, operation(k))
-        b.go({0, 1, 2})
-    refused = b.own(3)
+        b.deliver({0, 1, 2})
+    refused = b.campaign(3)
     assert isinstance(b.results[refused], NotHome)
-    assert b.do(3, "propose", operation(9)) in b.results
-    b.net = [(3, 0, (ANNOUNCE, 31, b.replicas[0].state.head))]
-    b.go({0, 3})
+    assert b.propose(3, operation(9)) in b.results
+    b.replace_messages(paxos.announce(seq=31, head=b.replicas[0].state.head), sender=0, to=3)
+    b.deliver({0, 3})
     assert b.replicas[3].state.chosen == 31
     assert b.replicas[3].state.head == b.replicas[0].state.head
-    b.agree()
+    b.assert_agreement()
 
 
 def test_a_replica_behind_a_trimmed_journal_gets_its_base():
-    b = Bench(3, (0, 1, 2))
-    b.own(0)
-    b.go({0, 1})
+    b = Bench(nodes=3, members=(0, 1, 2))
+    b.campaign(0)
+    b.deliver({0, 1})
     for k in range(10):
         b.propose(0, operation(k))
-        b.go({0, 1})
-    b.net = []
+        b.deliver({0, 1})
+    b.drop_messages()
     b.run(0, b.replicas[0].trim(8, 0.0))
-    assert b.replicas[0].state.base[:1] == (8,)
-    b.net = [(2, 0, (ANNOUNCE, 11, b.replicas[0].state.head))]
-    b.go({0, 2})
+    assert b.replicas[0].state.base.seq == 8
+    b.replace_messages(paxos.announce(seq=11, head=b.replicas[0].state.head), sender=0, to=2)
+    b.deliver({0, 2})
     assert b.resets == [(2, 8)]
     assert b.replicas[2].state.chosen == 11
     assert b.replicas[2].state.base == b.replicas[0].state.base
@@ -411,92 +421,100 @@ def test_a_replica_behind_a_trimmed_journal_gets_its_base():
 
 
 def test_a_replica_that_restarts_while_partitioned_learns_the_last_entry():
-    b = Bench(3, (0, 1, 2))
-    b.own(0)
-    b.go({0, 1, 2})
+    b = Bench(nodes=3, members=(0, 1, 2))
+    b.campaign(0)
+    b.deliver({0, 1, 2})
     b.propose(0, operation(1))
-    b.go({0, 1, 2})
+    b.deliver({0, 1, 2})
     owner = b.replicas[0]
-    b.net = [(1, 0, (ANNOUNCE, 2, owner.state.head))]
-    b.go({0, 1, 2})
+    b.replace_messages(paxos.announce(seq=2, head=owner.state.head), sender=0, to=1)
+    b.deliver({0, 1, 2})
     assert b.replicas[1].state.chosen == 2
-    b.replicas[1] = b.make(1)  # no member has a reason to send it again
+    b.restart(1)  # no member has a reason to send it again
     assert b.replicas[1].state.chosen == 1
     asked, b.net = 0, []
     for step in range(1500):
         b.now = step / 20
         if (due := b.replicas[1].due()) is not None and due <= b.now:
-            b.run(1, b.replicas[1].tick(b.now))
+            b.tick(1, now=b.now)
         asked += len(b.net)
         if b.now < 30:
-            b.net = []
-        b.go({0, 1, 2})
+            b.drop_messages()
+        b.deliver({0, 1, 2})
     assert b.replicas[1].state.chosen == 2
     assert asked <= 12
     assert b.replicas[1].due() is None
 
 
 def test_only_durable_entries_are_reported_as_known():
-    b = Bench(3, (0, 1, 2))
-    b.own(0)
-    b.go({0, 1})
+    b = Bench(nodes=3, members=(0, 1, 2))
+    b.campaign(0)
+    b.deliver({0, 1})
     b.propose(0, operation(1))
-    b.go({0, 1})
+    b.deliver({0, 1})
     head, fill = b.replicas[0].state.head, b.replicas[0].learner
     fill.fill(2, 1)
     (_, _, entries_) = fill.step.end()[0]
     effects = b.replicas[2].handle(0, entries_, 0.0)
     assert PERSIST in [e[0] for e in effects]
-    assert (REPLY, 0, (LEARNED, 2)) in b.replicas[2].handle(0, (ANNOUNCE, 2, head), 0.0)
+    assert (REPLY, 0, paxos.learned(seq=2)) in b.replicas[2].handle(
+        0, paxos.announce(seq=2, head=head), 0.0
+    )
 
 
 def test_recovery_restores_promises_and_accepted_entries():
-    b = Bench(3, (0, 1, 2))
-    b.own(0)
-    b.go({0, 1, 2})
+    b = Bench(nodes=3, members=(0, 1, 2))
+    b.campaign(0)
+    b.deliver({0, 1, 2})
     b.propose(0, operation(1))
-    b.go({0, 1, 2}, (ACCEPT,))
+    b.deliver({0, 1, 2}, only=(ACCEPT,))
     state = replay(b.records[1])
     assert state.promised == (1, 0)
     assert state.chosen == 1
     assert state.pending.payload == operation(1)
     b.take(ACK)
-    b.own(2)
+    b.campaign(2)
     assert replay(b.records[2]).promised == (2, 2)
 
 
 def test_a_malformed_history_raises_the_alarm():
-    b = Bench(2, (0, 1))
-    b.own(0)
-    b.go({0, 1})
-    b.net = [(1, 0, (FILL, None, 2, b"x" * 32, (operation(1),), 2))]
+    b = Bench(nodes=2, members=(0, 1))
+    b.campaign(0)
+    b.deliver({0, 1})
+    b.replace_messages(
+        paxos.fill(base=None, first=2, prev=b"x" * 32, payloads=(operation(1),), chosen=2),
+        sender=0,
+        to=1,
+    )
     with pytest.raises(AssertionError, match="another history"):
-        b.go({0, 1})
-    b.net = [(1, 0, (ACCEPT, (9, 0), 2, b"x" * 32, operation(1)))]
+        b.deliver({0, 1})
+    b.replace_messages(
+        paxos.accept(ballot=(9, 0), seq=2, prev=b"x" * 32, payload=operation(1)), sender=0, to=1
+    )
     with pytest.raises(AssertionError, match="another history"):
-        b.go({0, 1})
+        b.deliver({0, 1})
 
 
 def test_a_follower_neither_proposes_nor_confirms():
-    b = Bench(3, (0, 1, 2))
+    b = Bench(nodes=3, members=(0, 1, 2))
     assert isinstance(b.results[b.propose(0, operation(1))], NotHome)
-    assert isinstance(b.results[b.do(0, "confirm")], NotHome)
+    assert isinstance(b.results[b.confirm(0)], NotHome)
     assert not b.net
 
 
 def test_a_former_leader_catches_up_on_more_entries_than_it_keeps_in_memory():
-    b = Bench(3, (0, 1, 2), tail_bytes=TAIL_BYTES)
-    b.own(0)
-    b.go({0, 1, 2})
+    b = Bench(nodes=3, members=(0, 1, 2), tail_bytes=TAIL_BYTES)
+    b.campaign(0)
+    b.deliver({0, 1, 2})
     ticket = b.propose(0, operation(1))
-    b.go({0, 1}, (ACCEPT,))
-    b.own(1)
-    b.go({1, 2})
+    b.deliver({0, 1}, only=(ACCEPT,))
+    b.campaign(1)
+    b.deliver({1, 2})
     for payload in (operation(2), entries.encode(entries.DATA, 0, bytes(TAIL_BYTES))):
         b.propose(1, payload)
-        b.go({1, 2})
-    b.net = [(0, 1, (ANNOUNCE, 4, b.replicas[1].state.head))]
-    b.go({0, 1})
+        b.deliver({1, 2})
+    b.replace_messages(paxos.announce(seq=4, head=b.replicas[1].state.head), sender=1, to=0)
+    b.deliver({0, 1})
     assert b.results[ticket] == 2
     assert b.history[0] == b.history[1]
-    b.agree()
+    b.assert_agreement()

@@ -9,9 +9,9 @@ from dfs.base.ids import MAP_JOURNAL, SYSTEM_VOLUME
 from dfs.errors import Corrupt, InvalidArgument, NotHome, VolumeDeleted
 from dfs.metadata.journal.format import encode, parse
 from dfs.metadata.journal.log import JournalLog
-from dfs.metadata.journal.messages import ACCEPT, PREPARE
-from dfs.metadata.journal.records import BASE, ENDED, PROMISED, replay
+from dfs.metadata.journal.records import ENDED, replay
 from dfs.testing.simulator.disk import SimDisk
+from tests.support.protocol import paxos
 from tests.unit.metadata.journal.host_cluster import FIRST, V, cluster
 from tests.unit.metadata.journal.running_log import W, history, running
 
@@ -34,7 +34,7 @@ async def test_many_records_of_deleted_volumes_are_copied_in_small_batches(monke
         for volume in sorted(volumes):
             log.end(volume)
         for ballot in range(1, 1000):
-            log.append(V, (PROMISED, (ballot, 1)))
+            log.append(V, paxos.promise_record(ballot=(ballot, 1)))
             await log.sync()
         before = log.batch
         assert await log.collect()
@@ -80,10 +80,20 @@ async def lives(seed, *, steps=150):
                     log.append(volume, history(count + 1)[-1])
                     have[volume] += 1
                 elif x < 0.75 and count > 2:
-                    head = history(count)[-1][3]
-                    log.append(volume, (BASE, count - 1, head, 1, (0, 1, 2), FIRST, (1, 1)))
+                    head = history(count)[-1].prev
+                    log.append(
+                        volume,
+                        paxos.base_record(
+                            seq=count - 1,
+                            head=head,
+                            version=1,
+                            members=(0, 1, 2),
+                            genesis=FIRST,
+                            promised=(1, 1),
+                        ),
+                    )
                 elif x < 0.8:
-                    log.append(volume, (PROMISED, (at, 1)))
+                    log.append(volume, paxos.promise_record(ballot=(at, 1)))
                 elif x < 0.9 and count:
                     log.end(volume)
                     del have[volume]
@@ -149,7 +159,10 @@ async def test_a_forgotten_journal_is_never_recreated():
                     await c.ends[1].call("tcp://n0:1", *late, timeout=5)
             with pytest.raises(VolumeDeleted):
                 await c.hosts[1].create(V, FIRST, timeout=5)
-            for message in (PREPARE, (9, 1), 0), (ACCEPT, (9, 1), 2, bytes(32), b"x"):
+            for message in (
+                paxos.prepare(ballot=(9, 1), have=0),
+                paxos.accept(ballot=(9, 1), seq=2, prev=bytes(32), payload=b"x"),
+            ):
                 await c.ends[1].call("tcp://n0:1", "jrnl", (V, 1, message), timeout=5)
             assert c.hosts[0].statistics()["journals"] == 0
             assert c.hosts[0].volumes() == []
@@ -197,7 +210,9 @@ async def test_the_cluster_journal_cannot_be_deleted(volume):
 
 async def test_volumes_are_listed_with_those_that_only_voted():
     async with cluster() as c:
-        await c.ends[1].call("tcp://n0:1", "jrnl", (W, 1, (PREPARE, (1, 1), 0)), timeout=5)
+        await c.ends[1].call(
+            "tcp://n0:1", "jrnl", (W, 1, paxos.prepare(ballot=(1, 1), have=0)), timeout=5
+        )
         answer, _ = await c.ends[1].call("tcp://n0:1", "jrnl.volumes", timeout=5)
         assert answer == ((V, W),)
         await c.ends[1].call("tcp://n0:1", "jrnl.forget", ((V, W),), timeout=5)

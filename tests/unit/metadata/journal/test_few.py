@@ -17,19 +17,19 @@ ALL = {0, 1, 2}
 
 def asked(b):
     """The members to which the entry in flight was sent."""
-    return sorted(to for to, _, message in b.net if message[0] == ACCEPT)
+    return sorted(m.to for m in b.net if m.kind == ACCEPT)
 
 
 def settled(quick):
     """Node 0 leads three replicas, and node `quick` acknowledged the first entries faster."""
-    b = Bench(3, (0, 1, 2))
-    b.own(0)
-    b.go(ALL)
+    b = Bench(nodes=3, members=(0, 1, 2))
+    b.campaign(0)
+    b.deliver(ALL)
     for k in range(PROBES):
         b.propose(0, operation(k))
         assert asked(b) == [1, 2]
-        b.go({0, quick})
-        b.go(ALL)
+        b.deliver({0, quick})
+        b.deliver(ALL)
     return b
 
 
@@ -37,7 +37,7 @@ def tick(b, now):
     b.now = now
     due = b.replicas[0].due()
     if due is not None and due <= now:
-        b.run(0, b.replicas[0].tick(now))
+        b.tick(0, now=now)
 
 
 @pytest.mark.parametrize("quick", [1, 2])
@@ -46,27 +46,27 @@ def test_only_the_faster_follower_is_asked(quick):
     for k in range(5):
         ticket = b.propose(0, operation(10 + k))
         assert asked(b) == [quick]
-        b.go(ALL)
+        b.deliver(ALL)
         assert b.results[ticket] == PROBES + k + 2
 
 
 def test_all_followers_are_asked_when_the_preferred_one_does_not_reply():
     b = settled(2)
     ticket = b.propose(0, operation(10))
-    b.net = []
+    b.drop_messages()
     tick(b, HEDGE - 0.001)
     assert not b.net
     tick(b, HEDGE)
     assert asked(b) == [1, 2]
-    b.go({0, 1})
+    b.deliver({0, 1})
     assert b.results[ticket] == PROBES + 2
-    b.net = []
+    b.drop_messages()
     for k in range(PROBES):
         ticket = b.propose(0, operation(20 + k))
         assert asked(b) == [1, 2]
-        b.go({0, 1})
+        b.deliver({0, 1})
         assert ticket in b.results
-        b.net = []
+        b.drop_messages()
     b.propose(0, operation(30))
     assert asked(b) == [1]
 
@@ -76,12 +76,12 @@ def test_a_skipped_follower_learns_every_entry_under_load():
     lag = 0
     for k in range(100):
         b.propose(0, operation(100 + k))
-        b.go(ALL)
+        b.deliver(ALL)
         tick(b, b.now + STEP)
-        b.go(ALL)
+        b.deliver(ALL)
         lag = max(lag, b.replicas[0].state.chosen - b.replicas[1].state.chosen)
     assert lag <= FEED / STEP + 1
-    b.agree()
+    b.assert_agreement()
 
 
 def test_a_skipped_follower_receives_a_large_backlog_at_once():
@@ -89,10 +89,10 @@ def test_a_skipped_follower_receives_a_large_backlog_at_once():
     lag = 0
     for k in range(20):
         b.propose(0, entries.encode(entries.DATA, k, ((1, k + 1, (True,), ()),), bytes(20_000)))
-        b.go(ALL)
+        b.deliver(ALL)
         lag = max(lag, b.replicas[0].state.chosen - b.replicas[1].state.chosen)
     assert 1 <= lag <= 4
-    b.agree()
+    b.assert_agreement()
 
 
 def test_a_config_entry_goes_to_all_members():
@@ -106,14 +106,14 @@ def test_a_skipped_follower_takes_part_in_later_entries():
     b = settled(2)
     for k in range(3):
         b.propose(0, operation(40 + k))
-        b.go(ALL)
-    b.own(1)
-    b.go({0, 1})
+        b.deliver(ALL)
+    b.campaign(1)
+    b.deliver({0, 1})
     ticket = b.propose(1, operation(50))
-    b.go({0, 1})
+    b.deliver({0, 1})
     assert b.results[ticket] == PROBES + 5
-    b.go(ALL)
-    b.agree()
+    b.deliver(ALL)
+    b.assert_agreement()
 
 
 @pytest.mark.full

@@ -21,6 +21,7 @@ from dfs.testing.clusters.chunk_cluster import SimClock
 from dfs.testing.journal.simulation import genesis
 from dfs.testing.simulator.processes import SimProcesses
 from dfs.volume import entries
+from tests.support.protocol import paxos
 from tests.unit.metadata.journal.host_cluster import FIRST, REPLICAS, V, cluster
 
 
@@ -86,7 +87,9 @@ async def test_a_replica_that_missed_the_creation_catches_up():
 
 async def test_a_node_that_is_not_a_replica_creates_no_journal():
     async with cluster(4) as c:
-        await c.ends[0].call("tcp://n3:1", "jrnl", (V, 0, (8, 1, b"h" * 32)), timeout=1)
+        await c.ends[0].call(
+            "tcp://n3:1", "jrnl", (V, 0, paxos.announce(seq=1, head=b"h" * 32)), timeout=1
+        )
         assert c.hosts[3].get(V) is None
         assert c.hosts[3].statistics()["journals"] == 0
 

@@ -12,10 +12,11 @@ from dfs.metadata.journal import format as journalformat
 from dfs.metadata.journal import log as log_module
 from dfs.metadata.journal.format import MARK_SIZE, encode, header, mark, parse
 from dfs.metadata.journal.log import JournalLog
-from dfs.metadata.journal.records import BASE, ENTRY, NO_HASH, PROMISED, replay
+from dfs.metadata.journal.records import NO_HASH, replay
 from dfs.rpc.message_batch import MessageBatch
 from dfs.testing.journal.simulation import operation
 from dfs.testing.simulator.disk import SimDisk
+from tests.support.protocol import paxos
 from tests.unit.metadata.journal.running_log import FIRST, V, W, history, running
 
 GOLDEN = Path(__file__).parents[3] / "data" / "journal-log-1.bin"
@@ -35,10 +36,20 @@ async def written(disk, records, volume=V, **options):
 
 def golden_segment():
     records = [
-        (V, (PROMISED, (1, 2))),
+        (V, paxos.promise_record(ballot=(1, 2))),
         *((V, r) for r in history(3)),
-        (W, (ENTRY, 1, (0, 0), NO_HASH, FIRST, True)),
-        (V, (BASE, 2, history(3)[2][3], 1, (0, 1, 2), FIRST, (3, 1))),
+        (W, paxos.entry_record(seq=1, ballot=(0, 0), prev=NO_HASH, payload=FIRST, chosen=True)),
+        (
+            V,
+            paxos.base_record(
+                seq=2,
+                head=history(3)[2].prev,
+                version=1,
+                members=(0, 1, 2),
+                genesis=FIRST,
+                promised=(3, 1),
+            ),
+        ),
     ]
     data = header(7) + mark(7, len(header(7)), 0)
     for volume, record in records:
@@ -71,15 +82,15 @@ async def test_recovery_of_a_long_journal_keeps_only_its_end_in_memory(monkeypat
 
 async def test_synced_records_are_recovered():
     disk = SimDisk(random.Random(1))
-    records = [*history(5), (PROMISED, (9, 2))]
+    records = [*history(5), paxos.promise_record(ballot=(9, 2))]
     await written(disk, records)
     disk.crash()
     log, states = await running(disk)
     state = states[V]
     assert state.promised == (9, 2)
     assert state.chosen == 4
-    assert state.pending.payload == records[4][4]
-    assert log.read(V, 3) == (records[2][3], records[2][4])
+    assert state.pending.payload == records[4].payload
+    assert log.read(V, 3) == (records[2].prev, records[2].payload)
     assert not log.cut
 
 
@@ -195,7 +206,11 @@ def test_a_copy_of_a_mark_elsewhere_claims_nothing():
     """A payload may hold bytes of a log; they are not taken for marks of this one."""
     data = header(1)
     foreign = mark(1, 5000, 5000) + mark(2, len(data), 9000)
-    data += b"".join(encode(V, (ENTRY, 1, (1, 1), NO_HASH, FIRST, False)))
+    data += b"".join(
+        encode(
+            V, paxos.entry_record(seq=1, ballot=(1, 1), prev=NO_HASH, payload=FIRST, chosen=False)
+        )
+    )
     cut_at = len(data)
     data += b"garbage" + foreign
     assert parse(data, 1, last=True)[1] == cut_at
@@ -229,18 +244,28 @@ async def test_segments_without_needed_records_are_removed():
     async with trio.open_nursery() as nursery:
         log, _ = await running(disk, segment_bytes=3000)
         nursery.start_soon(log.run)
-        log.append(W, (ENTRY, 1, (1, 0), NO_HASH, FIRST, False))  # an idle journal, for ever here
+        # an idle journal, for ever here
+        log.append(
+            W, paxos.entry_record(seq=1, ballot=(1, 0), prev=NO_HASH, payload=FIRST, chosen=False)
+        )
         records = history(400)
         for record in records:
             log.append(V, record)
             await log.sync()
         before = len(disk.listdir("journals"))
         assert await log.collect() == 0
-        base = (BASE, 390, records[390][3], 1, (0, 1, 2), FIRST, (390, 1))
+        base = paxos.base_record(
+            seq=390,
+            head=records[390].prev,
+            version=1,
+            members=(0, 1, 2),
+            genesis=FIRST,
+            promised=(390, 1),
+        )
         log.append(V, base)
         removed = await log.collect()
         assert removed >= before - 3
-        assert log.read(V, 395) == (records[394][3], records[394][4])
+        assert log.read(V, 395) == (records[394].prev, records[394].payload)
         nursery.cancel_scope.cancel()
     disk.crash()
     log, states = await running(disk)
@@ -261,9 +286,11 @@ async def test_collection_does_not_undo_an_acceptance_in_flight():
             log.append(W, record)
             await log.sync()
         for k in range(12):  # W's records stay alone in the first segments
-            log.append(V, (PROMISED, (k, 1)))
+            log.append(V, paxos.promise_record(ballot=(k, 1)))
             await log.sync()
-        newer = (ENTRY, 2, (9, 2), records[1][3], operation(77), False)
+        newer = paxos.entry_record(
+            seq=2, ballot=(9, 2), prev=records[1].prev, payload=operation(77), chosen=False
+        )
         log.append(W, newer)
         log._segments[1].live = 0  # collect it whatever it holds
         await log.collect()
@@ -285,11 +312,11 @@ async def test_a_full_disk_delays_and_loses_nothing():
             await log.sync()
         disk.full = True
         for record in records[20:]:
-            log.when_durable(log.append(V, record), done.append, record[1])
+            log.when_durable(log.append(V, record), done.append, record.seq)
         await trio.sleep(5)
         assert log.full is not None
         assert not done
-        assert log.read(V, 30)[1] == records[29][4], "readable before it is written"
+        assert log.read(V, 30)[1] == records[29].payload, "readable before it is written"
         disk.full = False
         await log.sync()
         assert log.full is None
@@ -330,10 +357,10 @@ async def test_records_of_a_turn_are_durable_when_it_ends():
             batches = log.statistics()["batches"]
             turn.begin()
             for record in some:
-                log.when_durable(log.append(V, record), done.append, record[1])
+                log.when_durable(log.append(V, record), done.append, record.seq)
             assert log.statistics()["batches"] == batches
             turn.end()  # and no other task has run
-            assert done == [record[1] for record in records[: some[-1][1]]]
+            assert done == [record.seq for record in records[: some[-1].seq]]
             assert log.statistics()["batches"] == batches + 1
         # The task writes records that arrive outside a turn, and later records wait for it.
         log.append(V, records[8])
@@ -355,9 +382,9 @@ async def test_a_turn_leaves_slow_work_to_the_task():
         log, turn = await in_turns(disk, nursery, segment_bytes=2000)
         done = []
         for record in history(60):
-            disk.full = record[1] > 30
+            disk.full = record.seq > 30
             turn.begin()
-            log.when_durable(log.append(V, record), done.append, record[1])
+            log.when_durable(log.append(V, record), done.append, record.seq)
             turn.end()
             if not disk.full:
                 await log.sync()  # a new segment is for the task
@@ -414,10 +441,9 @@ def test_replay_refuses_gaps_and_broken_chains():
     assert replay(records).chosen == 5
     with pytest.raises(Corrupt, match="entries 3 to 3"):
         replay(records[:2] + records[3:])
-    bad = list(records[3])
-    bad[3] = b"?" * 32
+    bad = records[3]._replace(prev=b"?" * 32)
     with pytest.raises(Corrupt, match="chain"):
-        replay([*records[:3], tuple(bad), *records[4:]])
+        replay([*records[:3], bad, *records[4:]])
 
 
 # ------------------------------------------------------------------------------ preallocation
@@ -514,7 +540,7 @@ async def slow_room(kind):
     async with trio.open_nursery() as nursery:
         log = await with_room(nursery, disk, kind, segment_bytes=8000)
         for record in records:
-            log.when_durable(log.append(V, record), done.append, record[1])
+            log.when_durable(log.append(V, record), done.append, record.seq)
             await trio.sleep(0.002)
         await log.sync()
         nursery.cancel_scope.cancel()
@@ -579,7 +605,7 @@ async def failed_room(kind, seed):
         async with trio.open_nursery() as nursery:
             log = await with_room(nursery, disk, Failing, segment_bytes=16_000)
             for record in history(60):
-                log.when_durable(log.append(V, record), done.append, record[1])
+                log.when_durable(log.append(V, record), done.append, record.seq)
                 await trio.sleep(0.004)
             await trio.sleep(5)
             raise AssertionError("nobody noticed")

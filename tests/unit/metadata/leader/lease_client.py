@@ -6,12 +6,10 @@ from random import Random
 import trio
 
 from dfs.base.clock import SystemClock
-from dfs.testing.clusters.metadata_cluster import MetadataCluster, RawVolumeClient, nonce
+from dfs.testing.clusters.metadata_cluster import MetadataCluster, nonce
 from dfs.testing.simulator.network import SimNetwork
-from dfs.volume.effects import PUT
-from dfs.volume.items import DIR, Inode, inode_key
-
-VOLUME = b"v" * 16
+from tests.support.protocol import vol
+from tests.support.protocol.vol import VOLUME, ScriptClient
 
 
 @contextlib.asynccontextmanager
@@ -25,42 +23,41 @@ async def cluster():
         nursery.cancel_scope.cancel()
 
 
-def txn(ino=0, keys=()):
-    effects = ((PUT, inode_key(ino), Inode(DIR, 0).encode()),) if ino else ()
-    return (tuple(keys), (), effects)
-
-
 class Client:
     """A session that sends requests to the leader or to another replica."""
 
     def __init__(self, cluster, name):
         self.cluster = cluster
-        self.raw = RawVolumeClient(cluster, name)
+        self.raw = ScriptClient(cluster, name)
         self.name = name
         self.no = 0
 
     async def open(self, mode="rw"):
-        answer = await self.raw.ask("vol.open", VOLUME, mode, nonce(self.name), self.name)
-        self.sid, self.seq = answer[:2]
+        answer = await self.raw.send(vol.open_session(mode, nonce(self.name), name=self.name))
+        self.sid = answer.sid
+        self.seq = answer.seq
         return self
 
-    async def ask(self, method, *args, at=None):
+    async def ask(self, request, *, at=None):
         at = at or replicas_of(self.cluster)[0]
-        return await self.raw.call(at, "vol." + method, VOLUME, *args, timeout=6.0)
+        return await self.raw.send_to(at, request, timeout=6.0)
 
     async def commit(self, *txns, epoch=0, again=False, at=None):
+        """Send the next commit, or with `again` repeat the number of the last one."""
         self.no += not again
-        args = (self.sid, self.no, self.seq, self.seq, txns, 0, epoch)
-        return await self.ask("commit", *args, at=at)
+        request = vol.commit(self.sid, *txns, no=self.no, base=self.seq, epoch=epoch)
+        return await self.ask(request, at=at)
 
     async def watch(self, wait=0.5, have=None):
-        return await self.ask("watch", self.sid, self.seq if have is None else have, wait)
+        return await self.ask(
+            vol.watch(self.sid, have=self.seq if have is None else have, wait=wait)
+        )
 
     async def hold(self):
         """Request the write lease until it is granted; return the epoch and the elapsed seconds."""
         start = trio.current_time()
         while True:
-            epoch, _, wait, _ = await self.ask("delegate", self.sid)
+            epoch, _, wait, _ = await self.ask(vol.request_lease(self.sid))
             if epoch:
                 return epoch, trio.current_time() - start
             await trio.sleep(wait)

@@ -1,23 +1,15 @@
 """An in-memory journal for the tests of the leader's write lease."""
 
+from typing import NamedTuple
+
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.requests import (
-    Commit,
-    Open,
-)
-from dfs.volume import entries
-from dfs.volume.effects import PUT
-from dfs.volume.items import DIR, Inode, inode_key
-
-GENESIS = entries.encode(entries.GENESIS, 1, {"salt": b"s" * 16}, 1, (1, 2, 3))
+from dfs.metadata.leader.requests import Open
+from tests.unit.metadata.leader.core_journal import GENESIS, commit, named_answer
 
 
-def put(ino):
-    return (PUT, inode_key(ino), Inode(DIR, 0).encode())
-
-
-def txn(*effects, keys=()):
-    return (tuple(keys), (), effects)
+class RootLease(NamedTuple):
+    epoch: int
+    holder: int  # 0 if no session has the lease
 
 
 class Journal:
@@ -28,7 +20,7 @@ class Journal:
         self.core = LeaderCore()
         self.learn(GENESIS)
         for sid in range(1, sessions + 1):
-            assert self.ask(Open(sid, "rw", b"%d" % sid, "")) == sid
+            assert self.ask(Open(sid=sid, mode="rw", nonce=b"%d" % sid, name="")) == sid
 
     def learn(self, payload):
         self.log.append(payload)
@@ -47,16 +39,17 @@ class Journal:
                 if answer is not None:
                     answers[waiting] = answer
             if request in answers:
-                return answers[request]
+                return named_answer(request, answers[request])
 
     @property
     def state(self):
-        return self.core.epoch, self.core.holder
+        return RootLease(self.core.epoch, self.core.holder)
 
-    def commit(self, sid, no, base, *txns, epoch=0):
-        return self.ask(Commit(sid, no, base, txns, 0, epoch))
+    def commit(self, *txns, **fields):
+        return self.ask(commit(*txns, **fields))
 
     def again(self, start=0):
+        """The core of another replica, which has read the entries after `start`."""
         core = LeaderCore(start)
         for seq in range(start + 1, len(self.log) + 1):
             core.apply_entry(seq, self.log[seq - 1])

@@ -6,12 +6,10 @@ from random import Random
 import trio
 
 from dfs.base.clock import SystemClock
-from dfs.testing.clusters.metadata_cluster import MetadataCluster, RawVolumeClient, nonce
+from dfs.testing.clusters.metadata_cluster import MetadataCluster, nonce
 from dfs.testing.simulator.network import SimNetwork
-from dfs.volume.effects import PUT
-from dfs.volume.items import DIR, Inode, inode_key
-
-VOLUME = b"v" * 16
+from tests.support.protocol import vol
+from tests.support.protocol.vol import VOLUME, Outcome, ScriptClient
 
 
 @contextlib.asynccontextmanager
@@ -25,45 +23,38 @@ async def cluster(nodes=3, seed=1, **kw):
         nursery.cancel_scope.cancel()
 
 
-def put(ino, mode=0):
-    return (PUT, inode_key(ino), Inode(DIR, mode).encode())
-
-
-def txn(effects=(), keys=(), groups=()):
-    return (tuple(keys), tuple(groups), tuple(effects))
-
-
 class Session:
     """A client with one open session that remembers its last number and seq."""
 
     def __init__(self, cluster, name="c"):
-        self.client = RawVolumeClient(cluster, name)
+        self.client = ScriptClient(cluster, name)
         self.name = name
         self.no = 0
 
     async def open(self, mode="rw"):
-        answer = await self.client.ask("vol.open", VOLUME, mode, nonce(self.name), self.name)
-        self.sid, self.seq = answer[:2]
+        answer = await self.client.send(vol.open_session(mode, nonce(self.name), name=self.name))
+        self.sid = answer.sid
+        self.seq = answer.seq
         return self
 
     async def commit(self, *txns, base=None, no=None, at=None, oldest=0):
-        """(seq, verdicts) of a new request; or resend request `no`, to node `at`."""
+        """Send a new commit, or repeat commit `no`. With `at`, only that node is asked."""
         if no is None:
             self.no += 1
         base = self.seq if base is None else base
-        args = (VOLUME, self.sid, no or self.no, base, base, txns, oldest)
+        request = vol.commit(self.sid, *txns, no=no or self.no, base=base, oldest=oldest)
         if at is None:
-            answer = await self.client.ask("vol.commit", *args)
+            answer = await self.client.send(request)
         else:
-            answer = await self.client.call(at, "vol.commit", *args)
-        return answer[1:3]
+            answer = await self.client.send_to(at, request)
+        return Outcome(answer.seq, answer.verdicts)
 
     async def watch(self, wait=0.5, have=None):
         have = self.seq if have is None else have
-        return await self.client.ask("vol.watch", VOLUME, self.sid, have, wait)
+        return await self.client.send(vol.watch(self.sid, have=have, wait=wait))
 
     async def close(self):
-        await self.client.ask("vol.close", VOLUME, self.sid)
+        await self.client.send(vol.close(self.sid))
 
 
 async def opened(cluster, name="c", mode="rw"):

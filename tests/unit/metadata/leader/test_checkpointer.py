@@ -1,5 +1,6 @@
 """Checkpoint scheduling and commit throttling on three real metadata nodes."""
 
+from collections import namedtuple
 from itertools import pairwise
 
 import pytest
@@ -7,10 +8,13 @@ import trio
 
 from dfs.errors import NoQuorum
 from dfs.metadata.leader import checkpointer, throttle
-from dfs.testing.clusters.metadata_cluster import SALT, RawVolumeClient, nonce
+from dfs.testing.clusters.metadata_cluster import SALT, nonce
 from dfs.volume import entries, tree
 from dfs.volume.items import inode_key
-from tests.unit.metadata.leader.routed_cluster import VOLUME, cluster, opened, put, replicas_of, txn
+from tests.support.protocol import vol
+from tests.support.protocol.changes import put, txn
+from tests.support.protocol.vol import VOLUME, ScriptClient
+from tests.unit.metadata.leader.routed_cluster import cluster, opened, replicas_of
 
 
 @pytest.mark.full
@@ -21,46 +25,50 @@ async def test_a_checkpoint_covers_entries_and_a_new_leader_starts_from_it(monke
         expected = {}
         for i in range(40):
             batch = [put(10 + 30 * i + j, j) for j in range(30)]
-            expected.update((e[1], e[2]) for e in batch)
-            a.seq, _ = await a.commit(txn(batch))
+            expected.update((key, value) for _, key, value in batch)
+            a.seq, _ = await a.commit(txn(*batch))
             await trio.sleep(0.2)
         await trio.sleep(5)
         checkpoints = await journal_checkpoints(c)
         assert len(checkpoints) >= 2
         base = c.nodes[1].node.journals.get(VOLUME).base
-        assert 0 < base <= checkpoints[0].body[0]
-        late = RawVolumeClient(c, "late")
-        answer = await late.ask("vol.open", VOLUME, "rw", nonce("late"), "late")
+        assert 0 < base <= checkpoints[0].covered
+        late = ScriptClient(c, "late")
+        answer = await late.send(vol.open_session("rw", nonce("late"), name="late"))
         _, seq, covered, root, tail, _, params = answer
-        assert covered == checkpoints[-1].body[0]
+        assert covered == checkpoints[-1].covered
         assert params["salt"] == SALT
         assert [n for n, _ in tail] == list(range(covered + 1, seq + 1))
         wanted, _ = tree.build(sorted(expected.items()), SALT)
         assert root == wanted
         # A read from before the checkpoint conflicts, at this leader and the next.
-        reads = txn([put(5)], keys=[inode_key(5)])
-        assert (await a.commit(reads, base=covered - 1))[1] == (False,)
-        assert (await a.commit(txn([put(4)], keys=[inode_key(5)]), base=covered))[1] == (True,)
+        reads = txn(put(5), keys=[inode_key(5)])
+        assert (await a.commit(reads, base=covered - 1)).verdicts == (False,)
+        assert (await a.commit(txn(put(4), keys=[inode_key(5)]), base=covered)).verdicts == (True,)
         last = a.no
         c.nodes[replicas_of(c)[0]].crash()
-        assert (await a.commit(reads, base=covered - 1))[1] == (False,)
-        assert (await a.commit(txn([put(4)], keys=[inode_key(5)]), no=last))[1] == (True,)
+        assert (await a.commit(reads, base=covered - 1)).verdicts == (False,)
+        assert (await a.commit(txn(put(4), keys=[inode_key(5)]), no=last)).verdicts == (True,)
         behind = await a.watch(have=1)
-        assert behind[2] == (covered, root)
-        assert behind[1][0][0] == covered + 1
+        assert behind.reset == (covered, root)
+        assert behind.entries[0].seq == covered + 1
+
+
+CheckpointBody = namedtuple("CheckpointBody", "covered root control")
 
 
 async def journal_checkpoints(c):
     node = c.nodes[1].node.journals.get(VOLUME)
     found = node.entries(node.base, 1 << 30)
-    return [e for e in (entries.decode(d) for _, d in found) if e.kind == entries.CHECKPOINT]
+    decoded = [entries.decode(data) for _, data in found]
+    return [CheckpointBody(*e.body) for e in decoded if e.kind == entries.CHECKPOINT]
 
 
 @pytest.mark.full
 async def test_a_checkpoint_is_due_after_five_minutes_and_an_idle_volume_rests():
     async with cluster() as c:
         a = await opened(c)
-        await a.commit(txn([put(5)]))
+        await a.commit(txn(put(5)))
         await trio.sleep(310)
         assert len(await journal_checkpoints(c)) == 1
         await trio.sleep(1000)
@@ -71,12 +79,12 @@ async def test_a_closed_volume_with_enough_changes_is_checkpointed_soon(monkeypa
     monkeypatch.setattr(checkpointer, "REST_BYTES", 2000)
     async with cluster() as c:
         a = await opened(c, "a")
-        await a.commit(txn([put(5)]))
+        await a.commit(txn(put(5)))
         await a.close()
         await trio.sleep(20)
         assert await journal_checkpoints(c) == []  # a few bytes are not
         b = await opened(c, "b")
-        await b.commit(txn([put(10 + i) for i in range(100)]))
+        await b.commit(txn(*[put(10 + i) for i in range(100)]))
         await trio.sleep(20)
         assert await journal_checkpoints(c) == []  # it is in use
         await b.close()
@@ -86,9 +94,9 @@ async def test_a_closed_volume_with_enough_changes_is_checkpointed_soon(monkeypa
         assert await journal_checkpoints(c) == []  # it was, just now
         await trio.sleep(3)
         (checkpoint,) = await journal_checkpoints(c)
-        late = RawVolumeClient(c, "late")
-        _, seq, covered, *_ = await late.ask("vol.open", VOLUME, "rw", nonce("late"), "late")
-        assert covered == checkpoint.body[0] >= seq - 3
+        late = ScriptClient(c, "late")
+        _, seq, covered, *_ = await late.send(vol.open_session("rw", nonce("late"), name="late"))
+        assert covered == checkpoint.covered >= seq - 3
 
 
 async def test_a_failed_checkpoint_is_retried(monkeypatch):
@@ -103,9 +111,9 @@ async def test_a_failed_checkpoint_is_retried(monkeypatch):
 
     async with cluster(folder=folder) as c:
         a = await opened(c)
-        await a.commit(txn([put(5)]))
+        await a.commit(txn(put(5)))
         await trio.sleep(120)
-        assert [e.body[1] for e in await journal_checkpoints(c)] == [b"r" * 32]
+        assert [e.root for e in await journal_checkpoints(c)] == [b"r" * 32]
     pauses = [later - earlier for earlier, later in pairwise(tried)]
     assert [round(pause) for pause in pauses] == [1, 2, 4, 8, 16, 30, 30]
 
@@ -129,7 +137,7 @@ async def test_commits_that_outrun_checkpoints_are_slowed(monkeypatch, mutant, l
         async def commits(count):
             began = trio.current_time()
             for n in range(count):
-                await s.commit(txn([put(5 + n)]))
+                await s.commit(txn(put(5 + n)))
             return (trio.current_time() - began) / count
 
         assert await commits(20) < 0.1
@@ -160,7 +168,7 @@ async def test_commits_are_throttled_to_the_checkpoint_rate(monkeypatch, mutant)
         longest, began = 0.0, trio.current_time()
         committed = 0
         while (now := trio.current_time()) - began < 15:
-            s.seq, verdicts = await s.commit(txn([put(5 + committed % 100)]))
+            s.seq, verdicts = await s.commit(txn(put(5 + committed % 100)))
             assert verdicts == (True,)
             committed += 1
             if now - began > 5:  # the checkpoint rate is known

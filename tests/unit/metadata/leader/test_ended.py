@@ -8,7 +8,10 @@ import trio
 
 from dfs.errors import Fenced, VolumeDeleted
 from dfs.metadata.leader.requests import Delete
-from tests.unit.metadata.leader.lease_client import VOLUME, Client, cluster, replicas_of, txn
+from tests.support.protocol import vol
+from tests.support.protocol.changes import put, txn
+from tests.support.protocol.vol import VOLUME
+from tests.unit.metadata.leader.lease_client import Client, cluster, replicas_of
 
 
 async def ended(c, at):
@@ -28,9 +31,9 @@ async def test_each_replica_learns_of_the_deletion_from_its_journal():
         a = await Client(c, "a").open()
         replica = c.nodes[replicas_of(c)[0]].node.homes.find(VOLUME)
         assert not any([await ended(c, at) for at in replicas_of(c)])
-        await replica.current_term().execute(Delete(99, "who died then", force=True))
+        await replica.current_term().execute(Delete(sid=99, name="who died then", force=True))
         assert not any([await ended(c, at) for at in replicas_of(c)]), "a session has it open"
-        await a.ask("delete", True, "an operator")
+        await a.ask(vol.delete(force=True, by="an operator"))
         await trio.sleep(1)
         assert all([await ended(c, at) for at in replicas_of(c)])
         c.nodes[replicas_of(c)[1]].crash()
@@ -42,37 +45,37 @@ async def test_each_replica_learns_of_the_deletion_from_its_journal():
 async def test_replies_are_unchanged_after_the_journal_is_forgotten():
     async with cluster() as c:
         a = await Client(c, "a").open()
-        await a.ask("delete", True, "an operator")
+        await a.ask(vol.delete(force=True, by="an operator"))
 
         async def answers(at):
             """By method: the answer, or the class of the error."""
             found = {}
-            for method, *args in (
-                ("open", "rw", b"n" * 16, "late"),
-                ("take", b"n" * 16, "late"),
-                ("commit", a.sid, 1, a.seq, a.seq, (txn(5),), 0, 0),
-                ("watch", a.sid, a.seq, 0.5),
-                ("delegate", a.sid),
-                ("close", a.sid),
-                ("delete", False, "late"),
-                ("flushed", a.sid, 1),
+            for request in (
+                vol.open_session("rw", b"n" * 16, name="late"),
+                vol.request("vol.take", nonce=b"n" * 16, name="late"),
+                vol.commit(a.sid, txn(put(5)), no=1, base=a.seq, epoch=0),
+                vol.watch(a.sid, have=a.seq, wait=0.5),
+                vol.request_lease(a.sid),
+                vol.close(a.sid),
+                vol.delete(force=False, by="late"),
+                vol.request("vol.flushed", sid=a.sid, call=1),
             ):
                 try:
-                    found[method] = await a.ask(method, *args, at=at)
+                    found[request.method] = await a.ask(request, at=at)
                 except (Fenced, VolumeDeleted) as e:
-                    found[method] = type(e)
+                    found[request.method] = type(e)
             return found
 
         before = await answers(replicas_of(c)[0])
-        assert before["open"] is before["take"] is VolumeDeleted
-        assert before["watch"] is before["commit"] is Fenced
+        assert before["vol.open"] is before["vol.take"] is VolumeDeleted
+        assert before["vol.watch"] is before["vol.commit"] is Fenced
         for forgetting in replicas_of(c):
             await c_call(c, forgetting, "jrnl.forget", (VOLUME,))
             for at in replicas_of(c):
                 assert await answers(at) == before
-        for method, *args in ("sync",), ("mark", 0), ("flush", 0):
+        for request in vol.sync(), vol.mark(cycle=0), vol.request("vol.flush", call=0):
             with pytest.raises(VolumeDeleted):
-                await a.ask(method, *args)
+                await a.ask(request)
 
 
 async def test_pending_requests_are_answered_when_the_journal_is_forgotten():
@@ -97,8 +100,8 @@ async def test_pending_requests_are_answered_when_the_journal_is_forgotten():
 async def test_nothing_of_the_volume_stays_in_memory():
     async with cluster() as c:
         a = await Client(c, "a").open()
-        await a.commit(txn(5))
-        await a.ask("delete", True, "an operator")
+        await a.commit(txn(put(5)))
+        await a.ask(vol.delete(force=True, by="an operator"))
         held = []
         for node in c.nodes.values():
             replica = node.node.homes.find(VOLUME)

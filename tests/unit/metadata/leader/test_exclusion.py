@@ -9,9 +9,11 @@ from dfs.metadata.leader.exclusion import Excluded
 from dfs.metadata.leader.requests import Checkpoint, Close, GrantLease, Open
 from dfs.metadata.leader.sessions import ControlState
 from dfs.volume import entries
-from tests.unit.metadata.leader.lease_client import VOLUME, Client, cluster, replicas_of, txn
+from tests.support.protocol import vol
+from tests.support.protocol.changes import put, txn
+from tests.support.protocol.vol import VOLUME
+from tests.unit.metadata.leader.lease_client import Client, cluster, replicas_of
 from tests.unit.metadata.leader.lease_journal import Journal
-from tests.unit.metadata.leader.lease_journal import txn as core_txn
 
 ALONE = {"rw": ("rwx",), "rwx": ("rw", "rwx"), "ro": ()}
 
@@ -22,9 +24,9 @@ ALONE = {"rw": ("rwx",), "rwx": ("rw", "rwx"), "ro": ()}
 @pytest.mark.parametrize("there", ALONE)
 @pytest.mark.parametrize("asked", ALONE)
 def test_session_modes_exclude_each_other_as_specified(there, asked):
-    j = Journal(0)
-    assert j.ask(Open(1, there, b"1", "first")) == 1
-    answer = j.ask(Open(2, asked, b"2", "second"))
+    j = Journal(sessions=0)
+    assert j.ask(Open(sid=1, mode=there, nonce=b"1", name="first")) == 1
+    answer = j.ask(Open(sid=2, mode=asked, nonce=b"2", name="second"))
     if asked in ALONE[there]:
         assert isinstance(answer, Excluded)
         assert [s.name for s in answer.rivals] == ["first"]
@@ -35,45 +37,45 @@ def test_session_modes_exclude_each_other_as_specified(there, asked):
 
 
 def test_a_resent_open_finds_its_exclusive_session():
-    j = Journal(0)
-    assert j.ask(Open(1, "rwx", b"1", "")) == 1
-    assert j.ask(Open(2, "rwx", b"1", "")) == 1
+    j = Journal(sessions=0)
+    assert j.ask(Open(sid=1, mode="rwx", nonce=b"1", name="")) == 1
+    assert j.ask(Open(sid=2, mode="rwx", nonce=b"1", name="")) == 1
     assert list(j.core.sessions) == [1]
 
 
 def test_the_end_of_an_exclusive_session_lets_others_in():
-    j = Journal(0)
-    j.ask(Open(1, "rwx", b"1", ""))
-    assert j.ask(Close((1,))) == ()
-    assert j.ask(Open(2, "rw", b"2", "")) == 2
-    assert isinstance(j.commit(1, 1, j.core.seq, core_txn(), epoch=0), Fenced)
+    j = Journal(sessions=0)
+    j.ask(Open(sid=1, mode="rwx", nonce=b"1", name=""))
+    assert j.ask(Close(sids=(1,))) == ()
+    assert j.ask(Open(sid=2, mode="rw", nonce=b"2", name="")) == 2
+    assert isinstance(j.commit(txn(), sid=1, no=1, base=j.core.seq, epoch=0), Fenced)
 
 
 def test_an_exclusive_session_commits_and_may_have_the_delegation():
-    j = Journal(0)
-    j.ask(Open(1, "rwx", b"1", ""))
-    assert j.ask(GrantLease(1)) == 1
-    assert j.commit(1, 1, 0, core_txn(), epoch=1)[1] == (True,)
+    j = Journal(sessions=0)
+    j.ask(Open(sid=1, mode="rwx", nonce=b"1", name=""))
+    assert j.ask(GrantLease(sid=1)) == 1
+    assert j.commit(txn(), sid=1, no=1, base=0, epoch=1).verdicts == (True,)
 
 
 def test_an_excluded_client_does_not_recall_the_write_lease():
-    j = Journal(0)
-    j.ask(Open(1, "rwx", b"1", ""))
-    j.ask(GrantLease(1))
-    assert isinstance(j.ask(Open(2, "rw", b"2", "")), Excluded)
-    assert isinstance(j.ask(Open(3, "rwx", b"3", "")), Excluded)
-    assert isinstance(j.ask(Open(4, "ro", b"4", "")), write_lease.Delegated)
+    j = Journal(sessions=0)
+    j.ask(Open(sid=1, mode="rwx", nonce=b"1", name=""))
+    j.ask(GrantLease(sid=1))
+    assert isinstance(j.ask(Open(sid=2, mode="rw", nonce=b"2", name="")), Excluded)
+    assert isinstance(j.ask(Open(sid=3, mode="rwx", nonce=b"3", name="")), Excluded)
+    assert isinstance(j.ask(Open(sid=4, mode="ro", nonce=b"4", name="")), write_lease.Delegated)
 
 
 def test_a_checkpoint_carries_that_a_session_is_exclusive():
-    j = Journal(0)
-    j.ask(Open(1, "rwx", b"1", "db"))
+    j = Journal(sessions=0)
+    j.ask(Open(sid=1, mode="rwx", nonce=b"1", name="db"))
     covered = j.core.seq
-    j.ask(Checkpoint(covered, b"r", 0))
+    j.ask(Checkpoint(covered=covered, root=b"r", tree_bytes=0))
     (session,) = ControlState.decode(entries.decode(j.log[-1]).body[2]).sessions
     assert (session.mode, session.writes) == ("rwx", True)
     j.core = j.again(covered)
-    assert isinstance(j.ask(Open(2, "rw", b"2", "")), Excluded)
+    assert isinstance(j.ask(Open(sid=2, mode="rw", nonce=b"2", name="")), Excluded)
 
 
 # ------------------------------------------------------------------------------------ the clock
@@ -110,7 +112,7 @@ async def test_a_writer_keeps_an_exclusive_session_out():
         a = await Client(c, "writer").open()
         with pytest.raises(InUse, match=r"exclusively, session .*writer.* for writing.*unmount"):
             await Client(c, "b").open("rwx")
-        await a.ask("close", a.sid)
+        await a.ask(vol.close(a.sid))
         await Client(c, "b").open("rwx")
 
 
@@ -128,7 +130,7 @@ async def test_an_unresponsive_session_is_displaced_and_fenced(there, holds):
         with pytest.raises(Fenced):
             await a.watch(wait=0)
         with pytest.raises(Fenced):
-            await a.commit(txn(5), epoch=int(holds))
+            await a.commit(txn(put(5)), epoch=int(holds))
         with pytest.raises(InUse):
             await Client(c, "c").open("rw")
 
@@ -141,7 +143,7 @@ async def test_a_session_with_heartbeats_keeps_others_out():
         with trio.move_on_after(35):
             await until_open(Client(c, "b"), "rw")
             pytest.fail("two writers")
-        assert (await a.commit(txn(5)))[2] == (True,)
+        assert (await a.commit(txn(put(5)))).verdicts == (True,)
 
 
 @pytest.mark.full
@@ -154,8 +156,8 @@ async def test_a_new_leader_gives_the_holder_a_full_timeout():
         start = trio.current_time()
         while True:
             try:
-                answer = await b.raw.call(
-                    replicas_of(c)[1], "vol.open", VOLUME, "rw", b"b" * 16, "b", timeout=6.0
+                answer = await b.raw.send_to(
+                    replicas_of(c)[1], vol.open_session("rw", b"b" * 16, name="b"), timeout=6.0
                 )
             except InUse as e:
                 assert e.details == (a.sid, None)  # noqa: PT017 - the others are not of interest
@@ -164,7 +166,7 @@ async def test_a_new_leader_gives_the_holder_a_full_timeout():
                 await trio.sleep(0.2)
             else:
                 break
-        assert answer[0] != a.sid
+        assert answer.sid != a.sid
         assert trio.current_time() - start > write_lease.SESSION_TIMEOUT
 
 
@@ -172,7 +174,7 @@ async def test_a_session_with_a_pending_close_counts_as_being_fenced():
     async with cluster() as c:
         a = await Client(c, "a").open("rwx")
         core = c.nodes[replicas_of(c)[0]].node.homes.find(VOLUME).current_term().core
-        core.submit(Close((a.sid,)))
+        core.submit(Close(sids=(a.sid,)))
         assert core.is_being_fenced(a.sid)
         core.retract()
         assert not core.is_being_fenced(a.sid)

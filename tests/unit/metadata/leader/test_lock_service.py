@@ -1,31 +1,21 @@
-"""The leader's lock service on three real metadata nodes."""
+"""The leader's lock service on three real metadata nodes.
+
+In the leader's table, the owner of a lock and the ticket of a waiter are (session, number).
+"""
 
 import contextlib
 import errno
-from random import Random
+from functools import partial
 
 import pytest
 import trio
 import trio.lowlevel
 
-from dfs.base.clock import SystemClock
-from dfs.errors import (
-    Busy,
-    DeadlineExceeded,
-    DfsError,
-    Fenced,
-    InvalidArgument,
-    NoQuorum,
-    NotHome,
-)
+from dfs.errors import Busy, DeadlineExceeded, DfsError, Fenced, InvalidArgument, NoQuorum, NotHome
 from dfs.metadata.leader.lock_table import LeaderLockTable
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.metadata.leader.term import LeaderTerm
-from dfs.testing.clusters.metadata_cluster import MetadataCluster, RawVolumeClient
-from dfs.testing.simulator.network import SimNetwork
 from dfs.volume import entries
-from dfs.volume.effects import PUT
-from dfs.volume.items import DIR, Inode, inode_key
 from dfs.volume.lock_requests import (
     DONE,
     FREE,
@@ -38,26 +28,17 @@ from dfs.volume.lock_requests import (
     WAIT,
 )
 from dfs.volume.locks import END, EXCLUSIVE, SHARED, LockTarget, RangeLock
-
-VOLUME = b"v" * 16
-
-
-@contextlib.asynccontextmanager
-async def cluster():
-    network = SimNetwork(Random(1), SystemClock())
-    async with network, trio.open_nursery() as nursery:
-        made = MetadataCluster(1, network, nursery)
-        await made.start()
-        await made.create(VOLUME)
-        yield made
-        nursery.cancel_scope.cancel()
+from tests.support.protocol import vol
+from tests.support.protocol.changes import put, txn
+from tests.support.protocol.vol import VOLUME, LockAsk, LockConflict, ScriptClient
+from tests.unit.metadata.leader.routed_cluster import cluster
 
 
 class Client:
     """A session that locks one file, or does not know of locks."""
 
     def __init__(self, cluster, name, *, tells=True):
-        self.raw = RawVolumeClient(cluster, name)
+        self.raw = ScriptClient(cluster, name)
         self.name = name
         self.tells = tells
         self.no = self.ticket = 0
@@ -65,39 +46,44 @@ class Client:
     async def open(self):
         kind = entries.REPORTS_LOCKS if self.tells else entries.REPORTS_GC_CYCLE
         nonce = (kind + self.name.encode()).ljust(16, b".")
-        self.sid, self.seq, *_ = await self.raw.ask("vol.open", VOLUME, "rw", nonce, self.name)
+        self.sid, self.seq, *_ = await self.raw.send(vol.open_session("rw", nonce, name=self.name))
         return self
 
     def asked(self, what, kind=EXCLUSIVE, owner=1, start=0, end=END):
         self.ticket += 1
-        return (what, self.ticket, 5, False, owner, kind, start, end)
+        return LockAsk(
+            what, self.ticket, ino=5, flock=False, owner=owner, kind=kind, start=start, end=end
+        )
 
     async def send(self, *asks, whole=False, again=False):
+        """Send a lock request. With `whole`, it reports all locks of the session."""
         self.no += not again
-        args = VOLUME, self.sid, self.no, self.seq
-        answer = await self.raw.ask("vol.lock", *args, int(whole), asks)
-        if whole and answer[0] is None:
-            answer = await self.raw.ask("vol.lock", *args, answer[1], asks)
-        return answer
+        request = partial(vol.lock, self.sid, *asks, no=self.no, have=self.seq)
+        reply = await self.raw.send(request(whole=int(whole)))
+        if whole and reply.outcomes is None:
+            reply = await self.raw.send(request(whole=reply.epoch))
+        return reply
 
     async def one(self, what, *args, **kw):
+        """The outcome of one ask, or None if the leader first needs a report."""
         outcomes, *_ = await self.send(self.asked(what, *args, **kw))
         return outcomes and outcomes[0]
 
     async def granted(self, *tickets, wait=0.5):
-        args = (self.sid, self.seq, tickets, wait)
-        return await self.raw.ask("vol.granted", VOLUME, *args)
+        request = vol.request(
+            "vol.granted", sid=self.sid, have=self.seq, tickets=tickets, wait=wait
+        )
+        return await self.raw.send(request)
 
     async def watch(self):
-        return (await self.raw.ask("vol.watch", VOLUME, self.sid, self.seq, 0.5))[-1]
+        return await self.raw.send(vol.watch(self.sid, have=self.seq, wait=0.5))
 
     async def live(self):
         """Follow the volume, and report the locks on request."""
         while True:
-            self.seq, *_, (_, _, wanted) = await self.raw.ask(
-                "vol.watch", VOLUME, self.sid, self.seq, 0.5
-            )
-            if wanted:
+            reply = await self.watch()
+            self.seq = reply.seq
+            if reply.lease.wanted:
                 await self.send(whole=True)
             await trio.sleep(0.1)
 
@@ -112,13 +98,13 @@ async def test_a_lock_excludes_others_until_it_is_released():
         assert await a.one(TAKE, start=10, end=19) == DONE
         assert await b.one(TAKE, start=0, end=9) == DONE
         assert await b.one(TAKE, SHARED, start=15) == errno.EAGAIN
-        assert await b.one(TEST, start=15) == (10, 19, EXCLUSIVE, OTHER_SESSION)
-        assert await a.one(TEST, owner=2) == (0, 9, EXCLUSIVE, OTHER_SESSION)
+        assert await b.one(TEST, start=15) == LockConflict(10, 19, EXCLUSIVE, OTHER_SESSION)
+        assert await a.one(TEST, owner=2) == LockConflict(0, 9, EXCLUSIVE, OTHER_SESSION)
         assert await b.one(WAIT) == QUEUED
         ticket = b.ticket
-        assert (await b.granted(ticket, wait=0.1))[0] == ()
+        assert (await b.granted(ticket, wait=0.1)).decided == ()
         await a.one(FREE)
-        assert (await b.granted(ticket))[0] == ((ticket, True),)
+        assert (await b.granted(ticket)).decided == ((ticket, True),)
         assert await a.one(WAIT) == QUEUED
         assert await a.one(LEAVE) == errno.ENOENT
 
@@ -129,9 +115,7 @@ async def test_a_lock_reply_includes_earlier_commits():
         await a.one(TAKE)
         assert await b.one(WAIT) == QUEUED
         have, ticket = b.seq, b.ticket
-        effect = (PUT, inode_key(7), Inode(DIR, 0).encode())
-        args = (a.sid, 1, a.seq, a.seq, (((), (), (effect,)),), 0)
-        _, seq, *_ = await a.raw.ask("vol.commit", VOLUME, *args)
+        seq = (await a.raw.send(vol.commit(a.sid, txn(put(7)), no=1, base=a.seq))).seq
         await a.one(FREE)
         found, at, news, _ = await b.granted(ticket)
         assert found == ((ticket, True),)
@@ -152,8 +136,8 @@ async def test_a_repeated_request_is_applied_once():
     async with cluster() as c:
         a, b, _ = await three(c)
         asked = a.asked(TAKE)
-        assert (await a.send(asked))[0] == (DONE,)
-        assert (await a.send(asked, again=True))[0] == (DONE,)
+        assert (await a.send(asked)).outcomes == (DONE,)
+        assert (await a.send(asked, again=True)).outcomes == (DONE,)
         await a.one(FREE)
         a.no -= 1
         with pytest.raises(InvalidArgument):
@@ -177,7 +161,7 @@ async def test_a_new_leader_grants_nothing_until_all_sessions_have_reported():
             with trio.move_on_after(5):
                 await b.one(TAKE, start=0, end=5)
                 pytest.fail("a lock was granted that another session may hold")
-            assert (await a.watch())[2]
+            assert (await a.watch()).lease.wanted
             await a.send(a.asked(HAVE), whole=True)
             b.no += 1
             assert await b.one(TAKE, start=0, end=5) == errno.EAGAIN
@@ -187,7 +171,7 @@ async def test_a_new_leader_grants_nothing_until_all_sessions_have_reported():
 
 
 async def believe(_):
-    """Take the lock locally, without a request."""
+    """A mutant: the leader does not ask a majority to confirm it."""
     await trio.lowlevel.checkpoint()
 
 
@@ -201,25 +185,27 @@ async def test_a_partitioned_leader_grants_nothing(mutant, monkeypatch):
         c.network.partition([[c.nodes[owner].name], others])
         if mutant:
             monkeypatch.setattr(LeaderTerm, "confirm_leadership", believe)
-        args = (VOLUME, a.sid, 2, a.seq, 0, (a.asked(TAKE),))
+        request = vol.lock(a.sid, a.asked(TAKE), no=2, have=a.seq)
         if mutant:
-            assert (await a.raw.call(owner, "vol.lock", *args, timeout=5))[0] == (DONE,)
+            assert (await a.raw.send_to(owner, request, timeout=5)).outcomes == (DONE,)
         else:
             with pytest.raises((NoQuorum, NotHome, DeadlineExceeded)):
-                await a.raw.call(owner, "vol.lock", *args, timeout=5)
+                await a.raw.send_to(owner, request, timeout=5)
 
 
 async def test_a_lock_report_to_another_leader_is_ignored():
     """A retrying replica may deliver the report after the session has taken more locks."""
     async with cluster() as c:
         a, b, _ = await three(c)
-        book = (await a.raw.ask("vol.lock", VOLUME, a.sid, 1, a.seq, 1, ()))[1]
-        assert (await a.raw.ask("vol.lock", VOLUME, a.sid, 1, a.seq, book, ()))[0] == ()
+        table_number = (await a.raw.send(vol.lock(a.sid, no=1, have=a.seq, whole=1))).epoch
+        reply = await a.raw.send(vol.lock(a.sid, no=1, have=a.seq, whole=table_number))
+        assert reply.outcomes == ()
         a.no = 1
         assert await a.one(TAKE) == DONE
         (owner,) = c.owners(VOLUME)
         c.nodes[owner].crash()
-        assert (await a.raw.ask("vol.lock", VOLUME, a.sid, 1, a.seq, book, ()))[0] is None
+        reply = await a.raw.send(vol.lock(a.sid, no=1, have=a.seq, whole=table_number))
+        assert reply.outcomes is None
         await b.send(whole=True)
         with trio.move_on_after(3):
             await b.one(TAKE)
@@ -259,11 +245,11 @@ async def test_a_waiter_gets_the_lock_when_a_successor_reports_no_locks():
         successor = Client(c, "successor")
         nonce = entries.REPORTS_LOCKS.ljust(16, b"h")
         before = (entries.REPORTS_LOCKS + b"a").ljust(16, b".")
-        args = VOLUME, "rw", nonce, "successor", (before,)
-        successor.sid, successor.seq, *_ = await successor.raw.ask("vol.succeed", *args)
+        request = vol.succeed("rw", nonce, name="successor", before=(before,))
+        successor.sid, successor.seq, *_ = await successor.raw.send(request)
         nursery.start_soon(successor.live)
         with trio.fail_after(5):
-            while not (found := (await b.granted(b.ticket))[0]):
+            while not (found := (await b.granted(b.ticket)).decided):
                 pass
         assert found == ((b.ticket, True),)
         nursery.cancel_scope.cancel()
@@ -272,7 +258,7 @@ async def test_a_waiter_gets_the_lock_when_a_successor_reports_no_locks():
 async def test_a_lone_session_grants_locks_locally_until_others_open():
     async with cluster() as c:
         a = await Client(c, "a").open()
-        assert (await a.raw.ask("vol.delegate", VOLUME, a.sid))[0] == 1
+        assert (await a.raw.send(vol.request_lease(a.sid))).epoch == 1
         outcomes, epoch, *_ = await a.send(a.asked(TAKE))
         assert (outcomes, epoch) == ((DONE,), 1)
         async with trio.open_nursery() as nursery:
@@ -284,10 +270,10 @@ async def test_a_lone_session_grants_locks_locally_until_others_open():
 
             nursery.start_soon(come)
             await trio.sleep(1)
-            assert (await a.watch())[2]
-            await a.raw.ask("vol.return", VOLUME, a.sid, 1)
+            assert (await a.watch()).lease.wanted
+            await a.raw.send(vol.return_lease(a.sid, epoch=1))
             await trio.sleep(1)
-            assert (await a.watch())[2]  # now it is about the locks
+            assert (await a.watch()).lease.wanted  # now it is about the locks
             await a.send(a.asked(HAVE), whole=True)
             await trio.sleep_forever()
 
@@ -296,9 +282,18 @@ async def test_invalid_lock_requests_are_refused():
     async with cluster() as c:
         a, *_ = await three(c)
         good = a.asked(TAKE)
-        for i, wrong in [(0, 0), (0, 6), (2, b"5"), (3, 1), (5, 2), (6, -1), (6, END + 1), (7, -1)]:
+        for wrong in (
+            good._replace(what=HAVE),
+            good._replace(what=6),
+            good._replace(ino=b"5"),
+            good._replace(flock=1),
+            good._replace(kind=2),
+            good._replace(start=-1),
+            good._replace(start=END + 1),
+            good._replace(end=-1),
+        ):
             with pytest.raises(DfsError) as caught:
-                await a.send((*good[:i], wrong, *good[i + 1 :]))
+                await a.send(wrong)
             assert isinstance(caught.value, InvalidArgument)
         twice = a.asked(HAVE, start=0, end=9), a.asked(HAVE, SHARED, start=9, end=9)
         with pytest.raises(InvalidArgument):
@@ -317,38 +312,41 @@ def test_no_lock_report_is_awaited_from_an_exclusive_session():
 
 def test_a_successor_inherits_locks_until_it_reports_its_own():
     """No other session gets the locks meanwhile; a successor that reports none has none."""
-    place, lock = LockTarget(5, False), RangeLock(0, 9, EXCLUSIVE, (1, 77))
+    place = LockTarget(ino=5, flock=False)
+    lock = RangeLock(start=0, end=9, kind=EXCLUSIVE, owner=(1, 77))
     for reports in (True, False):
-        book = LeaderLockTable(())
-        book.table.take(place, lock)
-        book.table.wait((2, 1), place, RangeLock(3, 3, SHARED, (2, 1)))
-        book.succeed(1, 3, tells=reports)
-        assert book.has_reported(3) != reports
-        assert book.table.decided == ({} if reports else {(2, 1): True})
+        locks = LeaderLockTable(())
+        locks.table.take(place, lock)
+        locks.table.wait((2, 1), place, RangeLock(start=3, end=3, kind=SHARED, owner=(2, 1)))
+        locks.succeed(1, successor=3, tells=reports)
+        assert locks.has_reported(3) != reports
+        assert locks.table.decided == ({} if reports else {(2, 1): True})
         if reports:
-            assert [*book.table.at(place)] == [lock._replace(owner=(3, 77))]
-            book.report(3, 1, ())
-            assert book.table.decided == {(2, 1): True}
+            assert [*locks.table.at(place)] == [lock._replace(owner=(3, 77))]
+            locks.report(sid=3, no=1, asks=())
+            assert locks.table.decided == {(2, 1): True}
 
 
 def test_the_successor_of_two_sessions_inherits_the_locks_of_both():
     """A process that was killed before its first report leaves a session without locks."""
-    place, lock = LockTarget(5, False), RangeLock(0, 9, EXCLUSIVE, (1, 77))
-    book = LeaderLockTable(())
-    book.table.take(place, lock)
-    book.table.wait((9, 1), place, RangeLock(3, 3, SHARED, (9, 1)))
+    place = LockTarget(ino=5, flock=False)
+    lock = RangeLock(start=0, end=9, kind=EXCLUSIVE, owner=(1, 77))
+    locks = LeaderLockTable(())
+    locks.table.take(place, lock)
+    locks.table.wait((9, 1), place, RangeLock(start=3, end=3, kind=SHARED, owner=(9, 1)))
     for old in (1, 2):
-        book.succeed(old, 3, tells=True)
-    assert [*book.table.at(place)] == [lock._replace(owner=(3, 77))]
-    assert not book.table.decided
+        locks.succeed(old, successor=3, tells=True)
+    assert [*locks.table.at(place)] == [lock._replace(owner=(3, 77))]
+    assert not locks.table.decided
 
 
 def test_inherited_locks_end_with_a_successor_that_never_reported():
-    place, wanted = LockTarget(5, False), RangeLock(3, 3, SHARED, (9, 1))
+    place = LockTarget(ino=5, flock=False)
+    wanted = RangeLock(start=3, end=3, kind=SHARED, owner=(9, 1))
     locks = LeaderLockTable(())
-    locks.table.take(place, RangeLock(0, 9, EXCLUSIVE, (1, 77)))
+    locks.table.take(place, RangeLock(start=0, end=9, kind=EXCLUSIVE, owner=(1, 77)))
     locks.table.wait((9, 1), place, wanted)
-    locks.succeed(1, 2, tells=True)
+    locks.succeed(1, successor=2, tells=True)
     locks.retain({9})
     assert [*locks.table.at(place)] == [wanted]
     assert locks.unreported(9) == ()

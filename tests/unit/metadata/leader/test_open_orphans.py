@@ -6,7 +6,8 @@ from dfs.metadata.leader.open_orphans import REPORT_TIMEOUT, SPARE, OpenOrphanRe
 from dfs.metadata.leader.requests import Open
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.volume import entries, items
-from tests.unit.metadata.leader.core_journal import Journal, commit, put, txn
+from tests.support.protocol.changes import put, txn
+from tests.unit.metadata.leader.core_journal import Journal, commit
 
 NEW, OLD = entries.REPORTS_ORPHANS, entries.REPORTS_GC_CYCLE
 
@@ -24,37 +25,37 @@ def judge(holdings, seq, found, silent=()):
 def test_every_session_must_have_seen_the_removal():
     found, holdings = sessions(("rw", NEW), ("ro", NEW)), OpenOrphanReports()
     assert not judge(holdings, 5, found).read
-    holdings.report(1, 5, (7,), {1, 2})
+    holdings.report(sid=1, have=5, inos=(7,), sessions={1, 2})
     assert not judge(holdings, 5, found).read
     assert judge(holdings, 5, found, silent={2}) == OrphanUsage(read=True, told=True, inos=(7,))
-    holdings.report(2, 6, (7, 8), {1, 2})
+    holdings.report(sid=2, have=6, inos=(7, 8), sessions={1, 2})
     assert judge(holdings, 5, found).inos == (7, 8)
     assert not judge(holdings, 6, found).read
-    holdings.report(1, 6, (), {1, 2})
-    holdings.report(1, 5, (9,), {1, 2})  # it was overtaken
+    holdings.report(sid=1, have=6, inos=(), sessions={1, 2})
+    holdings.report(sid=1, have=5, inos=(9,), sessions={1, 2})  # it was overtaken
     assert judge(holdings, 6, found).inos == (7, 8)
 
 
 @pytest.mark.parametrize(("mode", "complete"), [("rw", False), ("ro", True)])
 def test_older_programs_are_not_waited_for(mode, complete):
     holdings = OpenOrphanReports()
-    holdings.report(1, 5, (), {1, 2})
+    holdings.report(sid=1, have=5, inos=(), sessions={1, 2})
     assert judge(holdings, 5, sessions(("rw", NEW), (mode, OLD))) == OrphanUsage(True, complete, ())
 
 
 def test_reports_of_closed_sessions_are_dropped():
     holdings = OpenOrphanReports()
     for sid in range(1000):
-        holdings.report(sid, 5, (sid,), {sid})
+        holdings.report(sid=sid, have=5, inos=(sid,), sessions={sid})
         assert len(holdings._reports) <= SPARE + 2
 
 
 def test_a_commit_that_assumes_a_lone_session_conflicts_with_an_open():
-    j = Journal(1)
+    j = Journal(sessions=1)
     base = j.core.seq
     alone = txn(put(5), groups=(items.COMPANY_KEY,))
-    assert j.run(commit(1, 1, base, alone))[1] == (True,)
-    j.run(Open(2, "ro", b"2", ""))
-    assert j.run(commit(1, 2, base, alone))[1] == (False,)
-    assert j.run(commit(1, 2, j.core.seq, alone))[1] == (True,)
+    assert j.run(commit(alone, sid=1, no=1, base=base)).verdicts == (True,)
+    j.run(Open(sid=2, mode="ro", nonce=b"2", name=""))
+    assert j.run(commit(alone, sid=1, no=2, base=base)).verdicts == (False,)
+    assert j.run(commit(alone, sid=1, no=2, base=j.core.seq)).verdicts == (True,)
     assert j.again().changed_since(base, (), (items.COMPANY_KEY,))  # every other replica agrees

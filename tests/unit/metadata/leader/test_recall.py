@@ -26,19 +26,29 @@ from dfs.testing.clusters.metadata_cluster import nonce
 from dfs.volume import entries
 from dfs.volume.items import inode_key
 from tests.support.plugins.pinned import violates
-from tests.unit.metadata.leader.lease_client import VOLUME, Client, cluster, replicas_of, txn
+from tests.support.protocol import vol
+from tests.support.protocol.changes import lease_granted, lease_returned, lease_revoked, put, txn
+from tests.support.protocol.vol import (
+    VOLUME,
+    LeaseReply,
+    SeqReply,
+    held_by,
+    no_lease,
+    recalled_from,
+)
+from tests.unit.metadata.leader.lease_client import Client, cluster, replicas_of
 
 
 async def two(c):
     return await Client(c, "a").open(), await Client(c, "b").open()
 
 
-async def persist(client, method, *args):
+async def persist(client, request):
     """Retry until there is a reply; return the reply or `Fenced`, and the elapsed seconds."""
     start = trio.current_time()
     while True:
         try:
-            return await client.ask(method, *args), trio.current_time() - start
+            return await client.ask(request), trio.current_time() - start
         except Fenced as e:
             return e, trio.current_time() - start
         except (Busy, DfsError):
@@ -56,31 +66,39 @@ async def delegations(c):
 async def test_the_only_session_gets_the_lease_at_once():
     async with cluster() as c:
         a = await Client(c, "a").open()
-        epoch, seq, wait, owner = await a.ask("delegate", a.sid)
-        assert (epoch, seq, wait, owner) == (1, a.seq + 1, 0.0, replicas_of(c)[0])
-        assert await a.ask("delegate", a.sid) == (1, seq, 0.0, owner)
-        assert (await a.watch())[4] == (1, a.sid, False)
-        a.seq = seq
-        *_, verdicts, _, _, state = await a.commit(txn(5), epoch=1)
-        assert (verdicts, state) == ((True,), (1, a.sid, False))
-        assert await a.ask("return", a.sid, 1) == (seq + 2, owner)
-        assert await a.ask("return", a.sid, 1) == (seq + 2, owner)
-        assert (await a.watch(wait=0))[4] == (2, 0, False)
+        leader = replicas_of(c)[0]
+        grant = await a.ask(vol.request_lease(a.sid))
+        assert grant == LeaseReply(epoch=1, seq=a.seq + 1, wait=0.0, leader=leader)
+        assert await a.ask(vol.request_lease(a.sid)) == grant
+        assert (await a.watch()).lease == held_by(a.sid, epoch=1)
+
+        a.seq = grant.seq
+        reply = await a.commit(txn(put(5)), epoch=1)
+        assert reply.verdicts == (True,)
+        assert reply.lease == held_by(a.sid, epoch=1)
+
+        assert await a.ask(vol.return_lease(a.sid, epoch=1)) == SeqReply(grant.seq + 2, leader)
+        assert await a.ask(vol.return_lease(a.sid, epoch=1)) == SeqReply(grant.seq + 2, leader)
+        assert (await a.watch(wait=0)).lease == no_lease(epoch=2)
         with pytest.raises(Fenced):
-            await a.commit(txn(6), epoch=1)
-        assert await delegations(c) == [(1, a.sid), (2, 0)]
+            await a.commit(txn(put(6)), epoch=1)
+        assert await delegations(c) == [lease_granted(epoch=1, to=a.sid), lease_returned(epoch=2)]
 
 
 async def test_ineligible_sessions_do_not_get_the_lease():
     async with cluster() as c:
         ro = await Client(c, "ro").open("ro")
         with pytest.raises(InvalidArgument, match="read-only"):
-            await ro.ask("delegate", ro.sid)
+            await ro.ask(vol.request_lease(ro.sid))
         with pytest.raises(Fenced):
-            await ro.ask("delegate", 12345)
-        for bad in (("delegate", "x"), ("return", 1, "x"), ("return", 1)):
+            await ro.ask(vol.request_lease(12345))
+        for bad in (
+            vol.request_lease("x"),
+            vol.return_lease(1, epoch="x"),
+            vol.request("vol.return", sid=1),
+        ):
             with pytest.raises(InvalidArgument):
-                await ro.ask(*bad)
+                await ro.ask(bad)
 
 
 async def test_others_must_be_silent_for_a_lease():
@@ -88,7 +106,7 @@ async def test_others_must_be_silent_for_a_lease():
         a, b = await two(c)
         await a.beat(20)  # the node has been the leader for a long time
         await b.watch(wait=0)
-        epoch, _, wait, _ = await a.ask("delegate", a.sid)
+        epoch, _, wait, _ = await a.ask(vol.request_lease(a.sid))
         assert (epoch, round(wait)) == (0, 15)
         await trio.sleep(10)
         await b.watch(wait=0)
@@ -99,21 +117,21 @@ async def test_others_must_be_silent_for_a_lease():
 async def test_sessions_that_ended_do_not_count():
     async with cluster() as c:
         a, b = await two(c)
-        assert not (await a.ask("delegate", a.sid))[0]
-        await b.ask("close", b.sid)
-        assert (await a.ask("delegate", a.sid))[0] == 1
+        assert not (await a.ask(vol.request_lease(a.sid))).epoch
+        await b.ask(vol.close(b.sid))
+        assert (await a.ask(vol.request_lease(a.sid))).epoch == 1
 
 
 async def test_a_new_leader_treats_every_session_as_recently_active():
     async with cluster() as c:
         a, _ = await two(c)
         await a.beat(20)
-        owner, other, _ = replicas_of(c)
-        c.nodes[owner].crash()
+        leader, other, _ = replicas_of(c)
+        c.nodes[leader].crash()
         with contextlib.suppress(DfsError):
-            await a.raw.ask("vol.sync", VOLUME)
+            await a.raw.send(vol.sync())
         at = other if other in c.owners(VOLUME) else replicas_of(c)[2]
-        epoch, _, wait, _ = await a.ask("delegate", a.sid, at=at)
+        epoch, _, wait, _ = await a.ask(vol.request_lease(a.sid), at=at)
         assert epoch == 0
         assert 14.0 < wait <= 15.0
 
@@ -122,33 +140,35 @@ async def test_a_recall_wakes_the_holder_and_others_proceed_after_the_return():
     async with cluster() as c:
         a, b = await two(c)
         epoch, _ = await a.hold()
-        a.seq = (await a.watch(wait=0))[0]
+        a.seq = (await a.watch(wait=0)).seq
         got = {}
 
         async def holder():
-            *_, state = await a.watch()
+            state = (await a.watch()).lease
             got["notified"], got["state"] = trio.current_time(), state
-            await a.commit(txn(7), epoch=epoch)
-            got["seq"] = (await a.ask("return", a.sid, epoch))[0]
+            await a.commit(txn(put(7)), epoch=epoch)
+            got["seq"] = (await a.ask(vol.return_lease(a.sid, epoch=epoch))).seq
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(holder)
             await trio.sleep(0.1)
             start = trio.current_time()
-            _, seq, verdicts, news, _, state = await b.commit(txn(8, keys=[inode_key(9)]))
+            reply = await b.commit(txn(put(8), keys=[inode_key(9)]))
         assert got["notified"] - start < 0.05
-        assert got["state"] == (epoch, a.sid, True)
+        assert got["state"] == recalled_from(a.sid, epoch=epoch)
         assert trio.current_time() - start < 0.2
-        assert (seq, verdicts, state) == (got["seq"] + 1, (True,), (epoch + 1, 0, False))
-        assert [n for n, _ in news][-1] == seq
+        assert reply.seq == got["seq"] + 1
+        assert reply.verdicts == (True,)
+        assert reply.lease == no_lease(epoch=epoch + 1)
+        assert reply.entries[-1].seq == reply.seq
 
 
 WAITING = {
-    "commit": lambda b: b.commit(txn(8)),
+    "commit": lambda b: b.commit(txn(put(8))),
     "read": lambda b: b.commit(txn(keys=[inode_key(8)])),
-    "known": lambda b: b.commit(txn(9), again=True),
-    "open": lambda b: b.ask("open", "ro", nonce("c"), "c"),
-    "sync": lambda b: b.ask("sync"),
+    "known": lambda b: b.commit(txn(put(9)), again=True),
+    "open": lambda b: b.ask(vol.open_session("ro", nonce("c"), name="c")),
+    "sync": lambda b: b.ask(vol.sync()),
     "watch": lambda b: b.watch(),
 }
 
@@ -157,27 +177,27 @@ WAITING = {
 async def test_a_request_that_waits_for_a_recall_fails_after_a_second(request_):
     async with cluster() as c:
         a, b = await two(c)
-        await b.commit(txn(9))
+        await b.commit(txn(put(9)))
         await a.hold()
         start, limit = trio.current_time(), 0.5 if request_ == "watch" else 1.0
         with pytest.raises(Busy):
             await WAITING[request_](b)
         assert limit <= trio.current_time() - start < limit + 0.1
-        assert (await a.watch())[4][2]
+        assert (await a.watch()).lease.wanted
 
 
 async def test_some_requests_do_not_recall_the_lease():
     async with cluster() as c:
         a, b = await two(c)
-        await a.commit(txn(7))
-        await b.commit(txn(8))
+        await a.commit(txn(put(7)))
+        await b.commit(txn(put(8)))
         await a.hold()
-        assert (await a.ask("open", "rw", nonce("a"), "a"))[0] == a.sid
-        assert (await b.ask("delegate", b.sid))[0] == 0
+        assert (await a.ask(vol.open_session("rw", nonce("a"), name="a"))).sid == a.sid
+        assert (await b.ask(vol.request_lease(b.sid))).epoch == 0
         with pytest.raises(Fenced):
-            await b.ask("watch", 12345, 0, 0.5)
-        await b.ask("close", b.sid)
-        assert not (await a.watch(wait=0))[4][2]
+            await b.ask(vol.watch(12345, have=0, wait=0.5))
+        await b.ask(vol.close(b.sid))
+        assert not (await a.watch(wait=0)).lease.wanted
 
 
 async def test_a_late_request_of_a_dead_process_does_not_recall_the_lease_of_its_successor():
@@ -193,10 +213,13 @@ async def test_a_late_request_of_a_dead_process_does_not_recall_the_lease_of_its
         async with trio.open_nursery() as nursery:
             for n in range(40):  # Some arrive while the entry that closes the session is in flight.
                 nursery.start_soon(late_watch, n * 0.001)
-            reply = await successor.ask("succeed", "rw", nonce("successor"), "", (nonce("dead"),))
-        successor.sid, successor.seq = reply[:2]
-        *_, state = await successor.watch(wait=0)
-        assert state == (epoch + 1, successor.sid, False)
+            reply = await successor.ask(
+                vol.succeed("rw", nonce("successor"), before=(nonce("dead"),))
+            )
+        successor.sid = reply.sid
+        successor.seq = reply.seq
+        state = (await successor.watch(wait=0)).lease
+        assert state == held_by(successor.sid, epoch=epoch + 1)
 
 
 async def test_a_watch_without_a_lease_gets_all_entries_after_the_one_that_it_names():
@@ -204,23 +227,23 @@ async def test_a_watch_without_a_lease_gets_all_entries_after_the_one_that_it_na
         a = await Client(c, "a").open()
         named = a.seq
         for ino in (7, 8):  # The second commit tells the leader that the session has the first.
-            _, a.seq, *_ = await a.commit(txn(ino))
-        _, found, *_ = await a.watch(wait=0, have=named)
-        assert [seq for seq, _ in found] == [named + 1, named + 2]
+            a.seq = (await a.commit(txn(put(ino)))).seq
+        reply = await a.watch(wait=0, have=named)
+        assert [entry.seq for entry in reply.entries] == [named + 1, named + 2]
 
 
 async def test_a_forwarding_replica_does_not_treat_a_recall_wait_as_a_failure():
     async with cluster() as c:
         a, b = await two(c)
         epoch, _ = await a.hold()
-        owner, other, _ = replicas_of(c)
+        leader, other, _ = replicas_of(c)
         for _ in range(6):
             with pytest.raises(Busy):
-                await b.commit(txn(8), again=b.no > 0, at=other)
+                await b.commit(txn(put(8)), again=b.no > 0, at=other)
             await a.watch(wait=0)
-        assert c.owners(VOLUME) == [owner]
-        await a.ask("return", a.sid, epoch, at=other)
-        assert (await b.commit(txn(8), again=True, at=other))[2] == (True,)
+        assert c.owners(VOLUME) == [leader]
+        await a.ask(vol.return_lease(a.sid, epoch=epoch), at=other)
+        assert (await b.commit(txn(put(8)), again=True, at=other)).verdicts == (True,)
 
 
 async def test_an_unresponsive_holder_is_revoked_when_another_session_needs_the_lease():
@@ -231,14 +254,17 @@ async def test_an_unresponsive_holder_is_revoked_when_another_session_needs_the_
         assert len(await delegations(c)) == 1
         await a.watch(wait=0)
         await trio.sleep(5)
-        answer, took = await persist(b, "commit", b.sid, 1, b.seq, b.seq, (txn(8),), 0)
+        answer, took = await persist(b, vol.commit(b.sid, txn(put(8)), no=1, base=b.seq))
         assert 9.9 < took < 10.3
-        assert answer[2] == (True,)
-        assert await delegations(c) == [(epoch, a.sid), (epoch + 1, 0, a.sid)]
-        for request in (a.watch(), a.commit(txn(5), epoch=epoch), a.commit(txn(5))):
+        assert answer.verdicts == (True,)
+        assert await delegations(c) == [
+            lease_granted(epoch=epoch, to=a.sid),
+            lease_revoked(epoch=epoch + 1, closed=a.sid),
+        ]
+        for request in (a.watch(), a.commit(txn(put(5)), epoch=epoch), a.commit(txn(put(5)))):
             with pytest.raises(Fenced):
                 await request
-        assert (await b.ask("delegate", b.sid))[2] <= 1.0  # there is no other session
+        assert (await b.ask(vol.request_lease(b.sid))).wait <= 1.0  # there is no other session
 
 
 @pytest.mark.full
@@ -256,7 +282,7 @@ async def test_a_holder_that_only_sends_heartbeats_is_eventually_revoked(commits
                     await a.watch(wait=0)
                     if commits:
                         ino += 1
-                        await a.commit(txn(ino), epoch=epoch)
+                        await a.commit(txn(put(ino)), epoch=epoch)
                 except Busy:
                     pass
                 except Fenced:
@@ -265,8 +291,8 @@ async def test_a_holder_that_only_sends_heartbeats_is_eventually_revoked(commits
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(holder)
-            answer, _ = await persist(b, "commit", b.sid, 1, b.seq, b.seq, (txn(8),), 0)
-        assert answer[2] == (True,)
+            answer, _ = await persist(b, vol.commit(b.sid, txn(put(8)), no=1, base=b.seq))
+        assert answer.verdicts == (True,)
         assert limit <= trio.current_time() - start < limit + 2
 
 
@@ -282,10 +308,10 @@ async def test_a_holder_gets_time_to_commit_after_the_journal_was_full(stall, mo
         with monkeypatch.context() as full:
             full.setattr(JournalHandle, "propose_with_callback", refuse)
             with pytest.raises(Busy):
-                await b.ask("sync")
+                await b.ask(vol.sync())
             await a.beat(stall)
         await a.beat(2)
-        assert (await a.commit(txn(5), epoch=epoch))[2] == (True,)
+        assert (await a.commit(txn(put(5)), epoch=epoch)).verdicts == (True,)
         with pytest.raises(Fenced):  # It must still return the lease.
             await a.beat(write_lease.NO_PROGRESS + 2)
 
@@ -295,13 +321,13 @@ async def test_a_new_leader_waits_one_lease_period_before_it_revokes():
         a, b = await two(c)
         await a.hold()
         await trio.sleep(30)
-        owner, *others = replicas_of(c)
-        c.nodes[owner].crash()
+        leader, *others = replicas_of(c)
+        c.nodes[leader].crash()
         start, seq = trio.current_time(), 0
         while not seq:
             for replica in others:
                 with contextlib.suppress(DfsError):
-                    seq = (await b.commit(txn(8), again=b.no > 0, at=replica))[1]
+                    seq = (await b.commit(txn(put(8)), again=b.no > 0, at=replica)).seq
         assert 15.0 < trio.current_time() - start < 22.0
 
 
@@ -309,8 +335,8 @@ async def test_closing_the_holder_ends_the_lease():
     async with cluster() as c:
         a, b = await two(c)
         await a.hold()
-        await a.ask("close", a.sid)
-        assert (await b.commit(txn(8)))[5] == (2, 0, False)
+        await a.ask(vol.close(a.sid))
+        assert (await b.commit(txn(put(8)))).lease == no_lease(epoch=2)
 
 
 async def test_recalls_delay_the_next_grant():
@@ -320,12 +346,12 @@ async def test_recalls_delay_the_next_grant():
         for _ in range(3):
             epoch, _ = await a.hold()
             with pytest.raises(Busy):
-                await b.ask("sync")
-            await a.ask("return", a.sid, epoch)
-            await b.ask("close", b.sid)
+                await b.ask(vol.sync())
+            await a.ask(vol.return_lease(a.sid, epoch=epoch))
+            await b.ask(vol.close(b.sid))
             _, took = await a.hold()
             kept.append(round(took))
-            await a.ask("return", a.sid, epoch + 2)
+            await a.ask(vol.return_lease(a.sid, epoch=epoch + 2))
             b = await Client(c, f"b{len(kept)}").open()
         assert kept == [1, 2, 4]
 
@@ -367,13 +393,14 @@ async def test_no_heartbeat_is_answered_during_a_revocation(request_, revoked, m
         slow.kinds = {entries.DELEGATION}
         slow.error = None if revoked else DiskFull("the log is full")
         with pytest.raises(Busy):
-            await b.ask("sync")
+            await b.ask(vol.sync())
         await slow.waits.wait()
 
         async def beat():
             if request_ == "watch":
-                return (await a.watch(wait=0))[4]
-            return (*(await a.ask("delegate", a.sid))[:1], a.sid, None)
+                return (await a.watch(wait=0)).lease
+            grant = await a.ask(vol.request_lease(a.sid))
+            return held_by(a.sid, epoch=grant.epoch)
 
         with pytest.raises(Busy):
             await beat()
@@ -392,7 +419,7 @@ async def test_no_heartbeat_is_answered_during_a_revocation(request_, revoked, m
         if revoked:
             assert isinstance(got[0], Fenced)
         else:
-            assert got[0][:2] == (epoch, a.sid)
+            assert (got[0].epoch, got[0].holder) == (epoch, a.sid)
 
 
 @pytest.mark.parametrize("end", [RevokeLease, Close])
@@ -407,16 +434,16 @@ async def test_a_commit_in_flight_before_a_revocation_is_answered_after_it(end, 
             got = []
 
             async def commit():
-                got.append(await a.commit(txn(5), epoch=epoch))
+                got.append(await a.commit(txn(put(5)), epoch=epoch))
 
             nursery.start_soon(commit)
             await slow.waits.wait()
-            ending = RevokeLease(epoch) if end is RevokeLease else Close((a.sid,))
+            ending = RevokeLease(epoch=epoch) if end is RevokeLease else Close(sids=(a.sid,))
             nursery.start_soon(replica.current_term().execute, ending)
             await trio.sleep(0.1)
             slow.go.set()
-        assert got[0][2] == (True,)
-        assert got[0][5] == (epoch + 1, 0, False)
+        assert got[0].verdicts == (True,)
+        assert got[0].lease == no_lease(epoch=epoch + 1)
 
 
 async def test_no_reply_overtakes_a_grant_in_flight(monkeypatch):
@@ -426,17 +453,17 @@ async def test_no_reply_overtakes_a_grant_in_flight(monkeypatch):
         await trio.sleep(20)
         slow.kinds = {entries.DELEGATION}
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(a.ask, "delegate", a.sid)
+            nursery.start_soon(a.ask, vol.request_lease(a.sid))
             await slow.waits.wait()
             with pytest.raises(Busy):
                 await b.watch()
             with pytest.raises(Busy):
-                await b.ask("sync")
+                await b.ask(vol.sync())
             slow.go.set()
-        assert (await a.watch())[4] == (1, a.sid, False)
+        assert (await a.watch()).lease == held_by(a.sid, epoch=1)
         with pytest.raises(Busy):
             await b.watch()
-        assert (await a.watch())[4] == (1, a.sid, True)
+        assert (await a.watch()).lease == recalled_from(a.sid, epoch=1)
 
 
 @pytest.mark.parametrize("flying", [False, True])
@@ -445,7 +472,7 @@ async def test_a_heartbeat_is_confirmed_by_a_later_proposal(flying, monkeypatch)
     async with cluster() as c:
         a = await Client(c, "a").open()
         epoch, _ = await a.hold()
-        a.seq = (await a.commit(txn(5), epoch=epoch))[1]
+        a.seq = (await a.commit(txn(put(5)), epoch=epoch)).seq
         present = c.nodes[replicas_of(c)[0]].node.homes.find(VOLUME).current_term()
         confirms, confirm = [], present.confirm_leadership
 
@@ -457,12 +484,12 @@ async def test_a_heartbeat_is_confirmed_by_a_later_proposal(flying, monkeypatch)
         slow.kinds = {entries.DATA}
         async with trio.open_nursery() as nursery:
             if flying:
-                nursery.start_soon(a.commit, txn(6))
+                nursery.start_soon(a.commit, txn(put(6)))
                 await slow.waits.wait()
             nursery.start_soon(a.watch)
             await trio.sleep(0.1)
             if not flying:
-                nursery.start_soon(a.commit, txn(6))
+                nursery.start_soon(a.commit, txn(put(6)))
             await trio.sleep(0.1)
             slow.go.set()
         assert len(confirms) == flying
@@ -472,13 +499,13 @@ async def test_a_resend_does_not_renew_the_lease_at_a_partitioned_leader():
     async with cluster() as c:
         a = await Client(c, "a").open()
         epoch, _ = await a.hold()
-        await a.commit(txn(5), epoch=epoch)
+        await a.commit(txn(put(5)), epoch=epoch)
         names = [c.nodes[n].name for n in replicas_of(c)]
         c.network.partition([[names[0], "a"], names[1:]])
         with pytest.raises((NoQuorum, DeadlineExceeded, NotHome)):
-            await a.commit(txn(5), epoch=epoch, again=True)
+            await a.commit(txn(put(5)), epoch=epoch, again=True)
         with pytest.raises((NoQuorum, DeadlineExceeded, NotHome)):
-            await a.ask("delegate", a.sid)
+            await a.ask(vol.request_lease(a.sid))
 
 
 async def test_an_idle_session_that_becomes_active_is_not_expired(monkeypatch):
@@ -489,12 +516,12 @@ async def test_an_idle_session_that_becomes_active_is_not_expired(monkeypatch):
         await trio.sleep(19)
         await a.watch(wait=0)
         await trio.sleep(19)
-        assert (await a.watch(wait=0))[4][1] == a.sid
+        assert (await a.watch(wait=0)).lease.holder == a.sid
         await trio.sleep(40)
         with pytest.raises(Fenced):
             await a.watch()
         late = await Client(c, "late").open()
-        assert (await late.watch(wait=0))[4] == (2, 0, False)
+        assert (await late.watch(wait=0)).lease == no_lease(epoch=2)
 
 
 def _launched(core, count):
@@ -557,7 +584,7 @@ BROKEN = {
     "a commit is a beat while a revocation is under way": (
         (LeaderCore, "is_being_fenced", lambda _self, _sid: False),
         lambda m: test_a_commit_in_flight_before_a_revocation_is_answered_after_it(RevokeLease, m),
-        "== (epoch + 1, 0, False)",
+        "== no_lease(epoch=epoch + 1)",
     ),
     "a grant that is not chosen yet does not count": (
         (LeaderCore, "lessee", property(lambda self: self.holder)),
@@ -604,4 +631,4 @@ async def test_an_outage_does_not_count_against_a_lease_holder(trouble, monkeypa
             await trio.sleep(0.1 if trouble == "leader frozen" else 60)
         with pytest.raises(Busy):
             await WAITING["commit" if trouble == "clients cut off" else "open"](b)
-        assert (await a.watch(wait=0))[4] == (epoch, a.sid, True)
+        assert (await a.watch(wait=0)).lease == recalled_from(a.sid, epoch=epoch)

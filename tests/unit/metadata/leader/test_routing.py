@@ -22,63 +22,80 @@ from dfs.errors import (
 from dfs.metadata.leader import control, requests, routing, service
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
-from dfs.testing.clusters.metadata_cluster import MetadataCluster, RawVolumeClient, nonce
+from dfs.testing.clusters.metadata_cluster import MetadataCluster, nonce
 from dfs.testing.simulator.network import SimNetwork
 from dfs.volume import entries, items
-from dfs.volume.effects import ADD, PATCH, PUT, SET
+from dfs.volume.effects import ADD, PUT, SET
 from dfs.volume.items import F_MODE, F_NLINK, group, inode_key
-from tests.unit.metadata.leader.routed_cluster import VOLUME, cluster, opened, put, replicas_of, txn
+from tests.support.protocol import vol
+from tests.support.protocol.changes import data_part, patch, put, txn
+from tests.support.protocol.vol import (
+    VOLUME,
+    Outcome,
+    ScriptClient,
+    held_by,
+    no_lease,
+    recalled_from,
+)
+from tests.unit.metadata.leader.routed_cluster import cluster, opened, replicas_of
 
 
 @pytest.mark.full
 async def test_open_commit_watch_close():
     async with cluster() as c:
-        client = RawVolumeClient(c, "c")
-        sid, seq, covered, root, tail, owner, params = await client.ask(
-            "vol.open", VOLUME, "rw", nonce(1), "me"
-        )
-        assert (covered, root, params["name"]) == (0, b"", "test")
-        assert [s for s, _ in tail] == list(range(1, seq + 1))
-        assert owner == c.map().volume_replicas(VOLUME)[0]
-        no, at, verdicts, news, _, state = await client.ask(
-            "vol.commit", VOLUME, sid, 1, seq, seq, (txn([put(5)]),), 0
-        )
-        assert (no, at, verdicts, state) == (1, seq + 1, (True,), (0, 0, False))
-        assert entries.decode(news[0][1]).body == (((sid, 1, (True,), (put(5),)),),)
-        seq2, news2, reset, _, state = await client.ask("vol.watch", VOLUME, sid, seq, 0.5)
-        assert (seq2, news2, reset, state) == (at, news, None, (0, 0, False))
-        assert await client.ask("vol.sync", VOLUME) == (at, owner)
-        assert await client.ask("vol.close", VOLUME, sid) == ()
-        assert await client.ask("vol.close", VOLUME, sid) == ()
+        client = ScriptClient(c, "c")
+        leader = replicas_of(c)[0]
+
+        session = await client.send(vol.open_session("rw", nonce(1), name="me"))
+        sid = session.sid
+        assert (session.covered, session.root, session.params["name"]) == (0, b"", "test")
+        assert [entry.seq for entry in session.entries] == list(range(1, session.seq + 1))
+        assert session.leader == leader
+
+        committed = await client.send(vol.commit(sid, txn(put(5)), no=1, base=session.seq))
+        at = committed.seq
+        assert at == session.seq + 1
+        assert (committed.no, committed.verdicts) == (1, (True,))
+        assert committed.lease == no_lease(epoch=0)
+        (parts,) = entries.decode(committed.entries[0].data).body
+        assert parts == (data_part(put(5), sid=sid, no=1),)
+
+        watched = await client.send(vol.watch(sid, have=session.seq, wait=0.5))
+        assert (watched.seq, watched.entries, watched.reset) == (at, committed.entries, None)
+        assert watched.lease == no_lease(epoch=0)
+        assert await client.send(vol.sync()) == (at, leader)
+
+        assert await client.send(vol.close(sid)) == ()
+        assert await client.send(vol.close(sid)) == ()
         with pytest.raises(Fenced):
-            await client.ask("vol.commit", VOLUME, sid, 2, at, at, (txn([put(6)]),), 0)
+            await client.send(vol.commit(sid, txn(put(6)), no=2, base=at))
         with pytest.raises(Fenced):
-            await client.ask("vol.watch", VOLUME, sid, at, 0.1)
+            await client.send(vol.watch(sid, have=at, wait=0.1))
 
 
 async def test_conflicts_are_detected_from_reads_and_the_base():
     async with cluster() as c:
         a, b = await opened(c, "a"), await opened(c, "b")
         base = b.seq
-        seq, _ = await a.commit(txn([put(5)]), base=base)
+        seq, _ = await a.commit(txn(put(5)), base=base)
         key, members = inode_key(5), group(5, 0)
-        assert (await b.commit(txn([put(7)], keys=[key]), base=base))[1] == (False,)
-        assert (await b.commit(txn([put(7)], groups=[members]), base=base))[1] == (False,)
-        assert (await b.commit(txn(keys=[key]), base=base))[1] == (False,)
-        assert (await b.commit(txn(keys=[key]), base=seq)) == (seq, (True,))
-        assert (await b.commit(txn([put(7)], keys=[inode_key(6)]), base=base))[1] == (True,)
+        assert (await b.commit(txn(put(7), keys=[key]), base=base)).verdicts == (False,)
+        assert (await b.commit(txn(put(7), groups=[members]), base=base)).verdicts == (False,)
+        assert (await b.commit(txn(keys=[key]), base=base)).verdicts == (False,)
+        assert (await b.commit(txn(keys=[key]), base=seq)) == Outcome(seq=seq, verdicts=(True,))
+        assert (await b.commit(txn(put(7), keys=[inode_key(6)]), base=base)).verdicts == (True,)
 
 
 async def test_additions_do_not_conflict():
     async with cluster() as c:
         a = await opened(c)
-        seq, _ = await a.commit(txn([put(5)]))
-        add = (PATCH, inode_key(5), ((F_NLINK, ADD, 1),))
-        assert (await a.commit(txn([add]), base=seq))[1] == (True,)
-        assert (await a.commit(txn([add], keys=[inode_key(5)]), base=seq))[1] == (True,)
-        change = (PATCH, inode_key(5), ((F_MODE, SET, 1),))
-        assert (await a.commit(txn([change]), base=seq))[1] == (True,)
-        assert (await a.commit(txn([add], keys=[inode_key(5)]), base=seq))[1] == (False,)
+        seq, _ = await a.commit(txn(put(5)))
+        add = patch(inode_key(5), (F_NLINK, ADD, 1))
+        assert (await a.commit(txn(add), base=seq)).verdicts == (True,)
+        assert (await a.commit(txn(add, keys=[inode_key(5)]), base=seq)).verdicts == (True,)
+        change = patch(inode_key(5), (F_MODE, SET, 1))
+        assert (await a.commit(txn(change), base=seq)).verdicts == (True,)
+        assert (await a.commit(txn(add, keys=[inode_key(5)]), base=seq)).verdicts == (False,)
 
 
 async def test_transactions_of_one_request_are_validated_in_order():
@@ -86,7 +103,7 @@ async def test_transactions_of_one_request_are_validated_in_order():
         a = await opened(c)
         key = inode_key(5)
         _, verdicts = await a.commit(
-            txn([put(5)]), txn([put(6)], keys=[key]), txn([put(7)]), txn(keys=[inode_key(8)])
+            txn(put(5)), txn(put(6), keys=[key]), txn(put(7)), txn(keys=[inode_key(8)])
         )
         assert verdicts == (True, False, True, True)
         assert len(await journal(c, entries.DATA)) == 1
@@ -102,54 +119,56 @@ async def journal(c, *kinds):
 async def test_a_request_is_applied_once_however_often_and_wherever_it_is_sent():
     async with cluster() as c:
         a = await opened(c)
-        first = await a.commit(txn([put(5)]))
+        first = await a.commit(txn(put(5)))
         for node in replicas_of(c):
-            assert await a.commit(txn([put(5)]), no=1, at=node) == first
+            assert await a.commit(txn(put(5)), no=1, at=node) == first
         c.nodes[replicas_of(c)[0]].crash()
-        assert await a.commit(txn([put(5)]), no=1) == first
-        await a.commit(txn([put(6)]), base=first[0])
-        assert [e.body[0][0][1] for e in await journal(c, entries.DATA)] == [1, 2]
+        assert await a.commit(txn(put(5)), no=1) == first
+        await a.commit(txn(put(6)), base=first.seq)
+        parts = [part for entry in await journal(c, entries.DATA) for part in entry.body[0]]
+        assert [no for _sid, no, _verdicts, _effects in parts] == [1, 2]
 
 
 async def test_another_replica_takes_over_and_the_old_leader_follows_it():
     async with cluster() as c:
         a = await opened(c)
-        owner, other, third = replicas_of(c)
-        seq, _ = await a.commit(txn([put(5)]))
-        c.nodes[owner].crash()
+        leader, other, third = replicas_of(c)
+        seq, _ = await a.commit(txn(put(5)))
+        c.nodes[leader].crash()
         started = trio.current_time()
         with pytest.raises((Unreachable, DeadlineExceeded)):
-            await a.client.call(owner, "vol.sync", VOLUME, timeout=0.2)
+            await a.client.send_to(leader, vol.sync(), timeout=0.2)
         while True:
             with contextlib.suppress(Unreachable, DeadlineExceeded, NoQuorum, NotHome):
-                assert await a.client.call(other, "vol.sync", VOLUME) == (seq, other)
+                assert await a.client.send_to(other, vol.sync()) == (seq, other)
                 break
         assert 0.4 <= trio.current_time() - started < 2.0
-        assert await a.client.call(third, "vol.sync", VOLUME) == (seq, other)
+        assert await a.client.send_to(third, vol.sync()) == (seq, other)
         assert c.owners(VOLUME) == [other]
         # the first choice takes it back when it is asked again, and the others notice
-        await c.nodes[owner].start()
-        assert await a.client.call(owner, "vol.sync", VOLUME) == (seq, owner)
-        assert await a.client.call(other, "vol.sync", VOLUME) == (seq, owner)
-        assert c.owners(VOLUME) == [owner]
+        await c.nodes[leader].start()
+        assert await a.client.send_to(leader, vol.sync()) == (seq, leader)
+        assert await a.client.send_to(other, vol.sync()) == (seq, leader)
+        assert c.owners(VOLUME) == [leader]
 
 
 async def test_a_hung_leader_is_detected_once_for_all_volumes():
     async with cluster() as c:
         a, volumes = await opened(c), [VOLUME]
-        owner, other, _ = replicas_of(c)
+        leader, other, _ = replicas_of(c)
         while len(volumes) < 2:  # another volume with the same replicas in the same order
             volume = c.random.randbytes(16)
             if c.map().volume_replicas(volume) == replicas_of(c):
                 await c.create(volume)
                 volumes.append(volume)
         for volume in volumes:
-            assert (await a.client.call(owner, "vol.sync", volume))[1] == owner
-        c.network.isolate(c.nodes[owner].name)
+            assert (await a.client.send_to(leader, vol.sync(), volume=volume)).leader == leader
+        c.network.isolate(c.nodes[leader].name)
         took = []
         for volume in volumes:
             started = trio.current_time()
-            assert (await a.client.call(other, "vol.sync", volume, timeout=5))[1] == other
+            reply = await a.client.send_to(other, vol.sync(), volume=volume, timeout=5)
+            assert reply.leader == other
             took.append(trio.current_time() - started)
         assert took[0] < 2
         assert took[1] < 0.6
@@ -158,23 +177,23 @@ async def test_a_hung_leader_is_detected_once_for_all_volumes():
 async def test_a_look_waits_no_longer_for_a_hung_leader_than_other_requests():
     async with cluster() as c:
         a = await opened(c)
-        owner, other, _ = replicas_of(c)
-        c.network.isolate(c.nodes[owner].name)
+        leader, other, _ = replicas_of(c)
+        c.network.isolate(c.nodes[leader].name)
         started = trio.current_time()
-        await a.client.call(other, "vol.watch", VOLUME, a.sid, a.seq, 0.0, timeout=5)
+        await a.client.send_to(other, vol.watch(a.sid, have=a.seq, wait=0.0), timeout=5)
         assert trio.current_time() - started < 1.8
 
 
 async def test_timeouts_of_one_leader_do_not_count_against_the_next():
     async with cluster() as c:
         a = await opened(c)
-        owner, other, third = replicas_of(c)
-        c.network.isolate(c.nodes[owner].name)
+        leader, other, third = replicas_of(c)
+        c.network.isolate(c.nodes[leader].name)
         named = []
 
         async def ask(home, at):
             await trio.sleep(at)
-            named.append((await a.client.call(home, "vol.sync", VOLUME, timeout=5))[1])
+            named.append((await a.client.send_to(home, vol.sync(), timeout=5)).leader)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask, other, 0.0)  # takes over after 1.5 s
@@ -186,22 +205,22 @@ async def test_timeouts_of_one_leader_do_not_count_against_the_next():
 async def test_a_replica_that_waits_for_a_hung_leader_is_not_considered_hung():
     async with cluster() as c:
         a = await opened(c)
-        owner, other, _ = replicas_of(c)
-        c.network.isolate(c.nodes[owner].name)
+        leader, other, _ = replicas_of(c)
+        c.network.isolate(c.nodes[leader].name)
         with pytest.raises(NoQuorum, match="no leader"):
-            await a.client.call(other, "vol.sync", VOLUME, timeout=0.3)
+            await a.client.send_to(other, vol.sync(), timeout=0.3)
 
 
 async def test_replicas_forward_to_the_leader():
     async with cluster() as c:
         a = await opened(c)
-        owner, other, _ = replicas_of(c)
-        assert c.owners(VOLUME) == [owner]
-        seq, verdicts = await a.commit(txn([put(5)]), at=other)
+        leader, other, _ = replicas_of(c)
+        assert c.owners(VOLUME) == [leader]
+        seq, verdicts = await a.commit(txn(put(5)), at=other)
         assert verdicts == (True,)
-        assert await a.client.call(other, "vol.sync", VOLUME) == (seq, owner)
+        assert await a.client.send_to(other, vol.sync()) == (seq, leader)
         assert c.nodes[other].node.homes.forwarded == 2
-        assert c.owners(VOLUME) == [owner]
+        assert c.owners(VOLUME) == [leader]
 
 
 @pytest.mark.full
@@ -216,15 +235,15 @@ async def test_a_leadership_transfer_delays_no_request(monkeypatch):
 
     async with cluster() as c:
         sessions = [await opened(c, f"c{i}") for i in range(4)]
-        owner, other, third = replicas_of(c)
+        leader, other, third = replicas_of(c)
         took = []
 
         async def write(session, number):
             for i in range(100):
                 began = trio.current_time()
-                args = (VOLUME, session.sid, i + 1, 0, 0, (txn([put(1000 * number + i + 5)]),), 0)
-                answer = await session.client.call(owner, "vol.commit", *args)
-                assert answer[2] == (True,)
+                request = vol.commit(session.sid, txn(put(1000 * number + i + 5)), no=i + 1, base=0)
+                answer = await session.client.send_to(leader, request)
+                assert answer.verdicts == (True,)
                 took.append(trio.current_time() - began)
                 await trio.sleep(0.01)
 
@@ -233,18 +252,18 @@ async def test_a_leadership_transfer_delays_no_request(monkeypatch):
                 nursery.start_soon(write, session, number)
             await trio.sleep(0.05)
             monkeypatch.setattr(VolumeReplica, "_read", slow)
-            assert await sessions[0].client.call(other, "vol.lead", VOLUME) == (other,)
+            assert await sessions[0].client.send_to(other, vol.lead()) == (other,)
         assert c.owners(VOLUME) == [other]
         assert max(took) < 0.2
         written = await journal(c, entries.DATA)
         found = {effects[0][1] for e in written for *_, effects in e.body[0]}
         assert len(found) == 400
-        assert await sessions[0].client.call(other, "vol.lead", VOLUME) == (other,)
-        assert await sessions[0].client.call(third, "vol.lead", VOLUME) == (third,)
+        assert await sessions[0].client.send_to(other, vol.lead()) == (other,)
+        assert await sessions[0].client.send_to(third, vol.lead()) == (third,)
         with pytest.raises(
             Busy, match="moved to this node less than 5 s ago"
         ):  # no game of ping-pong
-            await sessions[0].client.call(other, "vol.lead", VOLUME)
+            await sessions[0].client.send_to(other, vol.lead())
 
 
 async def test_only_replicas_can_be_asked_to_lead():
@@ -252,32 +271,32 @@ async def test_only_replicas_can_be_asked_to_lead():
         a = await opened(c)
         stranger = next(n for n in c.nodes if n not in replicas_of(c))
         with pytest.raises(NotHome, match=f"node {stranger} is not a replica"):
-            await a.client.call(stranger, "vol.lead", VOLUME)
+            await a.client.send_to(stranger, vol.lead())
 
 
 @pytest.mark.full
 async def test_a_partitioned_leader_serves_no_current_state():
     async with cluster() as c:
         a, b = await opened(c, "a"), await opened(c, "b")
-        owner, other, third = replicas_of(c)
+        leader, other, third = replicas_of(c)
         old = a.seq
         names = {n: c.nodes[n].name for n in replicas_of(c)}
-        c.network.partition([[names[owner], "a"], [names[other], names[third], "b"]])
-        for method, args in (
-            ("vol.sync", ()),
-            ("vol.watch", (a.sid, old, 0.1)),
-            ("vol.commit", (a.sid, 1, old, old, (txn(keys=[inode_key(5)]),), 0)),
-            ("vol.commit", (a.sid, 2, old, old, (txn([put(9)]),), 0)),
-            ("vol.watch", (12345, old, 0.1)),
+        c.network.partition([[names[leader], "a"], [names[other], names[third], "b"]])
+        for request in (
+            vol.sync(),
+            vol.watch(a.sid, have=old, wait=0.1),
+            vol.commit(a.sid, txn(keys=[inode_key(5)]), no=1, base=old),
+            vol.commit(a.sid, txn(put(9)), no=2, base=old),
+            vol.watch(12345, have=old, wait=0.1),
         ):
             with pytest.raises((NoQuorum, DeadlineExceeded, NotHome)):
-                await a.client.call(owner, method, VOLUME, *args, timeout=6.0)
-        seq, verdicts = await b.commit(txn([put(5)]))
+                await a.client.send_to(leader, request, timeout=6.0)
+        seq, verdicts = await b.commit(txn(put(5)))
         assert verdicts == (True,)
         c.network.heal()
-        assert (await a.client.ask("vol.sync", VOLUME))[0] >= seq
-        verdict = await a.commit(txn(keys=[inode_key(5)]), base=old, no=3)
-        assert verdict[1] == (False,)
+        assert (await a.client.send(vol.sync())).seq >= seq
+        outcome = await a.commit(txn(keys=[inode_key(5)]), base=old, no=3)
+        assert outcome.verdicts == (False,)
 
 
 async def test_watch_wakes_on_other_sessions_and_sends_heartbeats_when_idle():
@@ -296,7 +315,7 @@ async def test_watch_wakes_on_other_sessions_and_sends_heartbeats_when_idle():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(wait)
             await trio.sleep(0.1)
-            seq, _ = await a.commit(txn([put(5)]), base=b.seq)
+            seq, _ = await a.commit(txn(put(5)), base=b.seq)
             done = trio.current_time()
         (at, news, reset, *_), when = got
         assert (at, [n for n, _ in news], reset) == (seq, [seq], None)
@@ -306,15 +325,15 @@ async def test_watch_wakes_on_other_sessions_and_sends_heartbeats_when_idle():
 async def test_returning_a_revoked_lease_reports_the_revocation():
     async with cluster() as c:
         a = await opened(c, "a")
-        epoch, *_ = await a.client.ask("vol.delegate", VOLUME, a.sid)
+        epoch, *_ = await a.client.send(vol.request_lease(a.sid))
         for _ in range(2):  # the answer may be lost
-            await a.client.ask("vol.return", VOLUME, a.sid, epoch)
-        epoch, *_ = await a.client.ask("vol.delegate", VOLUME, a.sid)
+            await a.client.send(vol.return_lease(a.sid, epoch=epoch))
+        epoch, *_ = await a.client.send(vol.request_lease(a.sid))
         assert epoch == 3
         await trio.sleep(SESSION_TIMEOUT)
         await opened(c, "b")
         with pytest.raises(Fenced):
-            await a.client.ask("vol.return", VOLUME, a.sid, epoch)
+            await a.client.send(vol.return_lease(a.sid, epoch=epoch))
 
 
 async def test_a_holders_watch_sleeps_through_its_own_commits():
@@ -322,37 +341,41 @@ async def test_a_holders_watch_sleeps_through_its_own_commits():
         a = await opened(c, "a")
         epoch = 0
         while not epoch:
-            epoch, seq, wait, _ = await a.client.ask("vol.delegate", VOLUME, a.sid)
+            epoch, seq, wait, _ = await a.client.send(vol.request_lease(a.sid))
             await trio.sleep(wait)
         got = []
 
         async def watch(have):
             start = trio.current_time()
-            at, news, _, _, state = await a.watch(have=have)
-            got.append((at, [n for n, _ in news], state, trio.current_time() - start))
+            reply = await a.watch(have=have)
+            got.append((reply, trio.current_time() - start))
 
         async def commit(no, have):
-            part = (txn([put(10 + no)]),)
-            args = (VOLUME, a.sid, no, have, have, part, 0, epoch)
-            return (await a.client.ask("vol.commit", *args))[1:3]
+            request = vol.commit(a.sid, txn(put(10 + no)), no=no, base=have, epoch=epoch)
+            reply = await a.client.send(request)
+            return Outcome(reply.seq, reply.verdicts)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(watch, seq)
             await trio.sleep(0.1)
-            assert await commit(1, seq) == (seq + 1, (True,))
-            assert await commit(2, seq + 1) == (seq + 2, (True,))
+            assert await commit(no=1, have=seq) == Outcome(seq=seq + 1, verdicts=(True,))
+            assert await commit(no=2, have=seq + 1) == Outcome(seq=seq + 2, verdicts=(True,))
             await trio.sleep(0.1)
             assert not got
         # The session has acknowledged the first entry, so only the second is new.
-        assert got[0][:3] == (seq + 2, [seq + 2], (epoch, a.sid, False))
-        assert got[0][3] >= 0.5
+        reply, waited = got[0]
+        assert reply.seq == seq + 2
+        assert [entry.seq for entry in reply.entries] == [seq + 2]
+        assert reply.lease == held_by(a.sid, epoch=epoch)
+        assert waited >= 0.5
         with trio.move_on_after(0.2):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(watch, seq + 2)
                 await trio.sleep(0.05)
                 nursery.start_soon(opened, c, "b")
-        assert got[1][2] == (epoch, a.sid, True)
-        assert got[1][3] < 0.1
+        reply, waited = got[1]
+        assert reply.lease == recalled_from(a.sid, epoch=epoch)
+        assert waited < 0.1
 
 
 async def test_commits_that_wait_share_entries():
@@ -361,7 +384,7 @@ async def test_commits_that_wait_share_entries():
         before = len(await journal(c, entries.DATA))
 
         async def one(i, session):
-            assert (await session.commit(txn([put(100 + i)])))[1] == (True,)
+            assert (await session.commit(txn(put(100 + i)))).verdicts == (True,)
 
         async with trio.open_nursery() as nursery:
             for i, session in enumerate(sessions):
@@ -377,7 +400,7 @@ async def test_a_conflict_inside_a_batch_waits_and_is_validated_again():
 
         async def one(session):
             key = inode_key(5)
-            verdicts.append((await session.commit(txn([put(5)], keys=[key]), base=base))[1])
+            verdicts.append((await session.commit(txn(put(5), keys=[key]), base=base)).verdicts)
 
         async with trio.open_nursery() as nursery:
             for session in sessions:
@@ -389,8 +412,8 @@ async def test_open_is_idempotent_by_nonce():
     async with cluster() as c:
         a = await opened(c)
         for node in replicas_of(c):
-            answer = await a.client.call(node, "vol.open", VOLUME, "rw", nonce("c"), "c")
-            assert answer[0] == a.sid
+            answer = await a.client.send_to(node, vol.open_session("rw", nonce("c"), name="c"))
+            assert answer.sid == a.sid
         assert len(await journal(c, entries.SESSION)) == 1
 
 
@@ -399,9 +422,9 @@ async def test_session_ids_are_never_used_twice():
         sids = []
         for i in range(4):
             sids.append((await opened(c, f"c{i}")).sid)
-            owner = c.nodes[replicas_of(c)[0]]
-            owner.crash()
-            await owner.start()
+            leader = c.nodes[replicas_of(c)[0]]
+            leader.crash()
+            await leader.start()
         assert len(set(sids)) == 4
 
 
@@ -410,32 +433,33 @@ async def test_invalid_requests_are_refused():
         a, ro = await opened(c, "a"), await opened(c, "ro", "ro")
         now = c.clock.time_ns()
         with pytest.raises(InvalidArgument, match="read-only"):
-            await ro.commit(txn([put(5)]))
-        assert (await ro.commit(txn(keys=[inode_key(5)])))[1] == (True,)
+            await ro.commit(txn(put(5)))
+        assert (await ro.commit(txn(keys=[inode_key(5)]))).verdicts == (True,)
         limits = PUT, items.QUOTA_KEY, items.encode_quota(1 << 30, 0)
         with pytest.raises(InvalidArgument, match="read-only"):
-            await ro.commit(txn([limits, put(5)]))
-        assert (await ro.commit(txn([limits])))[1] == (True,)  # beside an exclusive session, too
+            await ro.commit(txn(limits, put(5)))
+        reply = await ro.commit(txn(limits))
+        assert reply.verdicts == (True,)  # beside an exclusive session, too
         with pytest.raises(InvalidArgument, match="touch its chunks"):
-            await a.commit(txn([put(5)]), oldest=now - 13 * 3600 * 10**9)
-        assert (await a.commit(txn([put(5)]), oldest=now - 3600 * 10**9))[1] == (True,)
+            await a.commit(txn(put(5)), oldest=now - 13 * 3600 * 10**9)
+        assert (await a.commit(txn(put(5)), oldest=now - 3600 * 10**9)).verdicts == (True,)
         for bad in (
-            ("vol.commit", (a.sid, 0, 1, 1, (txn(),), 0)),
-            ("vol.commit", (a.sid, 9, 1, 1, (), 0)),
-            ("vol.commit", (a.sid, 9, 1, 1, ((1, 2, 3),), 0)),
-            ("vol.commit", (a.sid, 9, 1, 1, (txn([(PUT, b"short", b"")]),), 0)),
-            ("vol.commit", (a.sid, 9, -1, 1, (txn(),), 0)),
-            ("vol.commit", (a.sid, "9", 1, 1, (txn(),), 0)),
-            ("vol.open", ("rx", nonce(1), "")),
-            ("vol.open", ("rw", b"short", "")),
-            ("vol.watch", (a.sid, 1)),
-            ("vol.watch", (a.sid, "1", 0.1)),
-            ("vol.close", ("x",)),
+            vol.commit(a.sid, txn(), no=0, base=1),
+            vol.commit(a.sid, no=9, base=1),
+            vol.commit(a.sid, (1, 2, 3), no=9, base=1),
+            vol.commit(a.sid, txn((PUT, b"short", b"")), no=9, base=1),
+            vol.commit(a.sid, txn(), no=9, base=-1, have=1),
+            vol.commit(a.sid, txn(), no="9", base=1),
+            vol.open_session("rx", nonce(1)),
+            vol.open_session("rw", b"short"),
+            vol.request("vol.watch", sid=a.sid, have=1),
+            vol.watch(a.sid, have="1", wait=0.1),
+            vol.close("x"),
         ):
             with pytest.raises(InvalidArgument):
-                await a.client.ask(bad[0], VOLUME, *bad[1])
+                await a.client.send(bad)
         with pytest.raises(InvalidArgument, match="volume must be 16 bytes"):
-            await a.client.call(1, "vol.sync", b"v")
+            await a.client.send_to(1, vol.sync(), volume=b"v")
 
 
 @pytest.mark.parametrize("many", [4, 1000])
@@ -451,12 +475,12 @@ async def test_validation_of_a_large_commit_yields_to_other_tasks(monkeypatch, m
 
     async with cluster() as c:
         a = await opened(c)
-        txns = [txn([put(i) for i in range(2, 12)]), txn([put(20)]), txn([put(21)])]
-        bad = [txn([put(i) for i in range(30, 42)]), txn([(PUT, b"?", b"")])]
+        txns = [txn(*[put(i) for i in range(2, 12)]), txn(put(20)), txn(put(21))]
+        bad = [txn(*[put(i) for i in range(30, 42)]), txn((PUT, b"?", b""))]
         monkeypatch.setattr(requests, "validate", noted)
         monkeypatch.setattr(service, "validate", noted)
         trio.lowlevel.add_instrument(turns)
-        assert (await a.commit(*txns))[1] == (True, True, True)
+        assert (await a.commit(*txns)).verdicts == (True, True, True)
         with pytest.raises(InvalidArgument, match="key"):
             await a.commit(*bad)
         trio.lowlevel.remove_instrument(turns)
@@ -478,11 +502,11 @@ async def test_the_number_of_sessions_is_limited(monkeypatch):
     monkeypatch.setattr(control, "MAX_SESSIONS", 3)
     async with cluster() as c:
         held = [await opened(c, f"c{i}") for i in range(3)]
-        late = RawVolumeClient(c, "late")
+        late = ScriptClient(c, "late")
         with pytest.raises(Busy, match="open sessions"):
-            await late.call(replicas_of(c)[0], "vol.open", VOLUME, "rw", nonce("late"), "")
-        await held[0].client.ask("vol.close", VOLUME, held[0].sid)
-        await late.ask("vol.open", VOLUME, "rw", nonce("late"), "")
+            await late.send_to(replicas_of(c)[0], vol.open_session("rw", nonce("late")))
+        await held[0].client.send(vol.close(held[0].sid))
+        await late.send(vol.open_session("rw", nonce("late")))
 
 
 async def test_only_sessions_without_heartbeats_expire(monkeypatch):
@@ -493,35 +517,35 @@ async def test_only_sessions_without_heartbeats_expire(monkeypatch):
             await beating.watch()
         c.nodes[replicas_of(c)[0]].crash()  # the count restarts with the new leader
         for _ in range(30):
-            beating.seq = (await beating.watch())[0]
-        assert (await silent.commit(txn(keys=[inode_key(5)])))[1] == (True,)
+            beating.seq = (await beating.watch()).seq
+        assert (await silent.commit(txn(keys=[inode_key(5)]))).verdicts == (True,)
         for _ in range(60):
-            beating.seq = (await beating.watch())[0]
+            beating.seq = (await beating.watch()).seq
         with pytest.raises(Fenced):
-            await silent.commit(txn([put(5)]))
-        assert (await beating.commit(txn([put(5)])))[1] == (True,)
+            await silent.commit(txn(put(5)))
+        assert (await beating.commit(txn(put(5)))).verdicts == (True,)
 
 
 async def test_a_node_that_is_not_a_replica_names_the_replicas():
     async with cluster(nodes=5) as c:
-        client = RawVolumeClient(c, "c")
+        client = ScriptClient(c, "c")
         outsider = next(n for n in c.nodes if n not in replicas_of(c))
         with pytest.raises(NotHome) as e:
-            await client.call(outsider, "vol.sync", VOLUME)
+            await client.send_to(outsider, vol.sync())
         assert e.value.details == replicas_of(c)
 
 
 async def test_a_volume_that_does_not_exist_is_not_found():
     async with cluster() as c:
-        client = RawVolumeClient(c, "c")
+        client = ScriptClient(c, "c")
         with pytest.raises(VolumeNotFound):
-            await client.call(1, "vol.sync", b"w" * 16)
+            await client.send_to(1, vol.sync(), volume=b"w" * 16)
         c.nodes[2].crash()
         with pytest.raises(VolumeNotFound):  # a majority of the replicas has none
-            await client.call(1, "vol.sync", b"w" * 16)
+            await client.send_to(1, vol.sync(), volume=b"w" * 16)
         c.nodes[3].crash()
         with pytest.raises((Unreachable, DeadlineExceeded, NoQuorum)):
-            await client.call(1, "vol.sync", b"w" * 16, timeout=8.0)
+            await client.send_to(1, vol.sync(), volume=b"w" * 16, timeout=8.0)
 
 
 async def test_a_replica_that_missed_the_creation_forwards_requests():
@@ -533,9 +557,9 @@ async def test_a_replica_that_missed_the_creation_forwards_requests():
         c.nodes[blank].crash()
         await c.create(VOLUME)
         await c.nodes[blank].start()
-        client = RawVolumeClient(c, "c")
-        seq, owner = await client.call(blank, "vol.sync", VOLUME, timeout=5.0)
-        assert (seq, owner in replicas_of(c)[1:]) == (1, True)
+        client = ScriptClient(c, "c")
+        seq, leader = await client.send_to(blank, vol.sync(), timeout=5.0)
+        assert (seq, leader in replicas_of(c)[1:]) == (1, True)
         nursery.cancel_scope.cancel()
 
 
@@ -545,21 +569,21 @@ async def test_a_client_far_behind_gets_entries_in_portions(monkeypatch):
         a = await opened(c)
         start = a.seq
         for i in range(30):
-            last, _ = await a.commit(txn([put(10 * i + j) for j in range(1, 6)]))
+            last, _ = await a.commit(txn(*[put(10 * i + j) for j in range(1, 6)]))
         seq, news, reset, *_ = await a.watch(have=start)
         assert (seq, reset) == (last, None)
         have = start
         while news:
-            assert news[0][0] == have + 1
-            have = news[-1][0]
-            news = (await a.watch(have=have))[1] if have < last else ()
+            assert news[0].seq == have + 1
+            have = news[-1].seq
+            news = (await a.watch(have=have)).entries if have < last else ()
         assert have == last
 
 
 async def test_status_names_volume_seq_and_leader():
     async with cluster() as c:
         a = await opened(c)
-        seq, _ = await a.commit(txn([put(5)]))
+        seq, _ = await a.commit(txn(put(5)))
         await trio.sleep(1)
         for number in replicas_of(c):
             assert c.nodes[number].node.homes.status() == [(VOLUME, seq, replicas_of(c)[0])]
@@ -568,10 +592,10 @@ async def test_status_names_volume_seq_and_leader():
 async def test_a_slow_failover_is_not_mistaken_for_a_dead_leader(monkeypatch):
     async with cluster() as c:
         a = await opened(c)
-        owner, other, _ = replicas_of(c)
-        await a.commit(txn([put(5)]))
-        c.nodes[owner].crash()
-        await c.nodes[owner].start()
+        leader, other, _ = replicas_of(c)
+        await a.commit(txn(put(5)))
+        c.nodes[leader].crash()
+        await c.nodes[leader].start()
         rebuild = VolumeReplica._rebuild
 
         async def slow(self, begun):
@@ -582,19 +606,19 @@ async def test_a_slow_failover_is_not_mistaken_for_a_dead_leader(monkeypatch):
         busy = 0
         for _ in range(100):
             try:
-                answer = await a.client.call(other, "vol.sync", VOLUME, timeout=3.0)
+                answer = await a.client.send_to(other, vol.sync(), timeout=3.0)
                 break
             except Busy:
                 busy += 1
         assert busy > 2
-        assert answer[1] == owner
+        assert answer.leader == leader
         taken = [n.node.homes.statistics()["take_overs"] for n in c.nodes.values()]
         assert sum(taken) == 1
 
 
 async def big_commits(session, node):
     for i in range(20):  # the first commits fit into the log's preallocated space
-        await session.commit(txn([put(100 + n, i) for n in range(3000)]), at=node)
+        await session.commit(txn(*[put(100 + n, i) for n in range(3000)]), at=node)
         await trio.sleep(0.1)
 
 
@@ -602,21 +626,21 @@ async def big_commits(session, node):
 async def test_a_full_disk_at_the_leader_is_an_error_and_another_replica_helps():
     async with cluster() as c:
         a = await opened(c)
-        owner, other, third = replicas_of(c)
-        c.nodes[owner].disk.full = True
+        leader, other, third = replicas_of(c)
+        c.nodes[leader].disk.full = True
         with pytest.raises(DiskFull):
-            await big_commits(a, owner)
+            await big_commits(a, leader)
         a.no += 1
-        args = (VOLUME, a.sid, a.no, a.seq, a.seq, (txn([put(6)]),), 0)
+        request = vol.commit(a.sid, txn(put(6)), no=a.no, base=a.seq)
         for _ in range(10):
             with contextlib.suppress(DfsError):
-                answer = await a.client.call(other, "vol.commit", *args, timeout=3.0)
+                answer = await a.client.send_to(other, request, timeout=3.0)
                 break
-        assert answer[2] == (True,)
-        assert answer[4] in (other, third)
-        c.nodes[owner].disk.full = False
+        assert answer.verdicts == (True,)
+        assert answer.leader in (other, third)
+        c.nodes[leader].disk.full = False
         await trio.sleep(5)
-        assert (await a.commit(txn([put(7)]), base=answer[1]))[1] == (True,)
+        assert (await a.commit(txn(put(7)), base=answer.seq)).verdicts == (True,)
 
 
 async def test_a_commit_that_is_decided_after_the_dispatcher_has_stopped_starts_no_task(
@@ -631,14 +655,14 @@ async def test_a_commit_that_is_decided_after_the_dispatcher_has_stopped_starts_
     monkeypatch.setattr(routing.VolumeDispatcher, "run", stoppable)
     async with cluster() as c, trio.open_nursery() as nursery:
         session = await opened(c)
-        (leader,) = [d for d in scopes if (r := d.find(VOLUME)) and r.is_leader()]
-        replica, callbacks = leader.find(VOLUME), []
+        (dispatcher,) = [d for d in scopes if (r := d.find(VOLUME)) and r.is_leader()]
+        replica, callbacks = dispatcher.find(VOLUME), []
         monkeypatch.setattr(
             type(replica.journal), "propose_with_callback", lambda *args: callbacks.append(args[-1])
         )
-        nursery.start_soon(session.commit, txn([put(5)]))
+        nursery.start_soon(session.commit, txn(put(5)))
         await trio.sleep(0.1)
-        scopes[leader].cancel()
+        scopes[dispatcher].cancel()
         await trio.sleep(0.001)
         callbacks[0](NoQuorum("the journals stop later"))
         with pytest.raises(NotHome, match="is stopping"):

@@ -12,108 +12,113 @@ from dfs.errors import Busy, Fenced, Forbidden, InUse
 from dfs.metadata.leader.routing import VolumeDispatcher
 from dfs.metadata.leader.session_owners import SESSION_ARGUMENTS, label_for
 from dfs.metadata.leader.sessions import ControlState, SessionRecord, owned_label
-from dfs.testing.clusters.metadata_cluster import RawVolumeClient, nonce
+from dfs.testing.clusters.metadata_cluster import nonce
 from dfs.wire.catalogue import PROGRAM, SENDERS
-from tests.unit.metadata.leader.routed_cluster import VOLUME, cluster, put, txn
+from tests.support.protocol import vol
+from tests.support.protocol.changes import put, txn
+from tests.support.protocol.vol import VOLUME, LastCommit, ScriptClient
+from tests.unit.metadata.leader.routed_cluster import cluster
 
 NONCE = nonce("first")
 
 
 def user(made, name, *, writes=True, credential=b"1"):
-    client = RawVolumeClient(made, name)
+    client = ScriptClient(made, name)
     client.endpoint.grants = Grants(credential, volumes={VOLUME: ("v", writes)}, user=name)
     return client
 
 
 def requests_for(sid, seq):
-    return {
-        "vol.open": ("ro", NONCE, ""),
-        "vol.succeed": ("ro", NONCE, "", ()),
-        "vol.resume": ("ro", NONCE, "", (), 1),
-        "vol.withdraw": (NONCE,),
-        "vol.commit": (sid, 1, seq, seq, (txn([put(5)]),), 0),
-        "vol.watch": (sid, seq, 0.0),
-        "vol.follow": (sid, seq, 0.0, ()),
-        "vol.tail": (sid, seq, 0.0, (), (), ()),
-        "vol.look": (sid, seq, ()),
-        "vol.claim": (sid, seq, (), 0, (), False),
-        "vol.omit": (sid,),
-        "vol.parts": (sid, ((seq, sid),)),
-        "vol.held": (sid, seq),
-        "vol.delegate": (sid,),
-        "vol.return": (sid, 1),
-        "vol.lease": (sid, seq, 1, (5,), ()),
-        "vol.lock": (sid, 1, seq, 1, ()),
-        "vol.granted": (sid, seq, (), 0.0),
-        "vol.reclaim": (sid, 1, ()),
-        "vol.flushed": (sid, 1),
-        "vol.surveyed": (sid, 1, (), ""),
-        "vol.close": (sid,),
-    }
+    return [
+        vol.open_session("ro", NONCE),
+        vol.succeed("ro", NONCE, before=()),
+        vol.request("vol.resume", mode="ro", nonce=NONCE, name="", before=(), since=1),
+        vol.request("vol.withdraw", nonce=NONCE),
+        vol.commit(sid, txn(put(5)), no=1, base=seq),
+        vol.watch(sid, have=seq, wait=0.0),
+        vol.request("vol.follow", sid=sid, have=seq, wait=0.0, held=()),
+        vol.request("vol.tail", sid=sid, have=seq, wait=0.0, held=(), echo=(), needs=()),
+        vol.request("vol.look", sid=sid, have=seq, held=()),
+        vol.request("vol.claim", sid=sid, have=seq, held=(), serial=0, keys=(), confirm=False),
+        vol.request("vol.omit", sid=sid),
+        vol.request("vol.parts", sid=sid, parts=((seq, sid),)),
+        vol.request("vol.held", sid=sid, seq=seq),
+        vol.request_lease(sid),
+        vol.return_lease(sid, epoch=1),
+        vol.request("vol.lease", sid=sid, have=seq, step=1, roots=(5,), proof=()),
+        vol.lock(sid, no=1, have=seq, whole=1),
+        vol.request("vol.granted", sid=sid, have=seq, tickets=(), wait=0.0),
+        vol.request("vol.reclaim", sid=sid, lost=1, asks=()),
+        vol.request("vol.flushed", sid=sid, call=1),
+        vol.request("vol.surveyed", sid=sid, seq=1, locks=(), gap=""),
+        vol.close(sid),
+    ]
 
 
 async def commit(client, sid, seq):
-    return (await client.ask("vol.commit", VOLUME, *requests_for(sid, seq)["vol.commit"]))[2]
+    reply = await client.send(vol.commit(sid, txn(put(5)), no=1, base=seq))
+    return reply.verdicts
 
 
 def test_every_request_of_a_client_for_a_session_is_tested():
-    assert requests_for(1, 1).keys() == {m for m in SESSION_ARGUMENTS if PROGRAM in SENDERS[m]}
+    tested = {request.method for request in requests_for(sid=1, seq=1)}
+    assert tested == {m for m in SESSION_ARGUMENTS if PROGRAM in SENDERS[m]}
 
 
 @pytest.mark.parametrize("failover", [False, True])
 @pytest.mark.parametrize("owner", ["alice", "operator"])
 async def test_every_replica_refuses_requests_for_the_session_of_another_user(owner, failover):
     async with cluster() as c:
-        first = user(c, owner) if owner == "alice" else RawVolumeClient(c, owner)
+        first = user(c, owner) if owner == "alice" else ScriptClient(c, owner)
         bob = user(c, "bob")
-        await first.ask("vol.sync", VOLUME)
+        await first.send(vol.sync())
         (leader,) = c.owners(VOLUME)
         name = owned_label("a name that claims an owner", "bob")
-        sid, seq, *_ = await first.call(leader % 3 + 1, "vol.open", VOLUME, "rw", NONCE, name)
+        sid, seq, *_ = await first.send_to(leader % 3 + 1, vol.open_session("rw", NONCE, name=name))
         if failover:
             c.nodes[leader].crash()
-            await first.ask("vol.sync", VOLUME)
+            await first.send(vol.sync())
         for node in (n for n in c.nodes if c.nodes[n].up):
-            for method, args in requests_for(sid, seq).items():
+            for request in requests_for(sid, seq):
                 with pytest.raises(Forbidden, match="belongs to another user"):
-                    await bob.call(node, method, VOLUME, *args)
+                    await bob.send_to(node, request)
         with pytest.raises(Forbidden):  # A request that looks forwarded is checked too.
-            await bob.call(c.owners(VOLUME)[0], "vol.close", VOLUME, sid, 1)
+            await bob.send_to(c.owners(VOLUME)[0], vol.close(sid, hops=1))
         assert await commit(first, sid, seq) == (True,)
 
 
 async def test_only_the_owner_recovers_a_session_even_with_a_new_credential():
     async with cluster() as c:
         alice, bob = user(c, "alice"), user(c, "bob")
-        sid, seq, *_ = await alice.ask("vol.open", VOLUME, "rwx", NONCE, "")
+        sid, seq, *_ = await alice.send(vol.open_session("rwx", NONCE))
         for node in c.nodes:
             with pytest.raises(InUse):
-                await bob.call(node, "vol.succeed", VOLUME, "rw", nonce("b"), "", (NONCE,))
-            reply = await bob.call(node, "vol.succeed", VOLUME, "ro", nonce(node), "", (NONCE,))
-            assert reply[-1] == ((),)
+                await bob.send_to(node, vol.succeed("rw", nonce("b"), before=(NONCE,)))
+            reply = await bob.send_to(node, vol.succeed("ro", nonce(node), before=(NONCE,)))
+            assert reply.last_commits == ((),)
         assert await commit(alice, sid, seq) == (True,)
         alice = user(c, "alice", credential=b"2")
-        reply = await alice.ask("vol.succeed", VOLUME, "rwx", nonce("next"), "", (NONCE,))
-        assert reply[-1][0][2] == (True,)
+        reply = await alice.send(vol.succeed("rwx", nonce("next"), before=(NONCE,)))
+        assert LastCommit(*reply.last_commits[0]).verdicts == (True,)
         with pytest.raises(Fenced):
             await commit(alice, sid, seq)
-        assert await alice.ask("vol.close", VOLUME, sid) == ()
+        assert await alice.send(vol.close(sid)) == ()
 
 
 async def test_a_close_does_not_end_a_session_that_opens_while_it_waits():
     async with cluster() as c:
         alice, bob = user(c, "alice"), user(c, "bob")
-        sid, *_ = await bob.ask("vol.open", VOLUME, "ro", NONCE, "")
+        sid, *_ = await bob.send(vol.open_session("ro", NONCE))
 
         async def close(sid, delay):
             await trio.sleep(delay)
             with suppress(Forbidden):
-                await bob.ask("vol.close", VOLUME, sid)
+                await bob.send(vol.close(sid))
 
         for step in range(1, 12):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(close, sid + step, step / 2000)
-                opened, seq, *_ = await alice.ask("vol.open", VOLUME, "rw", nonce(step), "")
+                opened, seq, *_ = await alice.send(vol.open_session("rw", nonce(step)))
             assert opened == sid + step
             assert await commit(alice, opened, seq) == (True,)
 
@@ -123,31 +128,39 @@ async def test_only_the_owner_of_a_lease_uses_its_epoch_and_logs_its_intents():
         for node in c.nodes.values():
             node.node.witness._size = 512 << 10
         alice, bob = user(c, "alice"), user(c, "bob")
-        other, *_ = await bob.ask("vol.open", VOLUME, "rw", nonce("b"), "")
-        sid, *_ = await alice.ask("vol.open", VOLUME, "rw", NONCE, "")
+        other, *_ = await bob.send(vol.open_session("rw", nonce("b")))
+        sid, *_ = await alice.send(vol.open_session("rw", NONCE))
         await trio.sleep(60)
-        epoch, seq, *_ = await alice.ask("vol.delegate", VOLUME, sid)
+        epoch, seq, *_ = await alice.send(vol.request_lease(sid))
         for node in c.nodes:
             generation, *_ = await alice.call(node, "intent.open", VOLUME, epoch)
-            intent = VOLUME, node, generation, 0, 1, 0, pack([put(5)])
+            intent = vol.request(
+                "intent.log",
+                node=node,
+                generation=generation,
+                after=0,
+                upto=1,
+                journaled=0,
+                effects=pack([put(5)]),
+            )
             with pytest.raises(Forbidden, match="belongs to another user"):
                 await bob.call(node, "intent.open", VOLUME, epoch)
             with pytest.raises(Busy, match="not open for this user"):
-                await bob.call(node, "intent.log", *intent)
-            await alice.call(node, "intent.log", *intent)
+                await bob.send_to(node, intent)
+            await alice.send_to(node, intent)
         with pytest.raises(Fenced):
-            await bob.ask("vol.commit", VOLUME, other, 1, seq, seq, (txn([put(6)]),), 0, epoch)
-        await bob.ask("vol.return", VOLUME, other, epoch)
-        assert (await alice.ask("vol.delegate", VOLUME, sid))[0] == epoch
+            await bob.send(vol.commit(other, txn(put(6)), no=1, base=seq, epoch=epoch))
+        await bob.send(vol.return_lease(other, epoch=epoch))
+        assert (await alice.send(vol.request_lease(sid))).epoch == epoch
 
 
 async def test_a_writing_session_without_an_owner_is_closed_to_readers_only():
     async with cluster() as c:
-        old_node = RawVolumeClient(c, "release 0.3")
-        sid, seq, *_ = await old_node.ask("vol.open", VOLUME, "rw", NONCE, "mount", 1)
+        old_node = ScriptClient(c, "release 0.3")
+        sid, seq, *_ = await old_node.send(vol.open_session("rw", NONCE, name="mount", hops=1))
         for node in c.nodes:
             with pytest.raises(Forbidden):
-                await user(c, "bob", writes=False).call(node, "vol.close", VOLUME, sid)
+                await user(c, "bob", writes=False).send_to(node, vol.close(sid))
         assert await commit(user(c, "alice"), sid, seq) == (True,)
 
 
@@ -160,9 +173,9 @@ async def test_requests_of_users_reach_a_leader_of_an_older_release(monkeypatch)
     )
     async with cluster() as c:
         alice = user(c, "alice")
-        sid, seq, *_ = await alice.ask("vol.open", VOLUME, "rw", NONCE, "x" * 256)
+        sid, seq, *_ = await alice.send(vol.open_session("rw", NONCE, name="x" * 256))
         for node in c.nodes:
-            assert (await alice.call(node, "vol.watch", VOLUME, sid, seq, 0.0))[0] == seq
+            assert (await alice.send_to(node, vol.watch(sid, have=seq, wait=0.0))).seq == seq
 
 
 @pytest.mark.parametrize(("identity", "owner"), [("user root/0a", "root"), ("uid 0", "")])

@@ -15,19 +15,22 @@ from dfs.client.session.session import open_session
 from dfs.errors import FsError, InvalidArgument
 from dfs.metadata.leader import users
 from dfs.metadata.leader.users import check_user
-from dfs.testing.clusters.metadata_cluster import RawVolumeClient, nonce
+from dfs.testing.clusters.metadata_cluster import nonce
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import items
-from dfs.volume.effects import ADD, DELETE, DELETE_RANGE, PATCH, PUT, SET
+from dfs.volume.effects import ADD, DELETE, DELETE_RANGE, PUT, SET
 from dfs.volume.items import REG
-from tests.unit.metadata.leader.routed_cluster import VOLUME, cluster, put, txn
+from tests.support.protocol import vol
+from tests.support.protocol.changes import patch, put, txn
+from tests.support.protocol.vol import VOLUME, ScriptClient
+from tests.unit.metadata.leader.routed_cluster import cluster
 
 ALICE = Grants(b"k1", volumes={VOLUME: ("v", True)})
 QUOTA = PUT, items.QUOTA_KEY, items.encode_quota(0, 0)
 
 
 def alice_at(made, name="alice"):
-    client = RawVolumeClient(made, name)
+    client = ScriptClient(made, name)
     client.endpoint.grants = ALICE
     return client
 
@@ -46,17 +49,21 @@ def alice_at(made, name="alice"):
 )
 def test_only_operators_may_change_settings(effect):
     with pytest.raises(InvalidArgument):
-        check_user((txn([put(5)]), txn([put(6), effect])))
+        check_user((txn(put(5)), txn(put(6), effect)))
 
 
 def test_users_may_make_the_necessary_changes_to_protected_items():
     orphan = items.orphan_key(7)
     check_user(
         (
-            txn([(PATCH, items.USAGE_KEY, ((1, ADD, -5), (2, ADD, 1)))]),
-            txn([(PUT, items.USAGE_KEY, items.encode_usage(0, 1))]),
-            txn([(PUT, orphan, items.ORPHAN_VALUE), (DELETE, orphan)]),
-            txn([(PUT, items.SECRET_KEY, items.encode_secret(b"s", 15, b"k"))]),
+            txn(
+                patch(
+                    items.USAGE_KEY, (items.F_USAGE_BYTES, ADD, -5), (items.F_USAGE_INODES, ADD, 1)
+                )
+            ),
+            txn((PUT, items.USAGE_KEY, items.encode_usage(0, 1))),
+            txn((PUT, orphan, items.ORPHAN_VALUE), (DELETE, orphan)),
+            txn((PUT, items.SECRET_KEY, items.encode_secret(b"s", 15, b"k"))),
         )
     )
 
@@ -74,11 +81,11 @@ def test_a_closed_volume_takes_deletions_and_nothing_new(monkeypatch):
     key, closed = items.inode_key(5), users.DeleteOnlyVolume("it is full")
     extents = items.group(5, items.EXTENT)
     removed = PUT, items.orphan_key(5), items.ORPHAN_VALUE
-    used = PATCH, items.USAGE_KEY, ((2, ADD, -1),)
+    used = patch(items.USAGE_KEY, (items.F_USAGE_INODES, ADD, -1))
     check_user(
         (
-            txn([(DELETE, key), (DELETE_RANGE, extents, items.group_end(extents)), used]),
-            txn([(PATCH, key, ((items.F_MODE, SET, 0),)), removed, removed]),
+            txn((DELETE, key), (DELETE_RANGE, extents, items.group_end(extents)), used),
+            txn(patch(key, (items.F_MODE, SET, 0)), removed, removed),
         ),
         closed,
     )
@@ -91,27 +98,27 @@ def test_a_closed_volume_takes_deletions_and_nothing_new(monkeypatch):
         removed,
     ):
         with pytest.raises(InvalidArgument, match="it is full") as caught:
-            check_user((txn([(DELETE, key), effect]),), closed)
+            check_user((txn((DELETE, key), effect),), closed)
         assert caught.value.details == (errno.EDQUOT,)
 
 
 async def test_a_user_is_identified_through_any_replica():
     async with cluster() as c:
-        alice, operator = alice_at(c), RawVolumeClient(c, "operator")
+        alice, operator = alice_at(c), ScriptClient(c, "operator")
         for replica in c.map().volume_replicas(VOLUME):  # one serves, the others forward
             name = f"s{replica}"
-            sid, seq, *_ = await alice.ask("vol.open", VOLUME, "rw", nonce(name), name)
-            args = VOLUME, sid, 1, seq, seq, (txn([put(replica), QUOTA]),), 0
+            sid, seq, *_ = await alice.send(vol.open_session("rw", nonce(name), name=name))
+            request = vol.commit(sid, txn(put(replica), QUOTA), no=1, base=seq)
             with pytest.raises(InvalidArgument, match="only operators can set the quota"):
-                await alice.call(replica, "vol.commit", *args)
-            assert (await operator.call(replica, "vol.commit", *args))[2] == (True,)
+                await alice.send_to(replica, request)
+            assert (await operator.send_to(replica, request)).verdicts == (True,)
 
 
 async def test_a_volume_is_closed_to_users_alone_until_it_is_open_again():
     async with cluster() as c:
-        alice, operator = alice_at(c), RawVolumeClient(c, "operator")
+        alice, operator = alice_at(c), ScriptClient(c, "operator")
         replicas = c.map().volume_replicas(VOLUME)
-        sid, seq, *_ = await alice.ask("vol.open", VOLUME, "rw", nonce("a"), "a")
+        sid, seq, *_ = await alice.send(vol.open_session("rw", nonce("a"), name="a"))
 
         async def close(*volumes):
             for replica in replicas:
@@ -119,14 +126,14 @@ async def test_a_volume_is_closed_to_users_alone_until_it_is_open_again():
 
         await close((VOLUME, "over its quota"), (b"w" * 16, "this too"))
         for replica in replicas:
-            args = VOLUME, sid, 1, seq, seq, (txn([put(5)]),), 0
+            request = vol.commit(sid, txn(put(5)), no=1, base=seq)
             with pytest.raises(InvalidArgument, match="over its quota"):
-                await alice.call(replica, "vol.commit", *args)
-        gone = VOLUME, sid, 1, seq, seq, (txn([(DELETE, items.inode_key(5))]),), 0
-        assert (await alice.ask("vol.commit", *gone))[2] == (True,)
+                await alice.send_to(replica, request)
+        request = vol.commit(sid, txn((DELETE, items.inode_key(5))), no=1, base=seq)
+        assert (await alice.send(request)).verdicts == (True,)
         await close((b"w" * 16, "this too"))
-        args = VOLUME, sid, 2, seq, seq, (txn([put(5)]),), 0
-        assert (await alice.ask("vol.commit", *args))[2] == (True,)
+        request = vol.commit(sid, txn(put(5)), no=2, base=seq)
+        assert (await alice.send(request)).verdicts == (True,)
 
 
 async def test_a_lone_user_works_normally():
