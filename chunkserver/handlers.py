@@ -22,13 +22,13 @@ from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, partition_of
 from dfs.base.ids import WHOLE, index_of, scheme_of
 from dfs.chunks import format as chunks
 from dfs.chunkserver.accounts import UserAccounts
-from dfs.chunkserver.catchup import CatchUp
-from dfs.chunkserver.handover import HandOver
-from dfs.chunkserver.peers import ChunkPeers
-from dfs.chunkserver.repair import Repair
-from dfs.chunkserver.segments import SegmentStore, allocate_record
+from dfs.chunkserver.replication.catchup import CatchUp
+from dfs.chunkserver.replication.handover import HandOver
+from dfs.chunkserver.replication.peers import ChunkPeers
+from dfs.chunkserver.replication.repair import Repair
+from dfs.chunkserver.store.segments import SegmentStore, allocate_record
+from dfs.cluster.changes.joint_quorum import ChunkProgress
 from dfs.cluster.chunk_replicas import replicas_of
-from dfs.cluster.joint_quorum import ChunkProgress
 from dfs.cluster.map import CHUNK
 from dfs.daemon.arrivals import ArrivalLog
 from dfs.daemon.gc_cycle import GcCycleKeeper

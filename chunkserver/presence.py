@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from dfs.chunkserver.catchup import CatchUp
+from dfs.chunkserver.replication.catchup import CatchUp
 from dfs.cluster.map import CHUNK
 from dfs.daemon import membership
 from dfs.env import Env

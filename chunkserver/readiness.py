@@ -12,12 +12,12 @@ import logging
 import trio
 
 from dfs.base.backoff import backoff
-from dfs.chunkserver.catchup import CatchUp
-from dfs.chunkserver.index import ChunkIndex
-from dfs.chunkserver.peers import ChunkPeers
+from dfs.chunkserver.replication.catchup import CatchUp
+from dfs.chunkserver.replication.peers import ChunkPeers
+from dfs.chunkserver.store.index import ChunkIndex
 from dfs.cluster.availability import Availability
+from dfs.cluster.changes.newcomers import joining_obstacle
 from dfs.cluster.map import CHUNK
-from dfs.cluster.newcomers import joining_obstacle
 from dfs.daemon.workers import RUNNING
 from dfs.env import Disk
 from dfs.errors import DfsError

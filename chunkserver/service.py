@@ -1,7 +1,7 @@
 """`ChunkNode`, which assembles a chunkserver from its parts and runs them.
 
-`handlers.py` serves the writes and reads, `segments.py` stores the chunks, and `status.py` reports
-the state.
+`handlers.py` serves the writes and reads, `store/segments.py` stores the chunks, and `status.py`
+reports the state.
 """
 
 import logging
@@ -12,23 +12,23 @@ import trio
 from dfs.auth.grants import status_for
 from dfs.chunkserver.accounts import UserAccounts
 from dfs.chunkserver.boot import ChunkBoot
-from dfs.chunkserver.catchup import CatchUp
-from dfs.chunkserver.compaction import Compaction
-from dfs.chunkserver.corruptions import CorruptionLog
 from dfs.chunkserver.handlers import ChunkHandlers
-from dfs.chunkserver.handover import HandOver
 from dfs.chunkserver.metrics import measure
-from dfs.chunkserver.peers import ChunkPeers
 from dfs.chunkserver.presence import ChunkPresence
 from dfs.chunkserver.readiness import ChunkReadiness
-from dfs.chunkserver.rebuild import FragmentRebuilder
-from dfs.chunkserver.repair import Repair
-from dfs.chunkserver.scrub import Scrub
-from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore
+from dfs.chunkserver.replication.catchup import CatchUp
+from dfs.chunkserver.replication.handover import HandOver
+from dfs.chunkserver.replication.peers import ChunkPeers
+from dfs.chunkserver.replication.rebuild import FragmentRebuilder
+from dfs.chunkserver.replication.repair import Repair
+from dfs.chunkserver.replication.scrub import Scrub
+from dfs.chunkserver.replication.transfers import RepairRate
 from dfs.chunkserver.settings import SettingsPoller
 from dfs.chunkserver.short_circuit import ShortCircuitServer
 from dfs.chunkserver.status import ROLE, ChunkserverStatus
-from dfs.chunkserver.transfers import RepairRate
+from dfs.chunkserver.store.compaction import Compaction
+from dfs.chunkserver.store.corruptions import CorruptionLog
+from dfs.chunkserver.store.segments import ChunkStoreOptions, SegmentStore
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.daemon import credential_rollout
 from dfs.daemon.arrivals import ArrivalLog

@@ -10,7 +10,7 @@ from dfs.cluster.settings import KEY, ClusterSettings, decode
 from dfs.env import Rpc
 from dfs.errors import DfsError
 from dfs.rpc.cluster_keys import read_or_stale
-from dfs.system.beat import round_to_beat
+from dfs.system.scheduling.beat import round_to_beat
 
 log = logging.getLogger(__name__)
 

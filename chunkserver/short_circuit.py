@@ -12,7 +12,7 @@ import contextlib
 import os
 from typing import Any
 
-from dfs.chunkserver.open_segments import segment_name
+from dfs.chunkserver.store.open_segments import segment_name
 from dfs.disk.real import RealDisk, translate
 from dfs.env import Env, Handler, Reply, RequestContext
 from dfs.rpc.descriptors import DescriptorServer, boot_id

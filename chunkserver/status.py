@@ -6,13 +6,13 @@ from typing import Any
 
 from dfs.base.ids import whole_id
 from dfs.chunkserver.accounts import UserAccounts
-from dfs.chunkserver.catchup import CatchUp
-from dfs.chunkserver.handover import HandOver
-from dfs.chunkserver.peers import ChunkPeers
-from dfs.chunkserver.rebuild import FragmentRebuilder
-from dfs.chunkserver.repair import Repair
-from dfs.chunkserver.scrub import Scrub
-from dfs.chunkserver.segments import SegmentStore
+from dfs.chunkserver.replication.catchup import CatchUp
+from dfs.chunkserver.replication.handover import HandOver
+from dfs.chunkserver.replication.peers import ChunkPeers
+from dfs.chunkserver.replication.rebuild import FragmentRebuilder
+from dfs.chunkserver.replication.repair import Repair
+from dfs.chunkserver.replication.scrub import Scrub
+from dfs.chunkserver.store.segments import SegmentStore
 from dfs.daemon import credential_rollout
 from dfs.daemon.health import Health
 from dfs.daemon.workers import Worker, lines

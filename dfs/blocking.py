@@ -25,7 +25,7 @@ from dfs.client.opening import open_volume as open_async
 from dfs.client.posix.attributes import Attr
 from dfs.client.volume import BLOCK, Path, Volume
 from dfs.system.contexts import ClusterChoice
-from dfs.system.trio_thread import TrioThread
+from dfs.system.scheduling.trio_thread import TrioThread
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -3,7 +3,7 @@
 import sys
 
 from dfs.system.interrupt import QuietInterrupt
-from dfs.system.python_gc import tune_for_startup
+from dfs.system.memory.python_gc import tune_for_startup
 
 
 def main() -> int:

@@ -5,13 +5,13 @@ from collections.abc import Callable
 
 import trio
 
-from dfs.admin.conflict_sessions import ConflictReport
-from dfs.admin.fence_note import FenceNote
 from dfs.client.filesystem import FileSystem
 from dfs.client.session.session import open_session
 from dfs.errors import DfsError, Forbidden, NotFound
-from dfs.system.mountinfo import mounts_at
+from dfs.mounts.conflict_sessions import ConflictReport
+from dfs.mounts.fence_note import FenceNote
 from dfs.system.systemd import notify, status
+from dfs.system.vfs.mountinfo import mounts_at
 
 log = logging.getLogger(__name__)
 

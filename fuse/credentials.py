@@ -11,7 +11,7 @@ from typing import NamedTuple
 from dfs.client.posix import acl
 from dfs.client.posix.permissions import FilePermissions
 from dfs.fuse.callers import UNKNOWN, Requester, read_proc, status_field
-from dfs.system.idmapped_mounts import KernelIdMap, KernelIdMaps
+from dfs.system.vfs.idmapped_mounts import KernelIdMap, KernelIdMaps
 
 READS_ALL = 1 << 1 | 1 << 2  # CAP_DAC_OVERRIDE and CAP_DAC_READ_SEARCH
 _ALL_IDS = KernelIdMap(((0, 0, UNKNOWN),))

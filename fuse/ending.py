@@ -11,15 +11,15 @@ from math import inf
 
 import trio
 
-from dfs.admin.local_waits import move_on_at_expiry
 from dfs.client.filesystem import FileSystem
-from dfs.client.outages import DEADLINE
+from dfs.client.hard.outages import DEADLINE
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.survive.supervisor import is_disconnected
 from dfs.fuse.transport import FuseTransport
 from dfs.fuse.writeback import write_back
+from dfs.mounts.local_waits import move_on_at_expiry
 from dfs.system.progress import Pids, ProgressDeadline, SoftTimeout
 from dfs.system.shutdown_phase import (
     POLL,
@@ -29,7 +29,7 @@ from dfs.system.shutdown_phase import (
     must_outlive_programs,
 )
 from dfs.system.systemd import STOPPING, notify
-from dfs.volume.evictions import self_eviction
+from dfs.volume.grants.evictions import self_eviction
 
 log = logging.getLogger(__name__)
 

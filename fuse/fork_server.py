@@ -20,7 +20,7 @@ from dfs.fuse import program
 from dfs.fuse.survive.forked_supervisor import ForkedSupervisor
 from dfs.system.command_line import set_command_line
 from dfs.system.forks import fork
-from dfs.system.shared_heap import prepare_for_forks
+from dfs.system.memory.shared_heap import prepare_for_forks
 
 MAX_REQUEST = 1 << 18  # bytes; more than a socket accepts in one message
 

@@ -16,7 +16,7 @@ from typing import TypeVar
 
 import trio
 
-from dfs.client.outages import DEADLINE
+from dfs.client.hard.outages import DEADLINE
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.callers import read_proc, status_field
 

@@ -14,8 +14,6 @@ from urllib.parse import quote
 
 import trio
 
-from dfs.admin.local_daemons import LocalDaemons
-from dfs.admin.local_waits import sampled_deadline
 from dfs.base.formatting import printable
 from dfs.base.idmap import IDENTITY, IdMap
 from dfs.base.ids import ROOT_INO
@@ -48,10 +46,12 @@ from dfs.fuse.protocol import InitFeature
 from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.survive.supervisor import is_disconnected
 from dfs.fuse.transport import KERNEL, FuseTransport, default_transport
+from dfs.mounts.local_daemons import LocalDaemons
+from dfs.mounts.local_waits import sampled_deadline
 from dfs.system.extras import extra_advice
-from dfs.system.mountinfo import mounts_at
+from dfs.system.memory.python_gc import freeze_startup_objects
 from dfs.system.progress import SoftTimeout
-from dfs.system.python_gc import freeze_startup_objects
+from dfs.system.vfs.mountinfo import mounts_at
 
 log = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ TIDY_TIMEOUT = 10.0  # seconds for cleanup that is optional or that other client
 
 @dataclass(frozen=True, slots=True)
 class MountOptions:
-    """The settings of one mount, parsed from the options in `dfs.admin.mount_options`."""
+    """The settings of one mount, parsed from the options in `dfs.mounts.mount_options`."""
 
     mountpoint: str  # without symbolic links
     volume: str

@@ -20,11 +20,11 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.admin.mounts import fence_at, fenced_processes
+from dfs.admin.mounting.mounts import fence_at, fenced_processes
 from dfs.errors import ConfigError
 from dfs.fuse.kernel.mounting import unmount
 from dfs.mountservice import mountcalls
-from dfs.system.mountinfo import mounts_at
+from dfs.system.vfs.mountinfo import mounts_at
 
 log = logging.getLogger(__name__)
 

@@ -11,19 +11,14 @@ from typing import Any
 
 import trio
 
-from dfs.admin.client_note import continue_noted_client, keep_client_note
-from dfs.admin.eviction_note import note_eviction
-from dfs.admin.local_waits import entered_under_load
-from dfs.admin.mount_options import MOUNT_OPTIONS, find_conflict, parse_cache_size
-from dfs.admin.mount_outcome import UNFINISHED, MountOutcome
 from dfs.base.idmap import IdMap, parse_anonymous
-from dfs.client.data.recode import recoding
+from dfs.client.data.rewriting.recode import recoding
 from dfs.client.diagnosis import reached
 from dfs.client.diskcache.directory import CacheDirectory
 from dfs.client.filesystem import Caller, FileSystem
+from dfs.client.hard.outages import OUTAGE_ERRORS
 from dfs.client.history.browsing import BrowsingFileSystem
 from dfs.client.opening import open_volume
-from dfs.client.outages import OUTAGE_ERRORS
 from dfs.client.reintegration.crash import AfterConflict
 from dfs.client.session.session import DEADLINE
 from dfs.daemon.metrics import parse_listen
@@ -41,16 +36,21 @@ from dfs.fuse.survive.spares import SupervisorHandoff, wait_until_called
 from dfs.fuse.survive.supervisor import EVICTED, UNAVAILABLE
 from dfs.fuse.survive.takeover import check_volume, request_release
 from dfs.fuse.transport import KERNEL, default_transport
-from dfs.system import timeslice
-from dfs.system.allocator import trim_heap_periodically, tune_allocator
-from dfs.system.fuse_support import check_system
+from dfs.mounts.client_note import continue_noted_client, keep_client_note
+from dfs.mounts.eviction_note import note_eviction
+from dfs.mounts.local_waits import entered_under_load
+from dfs.mounts.mount_options import MOUNT_OPTIONS, find_conflict, parse_cache_size
+from dfs.mounts.mount_outcome import UNFINISHED, MountOutcome
 from dfs.system.interrupt import is_interrupt
 from dfs.system.log_level import allow_log_level_changes
 from dfs.system.logs import start_logging
-from dfs.system.poller import current_poller
+from dfs.system.memory.allocator import trim_heap_periodically, tune_allocator
+from dfs.system.scheduling import timeslice
+from dfs.system.scheduling.poller import current_poller
 from dfs.system.systemd import READY, notify, status
 from dfs.system.usertext import trim_environment
-from dfs.volume.evictions import eviction_behind
+from dfs.system.vfs.fuse_support import check_system
+from dfs.volume.grants.evictions import eviction_behind
 
 log = logging.getLogger("fuse")
 

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from dfs.fuse.processes.visitor import run_visitor
-from dfs.system.mountinfo import KIND, mounts_at
+from dfs.system.vfs.mountinfo import KIND, mounts_at
 
 log = logging.getLogger(__name__)
 

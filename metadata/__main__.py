@@ -1,7 +1,7 @@
 """`python -m metadata`: the metadata daemon of a node."""
 
 from dfs.system.interrupt import QuietInterrupt
-from dfs.system.python_gc import tune_for_startup
+from dfs.system.memory.python_gc import tune_for_startup
 
 if __name__ == "__main__":
     with QuietInterrupt():

@@ -8,7 +8,7 @@ from dfs.client.registry import SEALED_KEY
 from dfs.client.session.session import open_session
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError
-from dfs.metadata.leader.exclusion import YIELDING_SESSION
+from dfs.metadata.leader.clients.exclusion import YIELDING_SESSION
 from dfs.metadata.recode_job import require_yielding_sessions
 
 log = logging.getLogger(__name__)

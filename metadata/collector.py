@@ -19,7 +19,7 @@ from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import DfsError, DiskFull
 from dfs.metadata.gc_database import FILE, MIN_FREE, DatabasePlace
 from dfs.metadata.leader.routing import VolumeDispatcher
-from dfs.system.beat import round_to_beat
+from dfs.system.scheduling.beat import round_to_beat
 
 CYCLE_INTERVAL = 60.0  # seconds between cycles
 NEED = (

@@ -7,7 +7,7 @@ from dfs.cluster.keyspaces import STRICT
 from dfs.cluster.map import ClusterMap
 from dfs.daemon.job_host import JobHost
 from dfs.env import Env
-from dfs.metadata.kv.ledger import KeyspaceLedger
+from dfs.metadata.kv.keyspaces.ledger import KeyspaceLedger
 from dfs.metadata.leader.routing import VolumeDispatcher
 
 JOB = "dfs.metadata.expiry_job:expire"

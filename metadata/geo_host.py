@@ -1,7 +1,7 @@
 """The `geo` worker, which hosts the geo-replication process and serves its reports.
 
 The process (`geo_job.py`) runs on the leader of the system volume, and only while a volume has
-mirrors or sites. `dfs/client/geo/README.md` has the design.
+mirrors or sites. `dfs/geo/README.md` has the design.
 """
 
 from collections.abc import Callable

@@ -10,10 +10,10 @@ import trio
 
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.connect import Cluster, ClusterRef, connect
-from dfs.client.geo.replicator import ClusterAccess
-from dfs.client.geo.worker import run_worker
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Unreachable
+from dfs.geo.replicator import ClusterAccess
+from dfs.geo.worker import run_worker
 from dfs.system import linux
 from dfs.system.log_level import configure_log_level
 
@@ -50,7 +50,7 @@ def _chunks(cluster: Cluster, params: Mapping[str, Any]) -> ChunkClient:
 
 async def replicate(map_bytes: bytes, number: int) -> None:
     """Run the worker for the metadata node `number`, until no volume has links."""
-    configure_log_level(logging.INFO, "dfs.client.geo")
+    configure_log_level(logging.INFO, "dfs.geo")
     known = ClusterMap.decode(map_bytes)
     address = known.address(METADATA, number)
     async with connect(ClusterRef((address,), known.cluster_id), name="geo-replication") as cluster:

@@ -12,7 +12,7 @@ from dfs.monitor.loss_audit import LossAudit
 from dfs.monitor.poller import ClusterMonitor
 from dfs.monitor.report import VolumeSummary
 from dfs.system.log_level import configure_log_level
-from dfs.system.python_gc import freeze_startup_objects
+from dfs.system.memory.python_gc import freeze_startup_objects
 
 log = logging.getLogger(__name__)
 

@@ -36,10 +36,10 @@ from dfs.metadata.intents.ring import RING_SIZE
 from dfs.metadata.intents.witness import Witness
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.kv.actors import ACTORS_ROW
+from dfs.metadata.kv.keyspaces.sweep import KeyspaceSweep
 from dfs.metadata.kv.replica import Request
 from dfs.metadata.kv.service import KvService
-from dfs.metadata.kv.sweep import KeyspaceSweep
-from dfs.metadata.leader.checkpoint import process_builder
+from dfs.metadata.leader.checkpoints.checkpoint import process_builder
 from dfs.metadata.leader.routing import TreeBuilder, VolumeDispatcher
 from dfs.metadata.loops import life_loops, loops
 from dfs.metadata.maps.boot import BootGuard

@@ -8,8 +8,8 @@ It waits neither for peers that are down nor for their readiness, so a cluster c
 import trio
 
 from dfs.base.backoff import backoff
+from dfs.cluster.changes.newcomers import joining_obstacle
 from dfs.cluster.map import METADATA
-from dfs.cluster.newcomers import joining_obstacle
 from dfs.env import Rpc
 from dfs.errors import Busy, DfsError
 from dfs.metadata.digests import TABLES

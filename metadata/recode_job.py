@@ -1,4 +1,7 @@
-"""The process that erasure-codes what was replicated in an outage (`dfs.client.data.recode`)."""
+"""The process that erasure-codes what was replicated in an outage.
+
+See `dfs.client.data.rewriting.recode`.
+"""
 
 import logging
 from functools import partial
@@ -9,16 +12,16 @@ from dfs.base.ids import Scheme, scheme_in
 from dfs.client.chunks.client import ChunkClient, Offload
 from dfs.client.connect import Cluster, ClusterRef, connect
 from dfs.client.data.contents import FileContents
-from dfs.client.data.recode import TIMEOUT, FallbackScan, run_paced
-from dfs.client.data.recopy import ExtentToRecopy, recopy_extents
-from dfs.client.links import is_mirror
+from dfs.client.data.rewriting.recode import TIMEOUT, FallbackScan, run_paced
+from dfs.client.data.rewriting.recopy import ExtentToRecopy, recopy_extents
 from dfs.client.posix.namespace import Namespace
 from dfs.client.registry import CREATED, VolumeInfo, list_volumes
-from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.session.session import open_session
+from dfs.client.volumes.links import is_mirror
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Busy, DeadlineExceeded, DfsError, InUse, Unreachable
-from dfs.metadata.leader.exclusion import YIELDING_SESSION
+from dfs.metadata.leader.clients.exclusion import YIELDING_SESSION
 from dfs.volume.entries import JOURNALED
 
 log = logging.getLogger(__name__)

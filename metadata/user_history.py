@@ -3,9 +3,9 @@
 A replica of the system volume opens a session on it for one request, and reads or changes only the
 rows of the volume that the request names. `dfs.auth.grants` has checked the right to that volume.
 
-A user's pin has the form of `dfs.client.pins`, so the collector removes it when it has expired. It
-can be made or extended only while history or a snapshot retains its tree. A user can therefore keep
-deleted data for `PIN_LIFETIME` at most.
+A user's pin has the form of `dfs.client.history.pins`, so the collector removes it when it has
+expired. It can be made or extended only while history or a snapshot retains its tree. A user can
+therefore keep deleted data for `PIN_LIFETIME` at most.
 """
 
 import logging
@@ -23,7 +23,7 @@ from dfs.env import Deferred, Env, Handler, Reply, RequestContext
 from dfs.errors import Busy, DfsError, InvalidArgument, NotFound
 from dfs.metadata.leader.routing import VolumeDispatcher
 from dfs.rpc.blobs import BlobClient
-from dfs.system.future import ResultWaiter
+from dfs.system.scheduling.future import ResultWaiter
 from dfs.volume import entries
 from dfs.volume.view import Missing, NodeCache, Txn, View
 

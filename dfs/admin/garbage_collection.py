@@ -9,7 +9,7 @@ from dfs.client.diagnosis import grouped, reason
 from dfs.client.opening import open_volume, registry
 from dfs.client.paths import path_of
 from dfs.client.registry import CREATED
-from dfs.client.usage import usages
+from dfs.client.volumes.usage import usages
 from dfs.daemon.workers import PAUSED
 from dfs.errors import HOW_TO_START, DfsError, Forbidden, InvalidArgument, NoQuorum, UnknownMethod
 from dfs.rpc.hedging import all_answers

@@ -1,15 +1,15 @@
 """Links volumes of two clusters, together with the users through which they read each other."""
 
-from dfs.admin.users import UserAdmin, request_credential
+from dfs.admin.access.users import UserAdmin, request_credential
 from dfs.client.connect import Cluster
-from dfs.client.geo import linking
-from dfs.client.geo.control import require_site
-from dfs.client.geo.linking import LinkEnd, choose_peer
-from dfs.client.geo.settings import require_links
-from dfs.client.links import VolumeLinks
 from dfs.client.opening import TIMEOUT
 from dfs.client.registry import Registry, VolumeInfo
+from dfs.client.volumes.links import VolumeLinks
 from dfs.errors import AlreadyExists, ConfigError
+from dfs.geo import linking
+from dfs.geo.control import require_site
+from dfs.geo.linking import LinkEnd, choose_peer
+from dfs.geo.settings import require_links
 from dfs.wire.geo_report import MIRROR, SITE, SOURCE
 
 
@@ -30,7 +30,7 @@ async def _issue(cluster: Cluster, info: VolumeInfo, peer: str) -> bytes:
 async def add_peer(
     here: LinkEnd, there: LinkEnd, role: str, *, overwrite: bool = False
 ) -> VolumeLinks:
-    """Create a site or mirror; see `dfs.client.geo.linking.add_peer`."""
+    """Create a site or mirror; see `dfs.geo.linking.add_peer`."""
     for which, end in (("this cluster", here), ("the other cluster", there)):
         try:  # before anything is created
             await request_credential(end.volumes.cluster, "auth.certify", "geo/00", TIMEOUT)

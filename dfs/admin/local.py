@@ -29,9 +29,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from dfs.admin.disk_paths import check_contents, check_distinct, link_disk
-from dfs.admin.node_credentials import issue_all
-from dfs.admin.sharedfile import replace_file
+from dfs.admin.access.node_credentials import issue_all
+from dfs.admin.storage.disk_paths import check_contents, check_distinct, link_disk
 from dfs.auth.authority import FILE as AUTHORITY
 from dfs.auth.credentials import FILE as CREDENTIAL
 from dfs.cluster.address import is_local
@@ -44,15 +43,16 @@ from dfs.daemon.datadir import (
     format_directory,
     read_map,
 )
+from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError, DfsError
 from dfs.system import linux
 from dfs.system.command_line import command_line
 from dfs.system.configfile import FILE as CONFIG
 from dfs.system.configfile import VARIABLE
 from dfs.system.logs import LOG_VARIABLE
-from dfs.system.mountinfo import KIND, canonical, mounts
 from dfs.system.progress import Pids, ProgressDeadline, SoftTimeout, lock_holders, with_descendants
 from dfs.system.systemd import VARIABLES as NOT_PASSED  # they address our own supervisor
+from dfs.system.vfs.mountinfo import KIND, canonical, mounts
 
 log = logging.getLogger(__name__)
 

@@ -4,14 +4,14 @@ from pathlib import Path
 
 import trio
 
-from dfs.admin.mounts import servers_of, serving
+from dfs.admin.mounting.mounts import servers_of, serving
 from dfs.admin.node_queries import named_nodes
 from dfs.admin.nodes import reach
 from dfs.base.clock import SystemClock
 from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import ConfigError, DfsError, UnknownMethod
 from dfs.system.log_level import change_log_level
-from dfs.system.mountinfo import canonical
+from dfs.system.vfs.mountinfo import canonical
 
 TIMEOUT = 10.0  # seconds for a daemon to answer; one that is being debugged may be slow
 

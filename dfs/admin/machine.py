@@ -12,8 +12,8 @@ from pathlib import Path
 
 import trio
 
-from dfs.admin.mount_points import fstab_mount_points, try_to_protect
-from dfs.admin.sharedfile import replace_file
+from dfs.admin.mounting.mount_points import fstab_mount_points, try_to_protect
+from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError, DfsError
 from dfs.system.configfile import FILE as CONFIG
 

@@ -13,8 +13,7 @@ from pathlib import Path
 import trio
 
 from dfs.admin.local import ClusterDir, ManagedProcess, stop
-from dfs.admin.local_waits import move_on_at_expiry, until_deadline
-from dfs.admin.mount_users import is_stopped
+from dfs.admin.mounting.unmount import unmount_all
 from dfs.admin.nodes import (
     bootstrap,
     endpoint,
@@ -24,7 +23,6 @@ from dfs.admin.nodes import (
     wait_until_serving,
     waits_for_others,
 )
-from dfs.admin.unmount import unmount_all
 from dfs.base.formatting import count
 from dfs.client.diagnosis import reason
 from dfs.cluster.disks import disks_of, owner_of
@@ -32,6 +30,8 @@ from dfs.cluster.map import METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.daemon.datadir import AMNESIA
 from dfs.env import Rpc
 from dfs.errors import LOST_DISK, MUST_NOT_VOTE, ConfigError, DfsError, Unreachable
+from dfs.mounts.local_waits import move_on_at_expiry, until_deadline
+from dfs.mounts.mount_users import is_stopped
 from dfs.system import linux
 from dfs.system.progress import ProgressDeadline, SoftTimeout
 

@@ -19,10 +19,9 @@ from collections.abc import Callable, Iterable
 from functools import cache
 from pathlib import Path
 
-from dfs.admin.mount_users import describe_process, loop_devices, pids, using_processes
-from dfs.admin.mounts import mount_point
+from dfs.admin.mounting.mounts import mount_point
+from dfs.mounts.mount_users import describe_process, loop_devices, pids, using_processes
 from dfs.system.command_line import command_line
-from dfs.system.mountinfo import KIND, mounts
 from dfs.system.shutdown_phase import (
     LINK,
     POLL,
@@ -32,6 +31,7 @@ from dfs.system.shutdown_phase import (
     publish_phase,
     systemctl,
 )
+from dfs.system.vfs.mountinfo import KIND, mounts
 
 log = logging.getLogger(__name__)
 

@@ -6,17 +6,17 @@ from typing import Any
 
 import trio
 
-from dfs.admin.members import change_blockers, describe_transition
+from dfs.admin.membership.members import change_blockers, describe_transition
 from dfs.admin.nodes import partitions_without_quorum, reach, statuses
-from dfs.admin.schemes import scheme_states
-from dfs.admin.usable_space import usable_space
+from dfs.admin.storage.schemes import scheme_states
+from dfs.admin.storage.usable_space import usable_space
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.capacity import is_full
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reason
 from dfs.client.opening import registry
 from dfs.client.registry import CREATED
-from dfs.client.usage import survey
+from dfs.client.volumes.usage import survey
 from dfs.cluster.address import is_local
 from dfs.cluster.availability import Availability
 from dfs.cluster.disks import owner_of

@@ -8,7 +8,7 @@ import os
 import sys
 
 from dfs.system.interrupt import QuietInterrupt
-from dfs.system.python_gc import tune_for_startup
+from dfs.system.memory.python_gc import tune_for_startup
 
 
 def main(argv: list[str] | None = None) -> None:

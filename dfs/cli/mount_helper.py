@@ -16,15 +16,14 @@ from pathlib import Path
 
 import click
 
-from dfs.admin.fstab import to_flags
-from dfs.admin.mount_points import BY_USERS, fstab_mount_points, try_to_protect
-from dfs.admin.mounts import fence_at
+from dfs.admin.mounting.mount_points import BY_USERS, fstab_mount_points, try_to_protect
+from dfs.admin.mounting.mounts import fence_at
 from dfs.base.formatting import printable
 from dfs.cli.runner import run
 from dfs.cli.volumes.mount_cmd import mount
 from dfs.errors import InvalidArgument
+from dfs.mounts.fstab import to_flags
 from dfs.system.interrupt import QuietInterrupt
-from dfs.system.mountinfo import canonical, mounts_at
 from dfs.system.shutdown_phase import (
     POLL,
     ShutdownPhase,
@@ -33,6 +32,7 @@ from dfs.system.shutdown_phase import (
     is_shutting_down,
     systemctl,
 )
+from dfs.system.vfs.mountinfo import canonical, mounts_at
 
 DONE, USAGE, INTERRUPTED, FAILED = 0, 1, 8, 32  # of mount(8)
 CLUSTER = Path("/etc/dfs/cluster.json")  # unless the option `cluster` or DFS_CLUSTER says another

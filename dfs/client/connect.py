@@ -18,7 +18,7 @@ import trio
 from dfs.auth.credentials import Credential, revocation_reason
 from dfs.auth.local_trust import LocalTrust
 from dfs.base.clock import Clock, SystemClock
-from dfs.client.locality import is_here
+from dfs.client.cluster.locality import is_here
 from dfs.cluster.map import METADATA, ClusterMap, ClusterNode
 from dfs.env import Rpc
 from dfs.errors import HOW_TO_START, ConfigError, DfsError, Forbidden, Unreachable, WrongCluster

@@ -1,9 +1,10 @@
 """The keys of encrypted volumes, and the user secrets that unlock them.
 
 Each volume has a random key that encrypts its file data (`dfs.chunks.sealing`). The volume stores
-that key (`items.SECRET`), wrapped with the user's secret (`dfs.client.keysource`), so changing the
-secret rewrites no data. scrypt makes guessing slow. Servers see neither key nor secret. Only the
-volume's current item counts, even for restore points (`dfs.client.settings`).
+that key (`items.SECRET`), wrapped with the user's secret (`dfs.client.volumes.keysource`), so
+changing the secret rewrites no data. scrypt makes guessing slow. Servers see neither key nor
+secret. Only the volume's current item counts, even for restore points
+(`dfs.client.volumes.settings`).
 
 Servers can read items, so small files are stored as chunks and never inline. Names, sizes, times,
 symbolic links and extended attributes remain visible.
@@ -21,13 +22,13 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from dfs.chunks.sealing import KEY_SIZE, Sealer
-from dfs.client import keysource
 from dfs.client.capacity import chunkservers
 from dfs.client.connect import Cluster
-from dfs.client.keysource import canonical, read_secret, spellings, with_hint
-from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import Session
-from dfs.client.settings import read_current
+from dfs.client.session.view.fixed import FixedSession
+from dfs.client.volumes import keysource
+from dfs.client.volumes.keysource import canonical, read_secret, spellings, with_hint
+from dfs.client.volumes.settings import read_current
 from dfs.errors import ConfigError, Forbidden
 from dfs.volume import items
 

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from dfs.base.buffers import byte_view
 from dfs.client.volume import ClosedFile, File, binary_mode
-from dfs.system.trio_thread import TrioThread, in_background
+from dfs.system.scheduling.trio_thread import TrioThread, in_background
 
 T = TypeVar("T")
 

@@ -5,9 +5,9 @@ The kernel does that for a mount, and a library client has the rights of its cre
 bytes, times are nanoseconds, and errors are `FsError`.
 
 An operation on names or attributes is committed before it returns. Under the write lease that
-commit is local, and `fsync` makes it durable (`dfs.client.session.write_lease`). File data is
-buffered, and committed by `flush`, `fsync` or `release`, before a `rename` or `link` of the file,
-before any unlock, or after one second (`dfs.client.data`).
+commit is local, and `fsync` makes it durable (`dfs.client.session.commit.write_lease`). File data
+is buffered, and committed by `flush`, `fsync` or `release`, before a `rename` or `link` of the
+file, before any unlock, or after one second (`dfs.client.data`).
 `lookup`, `open` and `opendir` see everything that any client had completed before the call
 (`dfs.client.lookups`). Other reads use the session's view, which is at most 1.5 s old.
 """
@@ -27,16 +27,16 @@ from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.chunks.store import ChunkStore, using_reserve
 from dfs.client.data.cache import BUDGET
 from dfs.client.data.contents import find_data
-from dfs.client.data.earlier_writes import EarlierWrites
 from dfs.client.data.filelocks import FileLocks, LockSpec
 from dfs.client.data.files import Files
 from dfs.client.data.handles import DirHandle, FileHandle, HandleTable
 from dfs.client.data.openfile import OpenFile, WriteFate
-from dfs.client.data.quota import Quota
+from dfs.client.data.quotas.quota import Quota
 from dfs.client.data.ranges import RangeOperations
 from dfs.client.data.removal import PendingRemoval, PendingRemovals
+from dfs.client.data.writing.earlier_writes import EarlierWrites
+from dfs.client.hard.outage_watch import GAVE_UP, OutageWatch
 from dfs.client.lookups import CurrentNames
-from dfs.client.outage_watch import GAVE_UP, OutageWatch
 from dfs.client.posix import attributes, listing, namespace, privileges
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.held_bytes import reserved_end
@@ -44,12 +44,12 @@ from dfs.client.posix.listing import Entry, Name
 from dfs.client.posix.namespace import Caller, Namespace
 from dfs.client.reintegration.crash import AfterConflict, ClientCrashes
 from dfs.client.reintegration.reintegrator import Reintegrator
-from dfs.client.session.change_recorder import ChangeRecorder
+from dfs.client.session.commit.change_recorder import ChangeRecorder
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError
 from dfs.volume import items
+from dfs.volume.grants.locks import RangeLock
 from dfs.volume.items import DIR, LNK, REG
-from dfs.volume.locks import RangeLock
 from dfs.volume.view import Txn
 
 T = TypeVar("T")
@@ -484,7 +484,7 @@ class FileSystem:
         """Create a hard link, or give a file from `create_unnamed` its first name."""
         self._require_writable(ino, parent)
         now, unnamed = self._time_ns(), self.files.is_unnamed(ino)
-        await self._commits.commit_inode(ino)  # see `dfs.client.data.earlier_writes`
+        await self._commits.commit_inode(ino)  # see `dfs.client.data.writing.earlier_writes`
         self._errors.check_new_name(ino)
         attr = await self.session.transact(
             lambda txn: self.namespace.link(txn, ino, parent, name, now, unnamed=unnamed)

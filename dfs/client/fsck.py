@@ -1,8 +1,8 @@
 """`dfs fsck`: checks the consistency of a volume, and optionally repairs it.
 
-1. V3: the checkpoint's tree is the canonical tree of its content (`dfs.volume.shape`).
-2. V1, V2: names, parents, link counts, usage and extents agree (`dfs.volume.check`), in the state
-   that the tree and the journal give at one sequence number.
+1. V3: the checkpoint's tree is the canonical tree of its content (`dfs.volume.fsck.shape`).
+2. V1, V2: names, parents, link counts, usage and extents agree (`dfs.volume.fsck.check`), in the
+   state that the tree and the journal give at one sequence number.
 3. C1: every referenced chunk has at least W good replicas, or k good fragments
    (`dfs.client.chunks.replica_check`).
    This includes the restore points. Damage that only the history has, and restore points that lack
@@ -14,9 +14,10 @@ names and chunks in scratch space, so its memory grows only with the damage that
 the state of a large volume, which GC could otherwise remove meanwhile.
 
 A repair uses an exclusive session, so that the volume cannot change and no orphan is still open. It
-commits the plan of `dfs.volume.repair` in small transactions, new items first, so an interrupted
-repair loses nothing and can be repeated. It then checks again, and waits for the chunkservers to
-restore missing replicas. Unrecoverable data is listed with its path, range and advice.
+commits the plan of `dfs.volume.fsck.repair` in small transactions, new items first, so an
+interrupted repair loses nothing and can be repeated. It then checks again, and waits for the
+chunkservers to restore missing replicas. Unrecoverable data is listed with its path, range and
+advice.
 
 If tree nodes are lost on all replicas, `dfs.client.history.salvage` first rebuilds the volume.
 """
@@ -33,7 +34,7 @@ import trio
 
 from dfs.base.formatting import count, local_time
 from dfs.base.ids import SYSTEM_VOLUME, redundancy_for, redundancy_of
-from dfs.client import pins
+from dfs.client.check.losses import list_restore_points
 from dfs.client.chunks.replica_check import (
     CheckedChunk,
     Progress,
@@ -42,6 +43,7 @@ from dfs.client.chunks.replica_check import (
 )
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import known_forks
+from dfs.client.history import pins
 from dfs.client.history.damage import (
     decodable_uses,
     describe_points,
@@ -53,22 +55,21 @@ from dfs.client.history.salvage import SalvageResult, lost_nodes, salvage_and_ch
 from dfs.client.history.tree_scan import FETCH as FETCH  # COMPAT(0.3)
 from dfs.client.history.tree_scan import TreeScan, run_steps, take_nodes
 from dfs.client.history.tree_walk import TreeWalk
-from dfs.client.losses import list_restore_points
 from dfs.client.registry import VolumeInfo, open_registry, open_volume_by_name
-from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import DEADLINE, Session, open_session
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.states import READING, State
 from dfs.cluster.forks import ANY_JOURNAL
 from dfs.cluster.map import ClusterMap
 from dfs.errors import Busy, DfsError, FsError
 from dfs.system.scratch import Scratch, ScratchSorter
-from dfs.volume.check import Findings, Range, VolumeChecker
 from dfs.volume.effects import DELETE_RANGE, PUT, Effect
-from dfs.volume.inode_names import InodeNames
-from dfs.volume.node import Missing
-from dfs.volume.repair import RepairPlan
-from dfs.volume.salvage import LOST_CHUNK, RevertedFile
-from dfs.volume.shape import ShapeCheck
+from dfs.volume.fsck.check import Findings, Range, VolumeChecker
+from dfs.volume.fsck.inode_names import InodeNames
+from dfs.volume.fsck.repair import RepairPlan
+from dfs.volume.fsck.salvage import LOST_CHUNK, RevertedFile
+from dfs.volume.fsck.shape import ShapeCheck
+from dfs.volume.trees.node import Missing
 from dfs.volume.view import Txn
 
 T = TypeVar("T")

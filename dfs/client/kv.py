@@ -28,9 +28,9 @@ from dfs.base.buffers import immutable
 from dfs.base.codec import Buffer
 from dfs.base.hashing import digest, partition_of
 from dfs.base.ids import USER_SPACE
+from dfs.client.cluster.zones import ClientZone
 from dfs.client.connect import Cluster
 from dfs.client.kv_contexts import seal, unseal
-from dfs.client.zones import ClientZone
 from dfs.cluster.keyspaces import LEVELS, LOCAL_QUORUM, Keyspace
 from dfs.cluster.map import METADATA
 from dfs.errors import (

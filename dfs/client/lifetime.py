@@ -54,8 +54,8 @@ async def filesystem_of(
     """Run a session and its `FileSystem` in a `with` block. Leaving the block commits dirty data.
 
     `chunks(session)` creates the chunk client. `warm` prefetches tree nodes for a long-lived client
-    (`dfs.client.session.warmup`). `options` are passed to `make`. Errors, including that of the
-    final commit, are raised without an exception group.
+    (`dfs.client.session.view.warmup`). `options` are passed to `make`. Errors, including that of
+    the final commit, are raised without an exception group.
     """
     error: BaseException | None = None
     fs: FileSystem | None = None

@@ -18,7 +18,7 @@ from dfs.client.posix.listing import Entry
 from dfs.client.posix.namespace import Namespace
 from dfs.client.session.session import Session
 from dfs.errors import FsError
-from dfs.volume.coverage import inodes_in
+from dfs.volume.grants.coverage import inodes_in
 from dfs.volume.items import Inode, entry_key
 from dfs.volume.localtxn import TrackedTxn
 from dfs.volume.view import Txn

@@ -13,15 +13,15 @@ from typing import Any, NamedTuple
 from dfs.base import codec
 from dfs.base.formatting import count
 from dfs.base.ids import CLUSTER_SPACE
+from dfs.client.cluster.handover_wait import await_handover
+from dfs.client.cluster.stranded_fragments import homes_without_copy
 from dfs.client.connect import Cluster
-from dfs.client.handover_wait import await_handover
 from dfs.client.kv import KV
-from dfs.client.stranded_fragments import homes_without_copy
 from dfs.cluster.address import is_nowhere
-from dfs.cluster.cancellation import cancelled
-from dfs.cluster.change_plan import ChangePlan
-from dfs.cluster.change_plan import plan as make_plan
-from dfs.cluster.edits import (
+from dfs.cluster.changes.cancellation import cancelled
+from dfs.cluster.changes.change_plan import ChangePlan
+from dfs.cluster.changes.change_plan import plan as make_plan
+from dfs.cluster.changes.edits import (
     Add,
     Edit,
     NewNode,
@@ -115,7 +115,7 @@ class Membership:
         used: dict[tuple[str, int], int],
         disks: dict[tuple[str, int], tuple[int, int]] | None = None,
     ) -> ChangePlan:
-        """What the staged edits would do; arguments are as for `dfs.cluster.change_plan.plan`."""
+        """What the staged edits would do; arguments are as for `change_plan.plan`."""
         staged = await self.staged()
         return make_plan(await self.newest(), staged.edits, used, disks)
 

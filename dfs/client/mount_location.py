@@ -11,8 +11,8 @@ from typing import NamedTuple
 from dfs.base.ids import HISTORY_INO
 from dfs.client.filesystem import FileSystem
 from dfs.client.paths import path_of
-from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import Session
+from dfs.client.session.view.fixed import FixedSession
 
 LOCATION_XATTR = b"system.dfs.location"
 

@@ -7,26 +7,26 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from dfs.base.ids import SYSTEM_VOLUME
-from dfs.client.agreed_time import cluster_now
 from dfs.client.capacity import ClusterWatch, watching
 from dfs.client.chunks.client import ChunkClient
+from dfs.client.cluster.agreed_time import cluster_now
 from dfs.client.connect import Cluster
 from dfs.client.data.replication import ReplicationFactor
 from dfs.client.diagnosis import answered, explain_silence, reached, silent_volume
 from dfs.client.filesystem import FileSystem
+from dfs.client.history.pins import reading
 from dfs.client.history.restore_points import RestorePoints, When, read_restore_points
 from dfs.client.lifetime import filesystem_of, open_filesystem
-from dfs.client.links import check_mode
-from dfs.client.pins import reading
 from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo, check_name, open_registry
-from dfs.client.session.fixed import FixedSession
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import Session, open_session
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.states import State
-from dfs.client.user_access import TIMEOUT as TIMEOUT
-from dfs.client.user_access import granted_history
-from dfs.client.user_access import granted_volumes as granted_volumes
 from dfs.client.volume import Volume
+from dfs.client.volumes.links import check_mode
+from dfs.client.volumes.user_access import TIMEOUT as TIMEOUT
+from dfs.client.volumes.user_access import granted_history
+from dfs.client.volumes.user_access import granted_volumes as granted_volumes
 from dfs.errors import DfsError, Forbidden, VolumeNotFound
 from dfs.system.contexts import ClusterChoice, find_cluster
 from dfs.system.usertext import switched_on

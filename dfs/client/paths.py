@@ -19,12 +19,12 @@ from dfs.client.lookups import PathWalk, read_current
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.namespace import Caller
 from dfs.errors import FsError
-from dfs.system.pacing import Paced
+from dfs.system.scheduling.pacing import Paced
 from dfs.system.scratch import Scratch, ScratchSet, ScratchSorter
 from dfs.system.scratch_list import ScratchList
 from dfs.system.umask import current_umask
 from dfs.volume import items
-from dfs.volume.node import Missing
+from dfs.volume.trees.node import Missing
 from dfs.volume.view import Txn
 
 MAX_LINKS = 40

@@ -30,12 +30,12 @@ from dfs.client import states
 from dfs.client.connect import Cluster
 from dfs.client.data.replication import prepare_erasure, validate_copies
 from dfs.client.kv import KV
-from dfs.client.links import VolumeLinks
-from dfs.client.session.flushing import flush_sessions
 from dfs.client.session.naming import summarize_sessions
+from dfs.client.session.requests.flushing import flush_sessions
+from dfs.client.session.requests.volume_deletion import mark_volume_deleted
 from dfs.client.session.session import DEADLINE, Session, open_session
-from dfs.client.session.volume_deletion import mark_volume_deleted
-from dfs.client.settings import VolumeSettings
+from dfs.client.volumes.links import VolumeLinks
+from dfs.client.volumes.settings import VolumeSettings
 from dfs.cluster.map import METADATA
 from dfs.errors import (
     AlreadyExists,

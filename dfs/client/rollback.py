@@ -4,8 +4,8 @@ The previous contents are saved as a snapshot first, so another rollback can und
 client may have the volume open, because it would read a mixture of both states.
 
 1. An exclusive session keeps writers out. With `force` it ends their sessions.
-2. If the snapshot has different settings (`dfs.client.settings`), the target is a new tree with the
-   snapshot's files and the current settings.
+2. If the snapshot has different settings (`dfs.client.volumes.settings`), the target is a new tree
+   with the snapshot's files and the current settings.
 3. One transaction in the system volume lists the current state and the target, so that the target
    is not collected if the snapshot is deleted meanwhile.
 4. `vol.rollback` changes the volume. The request is idempotent.
@@ -20,14 +20,14 @@ from typing import Any
 
 from dfs.base.ids import ROOT_INO
 from dfs.client import states
-from dfs.client.links import check_mode
 from dfs.client.registry import PENDING, Registry, VolumeInfo, change_params
-from dfs.client.session.fixed import FixedSession
+from dfs.client.session.requests.tree_replacement import replace_tree
 from dfs.client.session.session import open_session
-from dfs.client.session.tree_replacement import replace_tree
-from dfs.client.settings import VolumeSettings, read_settings, tree_with
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.snapshots import check_there, dated_state, find_snapshot, free_name, list_found
 from dfs.client.states import State
+from dfs.client.volumes.links import check_mode
+from dfs.client.volumes.settings import VolumeSettings, read_settings, tree_with
 from dfs.errors import Fenced, InUse, NotFound
 from dfs.volume import items
 from dfs.volume.view import Txn

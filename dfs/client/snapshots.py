@@ -18,14 +18,15 @@ from functools import partial
 from itertools import chain, count
 from typing import Any, TypeVar
 
-from dfs.client import links, states
-from dfs.client.agreed_time import date_now
+from dfs.client import states
+from dfs.client.cluster.agreed_time import date_now
 from dfs.client.registry import PENDING, RECEIVED, ROOT, SEALED_KEY, Registry, VolumeInfo, begin
-from dfs.client.session.checkpoints import ForcedCheckpoint, force_checkpoint
-from dfs.client.session.fixed import FixedSession
-from dfs.client.session.flushing import flush_sessions
-from dfs.client.settings import current_settings_for, read_settings
+from dfs.client.session.requests.checkpoints import ForcedCheckpoint, force_checkpoint
+from dfs.client.session.requests.flushing import flush_sessions
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.states import State
+from dfs.client.volumes import links
+from dfs.client.volumes.settings import current_settings_for, read_settings
 from dfs.errors import AlreadyExists, InvalidArgument, NotFound, UnknownMethod
 from dfs.volume import items
 from dfs.volume.lineage import RESTORED
@@ -156,8 +157,8 @@ async def clone_volume(
     """Create the volume `new` from the current contents of `volume`, or from a restore point.
 
     From then on the two are independent.  The new volume gets the settings that `volume` has now
-    (`dfs.client.settings`), except those in `params`.  Raises `VolumeNotFound`, `AlreadyExists`,
-    `NoQuorum`, and `NotFound` if `state` has expired.
+    (`dfs.client.volumes.settings`), except those in `params`.  Raises `VolumeNotFound`,
+    `AlreadyExists`, `NoQuorum`, and `NotFound` if `state` has expired.
     """
     info = await volumes.find(volume)
     params = parse_params(params or {})

@@ -19,7 +19,7 @@ _PIN = re.compile(r"(?:sending|reading|discarded)-until-(\d{8}T\d{6}Z)-[0-9a-f]+
 
 READING = "reading"  # prefix of readers' pins
 DISCARDED = "discarded"  # prefix of the pins that hold versions which lost a conflict
-INTERNAL = "."  # prefix of the rows that retain the trees of `dfs.client.geo`
+INTERNAL = "."  # prefix of the rows that retain the trees of `dfs.geo`
 CLUSTER_BACKUP = "cluster backup policy "  # and its name: the creator of its snapshots
 
 
@@ -34,7 +34,7 @@ class State(NamedTuple):
 
 
 def until(name: str) -> int | None:
-    """When a pin (`dfs.client.pins`) expires, by its name, in ns; None for any other snapshot."""
+    """When a pin (`history/pins.py`) expires, by its name, in ns; None for any other snapshot."""
     match = _PIN.fullmatch(name)
     try:
         end = datetime.strptime(match[1] if match else "", PIN_TIME).replace(tzinfo=UTC)

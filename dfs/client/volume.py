@@ -41,14 +41,14 @@ from dfs.client.paths import (
 )
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.namespace import Caller
-from dfs.client.session.fixed import FixedSession
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.treeremoval import remove_tree
 from dfs.client.watch.events import WatchEvent
 from dfs.client.watch.stream import watch_path
 from dfs.errors import AlreadyExists, FsError, InvalidArgument
 from dfs.system.forkguard import ForkGuard
 from dfs.system.umask import current_umask
-from dfs.volume.locks import END
+from dfs.volume.grants.locks import END
 
 log = logging.getLogger(__name__)
 

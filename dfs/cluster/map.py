@@ -3,12 +3,13 @@
 A map is an immutable value with an epoch and the digest of its predecessor, so maps form a chain.
 It *contains* one placement table per role, with `PARTITIONS` rows of N node numbers. A lookup is an
 index operation, and floating-point differences cannot make two machines disagree. Each enabled
-erasure coding scheme adds a stripe table (`stripes.py`), which moves together with the chunks.
+erasure coding scheme adds a stripe table (`erasure/stripes.py`), which moves together with the
+chunks.
 
 Replicas move from the old table A to the new table B in a `Transition` of a few epochs: `begin`,
-then `advance` twice for metadata and `finish_chunks` for chunks. `joint_quorum.py` decides when
-each step is safe, and `mapformat.py` defines the encoding. Another `begin` amends a transition
-(`amendments.py`).
+then `advance` twice for metadata and `finish_chunks` for chunks. `changes/joint_quorum.py` decides
+when each step is safe, and `mapformat.py` defines the encoding. Another `begin` amends a transition
+(`changes/amendments.py`).
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -18,7 +19,14 @@ from itertools import chain
 from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, digest, partition_of
 from dfs.base.ids import NODE_BITS, Scheme
 from dfs.cluster.address import nowhere
-from dfs.cluster.amendments import AmendmentMarks, move_chunks, move_metadata
+from dfs.cluster.changes.amendments import AmendmentMarks, move_chunks, move_metadata
+from dfs.cluster.erasure.stripes import (
+    first_table,
+    irreplaceable,
+    next_table,
+    refusal,
+    refusal_of_change,
+)
 from dfs.cluster.mapformat import MAX_SCHEMES, MapContent, decode, encode, validate
 from dfs.cluster.node import (
     CHUNK,
@@ -32,7 +40,6 @@ from dfs.cluster.node import (
     Transition,
 )
 from dfs.cluster.placement import Calibrated, Placer
-from dfs.cluster.stripes import first_table, irreplaceable, next_table, refusal, refusal_of_change
 from dfs.cluster.tables import candidates, differing, in_order, kept_weights, named_in, place, touch
 from dfs.cluster.voting import first_voters, next_voters
 from dfs.errors import ConfigError, Corrupt
@@ -331,8 +338,8 @@ class ClusterMap(MapContent):
     def advance(self) -> "ClusterMap":
         """The next map, with the metadata side one phase on: 1 -> 2 -> done.
 
-        Whether that is safe is for `dfs.cluster.joint_quorum` to say.  Raises `ConfigError` if the
-        metadata side is not in transition.
+        Whether that is safe is for `dfs.cluster.changes.joint_quorum` to say.  Raises `ConfigError`
+        if the metadata side is not in transition.
         """
         transition = self.transition
         if transition is None or transition.metadata is None:

@@ -64,7 +64,7 @@ class Transition:
     """A replica move in progress, from the old tables stored here (A) to the map's tables (B).
 
     Metadata passes through two phases, so that no write is lost and no read is stale while nodes
-    have different epochs (`dfs.cluster.joint_quorum`):
+    have different epochs (`dfs.cluster.changes.joint_quorum`):
 
     1. writes need W copies in A *and* in B, reads R answers in A;
     2. writes need W copies in A *and* in B, reads R answers in B.

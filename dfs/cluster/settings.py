@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dfs.base import codec
-from dfs.cluster.mark_out import OUT_AFTER
+from dfs.cluster.changes.mark_out import OUT_AFTER
 from dfs.errors import Corrupt, RemoteProtocolError, WrongVersion
 
 KEY = b"map/settings"

@@ -8,14 +8,14 @@ from dfs.client import lifetime
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.connect import Cluster
 from dfs.client.filesystem import FileSystem
-from dfs.client.keysource import canonical, read_secret
 from dfs.client.posix import limits
 from dfs.client.session.router import VolumeRouter
 from dfs.client.session.session import DEADLINE, Session
-from dfs.cluster import joint_quorum
+from dfs.client.volumes.keysource import canonical, read_secret
+from dfs.cluster.changes import joint_quorum
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.errors import ConfigError, FsError
-from dfs.system.future import ResultCallback, ResultWaiter
+from dfs.system.scheduling.future import ResultCallback, ResultWaiter
 from dfs.volume import entries, extents, items
 
 IsOwn = Callable[[entries.JournalEntry, int], bool]  # COMPAT(0.4): an argument of `JournalFeed`

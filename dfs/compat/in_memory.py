@@ -6,13 +6,13 @@ from dfs.cli.common.location import VolumeLocation
 from dfs.cli.common.lookup import expand_locations
 from dfs.client.connect import Cluster
 from dfs.client.filesystem import FileSystem
-from dfs.client.geo.conflicts import FileConflict, find_conflicts
-from dfs.client.geo.merge.bindings import BindingTable
-from dfs.client.geo.merge.receipts import receipts_between
-from dfs.client.geo.merge.settle import settle_families
-from dfs.client.geo.merge.state import SharedState
-from dfs.client.geo.trees import TreeDraft
 from dfs.client.history.tree_walk import ItemPage
+from dfs.geo.conflicts import FileConflict, find_conflicts
+from dfs.geo.merge.bindings import BindingTable
+from dfs.geo.merge.receipts import receipts_between
+from dfs.geo.merge.settle import settle_families
+from dfs.geo.merge.state import SharedState
+from dfs.geo.trees import TreeDraft
 from dfs.system.scratch import Scratch, ScratchSet
 from dfs.volume import items
 

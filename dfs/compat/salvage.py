@@ -2,12 +2,13 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from dfs.volume import effects, tree
-from dfs.volume.check import check
+from dfs.volume import effects
+from dfs.volume.fsck.check import check
+from dfs.volume.fsck.repair import plan
+from dfs.volume.fsck.salvage import PASSES, Fill, Gap, GapSalvage, JournalEffects, SalvagedVolume
 from dfs.volume.overlay import Item, Overlay
-from dfs.volume.repair import plan
-from dfs.volume.salvage import PASSES, Fill, Gap, GapSalvage, JournalEffects, SalvagedVolume
-from dfs.volume.treeedit import Nodes
+from dfs.volume.trees import tree
+from dfs.volume.trees.treeedit import Nodes
 
 
 class Salvage:

@@ -1,10 +1,10 @@
 """COMPAT(0.3): segments whose files stay open."""
 
-from dfs.chunkserver.ledger import SegmentLedger
-from dfs.chunkserver.open_segments import OpenSegment
-from dfs.chunkserver.records import SEGMENT_HEADER
-from dfs.chunkserver.recovery import StoreRecovery, recover_in_steps
-from dfs.chunkserver.segmentfiles import create_segment_file
+from dfs.chunkserver.store.ledger import SegmentLedger
+from dfs.chunkserver.store.open_segments import OpenSegment
+from dfs.chunkserver.store.records import SEGMENT_HEADER
+from dfs.chunkserver.store.recovery import StoreRecovery, recover_in_steps
+from dfs.chunkserver.store.segmentfiles import create_segment_file
 from dfs.env import Disk
 
 

@@ -1,7 +1,7 @@
-"""COMPAT(0.3): the released `dfs.volume.tree.diff`. The product uses `dfs.volume.paged_diff`."""
+"""COMPAT(0.3): the released `dfs.volume.tree.diff`. The product uses `paged_diff`."""
 
-from dfs.volume.node import GetNode
-from dfs.volume.tree import Difference, Missing, _load
+from dfs.volume.trees.node import GetNode
+from dfs.volume.trees.tree import Difference, Missing, _load
 
 
 def diff(get_node: GetNode, old: bytes, new: bytes) -> list[Difference]:

@@ -8,7 +8,7 @@ from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reached
 from dfs.client.opening import registry
 from dfs.client.registry import CREATED
-from dfs.client.session.flushing import LEADER_WAIT, flush_sessions
+from dfs.client.session.requests.flushing import LEADER_WAIT, flush_sessions
 from dfs.client.session.router import VolumeRouter
 from dfs.compose.coordinator import PartialFlush
 from dfs.errors import DfsError, NoQuorum, from_wire

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from dfs.csi.refusal import Refused
 from dfs.errors import InUse, Unreachable
 from dfs.mountservice import mountcalls
-from dfs.system.mountinfo import KIND, MountEntry, canonical, mounts, mounts_at
+from dfs.system.vfs.mountinfo import KIND, MountEntry, canonical, mounts, mounts_at
 
 MS_RDONLY, MS_REMOUNT, MS_BIND = 1, 32, 4096
 KEPT = 2 | 4 | 8 | 1024 | 2048  # nosuid, nodev, noexec, noatime, nodiratime: as statvfs(3) has them

@@ -15,7 +15,7 @@ from pathlib import Path
 from dfs.csi.binds import is_of
 from dfs.csi.requests import VolumeAccess
 from dfs.mountservice.client import MountStatus
-from dfs.system.mountinfo import canonical, mounts, mounts_at
+from dfs.system.vfs.mountinfo import canonical, mounts, mounts_at
 
 _NAME = re.compile(r"(.+)\.fsgroup-(?:\d+|none)", re.DOTALL)
 

@@ -7,15 +7,15 @@ from collections.abc import AsyncIterator, Mapping
 import trio
 
 from dfs.admin import geo
-from dfs.client.geo import control
-from dfs.client.geo.linking import LinkEnd, become_site
-from dfs.client.links import COPY_OF, VolumeLinks
 from dfs.client.registry import Registry, VolumeInfo
 from dfs.client.session.session import open_session
+from dfs.client.volumes.links import COPY_OF, VolumeLinks
 from dfs.csi.connection import peer_entry, registry_of_peer
 from dfs.csi.refusal import Refused, invalid
 from dfs.csi.requests import RequestedLinks
 from dfs.errors import AlreadyExists, DfsError
+from dfs.geo import control
+from dfs.geo.linking import LinkEnd, become_site
 from dfs.wire.geo_report import MIRROR, SITE
 
 log = logging.getLogger(__name__)

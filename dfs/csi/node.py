@@ -13,10 +13,9 @@ from typing import Any, TypeVar
 
 import trio
 
-from dfs.admin.sharedfile import replace_file
 from dfs.admin.status import ask_daemons
-from dfs.client.links import check_mode
 from dfs.client.opening import find_volume
+from dfs.client.volumes.links import check_mode
 from dfs.csi import binds, group_mounts
 from dfs.csi.connection import CREDENTIAL, KEY, connect_as_caller
 from dfs.csi.identity import NAME
@@ -25,6 +24,7 @@ from dfs.csi.names import VolumeId
 from dfs.csi.refusal import Refused
 from dfs.csi.requests import VolumeAccess, check_site_access, require_fields
 from dfs.csi.volumes import SHARED, is_shared, is_site
+from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError, DeadlineExceeded, UnknownMethod, Unreachable, VolumeNotFound
 from dfs.mountservice.client import MountRequest, MountService, MountStatus
 from dfs.mountservice.mount import describe_fence

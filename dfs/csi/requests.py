@@ -5,13 +5,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from dfs.admin.fstab import program_arguments
 from dfs.base.idmap import LAST
-from dfs.client.geo.linking import FIRST_NAME
-from dfs.client.site_names import check_site_name
+from dfs.client.volumes.site_names import check_site_name
 from dfs.csi.protocol import label
 from dfs.csi.refusal import Refused, invalid
 from dfs.errors import InvalidArgument
+from dfs.geo.linking import FIRST_NAME
+from dfs.mounts.fstab import program_arguments
 from dfs.volume.parameters import PARAMETERS, parse_params
 
 log = logging.getLogger(__name__)

@@ -8,9 +8,9 @@ Snapshots that were taken in another way have no such entry, and their size is 0
 from functools import partial
 from typing import Any
 
-from dfs.client.data.quota import read_usage
+from dfs.client.data.quotas.quota import read_usage
 from dfs.client.registry import Registry, VolumeInfo, change_params
-from dfs.client.session.fixed import FixedSession
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.snapshots import list_snapshots, mark_now
 from dfs.client.states import State
 from dfs.csi.names import CREATOR, RECORD

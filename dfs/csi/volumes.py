@@ -14,14 +14,14 @@ from typing import Any
 import trio
 
 from dfs.client.capacity import watching
-from dfs.client.links import VolumeLinks
-from dfs.client.reconfigure import change_volume
 from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo, prepare_params
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.session import open_session
 from dfs.client.snapshots import clone_volume, flush_volume, list_snapshots
 from dfs.client.states import State, is_backup_base, until
-from dfs.client.usage import change_limits
+from dfs.client.volumes.links import VolumeLinks
+from dfs.client.volumes.reconfigure import change_volume
+from dfs.client.volumes.usage import change_limits
 from dfs.csi.connection import KEY, connect_as_caller
 from dfs.csi.connection import registry_as_caller as registry
 from dfs.csi.links import lookup, open_linker, unlink

@@ -19,7 +19,7 @@ from dfs.gossip import effects
 from dfs.gossip.effects import Effect, MemberChanged, MemberSnapshot, OtherMapSeen, SendGossip
 from dfs.gossip.messages import member_key
 from dfs.gossip.swim import Swim
-from dfs.system.beat import set_beat
+from dfs.system.scheduling.beat import set_beat
 
 log = logging.getLogger(__name__)
 

@@ -49,7 +49,7 @@ class Health:
         """Register a cheap check that returns a description of a problem, or "".
 
         The problem is reported only after it has lasted for `after` seconds. `code` is one of
-        `dfs.monitor.codes`.
+        `dfs.monitor.health.codes`.
         """
         self._checks.append((check, after, code))
 

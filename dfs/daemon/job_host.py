@@ -8,7 +8,7 @@ import trio
 from dfs.cluster.map import ClusterMap
 from dfs.daemon.job_pool import run_dedicated
 from dfs.daemon.workers import PAUSED, Worker
-from dfs.system.beat import round_to_beat
+from dfs.system.scheduling.beat import round_to_beat
 
 
 class JobHost(Worker):

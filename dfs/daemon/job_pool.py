@@ -23,7 +23,7 @@ from dfs.base.codec import MAX_SIZE, pack, unpack
 from dfs.daemon.cpu_share import CpuShare
 from dfs.daemon.job_process import LENGTH
 from dfs.errors import DfsError, InvalidArgument, from_wire
-from dfs.system.beat import round_to_beat
+from dfs.system.scheduling.beat import round_to_beat
 
 CHECK = 0.5  # seconds between checks of a running job's CPU share
 LONG_JOB = 60.0  # seconds after which a job is checked less often, because it may never end

@@ -20,10 +20,10 @@ import trio
 
 from dfs.base.codec import pack, unpack
 from dfs.errors import DfsError, leaves, to_wire
-from dfs.system import timeslice
-from dfs.system.allocator import trim_heap, trim_heap_periodically
 from dfs.system.log_level import allow_log_level_changes
 from dfs.system.logs import start_logging
+from dfs.system.memory.allocator import trim_heap, trim_heap_periodically
+from dfs.system.scheduling import timeslice
 
 LENGTH = struct.Struct("<I")
 PR_SET_PDEATHSIG = 1

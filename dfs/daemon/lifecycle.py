@@ -62,14 +62,14 @@ from dfs.errors import Busy, ConfigError, DfsError, StoreFailed, leaves
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.grant_cache import GrantCache
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.system import timeslice
-from dfs.system.allocator import trim_heap_periodically, tune_allocator
-from dfs.system.beat import round_to_beat
 from dfs.system.interrupt import is_interrupt
 from dfs.system.log_level import allow_log_level_changes
 from dfs.system.logs import start_logging
-from dfs.system.poller import current_poller
-from dfs.system.python_gc import freeze_startup_objects
+from dfs.system.memory.allocator import trim_heap_periodically, tune_allocator
+from dfs.system.memory.python_gc import freeze_startup_objects
+from dfs.system.scheduling import timeslice
+from dfs.system.scheduling.beat import round_to_beat
+from dfs.system.scheduling.poller import current_poller
 from dfs.system.systemd import ALIVE, READY, SOCKET, STOPPING, notify, status, watchdog
 from dfs.system.usertext import trim_environment
 

@@ -30,7 +30,7 @@ from dfs.system.git_commit import COMMIT
 from dfs.version import VERSION
 
 if TYPE_CHECKING:
-    from dfs.system.http_server import HttpRequest
+    from dfs.system.network.http_server import HttpRequest
 
 LOOPBACK = "127.0.0.1"
 PLAIN_TEXT = "text/plain; charset=utf-8"
@@ -227,7 +227,7 @@ class MetricsServer:
         self, host: str, port: int, *, task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Serve until cancelled; port 0 takes a free one.  Raises `ConfigError`."""
-        from dfs.system.http_server import HttpServer  # without --metrics, h11 is never loaded
+        from dfs.system.network.http_server import HttpServer  # only --metrics loads h11
 
         try:
             listeners = await open_listeners(host, port)

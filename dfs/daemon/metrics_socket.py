@@ -15,7 +15,7 @@ import trio
 from dfs.base.codec import pack, unpack
 from dfs.daemon.metrics import MetricFamily, MetricsPage
 from dfs.errors import RemoteProtocolError
-from dfs.system.unix_sockets import listen_in_place, short_path
+from dfs.system.network.unix_sockets import listen_in_place, short_path
 
 log = logging.getLogger(__name__)
 

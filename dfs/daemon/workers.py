@@ -27,7 +27,7 @@ from dfs.errors import (
     StaleEpoch,
     Unreachable,
 )
-from dfs.system.beat import round_to_beat
+from dfs.system.scheduling.beat import round_to_beat
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import compile_path
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from dfs.client.cache_budget import OpenVolumeBudget
+from dfs.client.caches.cache_budget import OpenVolumeBudget
 from dfs.client.connect import Cluster
 from dfs.dashboard import cluster_pages, file_pages, login_pages, prometheus, volume_pages
 from dfs.dashboard.feed import ReportFeed

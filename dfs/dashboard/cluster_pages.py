@@ -11,7 +11,7 @@ from dfs.dashboard import charts
 from dfs.dashboard.visit import PageVisit
 from dfs.errors import InvalidArgument, NotFound
 from dfs.monitor import mutes
-from dfs.monitor.codes import CODES
+from dfs.monitor.health.codes import CODES
 from dfs.monitor.report import ClusterReport, VolumeCondition
 
 MUTE_DURATIONS = ("1 hour", "8 hours", "1 day", "1 week")

@@ -18,11 +18,12 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.client.agreed_time import cluster_now
 from dfs.client.chunks.client import ChunkClient
+from dfs.client.cluster.agreed_time import cluster_now
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import answered
 from dfs.client.filesystem import FileSystem
+from dfs.client.history.pins import reading
 from dfs.client.history.restore import Restore, RestoreProgress
 from dfs.client.history.restore_points import RestorePoints, current_state, read_restore_points
 from dfs.client.history.tree_paths import names_of
@@ -30,13 +31,12 @@ from dfs.client.history.versions import PathHistory, history_of
 from dfs.client.lifetime import filesystem_of
 from dfs.client.opening import TIMEOUT, open_volume, registry
 from dfs.client.paths import real_path, resolve
-from dfs.client.pins import reading
 from dfs.client.posix import listing
 from dfs.client.posix.attributes import Attr
 from dfs.client.registry import SEALED_KEY, VolumeInfo
-from dfs.client.session.fixed import FixedSession
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.session import Session
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.states import State, until
 from dfs.dashboard.logins import DashboardUser
 from dfs.errors import AlreadyExists, Forbidden, FsError, NotFound, VolumeNotFound

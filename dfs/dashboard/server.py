@@ -17,7 +17,8 @@ from dfs.dashboard.settings import DashboardSettings
 from dfs.errors import Forbidden
 from dfs.monitor.load import LoadMeter
 from dfs.monitor.poller import ClusterMonitor
-from dfs.system import python_gc, systemd
+from dfs.system import systemd
+from dfs.system.memory import python_gc
 
 
 async def run(

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from dfs.cluster.address import ANY_HOST, is_local
 from dfs.errors import ConfigError
-from dfs.system.listen_options import AUTHORITY, listen_address, load_tls
+from dfs.system.network.listen_options import AUTHORITY, listen_address, load_tls
 from dfs.system.usertext import read_text, trim
 
 MIN_TOKEN = 16  # characters of the bearer token

@@ -12,7 +12,7 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse
 
 from dfs.base.formatting import printable
-from dfs.client.cache_budget import OpenVolumeBudget
+from dfs.client.caches.cache_budget import OpenVolumeBudget
 from dfs.client.connect import Cluster
 from dfs.dashboard.display import TEMPLATES
 from dfs.dashboard.feed import STALE, ReportFeed

@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 import trio
 
-from dfs.admin.members import history, history_as_json, map_as_json
+from dfs.admin.membership.members import history, history_as_json, map_as_json
 from dfs.client.connect import Cluster
 from dfs.diagnostics.connection_checks import TIMEOUT, daemons_of
 from dfs.diagnostics.doctor import Examination
@@ -25,7 +25,7 @@ from dfs.diagnostics.redaction import Redactor, local_secrets
 from dfs.errors import DfsError
 from dfs.rpc.hedging import all_answers
 from dfs.system.git_commit import COMMIT
-from dfs.system.mountinfo import KIND, mounts
+from dfs.system.vfs.mountinfo import KIND, mounts
 from dfs.version import VERSION
 
 LOG_BYTES = 512 << 10  # from the end of each log

@@ -10,7 +10,7 @@ from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.daemon.datadir import PROGRAMS
 from dfs.diagnostics.local_checks import LocalCheck
 from dfs.errors import DfsError
-from dfs.monitor.node_checks import MAX_CLOCK_SKEW
+from dfs.monitor.health.node_checks import MAX_CLOCK_SKEW
 from dfs.monitor.report import Severity
 from dfs.rpc.hedging import all_answers
 

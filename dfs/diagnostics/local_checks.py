@@ -11,13 +11,13 @@ from typing import Any
 
 import trio
 
-from dfs.admin.mount_users import is_stopped, pids
-from dfs.admin.mounts import is_dead, mount_point
+from dfs.admin.mounting.mounts import is_dead, mount_point
 from dfs.base.formatting import count
 from dfs.errors import ConfigError
 from dfs.monitor.report import Severity
-from dfs.system.fuse_support import check_system
-from dfs.system.mountinfo import KIND, mounts
+from dfs.mounts.mount_users import is_stopped, pids
+from dfs.system.vfs.fuse_support import check_system
+from dfs.system.vfs.mountinfo import KIND, mounts
 
 OLDEST_KERNEL = (5, 14)  # the first with FUSE 7.34, `dfs.fuse.protocol.OLDEST`
 FEWEST_FILES = 4096  # the kernel's default hard limit

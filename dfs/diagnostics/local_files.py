@@ -6,9 +6,9 @@ from pathlib import Path
 
 from dfs.admin import machine
 from dfs.admin.local import ClusterDir
-from dfs.admin.mounts import runtime_dir_of
+from dfs.admin.mounting.mounts import runtime_dir_of
 from dfs.auth import authority, credentials
-from dfs.client import keysource
+from dfs.client.volumes import keysource
 from dfs.cluster.map import ClusterMap
 from dfs.daemon.datadir import DIRECTORIES, PROGRAMS
 from dfs.errors import ConfigError

@@ -25,8 +25,8 @@ from dfs.base.buffers import PAGE, allocate_aligned
 from dfs.base.histogram import LatencyHistogram
 from dfs.env import Buffer, Disk
 from dfs.errors import Busy, ConfigError, DfsError, DiskFull, NotFound, StoreFailed
-from dfs.system.run_delay import RunDelay
-from dfs.system.threads import ThreadPool
+from dfs.system.scheduling.run_delay import RunDelay
+from dfs.system.scheduling.threads import ThreadPool
 
 _FS_IOC_GETVERSION = 0x80087601  # linux/fs.h
 T = TypeVar("T")

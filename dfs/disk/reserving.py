@@ -18,7 +18,7 @@ from dfs.disk.real import RealDisk, RealFile
 from dfs.disk.reserve import Reserve
 from dfs.env import Buffer
 from dfs.errors import DfsError, DiskFull
-from dfs.system.beat import round_to_beat
+from dfs.system.scheduling.beat import round_to_beat
 
 log = logging.getLogger(__name__)
 

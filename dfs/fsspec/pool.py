@@ -28,7 +28,7 @@ from dfs.client.pool import IdlePool
 from dfs.client.session.naming import make_session_name
 from dfs.client.volume import Volume
 from dfs.errors import DfsError, VolumeDeleted, caused_by
-from dfs.system.trio_thread import TrioThread
+from dfs.system.scheduling.trio_thread import TrioThread
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ import h11
 import trio
 
 from dfs.gateway.workers import WorkerGroup
-from dfs.system.http_connection import ClientGone, HttpConnection
+from dfs.system.network.http_connection import ClientGone, HttpConnection
 
 log = logging.getLogger(__name__)
 

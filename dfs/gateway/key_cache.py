@@ -3,7 +3,7 @@
 import logging
 from typing import NamedTuple
 
-from dfs.admin.access_keys import AccessKeyStore
+from dfs.admin.access.access_keys import AccessKeyStore
 from dfs.auth.access_keys import AccessKey
 from dfs.auth.grants import Grants
 from dfs.base.clock import Clock

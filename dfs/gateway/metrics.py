@@ -8,7 +8,7 @@ from dfs.base.histogram import LatencyHistogram
 from dfs.daemon.metrics import MetricFamily, MetricsPage, measure_build
 from dfs.gateway.connections import GatewayConnections
 from dfs.gateway.workers import WorkerGroup
-from dfs.system.http_connection import HttpConnection
+from dfs.system.network.http_connection import HttpConnection
 
 
 class RequestMetrics:

@@ -19,7 +19,8 @@ from dfs.gateway.connections import C, GatewayConnections, RequestHandler
 from dfs.gateway.metrics import SummedMetrics
 from dfs.gateway.settings import ListenSettings
 from dfs.gateway.workers import WorkerGroup
-from dfs.system import allocator, python_gc, systemd
+from dfs.system import systemd
+from dfs.system.memory import allocator, python_gc
 from dfs.system.shutdown_phase import ShutdownPhase, current_phase
 
 log = logging.getLogger(__name__)

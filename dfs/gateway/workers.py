@@ -33,9 +33,9 @@ from dfs.base.codec import pack, unpack
 from dfs.daemon.job_process import PR_SET_PDEATHSIG
 from dfs.errors import DfsError, leaves
 from dfs.system import systemd
-from dfs.system.allocator import trim_heap_periodically
 from dfs.system.forks import fork
 from dfs.system.logs import start_logging
+from dfs.system.memory.allocator import trim_heap_periodically
 
 log = logging.getLogger(__name__)
 

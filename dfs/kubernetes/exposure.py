@@ -8,7 +8,7 @@ from dfs.admin.status import ask_daemons
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reached
 from dfs.client.registry import CREATED
-from dfs.client.session.flushing import flush_sessions
+from dfs.client.session.requests.flushing import flush_sessions
 from dfs.cluster.map import ROLES
 from dfs.errors import DeadlineExceeded
 from dfs.kubernetes.daemons import COPIES

@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from dfs.admin.node_credentials import operator
-from dfs.admin.sharedfile import replace_file
+from dfs.admin.access.node_credentials import operator
 from dfs.auth.authority import FILE as AUTHORITY
 from dfs.auth.authority import CertificateAuthority
 from dfs.auth.credentials import FILE as CREDENTIAL
 from dfs.client.connect import CLUSTER_ID_SIZE, FILE_FORMAT
 from dfs.cluster.map import ClusterMap, ClusterNode
+from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError
 from dfs.kubernetes.api import LABELS, KubernetesApi, collection
 

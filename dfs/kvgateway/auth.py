@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NoReturn
 
-from dfs.admin.access_keys import AccessKeyStore
+from dfs.admin.access.access_keys import AccessKeyStore
 from dfs.auth.access_keys import AccessKey
 from dfs.auth.audit import AuditLog
 from dfs.auth.grants import Grants

@@ -22,7 +22,7 @@ from dfs.kvgateway.operations import KvHttpCall, KvOperations
 from dfs.kvgateway.request import KvRequest, header_fields
 from dfs.kvgateway.responses import KvResponse, error_response, json_response
 from dfs.kvgateway.routes import DESCRIBE, find_route
-from dfs.system.http_connection import ClientGone
+from dfs.system.network.http_connection import ClientGone
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from dfs.client.kv import MAX_VALUE
 from dfs.gateway.connections import GatewayConnections
 from dfs.kvgateway.errors import KvHttpError
 from dfs.kvgateway.responses import error_response
-from dfs.system.http_connection import HttpConnection
+from dfs.system.network.http_connection import HttpConnection
 
 MAX_BODY = MAX_VALUE
 BODY_TIMEOUT = 120.0  # seconds for a whole body, so that a trickle cannot keep its memory

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 import trio
 
-from dfs.admin.access_keys import AccessKeyStore
+from dfs.admin.access.access_keys import AccessKeyStore
 from dfs.auth.access_keys import AccessKey
 from dfs.auth.grants import Grants
 from dfs.base.clock import Clock

@@ -16,13 +16,13 @@ import trio
 from dfs.base.hashing import partition_of
 from dfs.base.ids import SYSTEM_VOLUME, stored_ids
 from dfs.client import states
+from dfs.client.check.losses import ChunkUses, StateScan
 from dfs.client.chunks import replica_check
 from dfs.client.chunks.replica_check import held_by, is_missing, parts_needed
 from dfs.client.connect import Cluster
 from dfs.client.history.damage import decodable_uses
 from dfs.client.history.tree_walk import TreeWalk
-from dfs.client.losses import ChunkUses, StateScan
-from dfs.client.session.fixed import FixedSession
+from dfs.client.session.view.fixed import FixedSession
 from dfs.cluster.address import is_nowhere
 from dfs.cluster.availability import DaemonKey
 from dfs.cluster.chunk_replicas import replicas_of
@@ -32,7 +32,7 @@ from dfs.monitor.missing_objects import MissingObjects, MissingUse
 from dfs.monitor.observation import ClusterObservation
 from dfs.monitor.replicas import TIMEOUT, best_replicas, peek
 from dfs.system.scratch import Scratch, ScratchSet
-from dfs.volume.node import TreeNode, decode
+from dfs.volume.trees.node import TreeNode, decode
 
 BATCH = {CHUNK: replica_check.LOCATE_BATCH, METADATA: 128}  # IDs in one request
 USES = 10_000  # references to chunks that are located together

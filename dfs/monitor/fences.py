@@ -7,16 +7,16 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.admin.conflict_sessions import fenced_pod
 from dfs.admin.status import ask_daemons
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.connect import Cluster
-from dfs.client.usage import BATCH
+from dfs.client.volumes.usage import BATCH
 from dfs.cluster.map import CHUNK
 from dfs.errors import DfsError, from_wire
 from dfs.monitor.observation import ClusterObservation
 from dfs.monitor.replicas import TIMEOUT, ReplicaPosition, best_replicas
-from dfs.volume.evictions import host_of
+from dfs.mounts.conflict_sessions import fenced_pod
+from dfs.volume.grants.evictions import host_of
 
 log = logging.getLogger(__name__)
 

@@ -2,11 +2,11 @@
 
 import trio
 
-from dfs.client.clients import list_clients
+from dfs.client.check.clients import list_clients
 from dfs.client.connect import Cluster
 from dfs.client.registry import CREATED, VolumeInfo
 from dfs.client.session.naming import SessionNameParts
-from dfs.client.user_access import granted_volumes
+from dfs.client.volumes.user_access import granted_volumes
 from dfs.errors import DfsError
 from dfs.monitor.observation import ClusterObservation
 from dfs.monitor.replicas import TIMEOUT

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 import trio
 
 from dfs.client.connect import Cluster
-from dfs.client.directory_sums import SumsReader
+from dfs.client.volumes.directory_sums import SumsReader
 from dfs.errors import DfsError
+from dfs.monitor.health.volume_checks import NEAR
 from dfs.monitor.report import VolumeSummary
-from dfs.monitor.volume_checks import NEAR
 from dfs.volume.held import WHOLE_VOLUME
 
 log = logging.getLogger(__name__)

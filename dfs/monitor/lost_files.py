@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 import trio
 
+from dfs.client.check.losses import ChunkUses, StateScan
 from dfs.client.connect import Cluster
-from dfs.client.losses import ChunkUses, StateScan
-from dfs.client.session.fixed import FixedSession
+from dfs.client.session.view.fixed import FixedSession
 from dfs.errors import DfsError
 from dfs.monitor.replicas import ReplicaPosition, peek
 

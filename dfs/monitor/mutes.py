@@ -11,7 +11,7 @@ from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.connect import Cluster
 from dfs.client.kv import KV
 from dfs.errors import Corrupt, RemoteProtocolError
-from dfs.monitor.codes import find_code
+from dfs.monitor.health.codes import find_code
 
 KEY = b"health/mutes"
 FORMAT = 1

@@ -18,10 +18,10 @@ from dfs.client.connect import Cluster
 from dfs.client.registry import CREATED
 from dfs.client.states import CLUSTER_BACKUP
 from dfs.errors import DeadlineExceeded, DfsError, Forbidden
-from dfs.monitor.checks import evaluate, movements
-from dfs.monitor.directory_checks import DirectoryWatch
 from dfs.monitor.disk_locations import DiskLocations
 from dfs.monitor.granted_sessions import read_granted_sessions
+from dfs.monitor.health.checks import evaluate, movements
+from dfs.monitor.health.directory_checks import DirectoryWatch
 from dfs.monitor.held_bytes import HeldBytesWatch
 from dfs.monitor.loss_audit import LossAudit
 from dfs.monitor.lost_files import LostFileSearch

@@ -3,9 +3,9 @@
 from typing import NamedTuple
 
 from dfs.client.connect import Cluster
-from dfs.client.session.fixed import FixedSession
+from dfs.client.session.view.fixed import FixedSession
 from dfs.monitor.observation import ClusterObservation
-from dfs.volume.node import Missing
+from dfs.volume.trees.node import Missing
 
 TIMEOUT = 8.0  # seconds for one request
 

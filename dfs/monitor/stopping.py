@@ -9,7 +9,7 @@ from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.capacity import is_full
 from dfs.client.connect import Cluster
 from dfs.client.registry import CREATED
-from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.cluster.availability import Availability, DaemonKey
 from dfs.cluster.disks import machine_of, owner_of
 from dfs.cluster.map import METADATA, ROLES, ClusterMap

@@ -14,13 +14,13 @@ import trio
 from dfs.base.ids import SYSTEM_VOLUME, scheme_in
 from dfs.client import states
 from dfs.client.connect import Cluster
-from dfs.client.geo.reports import ReportReader
-from dfs.client.links import VolumeLinks
 from dfs.client.registry import CREATED, SEALED_KEY, Registry
-from dfs.client.usage import BATCH, VolumeUsage, decode_usage
+from dfs.client.volumes.links import VolumeLinks
+from dfs.client.volumes.usage import BATCH, VolumeUsage, decode_usage
 from dfs.cluster.eras import era_of
 from dfs.cluster.map import CHUNK
 from dfs.errors import DfsError, NotHome, VolumeDeleted, VolumeNotFound, from_wire
+from dfs.geo.reports import ReportReader
 from dfs.monitor.replicas import TIMEOUT, ReplicaPosition, peek
 from dfs.monitor.report import ClientActivity, PeerState, VolumeSummary
 from dfs.volume.parameters import stored_problems
@@ -28,7 +28,7 @@ from dfs.volume.retention import EarlyExpiryRecord
 from dfs.wire.geo_report import MIRROR, SESSION_NAME, SOURCE, GeoReport
 
 if TYPE_CHECKING:
-    from dfs.client.session.fixed import FixedSession
+    from dfs.client.session.view.fixed import FixedSession
 
 SESSION_TIMEOUT = 15.0  # seconds of silence after which a client counts as gone
 PARALLEL = 16  # requests for replication reports

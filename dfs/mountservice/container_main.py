@@ -17,15 +17,15 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from dfs.admin.fence_note import read_fence
 from dfs.admin.local import ClusterDir
-from dfs.admin.mount_users import pids
-from dfs.admin.mounts import mount_point, servers_of
+from dfs.admin.mounting.mounts import mount_point, servers_of
 from dfs.errors import DfsError
+from dfs.mounts.fence_note import read_fence
+from dfs.mounts.mount_users import pids
 from dfs.mountservice.pod_weight import POD_UID, PodCpuWeight
 from dfs.system import linux
 from dfs.system.forks import fork, is_descendant
-from dfs.system.oom import NEVER_KILLED, GroupKillSwitch, set_oom_adjustment
+from dfs.system.memory.oom import NEVER_KILLED, GroupKillSwitch, set_oom_adjustment
 
 log = logging.getLogger(__name__)
 

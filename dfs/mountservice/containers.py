@@ -11,13 +11,13 @@ import threading
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from dfs.admin.mount_users import MountCopy, copies, other_namespaces
-from dfs.admin.mounts import serving
-from dfs.admin.sharedfile import replace_file
+from dfs.admin.mounting.mounts import serving
+from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError
+from dfs.mounts.mount_users import MountCopy, copies, other_namespaces
 from dfs.mountservice import nesting
-from dfs.system.mountinfo import MountEntry, mounts, mounts_at
 from dfs.system.progress import ProgressDeadline, SoftTimeout, communicate, with_descendants
+from dfs.system.vfs.mountinfo import MountEntry, mounts, mounts_at
 
 log = logging.getLogger(__name__)
 

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from dfs.admin.fstab import NEGATIVES, check_conflicts, program_arguments
 from dfs.errors import AlreadyExists, Forbidden, InvalidArgument, VolumeNotFound
+from dfs.mounts.fstab import NEGATIVES, check_conflicts, program_arguments
 from dfs.mountservice.mount import MountRequest
 from dfs.volume.parameters import PARAMETERS, parse_params
 

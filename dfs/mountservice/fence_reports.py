@@ -1,4 +1,4 @@
-"""Reports the fenced mounts of this machine to their clusters; see `dfs.admin.conflict_sessions`.
+"""Reports the fenced mounts of this machine to their clusters; see `dfs.mounts.conflict_sessions`.
 
 A mount cannot do that itself.  Its process may be dead, and the cluster refuses an evicted client.
 """
@@ -90,11 +90,11 @@ class FenceReporter:
 async def _report(file: Path, volume: str, report: FenceReport) -> None:
     """Keep a session open until it has ended for good, as in a further fence of this host."""
     # Most services never need the client.
-    from dfs.admin.conflict_sessions import FENCED_POD, ConflictReport
     from dfs.client.diagnosis import reached
     from dfs.client.opening import find_volume
     from dfs.client.session.naming import make_session_name
     from dfs.client.session.session import open_session
+    from dfs.mounts.conflict_sessions import FENCED_POD, ConflictReport
 
     where = report.target.encode(errors="replace").decode()  # A path is any bytes.
     what = FENCED_POD + report.pod if report.pod else f"{ConflictReport.FENCED.value}mount {where}"

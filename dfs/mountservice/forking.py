@@ -30,7 +30,7 @@ FORK_TIMEOUT = SoftTimeout(60.0)  # seconds, which include loading the program
 
 
 class ForkedProcess:
-    """A supervisor that the fork server has started; see `dfs.admin.mounts.StartedProcess`."""
+    """A supervisor that the fork server has started; see `StartedProcess`."""
 
     def __init__(self, pid: int, replies: socket.socket) -> None:
         self.pid = pid
@@ -82,7 +82,7 @@ class ForkServerClient:
         *,
         take_over: bool = False,
     ) -> ForkedProcess:
-        """A `dfs.admin.mounts.Launcher`.  With `take_over`, it replaces the running `process`."""
+        """A `Launcher` for `start_mount`.  With `take_over`, it replaces the running `process`."""
         request = {
             "arguments": arguments,
             "variables": {**variables, LOG_VARIABLE: str(process.log.absolute())},

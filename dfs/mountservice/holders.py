@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
-from dfs.admin.mount_users import other_namespaces
-from dfs.system.mountinfo import KIND, MountEntry, mounts
+from dfs.mounts.mount_users import other_namespaces
+from dfs.system.vfs.mountinfo import KIND, MountEntry, mounts
 
 # A copy that gets no propagation keeps these bind mounts after the machine has removed them.
 _KUBELET_BIND = re.compile(r"/pods/[^/]+/(volumes|volume-subpaths)/")

@@ -22,18 +22,24 @@ from typing import Protocol, TypeVar
 
 import trio
 
-from dfs.admin import client_note, fence_note
-from dfs.admin.eviction_note import NOTE_VARIABLE, read_eviction
-from dfs.admin.fstab import program_arguments
 from dfs.admin.local import ClusterDir, ManagedProcess
-from dfs.admin.local_daemons import LocalDaemons
-from dfs.admin.mount_points import release, try_to_protect
-from dfs.admin.mount_users import describe_process, other_namespaces, summarize
-from dfs.admin.mounts import check_mount_point, fenced_processes, forget_dead, serving, start_mount
-from dfs.admin.sharedfile import replace_file
-from dfs.admin.unmount import is_hard, unmount
+from dfs.admin.mounting.mount_points import release, try_to_protect
+from dfs.admin.mounting.mounts import (
+    check_mount_point,
+    fenced_processes,
+    forget_dead,
+    serving,
+    start_mount,
+)
+from dfs.admin.mounting.unmount import is_hard, unmount
 from dfs.daemon.metrics_socket import SOCKET_VARIABLE
+from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, Forbidden, InUse
+from dfs.mounts import client_note, fence_note
+from dfs.mounts.eviction_note import NOTE_VARIABLE, read_eviction
+from dfs.mounts.fstab import program_arguments
+from dfs.mounts.local_daemons import LocalDaemons
+from dfs.mounts.mount_users import describe_process, other_namespaces, summarize
 from dfs.mountservice.containers import ContainerMounts
 from dfs.mountservice.forking import ForkServerClient
 from dfs.mountservice.holders import containers_with
@@ -42,11 +48,11 @@ from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.mount_logs import describe_log
 from dfs.system import linux
 from dfs.system.forks import is_descendant
-from dfs.system.kernel_locks import write_lock_holders
-from dfs.system.mountinfo import KIND, canonical, mounts, mounts_at
-from dfs.system.mountinfo import MountEntry as MountedThere
 from dfs.system.progress import ProgressDeadline, SoftTimeout, with_descendants
 from dfs.system.usertext import split_pem, with_cluster
+from dfs.system.vfs.kernel_locks import write_lock_holders
+from dfs.system.vfs.mountinfo import KIND, canonical, mounts, mounts_at
+from dfs.system.vfs.mountinfo import MountEntry as MountedThere
 
 log = logging.getLogger(__name__)
 

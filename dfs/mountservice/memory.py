@@ -5,8 +5,8 @@ import os
 from pathlib import Path
 from typing import Any
 
-from dfs.admin.memory_ledger import VARIABLE, MemoryLedger, max_volumes
 from dfs.base.formatting import human_size
+from dfs.mounts.memory_ledger import VARIABLE, MemoryLedger, max_volumes
 from dfs.mountservice.server import Routes
 
 log = logging.getLogger(__name__)

@@ -4,9 +4,9 @@ from dataclasses import dataclass, field, fields, replace
 from pathlib import PurePath
 from typing import Any
 
-from dfs.admin.mount_options import find_conflict
 from dfs.base.idmap import LAST
 from dfs.errors import InvalidArgument
+from dfs.mounts.mount_options import find_conflict
 
 SECRETS = ("credential", "key")  # fields that must not appear in logs or in the mount list
 

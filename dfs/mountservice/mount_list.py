@@ -9,7 +9,7 @@ import json
 from pathlib import Path
 from typing import NamedTuple
 
-from dfs.admin.sharedfile import replace_file
+from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError, DfsError, DiskFull
 from dfs.mountservice.mount import MountRequest
 

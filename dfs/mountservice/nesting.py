@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from dfs.system.mountinfo import KIND, MountEntry
+from dfs.system.vfs.mountinfo import KIND, MountEntry
 
 DELETED = "//deleted"  # ends the root of a mount whose directory entry the kernel has dropped
 

@@ -8,8 +8,8 @@ import logging
 import os
 from pathlib import Path
 
-from dfs.system import mountinfo
 from dfs.system.cgroup import locate_cgroup
+from dfs.system.vfs import mountinfo
 
 log = logging.getLogger(__name__)
 

@@ -23,7 +23,7 @@ from pathlib import Path
 from dfs.mountservice import mountcalls, nesting
 from dfs.mountservice.mountcalls import CACHED, PRIVATE, SAME_MOUNT, SLAVE, find
 from dfs.mountservice.nesting import NestedMount, covered, relative, root_of
-from dfs.system.mountinfo import KIND, MountEntry, mounts
+from dfs.system.vfs.mountinfo import KIND, MountEntry, mounts
 
 
 class MountReplacer:

@@ -12,7 +12,7 @@ from typing import Any
 import trio
 
 from dfs.errors import DfsError, InvalidArgument, NotFound, UnknownMethod, to_wire
-from dfs.system.http_server import HttpRequest, HttpServer
+from dfs.system.network.http_server import HttpRequest, HttpServer
 
 log = logging.getLogger(__name__)
 

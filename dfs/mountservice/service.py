@@ -25,7 +25,7 @@ from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.mount_list import MountList
 from dfs.mountservice.mount_logs import MountLogRelay
 from dfs.mountservice.server import Routes, listen, serve
-from dfs.system.allocator import trim_heap_periodically
+from dfs.system.memory.allocator import trim_heap_periodically
 from dfs.system.progress import SoftTimeout
 from dfs.system.systemd import READY, notify
 

@@ -3,7 +3,7 @@
 from itertools import chain
 from typing import Any
 
-from dfs.cluster.amendments import ChangeMustWait
+from dfs.cluster.changes.amendments import ChangeMustWait
 from dfs.cluster.map import METADATA, ROLES, ClusterMap
 from dfs.env import Rpc
 from dfs.rpc.hedging import all_answers

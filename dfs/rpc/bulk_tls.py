@@ -13,7 +13,7 @@ import trio
 
 from dfs.env import Buffer
 from dfs.rpc.tls import TlsChannel
-from dfs.system.threads import ThreadPool
+from dfs.system.scheduling.threads import ThreadPool
 from dfs.wire.connection import Connection
 
 INLINE = 1 << 20  # a shorter queue is sent by the event loop, because a thread would add latency

@@ -41,7 +41,7 @@ from dfs.rpc.bulk_tls import BulkTlsChannel
 from dfs.rpc.timers import Timer, Timers
 from dfs.rpc.tls import DoesNotEncrypt, TlsChannel
 from dfs.rpc.transport import Channel, connect, explain, unacknowledged
-from dfs.system.threads import ThreadPool
+from dfs.system.scheduling.threads import ThreadPool
 from dfs.wire.connection import Connection, ConnectionState, Event
 from dfs.wire.frame import CAST, ERROR, REPLY, REQUEST
 

@@ -14,7 +14,7 @@ from dfs.base.ids import CLUSTER_SPACE
 from dfs.cluster.map import ClusterMap
 from dfs.env import Rpc
 from dfs.errors import DfsError, Forbidden, Unreachable
-from dfs.system.beat import round_to_beat
+from dfs.system.scheduling.beat import round_to_beat
 
 log = logging.getLogger(__name__)
 

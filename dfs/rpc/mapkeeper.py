@@ -28,7 +28,7 @@ from dfs.cluster.eras import era_of
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Buffer, Deferred, Handler, Priority, Reply, RequestContext, Rpc
 from dfs.errors import Busy, DfsError, ForkedMap, StaleEpoch, WrongCluster
-from dfs.system.beat import round_to_beat
+from dfs.system.scheduling.beat import round_to_beat
 
 log = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from dfs.rpc.breaker import CircuitBreaker
 from dfs.rpc.client import Link
 from dfs.rpc.timers import Timers
 from dfs.system.cgroup import usable_cores
-from dfs.system.threads import ThreadPool
+from dfs.system.scheduling.threads import ThreadPool
 from dfs.wire.connection import Connection
 
 BULK_SIZE = 64 << 10  # a request with more data than this is bulk whatever its priority

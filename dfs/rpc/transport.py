@@ -22,7 +22,7 @@ from dfs.cluster.address import ANY_HOST
 from dfs.errors import ConfigError, DeadlineExceeded, InvalidArgument, Unreachable
 from dfs.rpc.resolver import resolve_host
 from dfs.system import linux
-from dfs.system.poller import current_poller
+from dfs.system.scheduling.poller import current_poller
 from dfs.wire.connection import Connection, Event
 
 _BACKLOG = 1024
@@ -300,7 +300,7 @@ class Channel:
     async def deliver(self, handle: Callable[[list[Event]], bool]) -> None:
         """Pass events to `handle` while the channel `trickles` and `handle` returns True.
 
-        This avoids waking the task (`dfs.system.poller`). Errors are as for `receive`.
+        This avoids waking the task (`dfs.system.scheduling.poller`). Errors are as for `receive`.
         """
         connection = self.connection
         decoder = connection.decoder

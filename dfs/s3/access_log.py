@@ -10,7 +10,7 @@ from pathlib import Path
 
 from dfs.errors import ConfigError
 from dfs.s3.store.keys import MAX_KEY
-from dfs.system.http_connection import HttpConnection
+from dfs.system.network.http_connection import HttpConnection
 
 log = logging.getLogger(__name__)
 

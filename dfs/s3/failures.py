@@ -12,7 +12,7 @@ from dfs.errors import (
     leaves,
 )
 from dfs.s3.errors import S3Error
-from dfs.volume.evictions import eviction_behind
+from dfs.volume.grants.evictions import eviction_behind
 
 log = logging.getLogger(__name__)
 

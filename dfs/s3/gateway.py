@@ -24,7 +24,7 @@ from dfs.s3.operations.table import route
 from dfs.s3.request import S3Request
 from dfs.s3.settings import GatewaySettings
 from dfs.s3.volumes import GatewayVolumes
-from dfs.system.http_connection import ClientGone
+from dfs.system.network.http_connection import ClientGone
 
 log = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ import trio
 from dfs.gateway.connections import GatewayConnections
 from dfs.s3.documents import XML_TYPE, error_document
 from dfs.s3.errors import S3Error
-from dfs.system import http_connection
+from dfs.system.network import http_connection
 
 
 class S3Connection(http_connection.HttpConnection):

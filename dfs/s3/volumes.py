@@ -16,10 +16,9 @@ import trio
 
 from dfs.base.allowance import UNLIMITED
 from dfs.base.ids import ROOT_INO
-from dfs.client.cache_budget import OpenVolumeBudget
+from dfs.client.caches.cache_budget import OpenVolumeBudget
 from dfs.client.connect import Cluster
 from dfs.client.filesystem import ROOT, FileSystem
-from dfs.client.links import check_mode
 from dfs.client.opening import open_volume, registry
 from dfs.client.pool import IdlePool, T
 from dfs.client.posix.attributes import set_attr
@@ -27,6 +26,7 @@ from dfs.client.posix.namespace import Caller
 from dfs.client.registry import CREATED, Registry, VolumeInfo, check_name
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.session import Session, open_session
+from dfs.client.volumes.links import check_mode
 from dfs.errors import (
     AlreadyExists,
     ConfigError,

@@ -5,7 +5,7 @@ import math
 import os
 from pathlib import Path, PurePosixPath
 
-from dfs.system import mountinfo
+from dfs.system.vfs import mountinfo
 
 _LIMIT_FILES = ("memory.limit_in_bytes", "memory.max", "memory.high")
 _RESERVE = 256 << 20  # bytes that are never spare; kubelet evicts pods when 100 MiB are left

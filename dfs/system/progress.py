@@ -29,7 +29,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import AnyStr, NamedTuple
 
-from dfs.system.run_delay import RunDelay
+from dfs.system.scheduling.run_delay import RunDelay
 
 MAX_STRETCH = 20
 SAMPLE_INTERVAL = 0.2  # seconds; a shorter wait does not read /proc at all

@@ -1,9 +1,9 @@
 """The bound on *dead space*: the parts of chunks to which no file refers any more.
 
 A chunk is freed only when its last extent is gone, so one live page can keep megabytes. Cleaning
-copies the live parts of the emptiest chunks (`dfs.client.data.cleaning`). It begins before the dead
-bytes reach the live ones, and ends at half of them. The chunks that it copies are thus less than
-two thirds live, so that freeing a byte never costs more than two.
+copies the live parts of the emptiest chunks (`dfs.client.data.rewriting.cleaning`). It begins
+before the dead bytes reach the live ones, and ends at half of them. The chunks that it copies are
+thus less than two thirds live, so that freeing a byte never costs more than two.
 """
 
 from typing import NamedTuple

@@ -12,7 +12,7 @@ acceptors, the log files and the clients. It is a tuple that starts with
                 (..., (sid,), -2, successor)       a session ends, and a successor replaces it
     MARK        (..., (), cycle)                   a restore point; a new GC cycle begins here
     FLUSH       (..., (), -1)                      sessions must commit their buffered changes
-    EVICTION    (..., (), -3, (client, (sid, ...)))   a client is evicted (`dfs.volume.evictions`)
+    EVICTION    (..., (), -3, (client, (sid, ...)))   a client is evicted (`grants/evictions.py`)
     SURVEY      (..., (), -4)                      sessions must describe their locks
     WATCH       (..., (), -6)                      sets the parameter "watched"
     GENESIS     (..., params, version, members)    entry 1 of every journal; params: str -> value
@@ -22,7 +22,7 @@ acceptors, the log files and the clients. It is a tuple that starts with
     DELEGATION  (..., epoch, sid or 0, closed)     the write lease on `/` goes to sid, or ends;
                 closed: optionally the session that the revocation ends, whose successor is sid
                 (..., epoch, 0, closed or 0, (sid, step, roots))   subtree leases of sid change
-                (`dfs.volume.leases`); closed: the predecessor whose leases sid inherits
+                (`dfs.volume.grants.leases`); closed: the predecessor whose leases sid inherits
 
 MARK, FLUSH, EVICTION, SURVEY, WATCH and succession are encoded as CLOSE, so that older releases can
 read them. The lease epoch grows with each grant, return, revocation and close of a holder.

@@ -16,8 +16,8 @@ from operator import attrgetter
 from dfs.base.ids import SessionId
 from dfs.volume.effects import DELETE, OMITTED, PUT, Effect
 from dfs.volume.items import GROUP_SIZE, INODE
-from dfs.volume.node import Missing
 from dfs.volume.thin import changed_keys
+from dfs.volume.trees.node import Missing
 
 PartId = tuple[int, SessionId]  # an entry, and the session whose part of it is meant
 

@@ -7,9 +7,10 @@ Operations use it exactly like a `Txn`.
 from collections.abc import Callable, Sequence
 from itertools import islice
 
-from dfs.volume import items, tree
+from dfs.volume import items
 from dfs.volume.effects import DELETE, DELETE_RANGE, PUT, SET, Change, Effect, patched
 from dfs.volume.overlay import Overlay
+from dfs.volume.trees import tree
 from dfs.volume.view import Txn, View
 
 

@@ -19,8 +19,8 @@ from collections.abc import Container, Sequence
 from dfs.base.ids import Ino, SessionId
 from dfs.volume import items
 from dfs.volume.effects import OMITTED, PATCH, PUT, Effect
+from dfs.volume.grants.leases import LeaseTable
 from dfs.volume.items import ENTRY, EXTENT, GROUP_SIZE, INODE, ORPHAN
-from dfs.volume.leases import LeaseTable
 
 MIN_DATA = 512  # bytes of extents in a shared file or directory that are worth omitting
 

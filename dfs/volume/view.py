@@ -21,14 +21,15 @@ from operator import itemgetter
 from typing import Protocol
 
 from dfs.base.codec import Buffer
-from dfs.volume import effects, entries, items, tree
+from dfs.volume import effects, entries, items
 from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.effects import DELETE, DELETE_RANGE, OMITTED, PATCH, PUT, Change, Effect
 from dfs.volume.gaps import Gaps
 from dfs.volume.items import GROUP_SIZE, group_end
-from dfs.volume.node import Missing
-from dfs.volume.nodecache import NodeCache
 from dfs.volume.overlay import Item, Overlay
+from dfs.volume.trees import tree
+from dfs.volume.trees.node import Missing
+from dfs.volume.trees.nodecache import NodeCache
 from dfs.volume.validation import RANGES
 
 __all__ = ["Missing", "NodeCache", "Txn", "View"]

@@ -85,7 +85,7 @@ ROOMS = {
     "Intents": "The members of a volume's journal serve these methods; see [the intent "
     "log](../../metadata/intents/README.md).",
     "Collection": "These methods belong to [garbage collection](../../metadata/gc/README.md).",
-    "Geo-replication": "Metadata nodes serve these methods for [mirrors and sites](../client/geo/README.md).",
+    "Geo-replication": "Metadata nodes serve these methods for [mirrors and sites](../geo/README.md).",
     "Synchronisation": "Metadata nodes use these methods for [anti-entropy](../../metadata/sync/README.md). The header carries "
     "the map epoch. For registers, both nodes must be replicas of the partitions in the receiver's map. "
     "Errors: NotHome, StaleEpoch.",
@@ -218,7 +218,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "(((epoch, digest, stamp_ns, note), ...),)",
             "Lists the maps that this node still stores.",
         ),
-        "map.progress": RpcMethod(NODE, (), "fields of `dfs.cluster.joint_quorum.MetadataProgress`"),
+        "map.progress": RpcMethod(NODE, (), "fields of `dfs.cluster.changes.joint_quorum.MetadataProgress`"),
         "map.waiting": RpcMethod(
             ANYBODY, (), "(epoch, (metadata_phase, chunk_phase), (reason, ...), drives)"
         ),
@@ -711,7 +711,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             PROGRAM,
             (_VOLUME, _SID, ("no", number(1)), ("have", COUNT), ("whole", COUNT), ("asks", many("asks")), _HOPS),
             "(outcomes or None, epoch, seq, ((seq, entry), ...), owner)",
-            "Takes, releases or tests file locks; `dfs.volume.lock_requests` defines asks and outcomes. A session numbers "
+            "Takes, releases or tests file locks; `dfs.volume.grants.lock_requests` defines asks and outcomes. A session numbers "
             "these requests, has one in flight, and repeats it until it gets a reply.\n"
             "Outcomes of None mean that the leader does not know the session's locks and did nothing. The session "
             "then sends all its locks, and sets `whole` to the number returned in place of the epoch. `whole` is 0 in "
@@ -912,7 +912,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             OPERATOR,
             (_VOLUME, ("client", blob(8)), ("force", FLAG), ("forget_oldest", FLAG), _HOPS),
             "(number of the client's sessions that are still open,)",
-            "Evicts a client (`dfs.volume.evictions`). The caller repeats the request until no session is left. The "
+            "Evicts a client (`dfs.volume.grants.evictions`). The caller repeats the request until no session is left. The "
             'client\'s opens then fail with Forbidden, and its other requests with Fenced, both with the detail '
             '"evicted". Errors: NotFound (the client has no session, and `force` is not set), InvalidArgument (the '
             "name of the sessions identifies no process, or the list of evictions is full and `forget_oldest` is not set).",
@@ -922,7 +922,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             OPERATOR,
             (_VOLUME, ("host", text(64)), ("lifts", COUNT), _HOPS),
             "(number of the host's sessions that are still open,)",
-            "Evicts all clients of a host and refuses new ones (`dfs.volume.host_fences`), with the errors of an "
+            "Evicts all clients of a host and refuses new ones (`dfs.volume.grants.host_fences`), with the errors of an "
             "eviction. If `lifts` is not 0, it instead lifts the fence that was set in this journal entry.",
             needed=3,
         ),
@@ -1296,7 +1296,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "`fenced` is in progress. The partitions are those with a chunk that awaits repair here and that another "
             "server may have.",
         ),
-        "chunk.progress": RpcMethod(NODE, (), "fields of `dfs.cluster.joint_quorum.ChunkProgress`"),
+        "chunk.progress": RpcMethod(NODE, (), "fields of `dfs.cluster.changes.joint_quorum.ChunkProgress`"),
     },
 }  # fmt: skip
 

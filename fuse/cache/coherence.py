@@ -19,31 +19,31 @@ from dfs.client.filesystem import Attr, FileSystem
 from dfs.client.posix import acl
 from dfs.errors import FsError
 from dfs.fuse.binding import FUSEError
-from dfs.fuse.cache.appends import AppendTracker
-from dfs.fuse.cache.direct_reads import DirectReads
-from dfs.fuse.cache.direct_writes import DirectWrites
-from dfs.fuse.cache.dirty_pages import DirtyPages
 from dfs.fuse.cache.failed_lookups import FailedLookups
-from dfs.fuse.cache.grown_files import GrownFiles
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.lingering import LingeringFiles
 from dfs.fuse.cache.nested_mounts import NestedMountGuard
 from dfs.fuse.cache.outdated import OutdatedInodes
+from dfs.fuse.cache.pages.appends import AppendTracker
+from dfs.fuse.cache.pages.direct_reads import DirectReads
+from dfs.fuse.cache.pages.direct_writes import DirectWrites
+from dfs.fuse.cache.pages.dirty_pages import DirtyPages
+from dfs.fuse.cache.pages.grown_files import GrownFiles
+from dfs.fuse.cache.pages.prefill import PagePrefill, Store
+from dfs.fuse.cache.pages.stale_sizes import StaleSizes
 from dfs.fuse.cache.pins import OpenRetryPins
-from dfs.fuse.cache.prefill import PagePrefill, Store
 from dfs.fuse.cache.removed import RemovedInodes
 from dfs.fuse.cache.rename_races import RenameRaces
 from dfs.fuse.cache.replaced import ReplacedDirectories
 from dfs.fuse.cache.shown_acls import ShownAcls
-from dfs.fuse.cache.stale_sizes import StaleSizes
 from dfs.fuse.cache.validity import SHORT, CacheValidity
 from dfs.fuse.cache.walks import KernelWalks
 from dfs.fuse.handles import OpenInodes
 from dfs.fuse.processes.prober import StatProber
 from dfs.volume import items
-from dfs.volume.coverage import is_directory
-from dfs.volume.tree import Missing
+from dfs.volume.grants.coverage import is_directory
+from dfs.volume.trees.tree import Missing
 
 MAPPED_WAIT = 60.0  # seconds that setting a time waits for the dirty pages of a mapping
 DROP_WAIT = 10.0  # seconds that an unmount waits for the pages of one file

@@ -27,7 +27,7 @@ from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.volume import items
 from dfs.volume.localtxn import LocalTxn
-from dfs.volume.tree import Missing
+from dfs.volume.trees.tree import Missing
 
 log = logging.getLogger(__name__)
 

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import trio
 
-from dfs.fuse.cache.written_pages import PageDrop
+from dfs.fuse.cache.pages.written_pages import PageDrop
 from dfs.fuse.notifications import extend as notify_extend
 from dfs.fuse.notifications import prune as notify_prune
 

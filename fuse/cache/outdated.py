@@ -26,7 +26,7 @@ from dfs.fuse.cache.inodes import InodeTable, Name
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.processes.prober import StatProber
 from dfs.volume import items
-from dfs.volume.coverage import is_directory
+from dfs.volume.grants.coverage import is_directory
 from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)

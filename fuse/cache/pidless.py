@@ -1,7 +1,7 @@
 """The retry rules for callers outside the mount's PID namespace, which all have process ID 0.
 
 An OPEN that finds a stale name or size gets ESTALE, and the kernel retries once (see
-`dfs.fuse.cache.stale_sizes`). Without thread IDs, a retry looks like another program's first
+`dfs.fuse.cache.pages.stale_sizes`). Without thread IDs, a retry looks like another program's first
 attempt. A second ESTALE would reach the program, and accepting the open could show it an old file.
 
 For some seconds after such an ESTALE, the mount therefore avoids the need for retries. The kernel

@@ -5,7 +5,7 @@ between, OPEN gets ESTALE and the kernel retries once. A second ESTALE would rea
 
 For a moment after such a failure, each file that is looked up is therefore pinned. Like an open
 file it outlives its last name, so the retry succeeds. The lookups of other retries (see
-`dfs.fuse.cache.stale_sizes`) are pinned too. While no open fails, this costs nothing.
+`dfs.fuse.cache.pages.stale_sizes`) are pinned too. While no open fails, this costs nothing.
 """
 
 import errno

@@ -25,7 +25,7 @@ from dfs.errors import FsError
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.inodes import InodeTable, Name
 from dfs.fuse.cache.invalidator import Invalidator
-from dfs.fuse.cache.stale_sizes import StaleSizes
+from dfs.fuse.cache.pages.stale_sizes import StaleSizes
 from dfs.fuse.cache.validity import CacheValidity
 from dfs.volume.items import entry_key
 

@@ -19,9 +19,9 @@ import trio
 from dfs.base.clock import current_clock
 from dfs.base.ids import HISTORY_INO
 from dfs.client.filesystem import Attr
+from dfs.client.session.commit.write_lease import LEASE_SECONDS
 from dfs.client.session.rights import InodeRights
 from dfs.client.session.session import Session
-from dfs.client.session.write_lease import LEASE_SECONDS
 from dfs.fuse.cache.expiry import MAX_REPLY_DELAY, Expire, MayNotify, NameExpiry, Names
 from dfs.volume import items
 

@@ -18,7 +18,7 @@ from dfs.client.lookups import PathWalk
 from dfs.client.session.session import Session
 from dfs.fuse.cache.permission_checks import is_permission_check
 from dfs.fuse.cache.validity import CacheValidity
-from dfs.volume.coverage import is_directory
+from dfs.volume.grants.coverage import is_directory
 
 log = logging.getLogger(__name__)
 

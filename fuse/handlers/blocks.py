@@ -5,7 +5,7 @@ from dfs.client.posix.attributes import BLOCK, Attr
 from dfs.client.posix.held_bytes import extra_of
 from dfs.client.session.session import Session
 from dfs.volume.localtxn import LocalTxn
-from dfs.volume.node import Missing
+from dfs.volume.trees.node import Missing
 
 
 def extra_blocks(session: Session, attr: Attr) -> int | None:

@@ -24,7 +24,7 @@ from dfs.errors import FsError
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.callers import UNKNOWN, Requester
 from dfs.fuse.credentials import CallerCredentials, translated
-from dfs.system.idmapped_mounts import KernelIdMap, KernelIdMaps, mount_mappings
+from dfs.system.vfs.idmapped_mounts import KernelIdMap, KernelIdMaps, mount_mappings
 
 
 class HistoryAccess:

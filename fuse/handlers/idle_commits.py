@@ -15,9 +15,9 @@ from math import inf
 import trio
 
 from dfs.base.clock import current_clock
-from dfs.client.data.writeback import MAX_AGE
+from dfs.client.data.writing.writeback import MAX_AGE
 from dfs.client.filesystem import FileSystem
-from dfs.client.session.write_lease import LINGER
+from dfs.client.session.commit.write_lease import LINGER
 from dfs.errors import DfsError
 
 log = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ import mmap
 from collections.abc import Callable
 
 from dfs.base.codec import Buffer
-from dfs.client.data.quota import NO_ROOM
+from dfs.client.data.quotas.quota import NO_ROOM
 from dfs.client.filesystem import FileSystem
 from dfs.errors import FsError
 from dfs.fuse.cache.invalidator import Invalidator

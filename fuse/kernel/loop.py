@@ -45,7 +45,7 @@ from dfs.fuse.kernel.busy_poll import BusyPoller
 from dfs.fuse.kernel.request_buffer import RequestBuffer
 from dfs.fuse.kernel.requests import INTERRUPTIBLE, NESTING, CallbackHandler, Handler, Head
 from dfs.fuse.protocol import InitFeature, Opcode
-from dfs.system.poller import current_poller
+from dfs.system.scheduling.poller import current_poller
 
 log = logging.getLogger(__name__)
 

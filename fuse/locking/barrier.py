@@ -4,10 +4,10 @@ When a lock is granted, the session's view has all earlier commits. The kernel m
 names, pages and sizes, of the locked file and of any other file that the lock protects.
 
 - For names and pages, the barrier waits until the queued invalidations are delivered.
-- An invalidation leaves the old size in place (see `dfs.fuse.cache.stale_sizes`). For each open
-  file that another client has changed, the barrier raises the kernel's size with a notification. No
-  notification lowers a size, so `StatProber` also calls `stat` on the file. That works only if a
-  path, or a descriptor in /proc, leads to the file.
+- An invalidation leaves the old size in place (see `dfs.fuse.cache.pages.stale_sizes`). For each
+  open file that another client has changed, the barrier raises the kernel's size with a
+  notification. No notification lowers a size, so `StatProber` also calls `stat` on the file. That
+  works only if a path, or a descriptor in /proc, leads to the file.
 
 Without other writers, nothing is queued and no size is stale, so the barrier costs nothing.
 """
@@ -20,7 +20,7 @@ from dfs.client.filesystem import FileSystem
 from dfs.errors import FsError
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.cache.invalidator import Invalidator
-from dfs.fuse.cache.stale_sizes import StaleSizes
+from dfs.fuse.cache.pages.stale_sizes import StaleSizes
 from dfs.fuse.processes.prober import StatProber
 
 TIMEOUT = 30.0  # seconds that the kernel may take to catch up

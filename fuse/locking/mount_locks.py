@@ -14,7 +14,7 @@ from dfs.client.data.filelocks import LockSpec
 from dfs.client.filesystem import FileSystem
 from dfs.errors import FsError
 from dfs.fuse.locking.barrier import LockBarrier
-from dfs.volume.locks import SHARED
+from dfs.volume.grants.locks import SHARED
 
 MAX_PIDS = 4096  # owners whose process IDs are remembered
 

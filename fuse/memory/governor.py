@@ -10,7 +10,6 @@ from pathlib import Path
 
 import trio
 
-from dfs.admin.memory_ledger import VARIABLE, MemoryLedger
 from dfs.client.history.browsing import BrowsingFileSystem
 from dfs.client.volume import Volume
 from dfs.errors import ConfigError
@@ -21,7 +20,8 @@ from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.transport import FuseTransport
-from dfs.system.allocator import make_heap_trimmable, trim_heap
+from dfs.mounts.memory_ledger import VARIABLE, MemoryLedger
+from dfs.system.memory.allocator import make_heap_trimmable, trim_heap
 
 log = logging.getLogger(__name__)
 

@@ -10,9 +10,9 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from dfs.admin.memory_ledger import MemoryLedger
 from dfs.base.allowance import MemoryAllowance, fair_level
-from dfs.system.allocator import trim_heap
+from dfs.mounts.memory_ledger import MemoryLedger
+from dfs.system.memory.allocator import trim_heap
 
 log = logging.getLogger(__name__)
 

@@ -19,12 +19,12 @@ from struct import Struct
 from typing import Any
 
 from dfs.base.codec import Buffer, pack, unpack
-from dfs.client.data.write_errors import LossAudience
+from dfs.client.data.writing.write_errors import LossAudience
 from dfs.client.filesystem import FileSystem
-from dfs.client.session.change_recorder import ChangeRecorder, Ranges
-from dfs.client.session.commit_trace import was_committed
+from dfs.client.session.commit.change_recorder import ChangeRecorder, Ranges
+from dfs.client.session.commit.commit_trace import was_committed
+from dfs.client.session.commit.write_lease import inodes_of
 from dfs.client.session.recovery import LastCommit
-from dfs.client.session.write_lease import inodes_of
 from dfs.errors import DfsError
 from dfs.fuse.survive.handoff_log import HandoffLog, HandoffLogFull
 from dfs.fuse.survive.record_kinds import RecordKind

@@ -13,8 +13,8 @@ from dfs.fuse.locking.barrier import LockBarrier
 from dfs.fuse.locking.mount_locks import KernelLock, MountLocks
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.record_kinds import RecordKind
-from dfs.volume import locks as table
-from dfs.volume.locks import LockTarget
+from dfs.volume.grants import locks as table
+from dfs.volume.grants.locks import LockTarget
 
 if TYPE_CHECKING:
     from dfs.client.session.session import Session

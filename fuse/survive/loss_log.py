@@ -5,7 +5,7 @@ from itertools import count
 from typing import NamedTuple
 
 from dfs.base.codec import pack, unpack
-from dfs.client.data.write_errors import LossAudience, WriteErrors
+from dfs.client.data.writing.write_errors import LossAudience, WriteErrors
 from dfs.client.filesystem import FileSystem
 from dfs.fuse.survive.handoff_log import HandoffLog, HandoffLogFull
 from dfs.fuse.survive.record_kinds import RecordKind

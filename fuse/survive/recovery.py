@@ -46,7 +46,7 @@ from dfs.fuse.survive.session_log import LoggedSessions
 from dfs.fuse.survive.spares import SupervisorHandoff, exit_with_supervisor
 from dfs.fuse.survive.supervisor import END, MOUNTED, SERVING, SESSION_FILE
 from dfs.fuse.survive.takeover import cancel_recovery_timeout
-from dfs.volume.evictions import self_eviction
+from dfs.volume.grants.evictions import self_eviction
 
 log = logging.getLogger(__name__)
 

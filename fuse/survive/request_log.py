@@ -15,8 +15,8 @@ from struct import Struct
 import trio
 
 from dfs.base.codec import Buffer
-from dfs.client.session.change_recorder import Ranges
-from dfs.client.session.commit_trace import CommitTrace, was_committed
+from dfs.client.session.commit.change_recorder import Ranges
+from dfs.client.session.commit.commit_trace import CommitTrace, was_committed
 from dfs.client.session.recovery import LastCommit
 from dfs.fuse import protocol as wire
 from dfs.fuse.binding import FUSEError

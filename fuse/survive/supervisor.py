@@ -11,8 +11,8 @@ commits the inherited changes, even if the mount is already gone.  SIGUSR1 start
 installed release, which takes over only if it loads.  If the supervisor is killed, all its
 processes die with it.
 
-This module imports only the standard library, `dfs.system` and `dfs.admin.mount_outcome`, and never
-accesses the mount.
+This module imports only the standard library, `dfs.system` and `dfs.mounts.mount_outcome`, and
+never accesses the mount.
 """
 
 import contextlib
@@ -26,9 +26,9 @@ import sys
 import time
 from pathlib import Path
 
-from dfs.admin.mount_outcome import UNFINISHED, MountOutcome
+from dfs.mounts.mount_outcome import UNFINISHED, MountOutcome
 from dfs.system import linux
-from dfs.system.oom import OWN_CGROUP, GroupKillSwitch
+from dfs.system.memory.oom import OWN_CGROUP, GroupKillSwitch
 
 RESTART_TIMEOUT = 15.0  # seconds without a serving process, after which no further one is started
 # The same, after which a process that is still starting is killed.  It may have to wait for a

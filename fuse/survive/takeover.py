@@ -22,10 +22,10 @@ import trio
 
 from dfs.client.connect import Cluster
 from dfs.client.opening import find_volume, granted_volumes
-from dfs.client.usage import survey
+from dfs.client.volumes.usage import survey
 from dfs.errors import ConfigError, DfsError, Forbidden
 from dfs.fuse.survive.handoff_log import readable
-from dfs.system.unix_sockets import listen_in_place, short_path
+from dfs.system.network.unix_sockets import listen_in_place, short_path
 
 # Different releases exchange these messages.  OFFER has the protocol's version.
 OFFER, RELEASE, RELEASED, DONE = b"dfs-takeover 1 ", b"release", b"released", b"done"

@@ -28,7 +28,7 @@ from dfs.metadata.gc.refcounts import (
     Reference,
 )
 from dfs.volume.items import EXTENT, decode_extent
-from dfs.volume.node import TreeNode, decode
+from dfs.volume.trees.node import TreeNode, decode
 
 AT_ONCE = 256  # nodes in memory, besides the names of their children
 

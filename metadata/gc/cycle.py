@@ -19,12 +19,16 @@ from dfs.base.hashing import partition_of
 from dfs.base.ids import SYSTEM_VOLUME, scheme_of, stored_ids, whole_id
 from dfs.client import states
 from dfs.client.connect import Cluster
-from dfs.client.links import is_mirror
-from dfs.client.pins import expired
+from dfs.client.history.pins import expired
 from dfs.client.registry import CREATED, ROOT, Registry, VolumeInfo
-from dfs.client.session.checkpoints import ForcedCheckpoint, force_checkpoint, recent_writers
+from dfs.client.session.requests.checkpoints import (
+    ForcedCheckpoint,
+    force_checkpoint,
+    recent_writers,
+)
 from dfs.client.session.session import Session, open_session
 from dfs.client.states import State
+from dfs.client.volumes.links import is_mirror
 from dfs.cluster import chunk_replicas, stand_ins
 from dfs.cluster.map import CHUNK, METADATA, ClusterNode
 from dfs.env import Priority
@@ -47,7 +51,7 @@ from dfs.metadata.gc.quotas import QuotaEnforcer, writable
 from dfs.metadata.gc.refcounts import AT_REPLICAS, Garbage, RefCounts
 from dfs.metadata.gc.report import GcReport
 from dfs.metadata.gc.retentionclock import CycleTime
-from dfs.metadata.leader.exclusion import COLLECTOR_SESSION
+from dfs.metadata.leader.clients.exclusion import COLLECTOR_SESSION
 from dfs.volume.dates import TOLERANCE, next_date
 from dfs.volume.entries import BARRIER, NEXT
 from dfs.volume.retention import policy_of, surplus

@@ -11,8 +11,8 @@ import trio
 
 from dfs.client.backup.following import ReceiveRecord
 from dfs.client.connect import Cluster
-from dfs.client.links import is_mirror
 from dfs.client.registry import CREATED, SEALED_KEY, VolumeInfo
+from dfs.client.volumes.links import is_mirror
 from dfs.cluster.map import METADATA
 from dfs.env import Priority
 from dfs.errors import DfsError

@@ -35,7 +35,7 @@ from dfs.metadata.gc.history import HistoryChange, batch_transaction, inherit_wr
 from dfs.metadata.gc.history_space import GcDisk, HeldSpace, Scales, measure, spare, total_of
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.metadata.gc.report import GcReport
-from dfs.metadata.leader.exclusion import COLLECTOR_SESSION
+from dfs.metadata.leader.clients.exclusion import COLLECTOR_SESSION
 from dfs.volume import retention
 from dfs.volume.retention import EarlyExpiryRecord
 from dfs.volume.view import Txn

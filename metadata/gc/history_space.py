@@ -14,7 +14,7 @@ from typing import NamedTuple
 from dfs.metadata.gc.counting import AT_ONCE, Fetch, references
 from dfs.metadata.gc.refcounts import CHUNK, NODE, RefCounts
 from dfs.system.scratch import Scratch, ScratchSorter
-from dfs.volume.node import decode
+from dfs.volume.trees.node import decode
 
 PAGE = 1000  # chunks that are weighed at a time
 

@@ -9,14 +9,15 @@ from itertools import islice
 import trio
 
 from dfs.client.connect import Cluster
-from dfs.client.data.quota import Quota
+from dfs.client.data.quotas.quota import Quota
 from dfs.client.posix.namespace import Namespace
 from dfs.client.registry import VolumeInfo
 from dfs.client.session.session import Session, open_session
-from dfs.metadata.leader.exclusion import COLLECTOR_SESSION
-from dfs.volume import items, tree
-from dfs.volume.node import Missing
-from dfs.volume.nodecache import NodeCache
+from dfs.metadata.leader.clients.exclusion import COLLECTOR_SESSION
+from dfs.volume import items
+from dfs.volume.trees import tree
+from dfs.volume.trees.node import Missing
+from dfs.volume.trees.nodecache import NodeCache
 from dfs.volume.view import Txn
 
 GROUP = items.group(items.ADMIN_INO, items.ORPHAN)

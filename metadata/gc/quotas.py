@@ -28,11 +28,12 @@ from dfs.errors import DfsError
 from dfs.metadata.gc.budget import PhaseBudget, unlimited
 from dfs.metadata.gc.refcounts import OVER, RELEASE, RefCounts
 from dfs.metadata.gc.sizes import Size, measure
-from dfs.metadata.leader.exclusion import COLLECTOR_SESSION
-from dfs.volume import items, tree
+from dfs.metadata.leader.clients.exclusion import COLLECTOR_SESSION
+from dfs.volume import items
 from dfs.volume.effects import ADD, INT_MIN
-from dfs.volume.node import Missing
-from dfs.volume.nodecache import NodeCache
+from dfs.volume.trees import tree
+from dfs.volume.trees.node import Missing
+from dfs.volume.trees.nodecache import NodeCache
 from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)

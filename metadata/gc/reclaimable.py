@@ -9,9 +9,10 @@ from collections.abc import Mapping
 from dfs.client.connect import Cluster
 from dfs.errors import DfsError
 from dfs.metadata.gc.refcounts import RefCounts
-from dfs.volume import items, tree
-from dfs.volume.node import Missing
-from dfs.volume.nodecache import NodeCache
+from dfs.volume import items
+from dfs.volume.trees import tree
+from dfs.volume.trees.node import Missing
+from dfs.volume.trees.nodecache import NodeCache
 
 TIMEOUT = 10.0  # seconds
 

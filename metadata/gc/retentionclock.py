@@ -13,7 +13,7 @@ import logging
 from typing import NamedTuple
 
 from dfs.base.ids import CLUSTER_SPACE
-from dfs.client.agreed_time import AgreedTime, median_offsets
+from dfs.client.cluster.agreed_time import AgreedTime, median_offsets
 from dfs.client.connect import Cluster
 from dfs.client.kv import KV
 from dfs.cluster.retention_clock import KEY, Reading, stored_reading

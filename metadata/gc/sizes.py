@@ -11,7 +11,7 @@ from dfs.base.codec import unpack
 from dfs.base.ids import expansion_of, redundancy_of
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.volume.items import EXTENT, F_KIND, F_SIZE, GROUP_SIZE, INODE, REG
-from dfs.volume.node import TreeNode, decode
+from dfs.volume.trees.node import TreeNode, decode
 
 BATCH_NODES = 256  # nodes in memory, for each level
 MAX_SIZE = 1 << 62  # users put any number into an inode

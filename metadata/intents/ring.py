@@ -3,7 +3,7 @@
 One frame is written at a time. For a lone holder on a fast disk, `append` writes it inline and
 replies in the same step. Otherwise the ring's task writes it, with all intents that have arrived
 meanwhile, so that several holders share a sync. That task waits as the leader of
-`dfs.system.poller`, and thus needs no scheduler pass either.
+`dfs.system.scheduling.poller`, and thus needs no scheduler pass either.
 
 The ring cannot overflow. The live intents, and any one frame, take at most a quarter of it, and an
 intent is rewritten when it falls a quarter behind. The last frame, the frames that it needs, the
@@ -20,8 +20,8 @@ from dfs.base.buffers import PAGE, allocate_aligned
 from dfs.env import Deferred, Disk, DiskFile, Reply
 from dfs.errors import Busy, Corrupt, DiskFull, NotFound, StoreFailed
 from dfs.metadata.intents import format as frames
-from dfs.metadata.leader.replay import Intent
-from dfs.system.poller import current_poller
+from dfs.metadata.leader.commit.replay import Intent
+from dfs.system.scheduling.poller import current_poller
 
 log = logging.getLogger(__name__)
 

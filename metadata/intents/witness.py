@@ -16,9 +16,9 @@ from dfs.errors import Busy, DfsError, DiskFull, NotHome, StoreFailed, UnknownMe
 from dfs.metadata.intents import format as frames
 from dfs.metadata.intents.ring import IntentRing
 from dfs.metadata.journal.host import JournalHost
-from dfs.metadata.leader.replay import Intent
+from dfs.metadata.leader.clients.session_owners import RestrictedUser, user_of
+from dfs.metadata.leader.commit.replay import Intent
 from dfs.metadata.leader.routing import VolumeDispatcher
-from dfs.metadata.leader.session_owners import RestrictedUser, user_of
 
 log = logging.getLogger(__name__)
 

@@ -28,8 +28,9 @@ from dfs.base.ids import USER_SPACE
 from dfs.cluster.keyspaces import ADD, EACH_ZONE, PUT
 from dfs.cluster.map import METADATA, ClusterMap, Row
 from dfs.errors import Busy, DfsError, InvalidArgument, NotHome
-from dfs.metadata.kv import ledger, receipts
-from dfs.metadata.kv.datatypes import KeyspaceWrite
+from dfs.metadata.kv import receipts
+from dfs.metadata.kv.keyspaces import ledger
+from dfs.metadata.kv.keyspaces.datatypes import KeyspaceWrite
 from dfs.metadata.kv.operation import MINTING, OVER, KvOperation, Ticket
 from dfs.metadata.kv.quorum import QuorumOptions, QuorumPlan, Requirement
 from dfs.metadata.kv.regained import replica_since

@@ -28,8 +28,9 @@ copy by then.
 
 from dfs.errors import Corrupt
 from dfs.metadata.digests import Op, OrderedRows
-from dfs.metadata.kv import datatypes, receipts, versions
-from dfs.metadata.kv.datatypes import STAMP
+from dfs.metadata.kv import receipts, versions
+from dfs.metadata.kv.keyspaces import datatypes
+from dfs.metadata.kv.keyspaces.datatypes import STAMP
 from dfs.metadata.kv.receipts import CallReceipt, Logs, Sibling
 from dfs.metadata.kv.versions import Register, Vector
 

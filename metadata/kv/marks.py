@@ -2,7 +2,8 @@
 
 A mark is `(actor, kind, hlc, payload)`. A register has at most one mark for each actor and kind,
 and a merge keeps the greater one. Marks therefore grow only with the version vector, and leave with
-the purged tombstone. Only counters have marks, and `counters.py` gives them their meaning.
+the purged tombstone. Only counters have marks, and `keyspaces/counters.py` gives them their
+meaning.
 """
 
 RESET, EXPIRED, REQUESTS, SHORTENED = KINDS = range(4)

@@ -28,7 +28,8 @@ from dfs.errors import (
     StaleEpoch,
     Unreachable,
 )
-from dfs.metadata.kv import datatypes, horizon, readout, versions
+from dfs.metadata.kv import horizon, readout, versions
+from dfs.metadata.kv.keyspaces import datatypes
 from dfs.metadata.kv.quorum import QuorumOptions, QuorumPlan, Requirement, satisfied
 from dfs.metadata.kv.replica import GET, HINT, LONE_GET, LONE_MINT, MERGE, MINT, Request
 

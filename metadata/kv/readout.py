@@ -9,7 +9,8 @@ the conflict beside them.
 from typing import NamedTuple
 
 from dfs.cluster.keyspaces import COUNTER, SIBLINGS
-from dfs.metadata.kv import counters, datatypes, versions
+from dfs.metadata.kv import versions
+from dfs.metadata.kv.keyspaces import counters, datatypes
 from dfs.metadata.kv.versions import Register
 
 

@@ -13,7 +13,7 @@ A node that was down for the whole period cannot detect it this way; see `sync/r
 from collections.abc import Iterable
 
 from dfs.base.hashing import PARTITIONS
-from dfs.cluster.joint_quorum import bitmap
+from dfs.cluster.changes.joint_quorum import bitmap
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Corrupt
 from dfs.metadata.digests import Op, OrderedRows

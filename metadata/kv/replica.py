@@ -39,9 +39,10 @@ from dfs.errors import (
     StaleEpoch,
 )
 from dfs.metadata.digests import REGISTERS, Change, Op, OrderedRows
-from dfs.metadata.kv import counters, datatypes, horizon, ledger, versions
+from dfs.metadata.kv import horizon, versions
 from dfs.metadata.kv.actors import Actors
-from dfs.metadata.kv.datatypes import KeyspaceWrite
+from dfs.metadata.kv.keyspaces import counters, datatypes, ledger
+from dfs.metadata.kv.keyspaces.datatypes import KeyspaceWrite
 from dfs.metadata.kv.receipts import WriteOrigin
 from dfs.metadata.kv.regained import RegainedPartitions
 

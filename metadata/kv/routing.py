@@ -23,10 +23,11 @@ from dfs.cluster.keyspaces import (
     Keyspace,
 )
 from dfs.errors import Busy, InvalidArgument, RemoteProtocolError, WrongKeyspace
-from dfs.metadata.kv import ledger, receipts, versions
-from dfs.metadata.kv.datatypes import NEVER, STAMP_EPOCH, KeyspaceWrite
+from dfs.metadata.kv import receipts, versions
 from dfs.metadata.kv.format_switch import NEWEST, ORDERED, RECEIPTS
-from dfs.metadata.kv.keeper import KeyspaceKeeper
+from dfs.metadata.kv.keyspaces import ledger
+from dfs.metadata.kv.keyspaces.datatypes import NEVER, STAMP_EPOCH, KeyspaceWrite
+from dfs.metadata.kv.keyspaces.keeper import KeyspaceKeeper
 from dfs.metadata.kv.quorum import DEFAULTS, REQUEST_SIZE, QuorumOptions, defaults_with
 from dfs.metadata.kv.replica import MAX_KEY, row_of
 

@@ -7,7 +7,8 @@ after `PAGE_TIME`, even if it is empty, so that a slow scan makes progress befor
 
 Keys whose copies differ, or whose partition is moving, are read again with an ordinary get. A scan
 is not a snapshot. A key that exists throughout is returned once, and one that is created or deleted
-meanwhile may be missed. `ranges.py` has the scans within one group of an ordered keyspace.
+meanwhile may be missed. `keyspaces/ranges.py` has the scans within one group of an ordered
+keyspace.
 """
 
 from collections.abc import Awaitable, Callable
@@ -23,8 +24,9 @@ from dfs.cluster.keyspaces import ID_SIZE, Keyspace
 from dfs.cluster.map import METADATA, ClusterMap, Row
 from dfs.env import Rpc
 from dfs.errors import DfsError, InvalidArgument, NoQuorum, StaleEpoch
-from dfs.metadata.kv import datatypes, ledger, readout, versions
+from dfs.metadata.kv import readout, versions
 from dfs.metadata.kv.coordinator import KvCoordinator
+from dfs.metadata.kv.keyspaces import datatypes, ledger
 from dfs.metadata.kv.quorum import QuorumOptions, Requirement
 from dfs.metadata.kv.replica import HEAD, MAX_KEY, PREFIX, KvReplica
 

@@ -30,16 +30,16 @@ from dfs.errors import (
     WrongKeyspace,
     to_wire,
 )
-from dfs.metadata.kv import ledger
 from dfs.metadata.kv.coordinator import DONE, SEND, TICK, Effect, KvCoordinator
 from dfs.metadata.kv.format_switch import ORDERED, RECEIPTS, RegisterFormatSwitch
-from dfs.metadata.kv.keeper import KeyspaceKeeper
+from dfs.metadata.kv.keyspaces import ledger
+from dfs.metadata.kv.keyspaces.keeper import KeyspaceKeeper
+from dfs.metadata.kv.keyspaces.ranges import RangeScanner, RowSpan, SpanSource
 from dfs.metadata.kv.operation import Ticket
 from dfs.metadata.kv.outbox import ERROR, Outbox
 from dfs.metadata.kv.peer_space import PeerSpace
 from dfs.metadata.kv.probing import PROBE_TIMEOUT, first_serving
 from dfs.metadata.kv.quorum import QuorumOptions
-from dfs.metadata.kv.ranges import RangeScanner, RowSpan, SpanSource
 from dfs.metadata.kv.replica import (
     GET,
     HINT,

@@ -10,7 +10,7 @@ The encoding is a format byte and a codec tuple. Format 1 is (vv, siblings), for
 receipts of `receipts.py`, and format 3 the marks of `marks.py`. A register has the lowest format
 that can hold it, and `format_switch.py` decides when nodes begin to write a new one. A context of
 format 1 encodes a vv. One of format 2 has the tag of a call, whose value it also covers, in front
-of a context of format 1. Format 3 is that of `counters.py`.
+of a context of format 1. Format 3 is that of `keyspaces/counters.py`.
 """
 
 from typing import Any

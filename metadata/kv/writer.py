@@ -6,9 +6,9 @@ fixed cost of a pass, which is about half a millisecond of CPU time. After a pas
 requests, the next one therefore waits for `GATHER`, unless as many are already queued. A lone
 writer never waits. PostgreSQL's `commit_delay` and `commit_siblings` work in the same way.
 
-Between passes, the task serves the node's connections itself (`dfs.system.poller`) for as long as
-no other task can run. A request then reaches its pass without a task switch, and the requests of
-all connections that were ready together still share one pass.
+Between passes, the task serves the node's connections itself (`dfs.system.scheduling.poller`) for
+as long as no other task can run. A request then reaches its pass without a task switch, and the
+requests of all connections that were ready together still share one pass.
 
 A pass is *admitted* under the map that it was checked against (`MapKeeper.fenced`). A rebalance
 waits for the passes of older maps before it reads the rows to push.
@@ -27,7 +27,7 @@ from dfs.metadata.kv.reclaim import SpaceReclaimer
 from dfs.metadata.kv.replica import GET, KvReplica, Reply, Request
 from dfs.metadata.store.engine import Store
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.system.poller import current_poller
+from dfs.system.scheduling.poller import current_poller
 
 log = logging.getLogger(__name__)
 

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from dfs.base import codec
 from dfs.base.hashing import PARTITIONS
-from dfs.cluster.joint_quorum import BITMAP_SIZE
+from dfs.cluster.changes.joint_quorum import BITMAP_SIZE
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Corrupt
 from dfs.metadata.kv.quorum import majority

@@ -9,12 +9,11 @@ from typing import Any, NamedTuple
 
 from dfs.base.ids import SessionId
 from dfs.errors import Busy, Fenced, InvalidArgument, Outdated
-from dfs.metadata.leader import eviction
-from dfs.metadata.leader.batches import Answer
-from dfs.metadata.leader.core_view import CoreView
-from dfs.metadata.leader.deletion import client_sessions, deleted, session_ended
-from dfs.metadata.leader.exclusion import Excluded
-from dfs.metadata.leader.requests import (
+from dfs.metadata.leader.clients import eviction
+from dfs.metadata.leader.clients.exclusion import Excluded
+from dfs.metadata.leader.clients.session_recovery import hand_over, predecessor_outcome, replaces
+from dfs.metadata.leader.commit.batches import Answer
+from dfs.metadata.leader.commit.requests import (
     NONCE_SIZE,
     Checkpoint,
     Close,
@@ -35,11 +34,12 @@ from dfs.metadata.leader.requests import (
     Succeed,
     Survey,
 )
-from dfs.metadata.leader.session_recovery import hand_over, predecessor_outcome, replaces
+from dfs.metadata.leader.core_view import CoreView
+from dfs.metadata.leader.deletion import client_sessions, deleted, session_ended
+from dfs.metadata.leader.leases.write_lease import lease_busy, lease_entry
 from dfs.metadata.leader.sessions import DELETED, EXCLUSIVE
-from dfs.metadata.leader.write_lease import lease_busy, lease_entry
 from dfs.volume import entries
-from dfs.volume.evictions import refusal_of_open
+from dfs.volume.grants.evictions import refusal_of_open
 from dfs.volume.watching import WATCHED
 
 MAX_SESSIONS = 4096

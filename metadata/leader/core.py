@@ -18,8 +18,8 @@ Three rules follow. Each has a mutant in the simulator that breaks it.
 - A statement about the current state (a read is still valid, a session is unknown) needs a
   confirmation of leadership that began after the request arrived (`FormedBatch.confirm`).
 
-Commits under a write lease (`write_lease.py`) are not validated, because no other session can have
-written what the lease covers. Other commits must wait for the leases that they may touch.
+Commits under a write lease (`leases/write_lease.py`) are not validated, because no other session
+can have written what the lease covers. Other commits must wait for the leases that they may touch.
 `form_batch` and `answer_confirmed` check this, since the leases can change while a request waits. A
 holder's synced changes may exist only on witnesses, so a request that needs them waits in `intents`
 for a replay.
@@ -35,7 +35,8 @@ from typing import Any
 from dfs.base.gc_epochs import CYCLE_BASE, gc_cycle_of
 from dfs.base.ids import SessionId
 from dfs.errors import Corrupt, DfsError, InvalidArgument, Outdated
-from dfs.metadata.leader.batches import (
+from dfs.metadata.leader.clients.exclusion import HOUSEKEEPING_SESSIONS, conflicting
+from dfs.metadata.leader.commit.batches import (
     Answer,
     Answers,
     CommitResults,
@@ -43,12 +44,8 @@ from dfs.metadata.leader.batches import (
     InFlightBatch,
     accepted_effects,
 )
-from dfs.metadata.leader.control import confirmed_answer, plan
-from dfs.metadata.leader.deletion import client_sessions, session_ended
-from dfs.metadata.leader.exclusion import HOUSEKEEPING_SESSIONS, conflicting
-from dfs.metadata.leader.generations import IntentGenerations
-from dfs.metadata.leader.grant_paths import GrantPaths
-from dfs.metadata.leader.requests import (
+from dfs.metadata.leader.commit.generations import IntentGenerations
+from dfs.metadata.leader.commit.requests import (
     Close,
     Commit,
     GrantLease,
@@ -59,13 +56,17 @@ from dfs.metadata.leader.requests import (
     RevokeLease,
     Succeed,
 )
+from dfs.metadata.leader.control import confirmed_answer, plan
+from dfs.metadata.leader.deletion import client_sessions, session_ended
+from dfs.metadata.leader.leases.grant_paths import GrantPaths
+from dfs.metadata.leader.leases.write_lease import lease_rejection
 from dfs.metadata.leader.sessions import DELETED, EXCLUSIVE, ControlState, SessionRecord
-from dfs.metadata.leader.write_lease import lease_rejection
-from dfs.volume import entries, evictions, host_fences, leases
+from dfs.volume import entries
 from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.effects import settle
-from dfs.volume.leases import LeaseTable
-from dfs.volume.sharing import DirectorySums
+from dfs.volume.grants import evictions, host_fences, leases
+from dfs.volume.grants.leases import LeaseTable
+from dfs.volume.grants.sharing import DirectorySums
 from dfs.volume.validation import sets_limits
 from dfs.volume.watching import WATCHED
 

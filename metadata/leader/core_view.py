@@ -1,13 +1,13 @@
-"""The part of `LeaderCore` that `control.py` and `generations.py` read."""
+"""The part of `LeaderCore` that `control.py` and `commit/generations.py` read."""
 
 from collections.abc import Iterable
 from typing import Any, Protocol
 
 from dfs.base.ids import SessionId
-from dfs.metadata.leader.grant_paths import GrantPaths
-from dfs.metadata.leader.requests import Mark, Open
+from dfs.metadata.leader.commit.requests import Mark, Open
+from dfs.metadata.leader.leases.grant_paths import GrantPaths
 from dfs.metadata.leader.sessions import SessionRecord
-from dfs.volume.leases import LeaseTable
+from dfs.volume.grants.leases import LeaseTable
 
 
 class CoreView(Protocol):

@@ -3,7 +3,7 @@
 A deletion is an entry in the volume's own journal, so it is ordered against concurrent opens. The
 entry is a `SESSION` of mode "del" that is never closed. Checkpoints repeat it, every new leader
 knows it, and releases that lack the mode can still read it. Unresponsive sessions do not prevent a
-deletion; they are closed, as in `exclusion.py`.
+deletion; they are closed, as in `clients/exclusion.py`.
 
 When the volume has neither sessions nor a name, its replicas remove the journal and reply with
 `answer_for_deleted`. This module does no I/O and reads no clock.
@@ -15,7 +15,7 @@ from typing import Any
 from dfs.base.ids import SessionId
 from dfs.errors import Fenced, InUse, VolumeDeleted
 from dfs.metadata.leader.sessions import DELETED, SessionRecord
-from dfs.volume.evictions import refusal_of_session
+from dfs.volume.grants.evictions import refusal_of_session
 
 # For a deleted volume, `_OF_SESSIONS` fail with `Fenced` and `_DONE` succeed.
 _OF_SESSIONS = frozenset(

@@ -15,7 +15,7 @@ from dfs.errors import DfsError, NotHome, to_wire
 from dfs.metadata.leader.deletion import client_sessions
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.usage import UsageReader
-from dfs.volume.host_fences import host_fences
+from dfs.volume.grants.host_fences import host_fences
 
 
 class VolumeInspector:

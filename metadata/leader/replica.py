@@ -13,17 +13,17 @@ from dfs.base.clock import Clock
 from dfs.base.ids import SessionId
 from dfs.errors import Busy, Corrupt, DfsError, NoQuorum
 from dfs.metadata.journal.host import JournalHandle, Trimmed
+from dfs.metadata.leader.checkpoints.trimming import JournalRetention
+from dfs.metadata.leader.commit.replay import Seal
+from dfs.metadata.leader.commit.requests import Configure
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.deletion import client_sessions
-from dfs.metadata.leader.replay import Seal
-from dfs.metadata.leader.requests import Configure
-from dfs.metadata.leader.support import SHARED_LEASES, ReplicaSupport
-from dfs.metadata.leader.tail import ANSWER_BYTES, JournalTail, Numbered, kind_of
+from dfs.metadata.leader.leases.support import SHARED_LEASES, ReplicaSupport
 from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
-from dfs.metadata.leader.thin_feed import ThinFeed
-from dfs.metadata.leader.trimming import JournalRetention
+from dfs.metadata.leader.view.tail import ANSWER_BYTES, JournalTail, Numbered, kind_of
+from dfs.metadata.leader.view.thin_feed import ThinFeed
 from dfs.rpc.latency import Latency
-from dfs.system.future import ResultWaiter
+from dfs.system.scheduling.future import ResultWaiter
 from dfs.volume import entries
 
 log = logging.getLogger(__name__)

@@ -42,35 +42,40 @@ from dfs.errors import (
 )
 from dfs.metadata.journal.host import MAX_DELETED, JournalHost
 from dfs.metadata.journal.schedule import VolumeSchedule
-from dfs.metadata.leader import session_owners
-from dfs.metadata.leader.change_feed import read_changes
-from dfs.metadata.leader.checkpoint import TreeBuilder, inline_builder
-from dfs.metadata.leader.checkpointer import TURNS, Checkpointer
+from dfs.metadata.leader.checkpoints.checkpoint import TreeBuilder, inline_builder
+from dfs.metadata.leader.checkpoints.checkpointer import TURNS, Checkpointer
+from dfs.metadata.leader.clients import session_owners
+from dfs.metadata.leader.clients.foreign import UnusedSessionIds
+from dfs.metadata.leader.clients.session_owners import (
+    RelayedContext,
+    RestrictedUser,
+    label_for,
+    user_of,
+)
+from dfs.metadata.leader.clients.sessionids import MAX_SESSION_IDS, SessionIds
+from dfs.metadata.leader.commit.replay import rpc_sealer
+from dfs.metadata.leader.commit.requests import Open
+from dfs.metadata.leader.commit.users import DeleteOnlyVolume, check_user
 from dfs.metadata.leader.control import MAX_SESSIONS
 from dfs.metadata.leader.deletion import answer_for_deleted
-from dfs.metadata.leader.foreign import UnusedSessionIds
 from dfs.metadata.leader.inspection import VolumeInspector
-from dfs.metadata.leader.recall import OUTAGE
-from dfs.metadata.leader.replay import rpc_sealer
+from dfs.metadata.leader.leases.recall import OUTAGE
+from dfs.metadata.leader.leases.support import FEATURES, ReplicaSupport
 from dfs.metadata.leader.replica import VolumeReplica
-from dfs.metadata.leader.requests import Open
 from dfs.metadata.leader.service import VolumeService
-from dfs.metadata.leader.session_owners import RelayedContext, RestrictedUser, label_for, user_of
-from dfs.metadata.leader.sessionids import MAX_SESSION_IDS, SessionIds
 from dfs.metadata.leader.sessions import EXCLUSIVE
-from dfs.metadata.leader.support import FEATURES, ReplicaSupport
 from dfs.metadata.leader.term import OwnershipLost
 from dfs.metadata.leader.usage import WRITE_BACK, UsageReader
-from dfs.metadata.leader.users import DeleteOnlyVolume, check_user
-from dfs.metadata.leader.watch_groups import WatchGroups
-from dfs.metadata.leader.watch_service import LONG_WATCH, MAX_WATCH
+from dfs.metadata.leader.view.change_feed import read_changes
+from dfs.metadata.leader.view.watch_groups import WatchGroups
+from dfs.metadata.leader.view.watch_service import LONG_WATCH, MAX_WATCH
 from dfs.metadata.store.engine import Store
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.latency import MARGIN, Latency, latencies_of
 from dfs.rpc.unresponsive import unresponsive_nodes_of
-from dfs.system.beat import round_to_beat
-from dfs.volume.leases import LeaseStep
-from dfs.volume.lock_requests import SURVEY_WAIT
+from dfs.system.scheduling.beat import round_to_beat
+from dfs.volume.grants.leases import LeaseStep
+from dfs.volume.grants.lock_requests import SURVEY_WAIT
 from dfs.wire.catalogue import CHECKS
 
 log = logging.getLogger(__name__)

@@ -16,17 +16,13 @@ import trio
 from dfs.base.clock import Clock
 from dfs.base.ids import SYSTEM_VOLUME, SessionId
 from dfs.errors import Busy, Corrupt, DfsError, Fenced
-from dfs.metadata.leader import deletion, eviction
-from dfs.metadata.leader.batches import Answer, CommitResults
-from dfs.metadata.leader.checkpointer import Checkpointer
-from dfs.metadata.leader.client_service import ClientService
-from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.exclusion import YIELDING_SESSION, Excluded, in_use
-from dfs.metadata.leader.lease_service import LeaseService
-from dfs.metadata.leader.lock_service import LockService
-from dfs.metadata.leader.recall import RECALL_WAIT, Access
-from dfs.metadata.leader.replica import VolumeReplica
-from dfs.metadata.leader.requests import (
+from dfs.metadata.leader import deletion
+from dfs.metadata.leader.checkpoints.checkpointer import Checkpointer
+from dfs.metadata.leader.clients import eviction
+from dfs.metadata.leader.clients.client_service import ClientService
+from dfs.metadata.leader.clients.exclusion import YIELDING_SESSION, Excluded, in_use
+from dfs.metadata.leader.commit.batches import Answer, CommitResults
+from dfs.metadata.leader.commit.requests import (
     EFFECTS_PER_YIELD,
     Close,
     Commit,
@@ -43,13 +39,18 @@ from dfs.metadata.leader.requests import (
     check_effects,
     parse_commit,
 )
+from dfs.metadata.leader.core import LeaderCore
+from dfs.metadata.leader.leases.lease_service import LeaseService
+from dfs.metadata.leader.leases.recall import RECALL_WAIT, Access
+from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT, Delegated
+from dfs.metadata.leader.locking.lock_service import LockService
+from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
-from dfs.metadata.leader.watch_service import MAX_WATCH, WatchService
-from dfs.metadata.leader.write_lease import SESSION_TIMEOUT, Delegated
-from dfs.system.future import ResultCallback
+from dfs.metadata.leader.view.watch_service import MAX_WATCH, WatchService
+from dfs.system.scheduling.future import ResultCallback
 from dfs.volume.entries import JOURNALED, SAME
-from dfs.volume.sharing import EVERYTHING
+from dfs.volume.grants.sharing import EVERYTHING
 from dfs.volume.validation import validate
 
 log = logging.getLogger(__name__)
@@ -439,7 +440,7 @@ class VolumeService:
         return ()
 
     async def evict(self, client: bytes, *, force: bool, forget_oldest: bool) -> tuple[Any, ...]:
-        """Serve `vol.evict`: take the steps of `eviction.py` that are due."""
+        """Serve `vol.evict`: take the steps of `clients/eviction.py` that are due."""
         term = self.replica.current_term()
         await term.execute(Evict(client, force, forget_oldest))
         if not term.ended:

@@ -14,7 +14,7 @@ from dfs.volume.entries import OWNER_SEPARATOR, REPORTS_GC_CYCLE, REPORTS_LOCKS,
 from dfs.wire.geo_report import SESSION_NAME
 
 READ_WRITE, READ_ONLY = "rw", "ro"
-EXCLUSIVE = "rwx"  # the only writer; see `exclusion.py`
+EXCLUSIVE = "rwx"  # the only writer; see `clients/exclusion.py`
 DELETED = "del"  # the marker of a deleted volume; see `deletion.py`
 CONTROL_VERSION = 1
 MAX_PREDECESSORS = 8  # predecessors of a session whose last outcome is kept
@@ -75,7 +75,7 @@ class SessionRecord:
 
     @property
     def reports_orphans(self) -> bool:
-        """Whether the session reports its open orphans; see `open_orphans.py`."""
+        """Whether the session reports its open orphans; see `clients/open_orphans.py`."""
         return self.nonce.startswith(REPORTS_ORPHANS)
 
     @property
@@ -89,7 +89,7 @@ class SessionRecord:
         return self.no, self.seq, self.results
 
     def succeed(self, old: "SessionRecord") -> None:
-        """Inherit the outcomes of a predecessor; see `session_recovery.py`."""
+        """Inherit the outcomes of a predecessor; see `clients/session_recovery.py`."""
         known = [*old.predecessors.items(), (old.nonce, old.outcome)]
         self.predecessors = dict([*self.predecessors.items(), *known][-MAX_PREDECESSORS:])
 

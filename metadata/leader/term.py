@@ -24,17 +24,17 @@ from dfs.base.clock import Clock
 from dfs.base.ids import SYSTEM_VOLUME, SessionId
 from dfs.errors import Busy, DfsError, DiskFull, Fenced, InvalidArgument, NoQuorum, NotHome
 from dfs.metadata.journal.host import JournalHandle
-from dfs.metadata.leader.batches import Answer
+from dfs.metadata.leader.clients.open_orphans import OpenOrphanReports
+from dfs.metadata.leader.commit.batches import Answer
+from dfs.metadata.leader.commit.replay import Intent, Seal, group_into_commits, missing_intents
+from dfs.metadata.leader.commit.requests import Commit, Configure, Open, Request
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.lock_table import LeaderLockTable
-from dfs.metadata.leader.open_orphans import OpenOrphanReports
-from dfs.metadata.leader.oplock_service import OplockService
-from dfs.metadata.leader.recall import RECALL_WAIT, Access, LeaseRecall
-from dfs.metadata.leader.replay import Intent, Seal, group_into_commits, missing_intents
-from dfs.metadata.leader.requests import Commit, Configure, Open, Request
-from dfs.metadata.leader.write_lease import Delegated
+from dfs.metadata.leader.leases.oplock_service import OplockService
+from dfs.metadata.leader.leases.recall import RECALL_WAIT, Access, LeaseRecall
+from dfs.metadata.leader.leases.write_lease import Delegated
+from dfs.metadata.leader.locking.lock_table import LeaderLockTable
 from dfs.rpc.latency import Latency
-from dfs.system.future import ResultWaiter
+from dfs.system.scheduling.future import ResultWaiter
 from dfs.volume.entries import knows_oplocks
 
 PROPOSE_TIMEOUT = 4.0  # seconds, as long as majorities answer quickly

@@ -14,9 +14,10 @@ from dfs.metadata.leader.deletion import deleted
 from dfs.metadata.leader.replica import READ_BYTES, VolumeReplica
 from dfs.metadata.leader.term import OwnershipLost
 from dfs.rpc.blobs import BlobClient
-from dfs.volume import effects, entries, items, tree
-from dfs.volume.node import Missing
-from dfs.volume.nodecache import NodeCache
+from dfs.volume import effects, entries, items
+from dfs.volume.trees import tree
+from dfs.volume.trees.node import Missing
+from dfs.volume.trees.nodecache import NodeCache
 
 KEYS = (items.USAGE_KEY, items.QUOTA_KEY, items.COPIES_KEY, items.DIRECTORY_QUOTAS_KEY)
 CACHE_BYTES = 1 << 20

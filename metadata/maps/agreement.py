@@ -41,7 +41,7 @@ from dfs.metadata.journal.records import config_of
 from dfs.metadata.maps.departures import DepartureCheck
 from dfs.metadata.maps.steps import check_step
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.system.beat import round_to_beat
+from dfs.system.scheduling.beat import round_to_beat
 from dfs.volume import entries
 
 log = logging.getLogger(__name__)

@@ -34,7 +34,7 @@ from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.maps.lineage import ORIGIN, DirectoryLineage
 from dfs.metadata.store.engine import Store
 from dfs.rpc.mapkeeper import MapKeeper, await_reply, stale_epoch_error
-from dfs.system.beat import round_to_beat
+from dfs.system.scheduling.beat import round_to_beat
 
 log = logging.getLogger(__name__)
 

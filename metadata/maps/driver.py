@@ -17,14 +17,14 @@ from typing import Any
 import trio
 
 from dfs.cluster.address import is_nowhere
-from dfs.cluster.joint_quorum import (
+from dfs.cluster.changes.joint_quorum import (
     RULES,
     ChunkProgress,
     MetadataProgress,
     TransitionRules,
     blockers_of,
 )
-from dfs.cluster.lost_nodes import LostNodes
+from dfs.cluster.changes.lost_nodes import LostNodes
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.cluster.node import ClusterNode
 from dfs.cluster.stand_ins import KEYS_VETO

@@ -25,7 +25,7 @@ from typing import Any
 import trio
 
 from dfs.base.hashing import digest, partition_of
-from dfs.cluster.joint_quorum import JournalReport as JournalReport
+from dfs.cluster.changes.joint_quorum import JournalReport as JournalReport
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Env, Priority
 from dfs.errors import ConfigError, DfsError, NoQuorum

@@ -10,7 +10,7 @@ from typing import Any
 import trio
 
 from dfs.base.hashing import DIGEST_SIZE, digest, partition_of
-from dfs.cluster.joint_quorum import MetadataProgress
+from dfs.cluster.changes.joint_quorum import MetadataProgress
 from dfs.cluster.map import METADATA
 from dfs.cluster.stand_ins import KEYS_VETO, handoff_veto
 from dfs.env import Env, Handler, Reply, RequestContext

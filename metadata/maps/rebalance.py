@@ -24,7 +24,7 @@ from typing import Any
 import trio
 
 from dfs.base.codec import pack, unpack
-from dfs.cluster.joint_quorum import BITMAP_SIZE, bitmap, has
+from dfs.cluster.changes.joint_quorum import BITMAP_SIZE, bitmap, has
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Env
 from dfs.errors import Corrupt, DfsError

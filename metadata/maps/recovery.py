@@ -1,4 +1,4 @@
-"""A metadata node's part in a forced recovery (`dfs.cluster.recovery`).
+"""A metadata node's part in a forced recovery (`dfs.cluster.changes.recovery`).
 
 The operator gives one node the first map of a new era, and the other survivors learn it like any
 map. Each survivor restarts. Before it serves, it makes itself the only member of every journal that

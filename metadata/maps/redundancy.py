@@ -1,8 +1,8 @@
 """The `redundancy` worker, which marks nodes out after a long outage and in when they return.
 
-`dfs.cluster.mark_out` has the rules. Every metadata node runs the worker, but one voter acts: the
-leader of the map journal, or else the first voter that is up. If that voter hangs or runs an older
-release, the next one acts too, and only one map is chosen.
+`dfs.cluster.changes.mark_out` has the rules. Every metadata node runs the worker, but one voter
+acts: the leader of the map journal, or else the first voter that is up. If that voter hangs or runs
+an older release, the next one acts too, and only one map is chosen.
 
 A voter sends no requests until its own gossip shows a long outage. It then asks the other voters
 for their view, and the receiving nodes for their free space. It keeps no durable state, so a
@@ -18,10 +18,9 @@ from typing import Any
 import trio
 
 from dfs.base.disk_limits import DiskLevel, DiskLimits
-from dfs.cluster.amendments import ChangeMustWait, can_redirect_metadata
-from dfs.cluster.change_plan import fragment_bytes
-from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
-from dfs.cluster.mark_out import (
+from dfs.cluster.changes.amendments import ChangeMustWait, can_redirect_metadata
+from dfs.cluster.changes.change_plan import fragment_bytes
+from dfs.cluster.changes.mark_out import (
     GONE,
     RULES,
     MarkOutDecision,
@@ -33,6 +32,7 @@ from dfs.cluster.mark_out import (
     decide,
     obstacles,
 )
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.cluster.settings import KEY, ClusterSettings, decode
 from dfs.daemon.workers import REMOTE_ERRORS, Worker
 from dfs.env import Env, Priority
@@ -50,7 +50,7 @@ DOWN_POLL_FRACTION = 0.1  # the interval while a node is down, as a fraction of 
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.5, 30.0  # bounds of that
 LEADER_TIMEOUT = 30.0  # seconds that a voter leaves to each of those before it in line
 REPLY_TIMEOUT = 2.0  # seconds a node may take to answer
-MAKE = "dfs.cluster.mark_out:with_out"
+MAKE = "dfs.cluster.changes.mark_out:with_out"
 
 
 class Redundancy(Worker):

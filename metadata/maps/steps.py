@@ -6,8 +6,8 @@ transition with its steps and amendments in order, the epoch of each row's last 
 change at a time, and a permanent ban of removed IDs.
 """
 
+from dfs.cluster.changes.growth import raised
 from dfs.cluster.eras import ERA
-from dfs.cluster.growth import raised
 from dfs.cluster.map import ClusterMap
 from dfs.cluster.node import CHUNK, ROLES, same_replicas
 from dfs.errors import ConfigError, InvalidArgument, WrongCluster

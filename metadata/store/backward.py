@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dfs.errors import Corrupt
 from dfs.metadata.store.iterate import Fetch
 from dfs.metadata.store.memtable import Memtable
-from dfs.metadata.store.sorted_run import SortedRun
+from dfs.metadata.store.tables.sorted_run import SortedRun
 
 
 def window_start(

@@ -14,8 +14,8 @@ from dfs.env import Disk
 from dfs.errors import Corrupt
 from dfs.metadata.store.losses import Loss, in_ranges
 from dfs.metadata.store.memtable import Memtable, Value
-from dfs.metadata.store.table import Block, SSTable, TableMeta, open_table
-from dfs.metadata.store.tablewriter import write_table
+from dfs.metadata.store.tables.table import Block, SSTable, TableMeta, open_table
+from dfs.metadata.store.tables.tablewriter import write_table
 from dfs.metadata.store.wal import read_batches
 
 Result = tuple[tuple[Any, ...] | None, bytes | None]  # a table's Meta; the first key that is left

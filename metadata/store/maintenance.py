@@ -20,14 +20,15 @@ import trio
 
 from dfs.base.disk_limits import DiskLevel, DiskLimits
 from dfs.errors import Corrupt, DfsError, DiskFull, StoreFailed
-from dfs.metadata.store import compaction, filters, policy, wal
+from dfs.metadata.store import compaction, policy, wal
 from dfs.metadata.store.compaction import TableSpec
 from dfs.metadata.store.losses import clip, union, without
 from dfs.metadata.store.memtable import Memtable
 from dfs.metadata.store.recovery import table_number
-from dfs.metadata.store.sorted_run import SortedRun, shares_of
 from dfs.metadata.store.state import StoreState
-from dfs.metadata.store.table import SSTable, TableMeta, open_table
+from dfs.metadata.store.tables import filters
+from dfs.metadata.store.tables.sorted_run import SortedRun, shares_of
+from dfs.metadata.store.tables.table import SSTable, TableMeta, open_table
 
 JOBS = "dfs.metadata.store.compaction:"
 MAX_PAUSE = 60.0  # seconds between attempts of a job that fails

@@ -16,7 +16,7 @@ from dfs.base.hashing import crc32
 from dfs.env import Disk
 from dfs.errors import LOST_DISK, Corrupt, DiskFull, RemoteProtocolError
 from dfs.metadata.store.losses import Loss
-from dfs.metadata.store.table import TableMeta
+from dfs.metadata.store.tables.table import TableMeta
 
 MAGIC = b"dfs-man\0"
 VERSION = 2

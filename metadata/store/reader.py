@@ -18,15 +18,15 @@ from weakref import ref
 
 from dfs.errors import Corrupt
 from dfs.metadata.store import backward, iterate
-from dfs.metadata.store.cache import BlockCache
 from dfs.metadata.store.iterate import CHUNK, Item
 from dfs.metadata.store.local_rows import is_own
 from dfs.metadata.store.memtable import Memtable
-from dfs.metadata.store.sorted_run import SortedRun
-from dfs.metadata.store.table import MISSING, Part, SSTable
+from dfs.metadata.store.tables.cache import BlockCache
+from dfs.metadata.store.tables.sorted_run import SortedRun
+from dfs.metadata.store.tables.table import MISSING, Part, SSTable
 
 if TYPE_CHECKING:
-    from dfs.metadata.store.bloom import KeyHash
+    from dfs.metadata.store.tables.bloom import KeyHash
 
 OnDamage = Callable[
     [SortedRun, SSTable, int | None, Corrupt], None

@@ -15,8 +15,8 @@ from dfs.metadata.store import wal
 from dfs.metadata.store.manifest import Manifest
 from dfs.metadata.store.memtable import Memtable
 from dfs.metadata.store.options import LsmOptions
-from dfs.metadata.store.sorted_run import SortedRun
-from dfs.metadata.store.table import SSTable, open_table
+from dfs.metadata.store.tables.sorted_run import SortedRun
+from dfs.metadata.store.tables.table import SSTable, open_table
 
 
 @dataclass(slots=True)

@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from dfs.metadata.store.bloom import BLOCK_BITS
 from dfs.metadata.store.maintenance import Maintenance
-from dfs.metadata.store.sorted_run import SortedRun
 from dfs.metadata.store.state import StoreState
-from dfs.metadata.store.table import FilterReads
+from dfs.metadata.store.tables.bloom import BLOCK_BITS
+from dfs.metadata.store.tables.sorted_run import SortedRun
+from dfs.metadata.store.tables.table import FilterReads
 
 
 class StoreCounters:

@@ -14,15 +14,15 @@ from dfs.errors import Busy, Corrupt, DiskFull, StoreFailed
 from dfs.metadata.store import expiry, policy
 from dfs.metadata.store import local_rows as own_rows
 from dfs.metadata.store import manifest as manifests
-from dfs.metadata.store.cache import BlockCache
 from dfs.metadata.store.losses import Loss
 from dfs.metadata.store.manifest import Manifest
 from dfs.metadata.store.memtable import Memtable
 from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.store.reader import IndexBudget, StoreReader
 from dfs.metadata.store.recovery import Loaded
-from dfs.metadata.store.sorted_run import SortedRun, shares_of
-from dfs.metadata.store.table import FilterReads, SSTable
+from dfs.metadata.store.tables.cache import BlockCache
+from dfs.metadata.store.tables.sorted_run import SortedRun, shares_of
+from dfs.metadata.store.tables.table import FilterReads, SSTable
 from dfs.metadata.store.wal import WriteAheadLog, pack_batch
 
 MAX_ERRORS = 100  # texts kept

@@ -10,7 +10,7 @@ import trio
 
 from dfs.cluster.map import ClusterMap
 from dfs.env import Processes
-from dfs.metadata.leader.checkpoint import worker_blobs
+from dfs.metadata.leader.checkpoints.checkpoint import worker_blobs
 from dfs.metadata.sums.summary import Sums
 from dfs.metadata.sums.table import SummedTree, SumsTable, opened_table, remove_table
 from dfs.rpc.blobs import BlobClient

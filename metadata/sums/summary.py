@@ -12,7 +12,7 @@ from typing import NamedTuple
 from dfs.base.ids import ROOT_INO
 from dfs.volume import held, holes, items
 from dfs.volume.dead_space import ID_PREFIX
-from dfs.volume.node import TreeNode
+from dfs.volume.trees.node import TreeNode
 
 LARGEST = (1 << 63) - 1  # integer in SQLite; a writer can put any number into an inode
 MAX_CHUNK = 1 << 26  # bytes; the same for the length of a chunk

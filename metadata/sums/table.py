@@ -30,7 +30,7 @@ from dfs.metadata.sums.summary import (
 )
 from dfs.volume.dead_space import DataSpace
 from dfs.volume.held import WHOLE_VOLUME
-from dfs.volume.node import TreeNode, decode
+from dfs.volume.trees.node import TreeNode, decode
 
 BATCH_NODES = 256  # tree nodes in memory, for each level
 _SCHEMA = """

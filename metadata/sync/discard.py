@@ -27,7 +27,7 @@ from dfs.daemon.workers import Worker
 from dfs.env import Env, Priority
 from dfs.errors import Corrupt, DfsError
 from dfs.metadata.digests import BLOBS, REGISTERS, TABLES, rows_of
-from dfs.metadata.kv import ledger
+from dfs.metadata.kv.keyspaces import ledger
 from dfs.metadata.sync import doubtful
 from dfs.metadata.sync.antientropy import members
 from dfs.metadata.sync.handover import Handover

@@ -14,8 +14,9 @@ from dfs.base import codec
 from dfs.base.hashing import digest
 from dfs.errors import Corrupt, RemoteProtocolError
 from dfs.metadata.digests import Op
-from dfs.metadata.kv import ledger, versions
-from dfs.metadata.kv.datatypes import earliest_expiry
+from dfs.metadata.kv import versions
+from dfs.metadata.kv.keyspaces import ledger
+from dfs.metadata.kv.keyspaces.datatypes import earliest_expiry
 from dfs.metadata.kv.receipts import Sibling
 from dfs.metadata.sync.antientropy import MAX_CLOCK_SKEW
 

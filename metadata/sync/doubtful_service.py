@@ -14,7 +14,8 @@ from dfs.cluster.keyspaces import KeyspaceCatalog
 from dfs.env import Handler, Reply, RequestContext
 from dfs.errors import InvalidArgument
 from dfs.metadata.digests import Op
-from dfs.metadata.kv import counters, datatypes, ledger, versions
+from dfs.metadata.kv import versions
+from dfs.metadata.kv.keyspaces import counters, datatypes, ledger
 from dfs.metadata.kv.replica import HEAD
 from dfs.metadata.sync.doubtful import ID_SIZE, PREFIX, DoubtfulValue
 from dfs.metadata.sync.exchange import BATCH_BYTES, BATCH_ITEMS

@@ -24,7 +24,8 @@ from dfs.base.hashing import digest
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Busy, DeadlineExceeded, DfsError, NoQuorum, Unreachable
 from dfs.metadata.digests import REGISTERS, Op, OrderedRows, partition_of_row, rows_of
-from dfs.metadata.kv import counters, horizon, versions
+from dfs.metadata.kv import horizon, versions
+from dfs.metadata.kv.keyspaces import counters
 from dfs.metadata.kv.quorum import majority
 from dfs.metadata.kv.versions import Register
 from dfs.metadata.sync import doubtful

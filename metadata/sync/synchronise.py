@@ -14,7 +14,8 @@ from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import Busy, DeadlineExceeded, DfsError, DiskFull, InvalidArgument, from_wire
 from dfs.metadata.blobs import BlobService
 from dfs.metadata.digests import BLOBS, REGISTERS, Op, PartitionDigests
-from dfs.metadata.kv import counters, versions
+from dfs.metadata.kv import versions
+from dfs.metadata.kv.keyspaces import counters
 from dfs.metadata.kv.replica import DISCARD, GET, MERGE, PURGE, RAW, SETTLE, Request
 from dfs.metadata.store.engine import Store
 from dfs.metadata.sync.antientropy import AntiEntropy

@@ -16,7 +16,7 @@ import trio
 from dfs.base import codec
 from dfs.base.hashing import PARTITIONS
 from dfs.base.throttle import BandwidthLimit
-from dfs.cluster.lost_nodes import LostNodes
+from dfs.cluster.changes.lost_nodes import LostNodes
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon.workers import Worker
 from dfs.env import Env

@@ -7,12 +7,14 @@ import os
 import random
 import time
 
+from dfs.compat import tree_diff
 from dfs.volume import effects as fx
-from dfs.volume import entries, items, tree
-from dfs.volume.checkpoint import build_checkpoint
+from dfs.volume import entries, items
 from dfs.volume.effects import of_entry
-from dfs.volume.node import Missing
-from dfs.volume.nodecache import NodeCache
+from dfs.volume.trees import tree
+from dfs.volume.trees.checkpoint import build_checkpoint
+from dfs.volume.trees.node import Missing
+from dfs.volume.trees.nodecache import NodeCache
 from dfs.volume.view import View
 
 SALT = b"s" * 16
@@ -127,7 +129,7 @@ def main():
     report("apply 3000 scattered", clock() - t, 3000, f"{len(made)} new nodes")
     cache.add(made)
     t = clock()
-    changed = len(tree.diff(cache.get, root2, root3))
+    changed = len(tree_diff.diff(cache.get, root2, root3))
     report("diff", clock() - t, changed)
     chosen = [k for k, _ in random.Random(2).sample(content, 20000)]
     t = clock()

@@ -18,12 +18,12 @@ import trio
 
 from dfs.base.clock import SystemClock
 from dfs.base.ids import Scheme, fragment_id, with_scheme
-from dfs.chunkserver import records
-from dfs.chunkserver.segments import SegmentStore
+from dfs.chunkserver.store import records
+from dfs.chunkserver.store.segments import SegmentStore
 from dfs.disk.real import RealDisk
 from dfs.env import Env
-from dfs.system.allocator import tune_allocator
-from dfs.system.python_gc import tune_for_startup
+from dfs.system.memory.allocator import tune_allocator
+from dfs.system.memory.python_gc import tune_for_startup
 
 
 def fill(folder, count, fragments, disks):

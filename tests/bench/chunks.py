@@ -27,7 +27,7 @@ from dfs.cluster.map import ClusterMap, ClusterNode, ReplicationParams
 from dfs.disk.real import RealDisk
 from dfs.env import Env
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.system.allocator import tune_allocator
+from dfs.system.memory.allocator import tune_allocator
 from dfs.testing.clusters.fixed_map import FixedMapKeeper
 
 PORT = 17450

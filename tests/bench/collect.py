@@ -20,8 +20,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from dfs.metadata.gc.budget import PhaseBudget
 from dfs.metadata.gc.counting import RootCounter
 from dfs.metadata.gc.refcounts import RefCounts
-from dfs.volume import items, tree
-from dfs.volume.node import decode
+from dfs.volume import items
+from dfs.volume.trees import tree
+from dfs.volume.trees.node import decode
 
 SALT, FAMILY = b"bench of counts.", b"f"
 DIRECTORY = 1000  # files in each

@@ -9,7 +9,7 @@ from pathlib import Path
 from dfs.chunks.sealing import Sealer
 from dfs.client.diskcache.blocks import CacheFormat
 from dfs.client.diskcache.directory import LEDGER, CacheDirectory
-from dfs.system.allocator import tune_allocator
+from dfs.system.memory.allocator import tune_allocator
 
 
 def cpu_seconds(function, *arguments):

@@ -10,7 +10,7 @@ from random import Random
 from dfs.base.ids import Scheme, fragment_id
 from dfs.chunks import format as chunks
 from dfs.chunks import fragments
-from dfs.system import allocator
+from dfs.system.memory import allocator
 
 ROUNDS = 64
 

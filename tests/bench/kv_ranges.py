@@ -19,7 +19,8 @@ from dfs.cluster.keyspaces import PUT
 from dfs.disk.real import RealDisk
 from dfs.env import Env
 from dfs.metadata.digests import REGISTERS, PartitionDigests
-from dfs.metadata.kv import datatypes, versions
+from dfs.metadata.kv import versions
+from dfs.metadata.kv.keyspaces import datatypes
 from dfs.metadata.kv.receipts import WriteOrigin
 from dfs.metadata.kv.replica import partition_of_row
 from dfs.metadata.kv.routing import row_in

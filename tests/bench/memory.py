@@ -23,7 +23,7 @@ started.  Sizes are resident memory of /proc/PID/status, MiB.
 The soak judges what each process holds at least in a minute, over its second half.  For nodes what is bounded and
 fills up is shown beside that, and how the rest grows: caches of blocks and indexes of the metadata store
 (`dfs.metadata.store.options`); at chunkservers the newest verdicts of the collector, what the next hint will say,
-and the index, which has what history keeps, too (`dfs.chunkserver.segments`).  The mount's cache of file data is filled
+and the index, which has what history keeps, too (`dfs.chunkserver.store.segments`).  The mount's cache of file data is filled
 before.  Free memory goes back once a minute, so --every should be that at least, and a soak half an hour.
 """
 

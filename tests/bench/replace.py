@@ -22,9 +22,9 @@ import trio
 
 from dfs.base.clock import SystemClock
 from dfs.chunks import format as chunks
-from dfs.chunkserver.compaction import Compaction
-from dfs.chunkserver.segments import ChunkStoreOptions as SegmentOptions
-from dfs.chunkserver.segments import SegmentStore
+from dfs.chunkserver.store.compaction import Compaction
+from dfs.chunkserver.store.segments import ChunkStoreOptions as SegmentOptions
+from dfs.chunkserver.store.segments import SegmentStore
 from dfs.daemon.job_pool import WorkerProcesses
 from dfs.disk.real import RealDisk
 from dfs.env import Env

@@ -4,9 +4,9 @@ import argparse
 import resource
 import time
 
-from dfs.client.geo.worker import CACHE_BYTES
+from dfs.geo.worker import CACHE_BYTES
 from dfs.testing.geo.memory_site import finish
-from tests.unit.client.geo.large_site import DiskObjects, LargeSite
+from tests.unit.geo.large_site import DiskObjects, LargeSite
 
 
 def step(what, work):

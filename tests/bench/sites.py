@@ -27,8 +27,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import dfs
 import dfs.blocking
-from dfs.client.geo.site import LINGER
 from dfs.client.posix.namespace import Caller
+from dfs.geo.site import LINGER
 from tests.support.clusters.geoclusters import scrape, sites_on
 from tests.support.clusters.localcluster import end_in_order, wait_gone
 from tests.support.clusters.netcluster import run

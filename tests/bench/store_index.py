@@ -15,11 +15,11 @@ from pathlib import Path
 from random import Random
 
 from dfs.disk.real import RealDisk
-from dfs.metadata.store.cache import BlockCache
 from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.store.reader import IndexBudget
-from dfs.metadata.store.table import SSTable
-from dfs.metadata.store.tablewriter import write_table
+from dfs.metadata.store.tables.cache import BlockCache
+from dfs.metadata.store.tables.table import SSTable
+from dfs.metadata.store.tables.tablewriter import write_table
 
 LOOKUPS = 5000
 OPTIONS = LsmOptions()

@@ -6,8 +6,8 @@ from dataclasses import astuple
 from itertools import chain
 
 from dfs.base.ids import Scheme
+from dfs.cluster.erasure.stripes import first_table, next_table
 from dfs.cluster.node import ClusterNode
-from dfs.cluster.stripes import first_table, next_table
 from dfs.testing.maps.layouts import moved_positions, new_disk
 
 CASES = [(3, 4, 4, 2), (5, 4, 4, 2), (8, 1, 4, 2), (3, 66, 4, 2), (20, 10, 4, 2), (20, 10, 10, 4)]

@@ -18,7 +18,7 @@ import traceback
 from pathlib import Path
 from typing import NamedTuple
 
-from dfs.system.mountinfo import mounts
+from dfs.system.vfs.mountinfo import mounts
 from tests.combined.actions import CLEANUPS, enabled
 from tests.combined.features.volumes import final_check
 from tests.combined.model import Model

@@ -19,7 +19,7 @@ import time
 from dataclasses import astuple
 from pathlib import Path
 
-from dfs.admin.mounts import servers_of
+from dfs.admin.mounting.mounts import servers_of
 from dfs.client.registry import create_volume
 from tests.contest import program
 from tests.contest.judge import Call, Fault, Judge, parse

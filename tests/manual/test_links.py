@@ -5,7 +5,7 @@ import subprocess
 
 from manual.pages import BLOCK, ROOT, all_pages, exists
 
-from dfs.monitor.codes import CODES
+from dfs.monitor.health.codes import CODES
 
 LINK = re.compile(r"\]\(([^)\s]+)(?: \"[^\"]*\")?\)|\b(?:src|href)=\"([^\"]+)\"")
 CODE_SPAN = re.compile(r"`[^`\n]*`")

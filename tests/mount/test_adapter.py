@@ -16,7 +16,7 @@ import pytest
 from dfs.client.posix import acl
 from dfs.errors import ConfigError
 from dfs.fuse.kernel import mounting
-from dfs.system.mountinfo import mounts, mounts_at
+from dfs.system.vfs.mountinfo import mounts, mounts_at
 from tests.mount.differential import call, raises, user
 from tests.mount.fakeprocess import FakeMount
 from tests.mount.fuse_device import OPEN_DEVICE

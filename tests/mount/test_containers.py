@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from dfs.system.mountinfo import mounts_at
+from dfs.system.vfs.mountinfo import mounts_at
 from tests.mount.idmapping import KERNEL, SHIFT, shifted_tree
 from tests.support.waiting import wait_until
 

@@ -7,11 +7,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from dfs.admin.fence_note import MountFence
 from dfs.errors import ConfigError
 from dfs.fuse import mountpoint
+from dfs.mounts.fence_note import MountFence
 from dfs.mountservice import mountcalls
-from dfs.system.mountinfo import mounts, mounts_at
+from dfs.system.vfs.mountinfo import mounts, mounts_at
 
 pytestmark = [pytest.mark.mount, pytest.mark.realtime]
 

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from dfs.admin.mounts import servers_of
+from dfs.admin.mounting.mounts import servers_of
 from dfs.csi import binds
 from dfs.errors import DfsError
 from dfs.mountservice.client import MountRequest
-from dfs.system.mountinfo import mounts_at
+from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.services.mountservice import Service
 from tests.support.waiting import wait_until
 

@@ -13,7 +13,7 @@ import pytest
 
 from dfs.client.history.pool import LIST_TTL
 from dfs.client.posix.acl import ACCESS, GROUP, USER
-from dfs.system.mountinfo import mounts_at
+from dfs.system.vfs.mountinfo import mounts_at
 from tests.mount.acls import listed
 from tests.mount.idmapping import KERNEL, SHIFT, shifted_mount
 from tests.support.waiting import wait_until

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.system.mountinfo import mounts_at
+from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import ROOT, LocalCluster
 from tests.support.clusters.meteredmount import MeteredMount
 from tests.support.waiting import wait_until

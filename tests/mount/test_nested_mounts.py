@@ -15,9 +15,9 @@ import time
 
 import pytest
 
-from dfs.admin.mounts import servers_of
+from dfs.admin.mounting.mounts import servers_of
 from dfs.fuse.cache.validity import SHORT
-from dfs.system.mountinfo import mounts_at
+from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import ROOT, wait_gone
 from tests.support.waiting import wait_until
 

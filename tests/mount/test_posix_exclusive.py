@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.system.mountinfo import mounts_at
+from dfs.system.vfs.mountinfo import mounts_at
 from tests.mount.differential import (
     attributes,
     content,

@@ -9,7 +9,7 @@ import urllib.request
 
 import pytest
 
-from dfs.client.session.write_lease import LEASE_SECONDS
+from dfs.client.session.commit.write_lease import LEASE_SECONDS
 from tests.support.clusters.localcluster import free_ports
 from tests.support.waiting import wait_until
 

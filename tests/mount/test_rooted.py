@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from dfs.system.mountinfo import mounts_at
+from dfs.system.vfs.mountinfo import mounts_at
 from tests.mount.differential import raises
 from tests.support.hosts.kernelcaches import sync_mount
 

@@ -13,7 +13,7 @@ from functools import partial
 import pytest
 
 from dfs.client.registry import create_volume
-from dfs.client.session.freshness import FRESH_SECONDS
+from dfs.client.session.view.freshness import FRESH_SECONDS
 from dfs.fuse.cache.validity import SHORT
 from tests.support.clusters.meteredmount import (
     MeteredMount,

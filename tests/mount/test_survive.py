@@ -12,8 +12,8 @@ import time
 
 import pytest
 
-from dfs.admin.mounts import servers_of
-from dfs.system.mountinfo import mounts_at
+from dfs.admin.mounting.mounts import servers_of
+from dfs.system.vfs.mountinfo import mounts_at
 from tests.mount.survivingmount import Mount
 from tests.support.clusters.localcluster import wait_gone
 from tests.support.plugins.tiers import tiered

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from dfs.fuse.kernel.mounting import unmount
-from dfs.system.mountinfo import mounts_at
+from dfs.system.vfs.mountinfo import mounts_at
 from tests.mount.survivingmount import Mount
 from tests.support.clusters.localcluster import free_ports, wait_gone
 from tests.support.waiting import wait_until

@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 
-from dfs.system.mountinfo import mounts_at
+from dfs.system.vfs.mountinfo import mounts_at
 from tests.mount.survivingmount import Mount
 from tests.support.waiting import wait_until
 

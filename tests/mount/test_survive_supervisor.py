@@ -7,7 +7,7 @@ import pytest
 
 from dfs.fuse.kernel.mounting import mount, unmount
 from dfs.fuse.survive.supervisor import is_mounted
-from dfs.system.mountinfo import mounts_at
+from dfs.system.vfs.mountinfo import mounts_at
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("needs no transport")]
 

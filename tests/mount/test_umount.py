@@ -11,8 +11,8 @@ import sys
 
 import pytest
 
-from dfs.admin.mount_users import copies, users
-from dfs.system.mountinfo import mounts_at
+from dfs.mounts.mount_users import copies, users
+from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import wait_gone
 from tests.support.waiting import wait_until
 

@@ -8,12 +8,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from dfs.admin import unmount as unmounting
-from dfs.admin.mounts import servers_of
+from dfs.admin.mounting import unmount as unmounting
+from dfs.admin.mounting.mounts import servers_of
 from dfs.admin.processes import stop_nodes
 from dfs.errors import DfsError
-from dfs.system.mountinfo import mounts_at
 from dfs.system.progress import with_descendants
+from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]

@@ -9,7 +9,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.filesystem import Caller
 from dfs.errors import FsError
 from dfs.testing.client.posix_model import DIR, FIFO, LNK, REG, PosixModel
-from dfs.volume import tree
+from dfs.volume.trees import tree
 from tests.unit.client.support import VOLUME, names, read_file
 
 NAMES = (b"a", b"b", b"c", b"d", b"x" * 255, b"x" * 256)

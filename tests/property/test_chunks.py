@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from dfs.base.hashing import PARTITIONS, partition_of
 from dfs.chunks import format as chunks
-from dfs.chunkserver.index import ChunkEntry, ChunkIndex, different_partitions
+from dfs.chunkserver.store.index import ChunkEntry, ChunkIndex, different_partitions
 from dfs.testing.clusters.chunk_cluster import SALT
 
 QUIET = settings(max_examples=60)

@@ -15,15 +15,16 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data import commits, contents, dirty, reader, writeback, writebuffer
-from dfs.client.data.commits import FileCommitter
+from dfs.client.data import contents, reader
 from dfs.client.data.files import Files
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.orphans import INTERVAL
-from dfs.client.data.sync_prediction import SyncPredictor
 from dfs.client.data.truncation import Truncator
-from dfs.client.data.writeback import WriteBack
-from dfs.client.data.writebuffer import WriteBuffer
+from dfs.client.data.writing import commits, dirty, writeback, writebuffer
+from dfs.client.data.writing.commits import FileCommitter
+from dfs.client.data.writing.sync_prediction import SyncPredictor
+from dfs.client.data.writing.writeback import WriteBack
+from dfs.client.data.writing.writebuffer import WriteBuffer
 from dfs.errors import DiskFull, FsError, NoQuorum
 from dfs.testing.client.fake_chunks import FakeChunks
 from dfs.volume import extents, items

@@ -9,10 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.session.committer import Committer
+from dfs.client.session.commit.committer import Committer
 from dfs.errors import FsError
-from dfs.volume import tree
-from dfs.volume.check import check
+from dfs.volume.fsck.check import check
+from dfs.volume.trees import tree
 from tests.conftest import run_seeded
 from tests.support.plugins.pinned import expect_violation
 from tests.unit.client.support import PARAMS, VOLUME, filesystem, names, new_leader, read_file

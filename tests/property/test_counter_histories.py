@@ -13,9 +13,10 @@ from random import Random
 import pytest
 
 from dfs.cluster.keyspaces import ACTIVE, COUNTER, DELETE, INCREMENT, Keyspace
-from dfs.metadata.kv import counters, datatypes, readout, versions
-from dfs.metadata.kv.counters import CounterState
-from dfs.metadata.kv.datatypes import NEVER, KeyspaceWrite
+from dfs.metadata.kv import readout, versions
+from dfs.metadata.kv.keyspaces import counters, datatypes
+from dfs.metadata.kv.keyspaces.counters import CounterState
+from dfs.metadata.kv.keyspaces.datatypes import NEVER, KeyspaceWrite
 from dfs.metadata.kv.receipts import WriteOrigin, tag_of
 from dfs.metadata.kv.versions import EMPTY, Register, decode, encode, merge
 from tests.support.plugins.tiers import tiered

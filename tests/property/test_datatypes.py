@@ -29,8 +29,9 @@ from dfs.cluster.keyspaces import (
     Keyspace,
 )
 from dfs.errors import Busy
-from dfs.metadata.kv import counters, datatypes, versions
-from dfs.metadata.kv.datatypes import NEVER, KeyspaceWrite
+from dfs.metadata.kv import versions
+from dfs.metadata.kv.keyspaces import counters, datatypes
+from dfs.metadata.kv.keyspaces.datatypes import NEVER, KeyspaceWrite
 from dfs.metadata.kv.receipts import WriteOrigin, tag_of
 
 REPLICAS = 3

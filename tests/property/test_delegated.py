@@ -18,12 +18,12 @@ from hypothesis import strategies as st
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.orphans import INTERVAL
-from dfs.client.session import write_lease
+from dfs.client.session.commit import write_lease
 from dfs.errors import FsError
 from dfs.testing.client.lease_mutants import broken
 from dfs.testing.client.posix_model import DIR, LNK, REG
 from dfs.volume import entries, items
-from dfs.volume.check import check
+from dfs.volume.fsck.check import check
 from tests.conftest import run_seeded
 from tests.property.filesystem_pair import OPS, Pair, small, volume_items
 from tests.support.plugins.pinned import expect_violation

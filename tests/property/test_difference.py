@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dfs.volume import tree
-from dfs.volume.node import Missing
-from dfs.volume.nodecache import NodeCache
-from dfs.volume.paged_diff import changes
+from dfs.volume.trees import tree
+from dfs.volume.trees.node import Missing
+from dfs.volume.trees.nodecache import NodeCache
+from dfs.volume.trees.paged_diff import changes
 
 KEYS = st.integers(0, 300).map(lambda n: b"key%06d" % n)
 VALUES = st.integers(0, 60).map(lambda n: b"x" * n)

@@ -6,9 +6,9 @@ from hypothesis import strategies as st
 from dfs.base.codec import pack, unpack
 from dfs.volume import effects as fx
 from dfs.volume import entries
-from dfs.volume.checkpoint import build_checkpoint
 from dfs.volume.overlay import Overlay
-from dfs.volume.tree import build
+from dfs.volume.trees.checkpoint import build_checkpoint
+from dfs.volume.trees.tree import build
 from dfs.volume.view import NodeCache, View
 from tests.property.journal_strategies import TARGET, batch, entry, reference
 

@@ -9,7 +9,7 @@ from dfs.client.data.file_table import FileTable
 from dfs.client.data.files import Files
 from dfs.client.posix import namespace
 from dfs.volume import items
-from dfs.volume.check import check
+from dfs.volume.fsck.check import check
 from tests.conftest import run_seeded
 from tests.property.filesystem_pair import OPS, Pair, small, volume_items
 from tests.support.plugins.pinned import violates

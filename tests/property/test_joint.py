@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from dfs.cluster.joint_quorum import RULES
+from dfs.cluster.changes.joint_quorum import RULES
 from dfs.testing.maps.joint_mutants import MUTANTS
 from dfs.testing.maps.joint_simulation import SHAPES, JointSimulation
 from tests.property.joint_stories import STORIES, ScriptedTransition

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from dfs.volume import locks
-from dfs.volume.locks import (
+from dfs.volume.grants import locks
+from dfs.volume.grants.locks import (
     END,
     EXCLUSIVE,
     SHARED,

@@ -5,7 +5,7 @@ import random
 import pytest
 import trio
 
-from dfs.client.data.quota import Quota
+from dfs.client.data.quotas.quota import Quota
 from dfs.testing.simulator.seeded import run_seeded
 from tests.support.plugins.pinned import expect_violation
 from tests.support.plugins.tiers import tiered

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from dfs.cluster.keyspaces import ACTIVE, LWW, Keyspace, KeyspaceCatalog
 from dfs.errors import InvalidArgument
 from dfs.testing.clusters.chunk_cluster import SimClock
-from dfs.testing.kv.keyspace_cluster import KeyspaceCluster
+from dfs.testing.kv.calls.keyspace_cluster import KeyspaceCluster
 from dfs.testing.simulator.network import SimNetwork
 from dfs.testing.simulator.seeded import run_seeded
 

@@ -10,10 +10,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dfs.chunks import format as chunks
-from dfs.chunkserver import writes
-from dfs.chunkserver.compaction import Compaction
-from dfs.chunkserver.records import TOMBSTONE
-from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore, allocate_record
+from dfs.chunkserver.store import writes
+from dfs.chunkserver.store.compaction import Compaction
+from dfs.chunkserver.store.records import TOMBSTONE
+from dfs.chunkserver.store.segments import ChunkStoreOptions, SegmentStore, allocate_record
 from dfs.env import Env
 from dfs.errors import StoreFailed
 from dfs.testing.clusters.chunk_cluster import SALT, SimClock

@@ -14,14 +14,15 @@ from hypothesis import strategies as st
 
 from dfs.base.clock import SystemClock
 from dfs.env import Env
-from dfs.metadata.store import bloom, compaction, iterate
+from dfs.metadata.store import compaction, iterate
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.maintenance import Maintenance
 from dfs.metadata.store.memtable import Memtable
 from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.store.reader import StoreReader
 from dfs.metadata.store.state import StoreState
-from dfs.metadata.store.table import SSTable
+from dfs.metadata.store.tables import bloom
+from dfs.metadata.store.tables.table import SSTable
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.processes import SimProcesses
 from dfs.testing.simulator.seeded import run_seeded

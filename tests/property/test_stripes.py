@@ -9,10 +9,10 @@ import pytest
 
 from dfs.base.hashing import PARTITIONS
 from dfs.base.ids import Scheme
+from dfs.cluster.erasure.stripe_domains import DomainTree, spread_of
+from dfs.cluster.erasure.stripe_placement import StripePlacer
+from dfs.cluster.erasure.stripes import first_table, next_table, refusal
 from dfs.cluster.node import ClusterNode
-from dfs.cluster.stripe_domains import DomainTree, spread_of
-from dfs.cluster.stripe_placement import StripePlacer
-from dfs.cluster.stripes import first_table, next_table, refusal
 from dfs.testing.maps.layouts import moved_positions, new_disk
 
 SCHEMES = [Scheme(2, 1), Scheme(3, 2), Scheme(4, 2), Scheme(6, 3)]

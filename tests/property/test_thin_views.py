@@ -5,10 +5,11 @@ from random import Random
 import pytest
 
 from dfs.base.codec import pack
-from dfs.volume import items, thin, tree
+from dfs.volume import items, thin
 from dfs.volume.effects import ADD, DELETE, DELETE_RANGE, PATCH, PUT
 from dfs.volume.gaps import is_gap
-from dfs.volume.predecessor import KeyRangeIndex, last_before
+from dfs.volume.trees import tree
+from dfs.volume.trees.predecessor import KeyRangeIndex, last_before
 from dfs.volume.view import Missing, NodeCache, View
 
 SALT = bytes(32)

@@ -6,10 +6,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from dfs.compat import tree_diff
 from dfs.errors import Corrupt
-from dfs.volume import tree
-from dfs.volume.node import Missing, decode, encode, node_id
-from dfs.volume.nodecache import NodeCache
+from dfs.volume.trees import tree
+from dfs.volume.trees.node import Missing, decode, encode, node_id
+from dfs.volume.trees.nodecache import NodeCache
 from tests.property.tree_model import (
     CONTENT,
     EDITS,
@@ -65,7 +66,7 @@ def test_diff(content, edits, other, target):
     blobs.update(nodes)
     keys = sorted(set(content) | set(after))
     want = [(k, content.get(k), after.get(k)) for k in keys if content.get(k) != after.get(k)]
-    assert tree.diff(blobs.node, root, new_root) == want
+    assert tree_diff.diff(blobs.node, root, new_root) == want
 
 
 def fetching(blobs, call):
@@ -93,8 +94,8 @@ def test_missing_nodes_are_asked_for(content, edits, salt, target):
     assert fetching(blobs, lambda c: list(tree.scan(c.get, root)))[0] == items
     assert fetching(blobs, lambda c: list(tree.scan(c.get, root, ahead=1)))[0] == items
     blobs.update(want[1])
-    changed = tree.diff(blobs.node, root, want[0])
-    assert fetching(blobs, lambda c: tree.diff(c.get, root, want[0]))[0] == changed
+    changed = tree_diff.diff(blobs.node, root, want[0])
+    assert fetching(blobs, lambda c: tree_diff.diff(c.get, root, want[0]))[0] == changed
 
 
 def test_round_trips_follow_the_height():
@@ -110,7 +111,7 @@ def test_round_trips_follow_the_height():
     assert rounds <= interior + 1
     other, new = tree.apply(blobs.node, root, edits[:1], b"s", 600)
     blobs.update(new)
-    _, rounds, nodes = fetching(blobs, lambda c: tree.diff(c.get, root, other))
+    _, rounds, nodes = fetching(blobs, lambda c: tree_diff.diff(c.get, root, other))
     assert rounds <= height
     assert nodes <= 3 * height  # equal subtrees are not read
     _, rounds, _ = fetching(blobs, lambda c: tree.check(c.get, root, b"s", 600))

@@ -5,12 +5,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dfs.base.codec import pack
-from dfs.client.session.write_lease import WriteLease
+from dfs.client.session.commit.write_lease import WriteLease
 from dfs.volume import effects as fx
 from dfs.volume import entries, items
 from dfs.volume.localtxn import LocalTxn
-from dfs.volume.node import Missing
 from dfs.volume.overlay import Overlay
+from dfs.volume.trees.node import Missing
 from tests.property.journal_strategies import (
     KEYS,
     batch,

@@ -5,9 +5,10 @@ import inspect
 import pytest
 from hypothesis import HealthCheck, Phase, given, seed, settings
 
-from dfs.volume import conflict_window, extents, node, overlay, tree, treeedit, view
+from dfs.volume import conflict_window, extents, overlay, view
 from dfs.volume import effects as fx
 from dfs.volume.localtxn import LocalTxn
+from dfs.volume.trees import node, tree, treeedit
 from tests.property import extent_model, tree_model, view_model
 from tests.support.plugins.pinned import expect_violation
 

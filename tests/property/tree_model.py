@@ -2,8 +2,8 @@
 
 from hypothesis import strategies as st
 
-from dfs.volume import tree
-from dfs.volume.node import decode, node_id
+from dfs.volume.trees import tree
+from dfs.volume.trees.node import decode, node_id
 
 TARGETS = st.sampled_from([24, 60, 150, 400, 8192])
 SALTS = st.sampled_from([b"", b"a" * 16, b"b" * 16])

@@ -3,10 +3,11 @@
 from hypothesis import strategies as st
 
 from dfs.volume import effects as fx
-from dfs.volume import items, tree
-from dfs.volume.checkpoint import build_checkpoint
+from dfs.volume import items
 from dfs.volume.localtxn import LocalTxn
-from dfs.volume.node import Missing
+from dfs.volume.trees import tree
+from dfs.volume.trees.checkpoint import build_checkpoint
+from dfs.volume.trees.node import Missing
 from dfs.volume.view import NodeCache, View
 from tests.property.journal_strategies import (
     HOT,

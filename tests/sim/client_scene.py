@@ -1,4 +1,4 @@
-"""A simulated volume whose clients have names, for the tests of `dfs.client.clients`."""
+"""A simulated volume whose clients have names, for the tests of `dfs.client.check.clients`."""
 
 import contextlib
 from random import Random
@@ -7,7 +7,7 @@ from unittest import mock
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.clients import list_clients, list_locks
+from dfs.client.check.clients import list_clients, list_locks
 from dfs.client.data.filelocks import LockSpec
 from dfs.client.registry import open_volume_by_name
 from dfs.client.session.naming import make_session_name

@@ -11,7 +11,7 @@ from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import Session
 from dfs.errors import FsError, leaves
 from dfs.monitor.fences import FenceTracker
-from dfs.volume.evictions import eviction_behind
+from dfs.volume.grants.evictions import eviction_behind
 from tests.sim.client_scene import lease_whole_volume, locked_file
 from tests.sim.lease_stories import (
     lease,

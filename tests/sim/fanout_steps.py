@@ -5,7 +5,7 @@ from collections import Counter
 
 import trio
 
-from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.testing.simulator.network import SimEndpoint
 from dfs.testing.simulator.wrapping import wrapped
 from tests.sim.lease_stories import subtrees

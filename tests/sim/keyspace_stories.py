@@ -27,11 +27,11 @@ from dfs.cluster.keyspaces import (
 from dfs.cluster.map import METADATA
 from dfs.errors import AlreadyExists, DfsError, InvalidArgument
 from dfs.testing.clusters.chunk_cluster import SimClock
-from dfs.testing.kv.keyspace_cluster import KeyspaceCluster, OffsetClock
-from dfs.testing.kv.keyspace_oracle import SeenWrites, TypedKeyOracle
+from dfs.testing.kv.calls.keyspace_cluster import KeyspaceCluster, OffsetClock
+from dfs.testing.kv.calls.keyspace_oracle import SeenWrites, TypedKeyOracle
+from dfs.testing.kv.calls.pausing_network import PausingNetwork
+from dfs.testing.kv.calls.scenario_keyspaces import DAYS
 from dfs.testing.kv.oracle import KvViolation
-from dfs.testing.kv.pausing_network import PausingNetwork
-from dfs.testing.kv.scenario_keyspaces import DAYS
 
 KEY = b"k/1"
 

@@ -6,8 +6,8 @@ The seed still selects the operations.
 
 from unittest import mock
 
-from dfs.metadata.leader.requests import Checkpoint
-from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
+from dfs.metadata.leader.commit.requests import Checkpoint
+from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
 from dfs.testing.leader.journal_model import run_op
 from dfs.testing.leader.scenario_delegation import LEASE, SECONDS, LeaseWorld
 from dfs.testing.leader.scenario_home import LeaderWorld

@@ -9,15 +9,15 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import LockSpec
 from dfs.client.paths import resolve
-from dfs.client.session.freshness import FRESH_SECONDS
-from dfs.client.session.lease_planner import Wish
+from dfs.client.session.leases.lease_planner import Wish
 from dfs.client.session.recovery import SessionRecovery
+from dfs.client.session.view.freshness import FRESH_SECONDS
 from dfs.cluster.map import METADATA
 from dfs.errors import FsError
-from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
+from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
 from dfs.testing.client.scenario_subtrees import act_as_older_release
 from dfs.volume import entries
-from dfs.volume.check import check
+from dfs.volume.fsck.check import check
 from tests.sim.shared_mounts import mounts, round_trips, together
 from tests.unit.client.support import read_file, write_file
 
@@ -68,8 +68,8 @@ async def two_directories(*modes):
 def lingering():
     """Batches stay with their holder unless something needs them."""
     with (
-        mock.patch("dfs.client.session.write_lease.LINGER", 60),
-        mock.patch("dfs.client.session.write_lease.WITNESSED_LINGER", 60),
+        mock.patch("dfs.client.session.commit.write_lease.LINGER", 60),
+        mock.patch("dfs.client.session.commit.write_lease.WITNESSED_LINGER", 60),
     ):
         yield
 

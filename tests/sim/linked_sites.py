@@ -3,7 +3,7 @@
 import contextlib
 from random import Random
 
-from dfs.client.geo import control
+from dfs.geo import control
 from dfs.testing.geo.site_cluster import make_sites
 from dfs.volume import extents, items
 from dfs.wire.geo_report import SITE

@@ -8,10 +8,10 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import LockSpec
-from dfs.client.session.freshness import FRESH_SECONDS
-from dfs.client.session.lease_planner import SharedWish
+from dfs.client.session.leases.lease_planner import SharedWish
+from dfs.client.session.view.freshness import FRESH_SECONDS
 from dfs.errors import FsError
-from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
+from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
 from dfs.volume import entries
 from tests.sim.lease_stories import (
     deaf,
@@ -41,7 +41,10 @@ async def share(fs, directory):
 @contextlib.asynccontextmanager
 async def sharing(*modes):
     """`two_directories`, which the first two mounts share. Leases and batches stay until needed."""
-    with mock.patch("dfs.client.session.subtree_leases.SHARED_IDLE_TIMEOUT", 600), lingering():
+    with (
+        mock.patch("dfs.client.session.leases.subtree_leases.SHARED_IDLE_TIMEOUT", 600),
+        lingering(),
+    ):
         async with two_directories("rw", *modes) as (world, a, b, *found):
             await trio.sleep(1)
             for fs in found[:2]:

@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
-from dfs.client.quota_settings import locate_quotas, read_quotas, set_quota
 from dfs.client.session.session import open_session
 from dfs.client.volume import Volume
+from dfs.client.volumes.quota_settings import locate_quotas, read_quotas, set_quota
 from dfs.errors import FsError
 from dfs.monitor.poller import ClusterMonitor
 from dfs.testing.clusters.whole_cluster import make_whole_cluster

@@ -3,10 +3,10 @@
 from random import Random
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data import cleaning
-from dfs.client.directory_sums import SumsReader
+from dfs.client.data.rewriting import cleaning
 from dfs.client.registry import open_registry
-from dfs.client.usage import change_limits
+from dfs.client.volumes.directory_sums import SumsReader
+from dfs.client.volumes.usage import change_limits
 from dfs.metadata.gc import dead_pages
 from dfs.volume import dead_space
 from dfs.volume.held import WHOLE_VOLUME

@@ -9,9 +9,9 @@ import pytest
 import trio
 
 from dfs.base.clock import SystemClock
-from dfs.cluster.cancellation import cancelled
-from dfs.cluster.edits import Undrain, apply_edits
-from dfs.cluster.joint_quorum import TransitionRules
+from dfs.cluster.changes.cancellation import cancelled
+from dfs.cluster.changes.edits import Undrain, apply_edits
+from dfs.cluster.changes.joint_quorum import TransitionRules
 from dfs.cluster.map import ClusterMap
 from dfs.errors import NotHome
 from dfs.metadata.leader.replica import VolumeReplica

@@ -8,12 +8,12 @@ import trio
 
 from dfs.base.ids import Scheme
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.data import sync_prediction
+from dfs.client.data.writing import sync_prediction
 from dfs.client.opening import open_volume, registry
 from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot
 from dfs.cluster.map import METADATA
 from dfs.metadata.gc.refcounts import RefCounts
-from dfs.metadata.leader import lock_history
+from dfs.metadata.leader.locking import lock_history
 from dfs.metadata.leader.routing import VolumeDispatcher
 from dfs.monitor.poller import ClusterMonitor
 from dfs.s3.volumes import GatewayVolumes

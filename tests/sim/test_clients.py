@@ -9,16 +9,16 @@ import trio
 
 from dfs.auth.grants import Grants
 from dfs.base.ids import ROOT_INO
-from dfs.client.clients import HeldLease, evict_client, list_clients, list_locks
+from dfs.client.check.clients import HeldLease, evict_client, list_clients, list_locks
+from dfs.client.check.lock_paths import paths_below
 from dfs.client.data.filelocks import LockSpec
-from dfs.client.lock_paths import paths_below
-from dfs.client.session.lock_survey import LockSurvey
+from dfs.client.session.locking.lock_survey import LockSurvey
 from dfs.client.session.session import open_session
-from dfs.client.user_access import granted_history
+from dfs.client.volumes.user_access import granted_history
 from dfs.errors import DiskFull, Forbidden, FsError, InvalidArgument, NotFound, UnknownMethod
 from dfs.metadata.journal.log import JournalLog
-from dfs.metadata.leader.client_service import ClientService
-from dfs.volume.evictions import client_of
+from dfs.metadata.leader.clients.client_service import ClientService
+from dfs.volume.grants.evictions import client_of
 from tests.sim.client_scene import lease_whole_volume, locked_file, simulated
 from tests.sim.lease_stories import lease, mkdir
 
@@ -73,7 +73,7 @@ async def test_a_client_with_too_many_locks_says_so(scene):
     fs = await scene.mount("many")
     for name in (b"a", b"b", b"c"):
         await locked_file(fs, name)
-    with mock.patch("dfs.client.session.lock_survey.MAX_SURVEYED", 2):
+    with mock.patch("dfs.client.session.locking.lock_survey.MAX_SURVEYED", 2):
         shown, unreported = await scene.locks()
     assert len(shown) == 2
     assert "more than the 2 locks" in unreported["many"]

@@ -15,11 +15,9 @@ from dfs.auth.grants import Grants
 from dfs.base.ids import ROOT_INO
 from dfs.cli.files.fast_du import fast_usages
 from dfs.client import paths
-from dfs.client.directory_sums import SumsReader
 from dfs.client.fsck import fsck
 from dfs.client.lifetime import open_filesystem
 from dfs.client.posix.attributes import get_inode
-from dfs.client.quota_settings import locate_quotas, prune_quotas, read_quotas, set_quota
 from dfs.client.registry import open_registry
 from dfs.client.rollback import roll_back
 from dfs.client.session.session import open_session
@@ -27,6 +25,8 @@ from dfs.client.snapshots import clone_volume, create_snapshot
 from dfs.client.transfer.job import SyncJob, SyncObserver, SyncOptions
 from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.sync import TreeSync
+from dfs.client.volumes.directory_sums import SumsReader
+from dfs.client.volumes.quota_settings import locate_quotas, prune_quotas, read_quotas, set_quota
 from dfs.errors import DfsError, Forbidden, FsError, InvalidArgument, StoreFailed, UnknownMethod
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
@@ -420,7 +420,7 @@ async def test_without_sums_a_client_counts_its_own_growth_and_both_sides_warn(m
 
     caplog.set_level(logging.WARNING, logger="dfs")
     monkeypatch.setattr(SumsInMemory, "advance", broken)
-    monkeypatch.setattr("dfs.monitor.directory_checks.STALE", 10)
+    monkeypatch.setattr("dfs.monitor.health.directory_checks.STALE", 10)
     async with quota_cluster() as cluster, cluster.client() as client:
         await cluster.limit(client, "d", 100)
         await client.write_bytes("d/fits", bytes(100))

@@ -12,16 +12,16 @@ import trio
 
 from dfs.auth.grants import Grants
 from dfs.base.ids import ROOT_INO
-from dfs.client.clients import evict_client, list_clients
+from dfs.client.check.clients import evict_client, list_clients
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.session import open_session
 from dfs.client.session.state import SessionState
 from dfs.errors import FsError, InvalidArgument, NotFound, leaves
-from dfs.metadata.leader.generations import IntentGenerations
-from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
+from dfs.metadata.leader.commit.generations import IntentGenerations
+from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
 from dfs.s3.errors import S3Error
 from dfs.s3.volumes import GatewayVolumes
-from dfs.volume.evictions import client_of, eviction_behind, refusal_of_open, with_eviction
+from dfs.volume.grants.evictions import client_of, eviction_behind, refusal_of_open, with_eviction
 from tests.sim.client_scene import FLOCK, play, simulated
 from tests.sim.eviction_stories import (
     FAULTS,
@@ -99,7 +99,10 @@ def run_eviction(holds, fault, seed, **options):
         errors.append(await evict_a_writer(scene, holds, fault, seed, **options))
 
     # Synced changes stay on the witnesses, and leases stay with their holders.
-    with lingering(), mock.patch("dfs.client.session.subtree_leases.SHARED_IDLE_TIMEOUT", 600):
+    with (
+        lingering(),
+        mock.patch("dfs.client.session.leases.subtree_leases.SHARED_IDLE_TIMEOUT", 600),
+    ):
         play(story, seed, delay=(0.001, 0.01))
     return errors[0]
 
@@ -228,7 +231,7 @@ async def test_a_volume_remembers_each_eviction_until_an_operator_lets_it_forget
     first, second, third = [await scene.mount(name) for name in ("first", "second", "third")]
     request = partial(evict_client, scene.operator, scene.info, timeout=60)
     with (
-        mock.patch("dfs.volume.evictions.MAX_EVICTIONS", 2),
+        mock.patch("dfs.volume.grants.evictions.MAX_EVICTIONS", 2),
         mock.patch(f"{LEADER}.eviction.MAX_EVICTIONS", 2),
     ):
         for fs in (first, second, first):

@@ -9,7 +9,6 @@ from unittest import mock
 import pytest
 import trio
 
-from dfs.admin.conflict_sessions import FENCED_POD
 from dfs.base.ids import ROOT_INO
 from dfs.client.session.session import open_session
 from dfs.errors import DfsError, FsError, Unreachable
@@ -18,6 +17,7 @@ from dfs.kubernetes.daemons import VOLUMES
 from dfs.kubernetes.failover import controller
 from dfs.kubernetes.failover.node_watch import OUT_OF_SERVICE, RECOVERY, SETTLE, NodeWatch
 from dfs.kubernetes.failover.requests import NODES, FailoverRequests
+from dfs.mounts.conflict_sessions import FENCED_POD
 from tests.sim.client_scene import name_on, play
 from tests.sim.eviction_stories import (
     active_fences,

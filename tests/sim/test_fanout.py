@@ -4,9 +4,9 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.session.checkpoints import force_checkpoint
-from dfs.client.session.omissions import FOLLOW_SECONDS
-from dfs.client.session.resting import REST_AFTER
+from dfs.client.session.requests.checkpoints import force_checkpoint
+from dfs.client.session.view.omissions import FOLLOW_SECONDS
+from dfs.client.session.view.resting import REST_AFTER
 from dfs.testing.simulator.seeded import run_seeded
 from tests.sim.fanout_steps import replies
 from tests.sim.lease_stories import lease, mkdir, subtrees, two_directories

@@ -13,8 +13,8 @@ from unittest import mock
 import pytest
 import trio
 
-from dfs.client.session.omissions import Omissions
-from dfs.client.session.resting import REST_AFTER
+from dfs.client.session.view.omissions import Omissions
+from dfs.client.session.view.resting import REST_AFTER
 from dfs.errors import NoQuorum
 from dfs.testing.simulator.network import SimEndpoint
 from dfs.testing.simulator.seeded import run_seeded
@@ -242,7 +242,7 @@ def test_a_write_outlives_the_lease_although_an_outage_prevents_the_fetch_of_its
 
 
 def test_many_small_commits_cause_a_checkpoint_that_shortens_the_gaps(monkeypatch):
-    monkeypatch.setattr("dfs.metadata.leader.checkpointer.THIN_PARTS", 20)
+    monkeypatch.setattr("dfs.metadata.leader.checkpoints.checkpointer.THIN_PARTS", 20)
 
     async def story():
         async with two_directories() as (_, a, _b, writer, idle):

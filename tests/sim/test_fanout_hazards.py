@@ -12,11 +12,11 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import LockSpec
-from dfs.client.session.committer import Committer
-from dfs.client.session.lease_planner import Wish
-from dfs.client.session.resting import REST_AFTER
+from dfs.client.session.commit.committer import Committer
+from dfs.client.session.leases.lease_planner import Wish
+from dfs.client.session.view.resting import REST_AFTER
 from dfs.errors import FsError, UnknownMethod
-from dfs.metadata.leader.watch_service import PACE, WatchService
+from dfs.metadata.leader.view.watch_service import PACE, WatchService
 from dfs.testing.client import subtree_mutants
 from dfs.testing.client.fanout_mutants import MUTANTS, broken
 from dfs.testing.simulator.seeded import run_seeded

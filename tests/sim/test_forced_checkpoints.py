@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import entries
 from tests.sim.volume_setup import leader, make_volume

@@ -9,9 +9,6 @@ import trio
 from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
 from dfs.client import states
 from dfs.client.fsck import fsck
-from dfs.client.geo import control, fetch, linking, replicator, roles
-from dfs.client.geo.conflicts import FileConflict, find_conflicts, list_conflicts, resolve_conflict
-from dfs.client.geo.site import LINGER
 from dfs.client.history.purge import purge
 from dfs.client.history.restore_points import read_restore_points
 from dfs.client.opening import open_volume
@@ -25,6 +22,7 @@ from dfs.client.snapshots import (
     list_snapshots,
 )
 from dfs.cluster.map import CHUNK, METADATA
+from dfs.compat.in_memory import list_conflicts
 from dfs.errors import (
     AlreadyExists,
     Busy,
@@ -34,6 +32,9 @@ from dfs.errors import (
     InvalidArgument,
     NotFound,
 )
+from dfs.geo import control, fetch, linking, replicator, roles
+from dfs.geo.conflicts import FileConflict, find_conflicts, resolve_conflict
+from dfs.geo.site import LINGER
 from dfs.testing.geo import scenario_merge, scenario_sites
 from dfs.testing.geo.site_cluster import VOLUME, make_sites
 from dfs.volume.entries import SAME

@@ -13,10 +13,10 @@ from dfs.admin.backups.runner import BackupRunner
 from dfs.admin.backups.snapshots import own_snapshots
 from dfs.base.ids import redundancy_of
 from dfs.client.data.replication import set_copies
-from dfs.client.geo import control, staleness
 from dfs.client.paths import resolve, write_path
 from dfs.client.registry import open_registry
 from dfs.errors import Busy
+from dfs.geo import control, staleness
 from dfs.s3.store.bucket import Bucket
 from dfs.testing.clusters.chunk_cluster import inline
 from dfs.testing.geo.site_cluster import VOLUME, chunk_client, make_sites

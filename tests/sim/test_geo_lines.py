@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from dfs.base.ids import Scheme
-from dfs.client.geo import control, line
 from dfs.errors import DeadlineExceeded
+from dfs.geo import control, line
 from dfs.testing.geo import site_cluster
 from dfs.testing.geo.site_cluster import make_sites
 from dfs.wire.geo_report import MIRROR, SITE

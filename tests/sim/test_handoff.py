@@ -13,7 +13,7 @@ from dfs.client.diagnosis import explain_silence
 from dfs.client.kv import KV, partition_of_key
 from dfs.client.paths import list_directory
 from dfs.client.registry import delete_volume
-from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.cluster.map import METADATA
 from dfs.errors import FsError, NoQuorum
 from dfs.metadata.gc import retentionclock

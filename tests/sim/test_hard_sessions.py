@@ -9,11 +9,11 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data import dirty
 from dfs.client.data.filelocks import LockSpec
+from dfs.client.data.writing import dirty
 from dfs.client.reintegration.old_view import read_view
-from dfs.client.session.checkpoints import force_checkpoint
-from dfs.client.session.fixed import FixedSession
+from dfs.client.session.requests.checkpoints import force_checkpoint
+from dfs.client.session.view.fixed import FixedSession
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import FsError, NotFound
 from dfs.testing.clusters.whole_cluster import make_whole_cluster

@@ -10,13 +10,13 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.clients import fence_host, lift_fence
+from dfs.client.check.clients import fence_host, lift_fence
 from dfs.client.session.naming import make_session_name, parse_session_name
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import open_session
 from dfs.errors import FsError, InUse, leaves
-from dfs.volume.evictions import eviction_behind, host_of
-from dfs.volume.host_fences import fence_covers, session_host
+from dfs.volume.grants.evictions import eviction_behind, host_of
+from dfs.volume.grants.host_fences import fence_covers, session_host
 from tests.sim.client_scene import name_on, play, simulated
 from tests.sim.eviction_stories import (
     FAULTS,
@@ -85,7 +85,10 @@ def fence_a_writer(holds, fault, seed):
             assert await read_file(heir, (await heir.find(directory, name)).ino) == name
         await require_consistent(heir)
 
-    with lingering(), mock.patch("dfs.client.session.subtree_leases.SHARED_IDLE_TIMEOUT", 600):
+    with (
+        lingering(),
+        mock.patch("dfs.client.session.leases.subtree_leases.SHARED_IDLE_TIMEOUT", 600),
+    ):
         play(story, seed, delay=(0.001, 0.01))
 
 

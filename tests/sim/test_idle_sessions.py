@@ -10,15 +10,15 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.quota import set_limits
-from dfs.client.session.freshness import FRESH_SECONDS, Freshness
+from dfs.client.data.quotas.quota import set_limits
+from dfs.client.session.view.freshness import FRESH_SECONDS, Freshness
 from dfs.client.session.watcher import Watcher
 from dfs.cluster.map import METADATA
 from dfs.fuse.cache.validity import CacheValidity
 from dfs.fuse.callers import Requester
 from dfs.fuse.handlers.privileges import PrivilegeDropper
+from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
 from dfs.metadata.leader.routing import VolumeDispatcher
-from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
 from tests.support.plugins.pinned import expect_violation

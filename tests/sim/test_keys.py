@@ -1,10 +1,10 @@
-"""Calls of the real KV client under faults; see `dfs.testing.kv.scenario_keys`."""
+"""Calls of the real KV client under faults; see `dfs.testing.kv.calls.scenario_keys`."""
 
 import secrets
 
 import pytest
 
-from dfs.testing.kv.scenario_keys import run
+from dfs.testing.kv.calls.scenario_keys import run
 from tests.support.plugins.tiers import tiered
 
 

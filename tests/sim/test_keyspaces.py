@@ -1,4 +1,4 @@
-"""Keyspaces of every leaderless type under faults; see `dfs.testing.kv.scenario_keyspaces`."""
+"""Keyspaces of every leaderless type under faults; see `dfs.testing.kv.calls.scenario_keyspaces`."""
 
 import secrets
 from random import Random
@@ -9,12 +9,13 @@ import trio
 
 from dfs.cluster.keyspaces import ACTIVE, LWW, PUT, Keyspace, KeyspaceCatalog
 from dfs.errors import QuotaExceeded, Unreachable
-from dfs.metadata.kv import datatypes, versions
+from dfs.metadata.kv import versions
+from dfs.metadata.kv.keyspaces import datatypes
 from dfs.metadata.kv.receipts import WriteOrigin
 from dfs.metadata.kv.routing import MAX_AHEAD, KeyRouter
 from dfs.testing.clusters.chunk_cluster import SimClock
-from dfs.testing.kv.keyspace_cluster import KeyspaceCluster
-from dfs.testing.kv.scenario_keyspaces import run
+from dfs.testing.kv.calls.keyspace_cluster import KeyspaceCluster
+from dfs.testing.kv.calls.scenario_keyspaces import run
 from dfs.testing.simulator.network import SimNetwork
 from tests.support.plugins.tiers import tiered
 

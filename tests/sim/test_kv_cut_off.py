@@ -12,14 +12,14 @@ from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.keys.store import KeyStore
 from dfs.client.kv import KV, partition_of_key
 from dfs.client.membership import Membership
-from dfs.cluster.edits import Drain, Remove
+from dfs.cluster.changes.edits import Drain, Remove
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.cluster.settings import KEY, ClusterSettings
 from dfs.errors import Busy, DfsError, UnknownMethod
 from dfs.metadata.sync.zones import ZoneSettlement
 from dfs.testing.clusters.changing_cluster import first_map
 from dfs.testing.clusters.chunk_cluster import SimClock
-from dfs.testing.kv.keyspace_cluster import KeyspaceCluster
+from dfs.testing.kv.calls.keyspace_cluster import KeyspaceCluster
 from dfs.testing.simulator.network import SimNetwork
 
 

@@ -9,7 +9,7 @@ import trio
 from dfs.base.ids import Scheme
 from dfs.client.membership import Membership
 from dfs.client.registry import open_registry
-from dfs.cluster.edits import Remove
+from dfs.cluster.changes.edits import Remove
 from dfs.cluster.map import CHUNK
 from dfs.monitor.stopping import objections
 from dfs.testing.clusters.chunk_cluster import SimClock
@@ -54,7 +54,7 @@ async def single_copy(directory):
 async def test_a_failed_disk_is_kept_while_its_last_copy_waits_for_a_receiver(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("dfs.admin.disks.SALVAGE_TIMEOUT", 1.0)
+    monkeypatch.setattr("dfs.admin.storage.disks.SALVAGE_TIMEOUT", 1.0)
     async with single_copy(tmp_path) as (room, holder, _):
         holder.service.health.add(lambda: "it is read-only", code="DISK_FAILED")
         with room.disk_commands(holder.member.host) as disks, trio.move_on_after(4):

@@ -10,15 +10,15 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data import dirty, writeback
 from dfs.client.data.atimes import AccessTimes
+from dfs.client.data.writing import dirty, writeback
 from dfs.client.paths import resolve
-from dfs.client.session.lease_planner import Wish
+from dfs.client.session.leases.lease_planner import Wish
 from dfs.errors import DfsError
 from dfs.fuse.cache.expiry import NameExpiry
 from dfs.fuse.cache.validity import CacheValidity
 from dfs.fuse.cache.walks import KernelWalks
-from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
+from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
 from dfs.testing.client.subtree_mutants import MUTANTS, broken
 from dfs.testing.simulator.seeded import run_seeded
 from tests.sim.lease_stories import STORIES, leader_of, lease, mkdir, subtrees, two_directories

@@ -11,7 +11,7 @@ from dfs.client.reintegration import reintegrator
 from dfs.client.reintegration.crash import AfterConflict
 from dfs.client.session.router import VolumeRouter
 from dfs.errors import FsError
-from dfs.metadata.leader import lock_history
+from dfs.metadata.leader.locking import lock_history
 from dfs.volume.items import inode_key
 from tests.sim.client_scene import FLOCK, lease_whole_volume, locked_file, play
 from tests.unit.client.support import read_file, write_file

@@ -13,7 +13,8 @@ from dfs.client.capacity import SPACE_INTERVAL, ClusterWatch, stalled_by_disks, 
 from dfs.client.registry import open_registry
 from dfs.errors import NoQuorum, UnknownMethod
 from dfs.metadata.journal import schedule
-from dfs.metadata.leader import checkpointer, service
+from dfs.metadata.leader import service
+from dfs.metadata.leader.checkpoints import checkpointer
 from dfs.testing.clusters.changing_cluster import MapCluster, member
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.network import SimNetwork
@@ -209,7 +210,9 @@ async def test_large_checkpoints_of_one_node_take_turns(monkeypatch):
 
 
 async def test_node_reports_the_index_memory_that_its_store_needs(monkeypatch):
-    monkeypatch.setattr("dfs.metadata.store.table.SSTable.memory_needed", lambda *_: 103 << 20)
+    monkeypatch.setattr(
+        "dfs.metadata.store.tables.table.SSTable.memory_needed", lambda *_: 103 << 20
+    )
     async with routing.cluster() as c:
         node = c.nodes[1].node
         await node.store.batch([(b"key", b"value")])

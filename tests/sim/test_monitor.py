@@ -9,10 +9,10 @@ import trio
 
 from dfs.base.hashing import digest
 from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
-from dfs.chunkserver.recovery import SEGMENTS
-from dfs.client import losses
+from dfs.chunkserver.store.recovery import SEGMENTS
+from dfs.client.check import losses
 from dfs.client.registry import open_registry
-from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import FsError
 from dfs.monitor import lost_files, poller

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 import trio
 
-from dfs.client.session.omissions import Omissions
+from dfs.client.session.view.omissions import Omissions
 from dfs.testing.client import scenario_mounts
 from dfs.testing.client.mounts.mechanisms import Mechanism
 from dfs.testing.client.mounts.mutants import broken

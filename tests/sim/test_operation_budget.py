@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 import pytest
 
-from dfs.client.session.intents import IntentSender
+from dfs.client.session.commit.intents import IntentSender
 from tests.support.costs.operations import COUNT, OPERATIONS, measure
 
 

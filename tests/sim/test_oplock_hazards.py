@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.testing.client.oplock_mutants import MUTANTS, broken
+from dfs.testing.client.spool.oplock_mutants import MUTANTS, broken
 from dfs.testing.simulator.seeded import run_seeded
 from tests.sim.oplock_stories import STORIES, WITHOUT_MUTANT
 from tests.support.plugins.pinned import expect_violation

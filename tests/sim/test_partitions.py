@@ -1,10 +1,10 @@
-"""Whole nodes in long network partitions; see `dfs.testing.kv.scenario_partitions`."""
+"""Whole nodes in long network partitions; see `dfs.testing.kv.calls.scenario_partitions`."""
 
 import secrets
 
 import pytest
 
-from dfs.testing.kv.scenario_partitions import run
+from dfs.testing.kv.calls.scenario_partitions import run
 
 
 @pytest.mark.full

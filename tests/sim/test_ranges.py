@@ -1,4 +1,4 @@
-"""Ranges of ordered keyspaces under faults; see `dfs.testing.kv.scenario_ranges`."""
+"""Ranges of ordered keyspaces under faults; see `dfs.testing.kv.calls.scenario_ranges`."""
 
 import secrets
 from random import Random
@@ -15,8 +15,8 @@ from dfs.metadata.kv.routing import row_in
 from dfs.metadata.sync.antientropy import SCAN_ROWS
 from dfs.testing.clusters.changing_cluster import member
 from dfs.testing.clusters.chunk_cluster import SimClock
-from dfs.testing.kv.keyspace_cluster import KeyspaceCluster
-from dfs.testing.kv.scenario_ranges import run
+from dfs.testing.kv.calls.keyspace_cluster import KeyspaceCluster
+from dfs.testing.kv.calls.scenario_ranges import run
 from dfs.testing.simulator.network import SimNetwork
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.testing.kv.keyspace_mutants import BROKEN
+from dfs.testing.kv.calls.keyspace_mutants import BROKEN
 from dfs.testing.simulator.seeded import run_seeded
 from dfs.testing.simulator.wrapping import wrapped
 from tests.sim import keyspace_stories

@@ -13,9 +13,9 @@ from dfs.base.clock import SystemClock
 from dfs.base.hashing import PARTITIONS
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.chunkserver import boot, readiness
-from dfs.chunkserver.catchup import CatchUp
+from dfs.chunkserver.replication.catchup import CatchUp
 from dfs.chunkserver.service import ChunkNode
-from dfs.cluster.edits import NewNode, Replace, apply_edits
+from dfs.cluster.changes.edits import NewNode, Replace, apply_edits
 from dfs.cluster.map import ClusterMap
 from dfs.cluster.settings import KEY, ClusterSettings
 from dfs.errors import DfsError

@@ -8,8 +8,8 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.posix.attributes import get_attr
-from dfs.client.session.lease_planner import SharedWish
-from dfs.client.session.write_lease import LEASE_SECONDS
+from dfs.client.session.commit.write_lease import LEASE_SECONDS
+from dfs.client.session.leases.lease_planner import SharedWish
 from tests.sim.lease_stories import lease, mkdir, subtrees, two_directories
 from tests.sim.oplock_stories import sharing
 from tests.sim.shared_mounts import mounts

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.cli.commands import cli
 from dfs.cli.monitoring import sim_cmd
-from dfs.client.data import dirty, writeback
+from dfs.client.data.writing import dirty, writeback
 from dfs.client.registry import open_registry
 from dfs.client.session.session import open_session
 from dfs.cluster.map import METADATA
@@ -69,7 +69,9 @@ def test_the_command_shrinks_limits_and_reports_a_crash_with_its_seed(monkeypatc
     }
     monkeypatch.setattr(sim_cmd, "scenarios", lambda: toys)
     monkeypatch.setattr(limits, "SCENARIOS", tuple(toys))
-    monkeypatch.setattr(limits, "choose_limits", lambda seed: {"client.data.dirty:MAX_DIRTY": seed})
+    monkeypatch.setattr(
+        limits, "choose_limits", lambda seed: {"client.data.writing.dirty:MAX_DIRTY": seed}
+    )
     result = CliRunner().invoke(cli, "sim --shrink-limits --seeds 2..3")
     assert result.exit_code == 1
     assert result.output.startswith("seed 2: even: limit 2\nseed 3: odd: crash: ")
@@ -78,7 +80,7 @@ def test_the_command_shrinks_limits_and_reports_a_crash_with_its_seed(monkeypatc
 
 
 async def test_a_node_reports_its_session_ids_and_refuses_at_their_end():
-    module = "metadata.leader.sessionids"
+    module = "metadata.leader.clients.sessionids"
     with shrunk({f"{module}:MAX_SESSION_IDS": 10, f"{module}:COUNTER_BLOCK": 1}):
         async with make_whole_cluster(Random(1)) as world:
             cluster = world.connect("client")

@@ -18,10 +18,10 @@ import pytest
 import trio
 
 from dfs.client.data import orphans
-from dfs.client.data.quota import read_usage
+from dfs.client.data.quotas.quota import read_usage
 from dfs.client.fsck import fsck
 from dfs.errors import DfsError
-from dfs.metadata.leader import open_orphans
+from dfs.metadata.leader.clients import open_orphans
 from dfs.s3.errors import S3Error
 from dfs.s3.store import multipart, name_index, reading, sorted_names
 from dfs.s3.store.bucket import Bucket

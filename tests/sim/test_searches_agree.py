@@ -5,7 +5,7 @@ from random import Random
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client import losses
+from dfs.client.check import losses
 from dfs.client.data.inode_paths import InodePaths, PathSearch
 from dfs.client.fsck import fsck
 from dfs.client.history.tree_paths import TreePaths

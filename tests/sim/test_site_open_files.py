@@ -5,7 +5,7 @@ import errno
 import pytest
 import trio
 
-from dfs.client.geo import control
+from dfs.geo import control
 from tests.sim.linked_sites import linked, sent, write
 
 pytestmark = pytest.mark.full

@@ -5,10 +5,10 @@ from random import Random
 import pytest
 
 from dfs.base.ids import MIN_STRIPE, Scheme, redundancy_of
-from dfs.client.data.recopy import recopy
 from dfs.client.data.replication import set_copies
-from dfs.client.geo.merge.editor import merge_namespace
+from dfs.client.data.rewriting.recopy import recopy
 from dfs.cluster.map import CHUNK
+from dfs.geo.merge.editor import merge_namespace
 from dfs.testing.geo import site_cluster
 from dfs.testing.geo.site_cluster import chunk_client, make_sites
 from dfs.volume import extents

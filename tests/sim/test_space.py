@@ -7,11 +7,11 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data import cleaning
-from dfs.client.directory_sums import SumsReader
+from dfs.client.data.rewriting import cleaning
 from dfs.client.fsck import fsck
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import clone_volume, create_snapshot, list_snapshots
+from dfs.client.volumes.directory_sums import SumsReader
 from dfs.errors import InUse, StoreFailed
 from dfs.metadata.cleaning_job import clean_volume
 from dfs.metadata.gc.cycle import GcCycle

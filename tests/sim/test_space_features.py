@@ -7,9 +7,9 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.geo import control
 from dfs.client.volume import Volume
 from dfs.errors import FsError
+from dfs.geo import control
 from dfs.s3.errors import S3Error
 from dfs.s3.store.bucket import Bucket
 from dfs.s3.store.multipart import ChosenPart
@@ -27,7 +27,7 @@ def small_allowance(monkeypatch):
 
 @pytest.fixture
 def idle_cleaners(monkeypatch):
-    monkeypatch.setattr("dfs.client.data.cleaning.FIRST_MARGIN", 1 << 40)
+    monkeypatch.setattr("dfs.client.data.rewriting.cleaning.FIRST_MARGIN", 1 << 40)
 
 
 @pytest.mark.parametrize("how", ["zero", "copy"])

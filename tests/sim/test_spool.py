@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.testing.client import scenario_spool
+from dfs.testing.client.spool import scenario_spool
 from tests.support.plugins.pinned import expect_case
 
 

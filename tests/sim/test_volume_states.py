@@ -13,7 +13,7 @@ from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME, Scheme
 from dfs.client.kv import KV
 from dfs.client.paths import read_path, write_path
 from dfs.client.registry import open_registry, open_volume_by_name
-from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.snapshots import create_snapshot, delete_snapshot, find_snapshot
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import ConfigError, DfsError, StoreFailed

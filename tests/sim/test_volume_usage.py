@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.quota import set_limits
+from dfs.client.data.quotas.quota import set_limits
 from dfs.client.session.session import open_session
-from dfs.client.usage import VolumeUsage, survey
+from dfs.client.volumes.usage import VolumeUsage, survey
 from dfs.errors import Fenced, NoQuorum
 from dfs.metadata.leader.routing import VolumeDispatcher
 from dfs.testing.clusters.whole_cluster import make_whole_cluster

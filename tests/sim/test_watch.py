@@ -10,14 +10,15 @@ import trio
 
 from dfs.client.registry import open_registry
 from dfs.client.rollback import roll_back
-from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.snapshots import create_snapshot
 from dfs.client.watch import commit_changes
 from dfs.cluster.map import METADATA
 from dfs.errors import FsError
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
-from dfs.metadata.leader import tail, trimming
+from dfs.metadata.leader.checkpoints import trimming
+from dfs.metadata.leader.view import tail
 from tests.unit.client.history.support import past
 from tests.unit.client.watch.support import Replica, tree_of
 

@@ -6,10 +6,10 @@ import pytest
 import trio
 
 from dfs.base.ids import HISTORY_INO, ROOT_INO
-from dfs.client.data.quota import set_limits
+from dfs.client.data.quotas.quota import set_limits
 from dfs.client.posix.namespace import RENAME_NOREPLACE, RENAME_WHITEOUT
 from dfs.client.posix.privileges import CAPABILITY
-from dfs.client.quota_settings import set_quota
+from dfs.client.volumes.quota_settings import set_quota
 from dfs.errors import FsError
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.callers import Requester

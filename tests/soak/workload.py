@@ -10,7 +10,7 @@ from random import Random
 from urllib.parse import urlsplit
 
 from dfs.admin import garbage_collection
-from dfs.admin.mounts import serving
+from dfs.admin.mounting.mounts import serving
 from dfs.metadata.collector import URGENT_CYCLES
 from tests.soak.levels import MIB
 from tests.soak.readings import cpu_seconds

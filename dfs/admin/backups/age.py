@@ -6,7 +6,7 @@ from pathlib import Path
 import pyrage
 import trio
 
-from dfs.client.keysource import read_file
+from dfs.client.volumes.keysource import read_file
 from dfs.errors import ConfigError, Corrupt, Forbidden, InvalidArgument
 from dfs.system import usertext
 

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 from dfs.base.hashing import digest
 from dfs.client.registry import Registry
 from dfs.errors import InUse
+from dfs.volume.grants.lock_requests import DONE, TAKE
+from dfs.volume.grants.locks import EXCLUSIVE, LockTarget, RangeLock
 from dfs.volume.items import REGISTRY_INO
-from dfs.volume.lock_requests import DONE, TAKE
-from dfs.volume.locks import EXCLUSIVE, LockTarget, RangeLock
 
 _TARGET = LockTarget(REGISTRY_INO, flock=False)
 

@@ -18,10 +18,10 @@ from dfs.client.backup.stores import DirectoryStore, ObjectStore, run_blocking
 from dfs.client.posix.attributes import Attr
 from dfs.client.posix.namespace import Namespace
 from dfs.client.registry import CREATED, Registry, VolumeInfo
-from dfs.client.session.fixed import FixedSession
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.snapshots import mark_now
 from dfs.errors import InvalidArgument, StoreFailed
-from dfs.system.mountinfo import KIND, mounts
+from dfs.system.vfs.mountinfo import KIND, mounts
 from dfs.volume import items
 from dfs.volume.view import Txn
 

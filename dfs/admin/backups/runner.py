@@ -33,9 +33,9 @@ from dfs.admin.backups.own_storage import check_target
 from dfs.admin.backups.policies import BackupPolicy, PolicyTable, RunRecord
 from dfs.admin.backups.rebuilding import load_catalog, replace_damaged_catalog
 from dfs.admin.backups.snapshots import PolicySnapshots, delete_own_snapshots
-from dfs.client.agreed_time import cluster_now
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.backup.target import MakeChunks
+from dfs.client.cluster.agreed_time import cluster_now
 from dfs.client.registry import Registry
 from dfs.errors import AlreadyExists, DfsError, InUse
 

@@ -16,24 +16,24 @@ from dfs.admin.backups.contents import ByteProgress, usable_length
 from dfs.admin.backups.job import BEHIND, StorePart
 from dfs.admin.backups.policies import SECOND, BackupPolicy, DerivedPolicy
 from dfs.client import states
-from dfs.client.agreed_time import cluster_now
 from dfs.client.backup import parts
 from dfs.client.backup.lost_nodes import SkippedKeys, SurvivingDiff
 from dfs.client.backup.sending import BATCH_ITEMS, StreamSender, chunk_uses, differences
 from dfs.client.backup.source import SendSource, source
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.backup.target import MakeChunks
-from dfs.client.geo.staleness import catch_up
+from dfs.client.cluster.agreed_time import cluster_now
 from dfs.client.history.damage import paths_of
 from dfs.client.history.restore_points import SNAPSHOT
 from dfs.client.history.tree_paths import TreePaths
 from dfs.client.registry import Registry, VolumeInfo
-from dfs.client.session.fixed import FixedSession
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.snapshots import create_snapshot, flush_volume, mark_now
 from dfs.client.states import State
 from dfs.errors import Busy, Corrupt, DfsError, FsError, VolumeNotFound
+from dfs.geo.staleness import catch_up
 from dfs.volume import items
-from dfs.volume.tree import EMPTY
+from dfs.volume.trees.tree import EMPTY
 from dfs.volume.view import Txn
 from dfs.wire.geo_report import MIRROR
 

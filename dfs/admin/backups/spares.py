@@ -24,7 +24,7 @@ from dfs.client.backup.format import END, HEAD, Change, PartEnd, StreamHead, par
 from dfs.client.backup.scanning import frames_in
 from dfs.errors import Corrupt, DfsError
 from dfs.volume import items
-from dfs.volume.salvage import LOST_CHUNK
+from dfs.volume.fsck.salvage import LOST_CHUNK
 
 MAGIC = b"DFSSPAR\x01"
 MAX_SIZE = 256 << 20  # bytes of a decompressed payload

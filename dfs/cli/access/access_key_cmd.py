@@ -20,7 +20,7 @@ from dfs.cli.common.invocation import (
 from dfs.cli.common.spellings import CommandGroup
 
 if TYPE_CHECKING:
-    from dfs.admin.access_keys import AccessKeyStore
+    from dfs.admin.access.access_keys import AccessKeyStore
     from dfs.auth.access_keys import AccessKey
 
 T = TypeVar("T")
@@ -36,7 +36,7 @@ def key() -> None:
 
 
 def _with_keys(cluster_path: str | None, work: Callable[["AccessKeyStore"], Awaitable[T]]) -> T:
-    from dfs.admin.access_keys import AccessKeyStore
+    from dfs.admin.access.access_keys import AccessKeyStore
     from dfs.client.diagnosis import reached
 
     async def run() -> T:

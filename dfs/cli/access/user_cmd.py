@@ -93,7 +93,7 @@ def _expiry(expires: float | None) -> int:
 
 
 def _admin(cluster_path: str | None, method: str, *args: Any, **kw: Any) -> Any:
-    from dfs.admin.users import users
+    from dfs.admin.access.users import users
 
     async def work() -> Any:
         async with users(cluster_file(cluster_path), quorum_timeout()) as known:
@@ -112,7 +112,7 @@ def _check_writable(path: Path) -> None:
 
 
 def _write(path: Path, content: bytes) -> None:
-    from dfs.admin.sharedfile import replace_file
+    from dfs.disk.sharedfile import replace_file
 
     replace_file(path, content, secret=True)
     click.echo(

@@ -158,7 +158,7 @@ def init(
       dfs cluster init --machines 10.0.0.1,10.0.0.2,10.0.0.3
     """
     from dfs.admin.local import ClusterDir
-    from dfs.admin.spec import local_nodes, read_layout
+    from dfs.admin.membership.spec import local_nodes, read_layout
     from dfs.auth.authority import FILE as AUTHORITY
     from dfs.cluster.address import is_local
     from dfs.cluster.disks import owner_of, size_warning
@@ -264,9 +264,9 @@ def _created(directory: "ClusterDir", join_commands: list[str]) -> JsonObject:
 
 
 def _found_on_machines(machines: str, grow: bool) -> JsonObject:
-    from dfs.admin.founding import found_cluster, members
     from dfs.admin.local import ClusterDir
     from dfs.admin.machine import ETC
+    from dfs.admin.membership.founding import found_cluster, members
 
     context = click.get_current_context()
     given = [
@@ -305,7 +305,7 @@ def secure(cluster_path: str | None, finish: bool) -> JsonObject:
       dfs user add alice --grant photos:rw
       dfs cluster secure --finish
     """
-    from dfs.admin import securing
+    from dfs.admin.access import securing
 
     file = cluster_file(cluster_path)
     with ProgressLine("securing the cluster"):
@@ -335,7 +335,7 @@ def rotate(cluster_path: str | None, output: Path | None) -> JsonObject:
     that use the replaced file keep running. The credentials of daemons and users do not change;
     `dfs user rotate` replaces that of a user.
     """
-    from dfs.admin.rotation import rotate as replace
+    from dfs.admin.access.rotation import rotate as replace
 
     written = run_async(replace, cluster_file(cluster_path), output, quorum_timeout())
     for path in written:
@@ -377,7 +377,7 @@ def invite(cluster_path: str | None, as_json: bool, valid: float, name: str) -> 
     cluster node add` stages a node, and `dfs cluster apply` adds it and prints its first
     invitation.
     """
-    from dfs.admin.invitations import invitation_for
+    from dfs.admin.access.invitations import invitation_for
 
     given = run_async(invitation_for, cluster_file(cluster_path), name, valid)
     command = f"dfs node join {name} {given}"
@@ -525,7 +525,7 @@ def plan(
       dfs cluster plan
       dfs cluster plan --nodes 5 --zones 3
     """
-    from dfs.admin.spec import local_nodes, read_spec
+    from dfs.admin.membership.spec import local_nodes, read_spec
     from dfs.cli.cluster.membership_output import show_change
     from dfs.cli.cluster.plan import show_plan
 
@@ -568,7 +568,7 @@ def apply(
     Example:
       dfs cluster apply --epoch 2 --wait 600
     """
-    from dfs.admin.changes import apply as apply_staged
+    from dfs.admin.membership.changes import apply as apply_staged
 
     file = cluster_file(cluster_path)
     return _follow_change(
@@ -600,7 +600,7 @@ def cancel(cluster_path: str | None, wait: float) -> JsonObject:
     amendments, and no node is removed. New nodes stay members without data. Data that was
     written meanwhile moves back in the background.
     """
-    from dfs.admin.changes import cancel as cancel_change
+    from dfs.admin.membership.changes import cancel as cancel_change
 
     file = cluster_file(cluster_path)
     return _follow_change(partial(cancel_change, file, timeout=quorum_timeout(), wait=wait))
@@ -618,7 +618,7 @@ def cancel(cluster_path: str | None, wait: float) -> JsonObject:
 )
 def wait_(cluster_path: str | None, timeout: float) -> JsonObject:
     """Wait until the current membership change is complete."""
-    from dfs.admin.changes import wait_for_change
+    from dfs.admin.membership.changes import wait_for_change
 
     file = cluster_file(cluster_path)
     return _follow_change(partial(wait_for_change, file, timeout, quorum_timeout()))
@@ -654,7 +654,7 @@ def map_(
     local files. Run `dfs cluster map --update` on a machine after the members were changed from
     another machine.
     """
-    from dfs.admin.changes import update_files
+    from dfs.admin.membership.changes import update_files
     from dfs.cli.cluster.membership_output import show_map
 
     if update:

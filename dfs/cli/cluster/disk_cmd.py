@@ -21,7 +21,7 @@ from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.display.progress_line import ProgressLine
 
 if TYPE_CHECKING:
-    from dfs.admin.disks import AttachedDisk, LocalDisks
+    from dfs.admin.storage.disks import AttachedDisk, LocalDisks
 
 T = TypeVar("T")
 DISK_PATH = click.Path(path_type=Path, file_okay=False)
@@ -136,7 +136,7 @@ def remove(cluster_path: str | None, lost: bool, name: str) -> JsonObject:
     Example:
       dfs node disk remove node1-disk2
     """
-    from dfs.admin.disks import release_credential
+    from dfs.admin.storage.disks import release_credential
 
     release_credential(cluster_file(cluster_path), name)
     path = _run(cluster_path, f"removing {name}", lambda disks: disks.remove(name, lost=lost))
@@ -145,7 +145,7 @@ def remove(cluster_path: str | None, lost: bool, name: str) -> JsonObject:
 
 
 def _run(cluster_path: str | None, title: str, work: Callable[["LocalDisks"], Awaitable[T]]) -> T:
-    from dfs.admin.disks import local_disks
+    from dfs.admin.storage.disks import local_disks
 
     async def connected() -> T:
         async with local_disks(cluster_file(cluster_path), quorum_timeout(), line.update) as disks:

@@ -37,10 +37,10 @@ def erasure(
     Example, after the last 4+2 volume is gone:
       dfs cluster erasure --disable 4+2
     """
-    from dfs.admin.members import membership
+    from dfs.admin.membership.members import membership
     from dfs.admin.nodes import statuses
-    from dfs.admin.schemes import describe_scheme, disable_scheme, scheme_states
-    from dfs.client.schemes import enable_scheme
+    from dfs.admin.storage.schemes import describe_scheme, disable_scheme, scheme_states
+    from dfs.client.cluster.schemes import enable_scheme
 
     if enable and disable:
         raise click.UsageError("give either --enable or --disable")

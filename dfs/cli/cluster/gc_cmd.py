@@ -170,7 +170,7 @@ def rate(cluster_path: str | None, as_json: bool, rate: float | None) -> None:
       dfs gc rate 500
       dfs gc rate unlimited
     """
-    from dfs.admin.members import settings
+    from dfs.admin.membership.members import settings
 
     changes = {} if rate is None else {"gc_rate": rate}
     found = run_async(

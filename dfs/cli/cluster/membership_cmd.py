@@ -21,7 +21,7 @@ from dfs.cli.common.spellings import CommandGroup
 from dfs.errors import ConfigError
 
 if TYPE_CHECKING:
-    from dfs.cluster.edits import Edit
+    from dfs.cluster.changes.edits import Edit
     from dfs.cluster.map import ClusterMap, ClusterNode
 
 
@@ -128,8 +128,8 @@ def add(
       dfs cluster node add node4 node5
       dfs cluster node add node4 --metadata tcp://10.0.0.4:7401 --chunk tcp://10.0.0.4:7402
     """
-    from dfs.admin.members import new_node
-    from dfs.cluster.edits import Add, replacement_weights
+    from dfs.admin.membership.members import new_node
+    from dfs.cluster.changes.edits import Add, replacement_weights
 
     file = cluster_file(cluster_path)
     if len(names) > 1 and (given["metadata"] or given["chunk"]):
@@ -157,7 +157,7 @@ def drain(cluster_path: str | None, machine: bool, name: str) -> JsonObject:
 
     The node stays a member. `dfs cluster node undrain` reverses the change.
     """
-    from dfs.cluster.edits import Drain
+    from dfs.cluster.changes.edits import Drain
 
     return _stage_each(cluster_path, name, machine, Drain, _has_weight)
 
@@ -174,7 +174,7 @@ def drain(cluster_path: str | None, machine: bool, name: str) -> JsonObject:
 @click.argument("name", shell_complete=node_names)
 def undrain(cluster_path: str | None, machine: bool, name: str, weight: float) -> JsonObject:
     """Stage moving data back onto the drained node NAME."""
-    from dfs.cluster.edits import Undrain
+    from dfs.cluster.changes.edits import Undrain
 
     return _stage_each(
         cluster_path,
@@ -201,7 +201,7 @@ def remove(cluster_path: str | None, machine: bool, lost: bool, name: str) -> Js
     The node may be up or down. The other nodes re-replicate its data from the remaining
     replicas. Its node ID is then banned, so it cannot rejoin.
     """
-    from dfs.cluster.edits import Remove
+    from dfs.cluster.changes.edits import Remove
 
     return _stage_each(cluster_path, name, machine, Remove, lambda _: True, lost=lost)
 
@@ -240,8 +240,8 @@ def replace(
     Example:
       dfs cluster node replace node2 node4
     """
-    from dfs.admin.members import new_node
-    from dfs.cluster.edits import Replace, replacement_weights
+    from dfs.admin.membership.members import new_node
+    from dfs.cluster.changes.edits import Replace, replacement_weights
 
     file = cluster_file(cluster_path)
     if old == new and not same_name:
@@ -278,7 +278,7 @@ def address(
     Example:
       dfs cluster node address node2 --metadata tcp://10.0.0.12:7401 --chunk tcp://10.0.0.12:7402
     """
-    from dfs.cluster.edits import SetAddress
+    from dfs.cluster.changes.edits import SetAddress
 
     if not (metadata or chunk):
         raise click.UsageError("give --metadata ADDRESS, --chunk ADDRESS, or both")
@@ -306,7 +306,7 @@ def weight(cluster_path: str | None, role: str, name: str, weight: float) -> Jso
     Example:
       dfs cluster node weight --role chunk node3 2
     """
-    from dfs.cluster.edits import SetWeight
+    from dfs.cluster.changes.edits import SetWeight
 
     return _stage(cluster_file(cluster_path), lambda *_: [SetWeight(name, role, weight)])
 
@@ -336,8 +336,8 @@ def place(
       dfs cluster node place --zone north --rack r2 node4 node5
       dfs cluster node place --by-host
     """
-    from dfs.admin.members import place_by_host
-    from dfs.cluster.edits import SetDomains
+    from dfs.admin.membership.members import place_by_host
+    from dfs.cluster.changes.edits import SetDomains
 
     labelled = any(label is not None for label in labels.values())
     file = cluster_file(cluster_path)
@@ -363,7 +363,7 @@ def staged(cluster_path: str | None) -> JsonObject:
 @json_result
 def reset(cluster_path: str | None) -> JsonObject:
     """Discard the staged changes."""
-    from dfs.admin.members import membership
+    from dfs.admin.membership.members import membership
 
     async def work() -> int:
         async with membership(cluster_file(cluster_path), quorum_timeout()) as (_, members):
@@ -392,7 +392,7 @@ def copies(cluster_path: str | None, number: int) -> JsonObject:
       dfs cluster plan
       dfs cluster apply --epoch 2
     """
-    from dfs.cluster.edits import SetCopies
+    from dfs.cluster.changes.edits import SetCopies
 
     return _stage(cluster_file(cluster_path), lambda *_: [SetCopies(number)])
 
@@ -413,8 +413,8 @@ def _stage_each(
     lost: bool = False,
 ) -> JsonObject:
     """Stage an edit for one member, or for all members of its machine to which it applies."""
+    from dfs.cluster.changes.edits import declare_lost
     from dfs.cluster.disks import disks_of, machine_of
-    from dfs.cluster.edits import declare_lost
 
     def make(cluster: "ClusterMap", staged: "Sequence[Edit]") -> "list[Edit]":
         named = [member for member in cluster.nodes if member.name == name]

@@ -9,18 +9,24 @@ from typing import Any
 import click
 import trio
 
-from dfs.admin.members import describe_transition, history_as_json, map_as_json, membership, usage
-from dfs.admin.members import history as ask_history
-from dfs.admin.sharedfile import replace_file
+from dfs.admin.membership.members import (
+    describe_transition,
+    history_as_json,
+    map_as_json,
+    membership,
+    usage,
+)
+from dfs.admin.membership.members import history as ask_history
 from dfs.base.formatting import human_size, local_time
 from dfs.base.hashing import PARTITIONS
 from dfs.cli.common.invocation import JsonObject, echo_json, quorum_timeout
 from dfs.cli.display.tables import print_table
-from dfs.cluster.change_plan import ChangePlan
-from dfs.cluster.edits import Edit, describe
+from dfs.cluster.changes.change_plan import ChangePlan
+from dfs.cluster.changes.edits import Edit, describe
 from dfs.cluster.forks import GUIDE
 from dfs.cluster.map import ROLES, ClusterMap
 from dfs.daemon.datadir import PROGRAMS
+from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError, NoQuorum
 
 

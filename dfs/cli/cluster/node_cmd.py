@@ -134,10 +134,10 @@ def format_(
     """
     import trio
 
+    from dfs.admin.access.node_credentials import for_requests, issue, store, store_role
     from dfs.admin.local import ClusterDir, format_data, format_node
-    from dfs.admin.node_credentials import for_requests, issue, store, store_role
+    from dfs.admin.membership.self_join import JoiningNode, find_map
     from dfs.admin.nodes import endpoint, served_before
-    from dfs.admin.self_join import JoiningNode, find_map
     from dfs.auth.authority import read
     from dfs.cluster.forks import GUIDE
     from dfs.cluster.map import METADATA
@@ -247,8 +247,8 @@ def join(
     user, directories and units if they are missing. It is safe to repeat.
     """
 
-    from dfs.admin.disks import attach_before_join
-    from dfs.admin.join import join as join_cluster
+    from dfs.admin.membership.join import join as join_cluster
+    from dfs.admin.storage.disks import attach_before_join
 
     with ProgressLine(f"setting up {name}"):
         if disk_path is not None:

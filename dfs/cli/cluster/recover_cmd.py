@@ -20,7 +20,7 @@ from dfs.cli.display.tables import print_table
 from dfs.errors import ConfigError
 
 if TYPE_CHECKING:
-    from dfs.admin.recovery import RecoveryPlan
+    from dfs.admin.membership.recovery import RecoveryPlan
 
 RESTART_TIMEOUT = 300.0  # seconds for the daemon to restart and read its logs
 
@@ -69,8 +69,8 @@ def recover(
       dfs cluster recover --data /var/lib/dfs/node1/metadata node1
       dfs cluster recover --data /data/metadata metadata-0 chunkserver-0
     """
-    from dfs.admin import recovery
     from dfs.admin.local import ClusterDir
+    from dfs.admin.membership import recovery
     from dfs.cluster.map import METADATA
     from dfs.daemon.datadir import DIRECTORIES
 

@@ -82,7 +82,7 @@ def set_(
     Example, before long maintenance:
       dfs cluster set --out-after never
     """
-    from dfs.admin.members import settings
+    from dfs.admin.membership.members import settings
 
     given = {"out_after": out_after, "repair_rate": repair_rate, "scrub_period": scrub_period}
     changes = {name: value for name, value in given.items() if value is not None}

@@ -70,8 +70,8 @@ async def volume(
 
 async def _warn_of_literal_key(fs: FileSystem, name: str) -> None:
     """Warn if a volume was opened by a key command that was probably meant for a shell."""
-    from dfs.client.keysource import command_problem
-    from dfs.client.settings import read_settings
+    from dfs.client.volumes.keysource import command_problem
+    from dfs.client.volumes.settings import read_settings
 
     if (problem := command_problem()) and (await read_settings(fs.session)).secret:
         warn(

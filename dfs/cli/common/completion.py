@@ -62,7 +62,7 @@ def user_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Item
     """Complete a user name."""
 
     async def ask(file: Path) -> list[str]:
-        from dfs.admin.users import users
+        from dfs.admin.access.users import users
 
         async with users(file, COMPLETION_TIMEOUT) as known:
             return list(await known.list())

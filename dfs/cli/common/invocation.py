@@ -132,7 +132,7 @@ def run_async(fn: Callable[..., Awaitable[T]], *args: Any) -> T:
 
     import trio
 
-    from dfs.system.allocator import trim_heap_periodically
+    from dfs.system.memory.allocator import trim_heap_periodically
 
     level = os.environ.get("DFS_LOG", "critical").upper()
     if level not in logging.getLevelNamesMapping():

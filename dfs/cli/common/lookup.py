@@ -10,12 +10,12 @@ from collections.abc import Iterator, Sequence
 from dfs.base.formatting import local_time
 from dfs.cli.common.location import VolumeLocation
 from dfs.client.filesystem import FileSystem
-from dfs.client.globs import glob_matches, has_wildcards
 from dfs.client.paths import exists, resolve
 from dfs.client.posix.attributes import Attr, fs_error
-from dfs.client.session.fixed import FixedSession
+from dfs.client.session.view.fixed import FixedSession
+from dfs.client.transfer.globs import glob_matches, has_wildcards
 from dfs.errors import DiskFull, FsError, caused_by
-from dfs.system.pacing import Paced
+from dfs.system.scheduling.pacing import Paced
 from dfs.system.scratch_list import ScratchList
 
 _REASON = re.compile(f": {re.escape(os.strerror(errno.ENOSPC))}$")

@@ -1,4 +1,4 @@
-"""Prints the log of `dfs.admin` as command output: warnings on stderr, the rest on stdout."""
+"""Prints the logs of `dfs.admin` and `dfs.mounts`: warnings on stderr, the rest on stdout."""
 
 import logging
 
@@ -16,7 +16,8 @@ class _Lines(logging.Handler):
 
 def show_progress() -> None:
     """Install the handler.  Idempotent."""
-    log = logging.getLogger("dfs.admin")
-    log.setLevel(logging.INFO)
-    log.propagate = False
-    log.handlers = [_Lines()]
+    for name in ("dfs.admin", "dfs.mounts"):
+        log = logging.getLogger(name)
+        log.setLevel(logging.INFO)
+        log.propagate = False
+        log.handlers = [_Lines()]

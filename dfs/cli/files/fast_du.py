@@ -3,8 +3,8 @@
 from collections.abc import AsyncIterator, Sequence
 
 from dfs.cli.display.progress_line import ProgressLine
-from dfs.client.directory_sums import DirectoryTotals, SumsAnswer, SumsReader
 from dfs.client.filesystem import FileSystem
+from dfs.client.volumes.directory_sums import DirectoryTotals, SumsAnswer, SumsReader
 from dfs.volume.directory_quotas import MAX_SUMS
 from dfs.volume.items import DIR
 

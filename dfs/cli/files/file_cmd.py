@@ -335,8 +335,8 @@ def rm(
     """
 
     from dfs.cli.common.lookup import lstat_location
-    from dfs.client.globs import has_wildcards
     from dfs.client.paths import resolve_parent
+    from dfs.client.transfer.globs import has_wildcards
     from dfs.client.treeremoval import remove_tree
 
     last_tree: str | None = None
@@ -420,7 +420,7 @@ def du(
     from dfs.cli.common.lookup import stat_location
     from dfs.cli.files.fast_du import fast_usages
     from dfs.client.paths import directory_usages
-    from dfs.system.pacing import Paced
+    from dfs.system.scheduling.pacing import Paced
     from dfs.system.scratch_list import ScratchList
 
     if fast and at is not None:

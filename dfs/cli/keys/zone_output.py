@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 def local_quorum_fields(cluster: "Cluster", replicas: Sequence[int]) -> dict[str, Any]:
     """The client's zone, and the replicas of which `local-quorum` needs a majority."""
-    from dfs.client.zones import ClientZone
+    from dfs.client.cluster.zones import ClientZone
 
     zone, current = ClientZone(cluster, chosen_zone()), cluster.get_map()
     local = [current.node(number).name for number in zone.among(replicas)]
@@ -33,7 +33,7 @@ def describe_local_quorum(zone: str | None, local: list[str], replicas: list[str
 
 def warn_of_single_replicas(cluster: "Cluster", keyspace: Keyspace) -> None:
     """Warn if a keyspace's level is weaker than its name suggests."""
-    from dfs.client.zones import zones_with_one_replica
+    from dfs.client.cluster.zones import zones_with_one_replica
 
     if keyspace.level == LOCAL_QUORUM and (zones := zones_with_one_replica(cluster.get_map())):
         warn(

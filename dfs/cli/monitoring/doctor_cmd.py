@@ -81,7 +81,7 @@ def doctor(
 
 
 def _save(path: Path, content: bytes) -> bool:
-    from dfs.admin.sharedfile import replace_file
+    from dfs.disk.sharedfile import replace_file
 
     try:
         replace_file(path, content, secret=True)

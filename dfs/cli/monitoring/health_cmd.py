@@ -42,7 +42,7 @@ def health(ctx: click.Context, cluster_path: str | None, as_json: bool) -> None:
         verdict_line,
         volume_lines,
     )
-    from dfs.monitor.checks import unreachable_report
+    from dfs.monitor.health.checks import unreachable_report
 
     try:
         report = run_async(_poll, cluster_file(cluster_path))
@@ -83,7 +83,7 @@ def _mute_line(code: str, subjects: str, until: float) -> str:
 @json_option
 def explain(code: str | None, as_json: bool) -> None:
     """Explain a health check, or list all codes. This needs no cluster."""
-    from dfs.monitor.codes import CODES, find_code
+    from dfs.monitor.health.codes import CODES, find_code
 
     kinds = [find_code(code)] if code else [*CODES.values()]
     if as_json:
@@ -124,7 +124,7 @@ def mute(
     """
     from dfs.client.diagnosis import reached
     from dfs.monitor import mutes
-    from dfs.monitor.codes import find_code
+    from dfs.monitor.health.codes import find_code
 
     if not seconds:
         raise click.BadParameter("every mute ends: give a duration such as 1y", param_hint="--for")
@@ -151,7 +151,7 @@ def unmute(code: str, cluster_path: str | None, as_json: bool) -> None:
     """End all mutes of a check."""
     from dfs.client.diagnosis import reached
     from dfs.monitor import mutes
-    from dfs.monitor.codes import find_code
+    from dfs.monitor.health.codes import find_code
 
     code = find_code(code).code
 

@@ -10,8 +10,8 @@ import click
 import trio
 
 from dfs.admin.nodes import reach
-from dfs.admin.schemes import describe_scheme
 from dfs.admin.status import by_owner, name_volumes, version_of
+from dfs.admin.storage.schemes import describe_scheme
 from dfs.base.formatting import count, human_size, local_time, printable
 from dfs.cli.common.invocation import echo_json, run_async
 from dfs.cli.display.screen import refreshed_screen

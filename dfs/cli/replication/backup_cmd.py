@@ -212,7 +212,7 @@ def add(
     from dfs.admin.backups.documents import ALL_VOLUMES
     from dfs.admin.backups.policies import SECOND, BackupPolicy
     from dfs.admin.backups.targets import normalize_target
-    from dfs.client.agreed_time import cluster_now
+    from dfs.client.cluster.agreed_time import cluster_now
     from dfs.client.history import timespec
 
     if whole_cluster == (volume is not None):
@@ -324,7 +324,7 @@ def run(
     which another runner is working is skipped, which counts as a failure only with --now or
     --full.
     """
-    from dfs.client.agreed_time import read_time
+    from dfs.client.cluster.agreed_time import read_time
     from dfs.volume.dates import TOLERANCE
 
     force, report = now or full, partial(output.print_outcome, quiet=as_json)

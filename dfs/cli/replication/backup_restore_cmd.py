@@ -104,8 +104,8 @@ def restore(
     from dfs.admin.backups.restoring import BackupDamaged, restore_chain
     from dfs.cli.common.client import connect_registry, session_name
     from dfs.cli.display.progress import ProgressMeter
-    from dfs.client.agreed_time import cluster_now
     from dfs.client.backup.target import chunk_client
+    from dfs.client.cluster.agreed_time import cluster_now
 
     if keyspace is not None:
         if whole_cluster or volume is not None:
@@ -206,8 +206,8 @@ def _restore_cluster(
     from dfs.admin.backups.inspection import select_chain
     from dfs.cli.common.client import connect_registry
     from dfs.cli.display.progress import ProgressMeter
-    from dfs.client.agreed_time import cluster_now
     from dfs.client.backup.target import chunk_client
+    from dfs.client.cluster.agreed_time import cluster_now
 
     async def work() -> "tuple[ClusterRestoreReport, StoredBackup, StoredBackup]":
         async with connect_registry(cluster_file(cluster_path)) as volumes:

@@ -20,7 +20,7 @@ from dfs.cli.replication import geo
 from dfs.errors import Busy, InvalidArgument, NotFound
 
 if TYPE_CHECKING:
-    from dfs.client.geo.conflicts import FileConflict
+    from dfs.geo.conflicts import FileConflict
 
 
 @click.command()
@@ -51,11 +51,11 @@ def conflicts(
     from dfs.cli.common.client import session_name
     from dfs.cli.display.problems import ErrorReporter
     from dfs.client.diagnosis import reached
-    from dfs.client.geo.conflicts import find_conflicts, resolve_conflict
-    from dfs.client.geo.control import require_site
     from dfs.client.opening import find_volume
     from dfs.client.session.session import open_session
-    from dfs.system.pacing import Paced
+    from dfs.geo.conflicts import find_conflicts, resolve_conflict
+    from dfs.geo.control import require_site
+    from dfs.system.scheduling.pacing import Paced
     from dfs.system.scratch import Scratch, ScratchSorter
 
     problems, timeout = ErrorReporter(), quorum_timeout()

@@ -119,7 +119,7 @@ def resume(cluster_path: str | None, volume: str) -> JsonObject:
 
 def set_paused(cluster_path: str | None, volume: str, *, paused: bool) -> JsonObject:
     """Run `pause` or `resume`."""
-    from dfs.client.geo import control
+    from dfs.geo import control
 
     with_registry(cluster_path, lambda volumes: control.set_paused(volumes, volume, paused=paused))
     click.echo(f"replication of volume {volume} {'is paused' if paused else 'continues'}")
@@ -130,7 +130,7 @@ def wait(
     cluster_path: str | None, volume: str, role: str, peers: int | None, timeout: float
 ) -> JsonObject:
     """Run `wait` for a number of the peers with a role, or for all of them."""
-    from dfs.client.geo.control import wait_until_sent
+    from dfs.geo.control import wait_until_sent
 
     async def work(volumes: "Registry") -> list[str]:
         with ProgressLine(f"replicating {volume}") as line:
@@ -156,7 +156,7 @@ def status(cluster_path: str | None, as_json: bool, volume: str) -> None:
 
 def show_status(cluster_path: str | None, volume: str, *, as_json: bool) -> None:
     """Run `status`, which exits with status 1 if replication has an error."""
-    from dfs.client.geo.control import current_report
+    from dfs.geo.control import current_report
 
     async def work(volumes: "Registry") -> dict[str, Any]:
         report = await current_report(volumes, volume)

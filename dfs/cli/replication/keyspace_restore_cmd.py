@@ -36,8 +36,8 @@ def restore_keyspace(
     from dfs.admin.backups.inspection import select_chain
     from dfs.cli.common.client import connect_registry
     from dfs.cli.display.progress import ProgressMeter
-    from dfs.client.agreed_time import cluster_now
     from dfs.client.backup.target import chunk_client
+    from dfs.client.cluster.agreed_time import cluster_now
     from dfs.client.keys.copying import EXPIRED, KEPT, WRITTEN
     from dfs.client.keys.store import open_store
 

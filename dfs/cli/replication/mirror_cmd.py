@@ -56,7 +56,7 @@ def add(
       dfs mirror add pgdata busan --to busan.dfs --as seoul
     """
     from dfs.admin.geo import add_peer
-    from dfs.client.geo.linking import LinkEnd
+    from dfs.geo.linking import LinkEnd
     from dfs.wire.geo_report import MIRROR
 
     async def work(here: "Registry", there: "Registry") -> None:
@@ -90,8 +90,8 @@ def promote(cluster_path: str | None, volume: str) -> JsonObject:
     The source need not be reachable. The command cannot stop programs there, so stop them
     yourself if the source is still running.
     """
-    from dfs.client.geo import linking
-    from dfs.client.geo.settings import require_links
+    from dfs.geo import linking
+    from dfs.geo.settings import require_links
 
     async def work(volumes: "Registry") -> tuple[bool, int | None]:
         paused = require_links(await volumes.find(volume)).paused
@@ -118,7 +118,7 @@ def demote(cluster_path: str | None, volume: str, name: str) -> JsonObject:
     for writing. If its contents differ from those of NAME, they are saved as a snapshot
     `before-mirror-TIME` before they are replaced.
     """
-    from dfs.client.geo import linking
+    from dfs.geo import linking
 
     source = with_registry(cluster_path, lambda volumes: linking.demote(volumes, volume, name))
     click.echo(f"volume {volume} is a read-only mirror of {source}")

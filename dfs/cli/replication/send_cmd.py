@@ -118,7 +118,7 @@ def send(
     from dfs.client.backup.source import source
     from dfs.client.backup.target import chunk_client
     from dfs.client.diagnosis import reached
-    from dfs.client.geo.staleness import catch_up
+    from dfs.geo.staleness import catch_up
 
     if snapshot and at:
         raise click.UsageError("--snapshot and --at cannot be used together")

@@ -17,8 +17,8 @@ from dfs.cli.display.progress_line import ProgressLine
 from dfs.cli.replication import geo
 
 if TYPE_CHECKING:
-    from dfs.client.links import VolumeLinks
     from dfs.client.registry import Registry
+    from dfs.client.volumes.links import VolumeLinks
 
 
 @click.group(cls=CommandGroup, commands=[geo.status, geo.pause, geo.resume])
@@ -57,7 +57,7 @@ def add(
       dfs site add photos busan --to busan.dfs --as seoul
     """
     from dfs.admin.geo import add_peer
-    from dfs.client.geo.linking import LinkEnd
+    from dfs.geo.linking import LinkEnd
     from dfs.wire.geo_report import SITE
 
     async def work(here: "Registry", there: "Registry") -> "VolumeLinks":
@@ -81,7 +81,7 @@ def link(cluster_path: str | None, other_path: str, remote_volume: str, volume: 
     linked sites, the command renews their credentials and addresses.
     """
     from dfs.admin.geo import link_sites
-    from dfs.client.geo.linking import LinkEnd
+    from dfs.geo.linking import LinkEnd
 
     async def work(here: "Registry", there: "Registry") -> str:
         return await link_sites(LinkEnd(here, volume), LinkEnd(there, remote_volume or volume))
@@ -101,7 +101,7 @@ def sync(cluster_path: str | None, timeout: float, volume: str) -> JsonObject:
 
     If replication is paused here, it runs until the command ends.
     """
-    from dfs.client.geo.control import synchronize
+    from dfs.geo.control import synchronize
 
     with ProgressLine(f"synchronizing {volume}") as line:
         names = with_registry(
@@ -149,7 +149,7 @@ def policy(cluster_path: str | None, as_json: bool, volume: str, rules: tuple[st
       dfs site policy photos '*.log=union' '/cache/*=newest'
       dfs site policy photos '*=both'
     """
-    from dfs.client.geo.control import require_site, set_policy
+    from dfs.geo.control import require_site, set_policy
 
     async def work(volumes: "Registry") -> "VolumeLinks":
         if rules:

@@ -58,7 +58,7 @@ def settings_fields(
 ) -> dict[str, Any]:
     """The fields of `ListenSettings` for the values of the options. Raises `ConfigError`."""
     from dfs.daemon.metrics import parse_listen
-    from dfs.system.listen_options import listen_address, load_tls
+    from dfs.system.network.listen_options import listen_address, load_tls
 
     host, port = listen_address(listen)
     return others | {

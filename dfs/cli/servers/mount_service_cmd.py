@@ -6,11 +6,11 @@ from pathlib import Path
 
 import click
 
-from dfs.admin.mount_options import to_arguments
 from dfs.cli.common.invocation import cluster_file, cluster_option
 from dfs.cli.common.units import MebibytesType
 from dfs.cli.volumes.mount_cmd import disk_cache_options
 from dfs.errors import ConfigError
+from dfs.mounts.mount_options import to_arguments
 
 _PATH = click.Path(path_type=Path)
 

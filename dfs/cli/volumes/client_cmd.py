@@ -30,7 +30,7 @@ from dfs.cli.display.tables import print_table
 from dfs.cli.monitoring.log_level_cmd import mount_log_level
 
 if TYPE_CHECKING:
-    from dfs.client.clients import ListedLock, UnreportedClient, VolumeClient
+    from dfs.client.check.clients import ListedLock, UnreportedClient, VolumeClient
 
 PARALLEL = 32  # volumes that are asked at once
 _CLIENT_ID = re.compile(r"([^/]+)/([0-9a-f]{16})")
@@ -76,7 +76,7 @@ def list_(volume: str | None, cluster_path: str | None, as_json: bool) -> None:
 async def _find_clients(file: Path, name: str | None) -> tuple[list["VolumeClient"], list[str]]:
     import trio
 
-    from dfs.client.clients import list_clients
+    from dfs.client.check.clients import list_clients
     from dfs.client.diagnosis import reached
     from dfs.client.opening import find_volume, list_volumes
     from dfs.client.registry import CREATED, VolumeInfo
@@ -170,7 +170,7 @@ def evict(client_id: str, force: bool, forget_oldest: bool, cluster_path: str | 
 
 
 async def _evict(file: Path, volume: str, evicted: bytes, force: bool, forget_oldest: bool) -> None:
-    from dfs.client.clients import evict_client
+    from dfs.client.check.clients import evict_client
     from dfs.client.diagnosis import reached
     from dfs.client.opening import find_volume
 
@@ -207,11 +207,11 @@ def unfence(host: str, cluster_path: str | None) -> JsonObject:
 
 
 async def _unfence(file: Path, host: str) -> int:
-    from dfs.client.clients import lift_fence
+    from dfs.client.check.clients import lift_fence
     from dfs.client.diagnosis import reached
     from dfs.errors import Unreachable
     from dfs.monitor.fences import FenceTracker
-    from dfs.volume.host_fences import session_host
+    from dfs.volume.grants.host_fences import session_host
 
     async with reached(file, name="dfs client unfence") as cluster:
         survey = await FenceTracker(cluster).survey()
@@ -261,9 +261,9 @@ async def _find_locks(file: Path, place: VolumeLocation) -> tuple[Locks, list["U
     from dfs.cli.common.client import session_name
     from dfs.cli.common.invocation import interruptible
     from dfs.cli.common.lookup import prefix_errors
-    from dfs.client.clients import list_locks
+    from dfs.client.check.clients import list_locks
+    from dfs.client.check.lock_paths import paths_below
     from dfs.client.diagnosis import reached
-    from dfs.client.lock_paths import paths_below
     from dfs.client.opening import find_volume
     from dfs.client.session.session import open_session
 

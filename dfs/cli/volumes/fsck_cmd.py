@@ -118,8 +118,8 @@ def fsck(
 def _lost(file: Path, volume: str | None, *, as_json: bool) -> int:
     """Name the files whose data no server has; returns the exit status of fsck(8)."""
     from dfs.cli.common.client import registry
+    from dfs.client.check.losses import DamagedFile, lost_files
     from dfs.client.diagnosis import reached
-    from dfs.client.losses import DamagedFile, lost_files
     from dfs.client.registry import CREATED
 
     failed = 0

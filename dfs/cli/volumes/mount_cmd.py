@@ -1,4 +1,4 @@
-"""`dfs mount` and `dfs umount`.  The mount options come from `dfs.admin.mount_options`."""
+"""`dfs mount` and `dfs umount`.  The mount options come from `dfs.mounts.mount_options`."""
 
 import os
 import sys
@@ -9,13 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dfs.admin.mount_options import (
-    DISK_CACHE_OPTIONS,
-    MOUNT_OPTIONS,
-    MountOptionSpec,
-    find_conflict,
-    to_arguments,
-)
 from dfs.base.formatting import local_time, printable
 from dfs.cli.common.at import time_option
 from dfs.cli.common.completion import volumes_and_locations
@@ -36,6 +29,13 @@ from dfs.cli.common.units import MebibytesType
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.cli.volumes.mount_config import ConfiguredCommand, implies_encryption
 from dfs.errors import ConfigError, Forbidden
+from dfs.mounts.mount_options import (
+    DISK_CACHE_OPTIONS,
+    MOUNT_OPTIONS,
+    MountOptionSpec,
+    find_conflict,
+    to_arguments,
+)
 
 if TYPE_CHECKING:
     from dfs.client.states import State
@@ -138,8 +138,7 @@ def mount(
       dfs mount --at "yesterday 14:00" photos /mnt/before
     """
     from dfs.admin.local import LAUNCH, environment
-    from dfs.admin.mount_users import summarize, users
-    from dfs.admin.mounts import (
+    from dfs.admin.mounting.mounts import (
         check_mount_point,
         fence_at,
         forget_dead,
@@ -148,7 +147,8 @@ def mount(
         start_mount,
         upgrade_mount,
     )
-    from dfs.system.mountinfo import mounts_at
+    from dfs.mounts.mount_users import summarize, users
+    from dfs.system.vfs.mountinfo import mounts_at
 
     if upgrade:
         upgrade_mount(mountpoint)
@@ -247,9 +247,9 @@ async def _find(file: Path, volume: str, at: str | None) -> "State | None":
     """
     import trio
 
-    from dfs.admin.local_waits import CONTACT_TIMEOUT, repeat_if_starved
     from dfs.client.diagnosis import reached
     from dfs.client.opening import find_volume
+    from dfs.mounts.local_waits import CONTACT_TIMEOUT, repeat_if_starved
 
     chosen = chosen_timeout()
     began = trio.current_time()
@@ -293,8 +293,8 @@ def umount(
     mount get errors. During an outage, a --hard mount gives up after 30 s, and the command names
     the files that were not written.
     """
-    from dfs.admin.mounts import forget_dead, runtime_dir_of
-    from dfs.admin.unmount import unmount
+    from dfs.admin.mounting.mounts import forget_dead, runtime_dir_of
+    from dfs.admin.mounting.unmount import unmount
 
     result = {"mountpoint": str(mountpoint.absolute())}
     with ProgressLine(f"unmounting {mountpoint}"):

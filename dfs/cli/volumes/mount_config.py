@@ -13,10 +13,10 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from dfs.admin.mount_options import MOUNT_OPTIONS, excluded_by
 from dfs.cli.common.invocation import cluster_file
 from dfs.cli.common.location import LOCATION, is_location
 from dfs.errors import ConfigError
+from dfs.mounts.mount_options import MOUNT_OPTIONS, excluded_by
 from dfs.system.configfile import (
     MOUNT,
     VOLUME,

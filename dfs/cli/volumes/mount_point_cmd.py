@@ -27,7 +27,7 @@ def protect(directory: Path) -> JsonObject:
     lasts across reboots. The unit dfs-mount@, entries in /etc/fstab and the mount service do this
     for you.
     """
-    from dfs.admin import mount_points
+    from dfs.admin.mounting import mount_points
 
     immutable = mount_points.protect(directory)
     if immutable:
@@ -44,7 +44,7 @@ def release(directory: Path) -> JsonObject:
     Run the command as root. First disable the unit or remove the entry in /etc/fstab, which would
     protect the directory again.
     """
-    from dfs.admin import mount_points
+    from dfs.admin.mounting import mount_points
 
     mount_points.release(directory)
     click.echo(f"{click.format_filename(directory)} is not protected")

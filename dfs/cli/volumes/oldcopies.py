@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 async def copies_in_state(volumes: "Registry", volume: str, state: "State") -> int:
     """Return the redundancy class at a restore point; 0 means the cluster's default."""
     from dfs.client.data.replication import read_copies
-    from dfs.client.session.fixed import FixedSession
+    from dfs.client.session.view.fixed import FixedSession
 
     info, deadline = await volumes.find(volume), volumes.session.deadline
     return await read_copies(
@@ -39,7 +39,7 @@ def warn_of_old_copies(cluster: "Cluster", volume: str, then: int, now: int) -> 
 
 def warn_if_too_small(receiver: "Cluster") -> None:
     """Warn if a cluster has accepted erasure-coded data that its hosts cannot spread safely."""
-    from dfs.cluster.stripes import refusal
+    from dfs.cluster.erasure.stripes import refusal
 
     current = receiver.get_map()
     for scheme in current.schemes:

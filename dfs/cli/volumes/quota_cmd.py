@@ -26,8 +26,8 @@ from dfs.cli.display.tables import print_table
 from dfs.errors import Forbidden, InvalidArgument, NotFound
 
 if TYPE_CHECKING:
-    from dfs.client.directory_sums import SumsAnswer
     from dfs.client.filesystem import FileSystem
+    from dfs.client.volumes.directory_sums import SumsAnswer
     from dfs.volume.directory_quotas import DirectoryQuota
 
 
@@ -44,8 +44,8 @@ def quota() -> None:
 async def _changing(cluster_path: str | None, name: str) -> AsyncIterator["FileSystem"]:
     """Open a volume in order to change its directory quotas."""
     from dfs.cli.common.client import volume
-    from dfs.client.links import check_mode
     from dfs.client.opening import find_volume, granted_volumes
+    from dfs.client.volumes.links import check_mode
 
     async with volume(cluster_file(cluster_path), name, mode="ro") as (fs, _):
         cluster, timeout = fs.session.cluster, quorum_timeout()
@@ -87,7 +87,7 @@ def set_(
     """
     from dfs.cli.common.lookup import stat_location
     from dfs.cli.files.fast_du import read_answer
-    from dfs.client.quota_settings import set_quota
+    from dfs.client.volumes.quota_settings import set_quota
 
     if size is None and files is None:
         raise click.UsageError("give --bytes, --files or both")
@@ -115,7 +115,7 @@ def set_(
 def remove(cluster_path: str | None, place: VolumeLocation) -> JsonObject:
     """Remove the quota of a directory."""
     from dfs.cli.common.lookup import stat_location
-    from dfs.client.quota_settings import read_quotas, set_quota
+    from dfs.client.volumes.quota_settings import read_quotas, set_quota
 
     async def work() -> None:
         async with _changing(cluster_path, place.volume) as fs:
@@ -138,7 +138,7 @@ def prune(cluster_path: str | None, volume: str) -> JsonObject:
 
     Otherwise such a quota stays, and applies again if a rollback brings its directory back.
     """
-    from dfs.client.quota_settings import prune_quotas
+    from dfs.client.volumes.quota_settings import prune_quotas
 
     async def work() -> int:
         async with _changing(cluster_path, volume) as fs:
@@ -157,7 +157,7 @@ def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
     """List the directories of VOLUME that have a quota, with their usage."""
     from dfs.cli.common import client
     from dfs.cli.files.fast_du import read_answer
-    from dfs.client.quota_settings import locate_quotas, read_quotas
+    from dfs.client.volumes.quota_settings import locate_quotas, read_quotas
 
     async def work() -> list[JsonObject]:
         async with client.volume(cluster_file(cluster_path), volume, mode="ro") as (fs, _):

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from dfs.client.history.tree_paths import Names
     from dfs.client.history.versions import PathHistory, PathVersion
     from dfs.client.posix.permissions import FilePermissions
-    from dfs.client.session.fixed import FixedSession
+    from dfs.client.session.view.fixed import FixedSession
     from dfs.client.states import State
     from dfs.volume.items import Inode
 
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 async def open_history(cluster: "Cluster", volume: str) -> "tuple[RestorePoints, FixedSession]":
     """Return the restore points of a volume, and a session that can read any of them."""
     from dfs.client.opening import find_history
-    from dfs.client.session.fixed import FixedSession
+    from dfs.client.session.view.fixed import FixedSession
 
     info, past = await find_history(cluster, volume, timeout=quorum_timeout())
     session = FixedSession(cluster, info.volume_id, info.params, b"", 0, deadline=quorum_timeout())
@@ -177,7 +177,7 @@ def diff(cluster_path: str | None, as_json: bool, volume: str, **moments: str | 
       dfs diff photos --from yesterday
       dfs diff photos --from release --to "2026-12-23 14:30"
     """
-    from dfs.client.agreed_time import cluster_now
+    from dfs.client.cluster.agreed_time import cluster_now
     from dfs.client.diagnosis import reached
     from dfs.client.history.changes import pinned_changes
 

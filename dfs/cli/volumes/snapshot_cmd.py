@@ -72,7 +72,7 @@ def create(
       dfs snapshot create --at "yesterday 14:00" photos good
     """
     from dfs.cli.common.client import session_name
-    from dfs.client.agreed_time import cluster_now
+    from dfs.client.cluster.agreed_time import cluster_now
     from dfs.client.history.restore_points import read_restore_points
     from dfs.client.snapshots import create_snapshot, flush_volume
 

@@ -52,7 +52,7 @@ from dfs.volume.redundancy import as_fields
 if TYPE_CHECKING:
     from dfs.client.filesystem import FileSystem
     from dfs.client.registry import VolumeInfo
-    from dfs.client.usage import VolumeUsage
+    from dfs.client.volumes.usage import VolumeUsage
 
 
 @click.group(cls=CommandGroup)
@@ -179,7 +179,7 @@ def clone(
       dfs volume clone --at "yesterday 14:00" photos photos-yesterday
     """
     from dfs.cli.common.client import connect_registry
-    from dfs.client.agreed_time import cluster_now
+    from dfs.client.cluster.agreed_time import cluster_now
     from dfs.client.history.restore_points import SNAPSHOT, read_restore_points
     from dfs.client.snapshots import clone_volume
 
@@ -220,7 +220,7 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
     """
     from dfs.client.diagnosis import reached
     from dfs.client.opening import list_volumes
-    from dfs.client.usage import survey
+    from dfs.client.volumes.usage import survey
     from dfs.monitor.poller import ClusterMonitor
 
     health: dict[str, str] = {}
@@ -274,7 +274,7 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
     """
     from dfs.cli.common.client import volume as open_volume
     from dfs.cli.volumes.volume_space import read_space, space_lines
-    from dfs.client.data.quota import read_limits, read_usage
+    from dfs.client.data.quotas.quota import read_limits, read_usage
     from dfs.client.data.replication import read_copies
     from dfs.volume.retention import DEFAULT
 
@@ -372,7 +372,7 @@ def set_(
     """
     from dfs.cli.common.client import connect_registry
     from dfs.client.chunks.dedup import DedupChunkClient
-    from dfs.client.reconfigure import ChangedVolume, change_volume
+    from dfs.client.volumes.reconfigure import ChangedVolume, change_volume
 
     check_one_redundancy(copies, erasure)
     redundancy = erasure.redundancy() if erasure else copies
@@ -443,7 +443,7 @@ def rekey(cluster_path: str | None, new_key_file: Path, name: str) -> JsonObject
     """
     from dfs.cli.common.client import volume as open_volume
     from dfs.client.encryption import change_secret
-    from dfs.client.keysource import canonical, read_file
+    from dfs.client.volumes.keysource import canonical, read_file
 
     new = read_file(new_key_file)
     if not canonical(new):

@@ -9,7 +9,7 @@ from dfs.csi.names import own_record
 
 if TYPE_CHECKING:
     from dfs.client.registry import VolumeInfo
-    from dfs.client.usage import VolumeUsage
+    from dfs.client.volumes.usage import VolumeUsage
     from dfs.cluster.map import ClusterMap
 
 

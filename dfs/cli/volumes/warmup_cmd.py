@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, cast
 
 import click
 
-from dfs.admin.mount_options import parse_cache_size
 from dfs.base.formatting import count, human_size
 from dfs.cli.common.at import at_option
 from dfs.cli.common.invocation import cluster_file, cluster_option, echo_json, json_option, warn
@@ -17,6 +16,7 @@ from dfs.cli.files.file_cmd import on_each
 from dfs.cli.volumes.mount_cmd import disk_cache_options, mount
 from dfs.cli.volumes.mount_config import configured_options, use_configured_key
 from dfs.errors import ConfigError
+from dfs.mounts.mount_options import parse_cache_size
 
 if TYPE_CHECKING:
     from dfs.cli.display.problems import ErrorReporter
@@ -58,7 +58,7 @@ def warmup(
       dfs warmup --cache-dir /var/cache/dfs --cache-size 200G datasets:/images
     """
     from dfs.cli.common.lookup import stat_location
-    from dfs.client.cache_warmup import WarmupTotals, warm_up
+    from dfs.client.caches.cache_warmup import WarmupTotals, warm_up
     from dfs.client.diskcache.cache import describe_failure
     from dfs.client.diskcache.directory import CacheDirectory
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from dfs.client.backup.format import StreamHead, check_items
 from dfs.client.registry import RECEIVED
-from dfs.client.settings import CurrentSettings, VolumeSettings
+from dfs.client.volumes.settings import CurrentSettings, VolumeSettings
 from dfs.errors import DfsError, InvalidArgument
 
 SETTINGS_KEY = "settings"  # the key in `StreamHead.params`; receivers of 0.2 ignore it

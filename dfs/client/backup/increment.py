@@ -34,15 +34,15 @@ from dfs.client.registry import (
     change_params,
 )
 from dfs.client.rollback import roll_back
-from dfs.client.session.checkpoints import force_checkpoint
-from dfs.client.session.fixed import FixedSession
-from dfs.client.settings import KINDS, VolumeSettings, read_settings
+from dfs.client.session.requests.checkpoints import force_checkpoint
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.snapshots import check_there, delete_snapshot
 from dfs.client.states import State, until
+from dfs.client.volumes.settings import KINDS, VolumeSettings, read_settings
 from dfs.errors import AlreadyExists, InUse, NotFound, VolumeNotFound
 from dfs.volume import items
 from dfs.volume.entries import FOREIGN
-from dfs.volume.tree import EMPTY
+from dfs.volume.trees.tree import EMPTY
 from dfs.volume.view import Txn
 
 SUFFIX = ".receiving"

@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from dfs.client.session.fixed import FixedSession
+from dfs.client.session.view.fixed import FixedSession
 from dfs.errors import Corrupt, FsError, NotFound
-from dfs.volume.node import Missing, TreeNode
-from dfs.volume.paged_diff import changes
-from dfs.volume.tree import Difference
+from dfs.volume.trees.node import Missing, TreeNode
+from dfs.volume.trees.paged_diff import changes
+from dfs.volume.trees.tree import Difference
 
 
 class SkippedKeys(NamedTuple):

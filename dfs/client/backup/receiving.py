@@ -24,9 +24,9 @@ from dfs.client.backup.format import Change, PartEnd, StreamChunk, StreamHead, S
 from dfs.client.backup.incoming import IncomingChunks
 from dfs.client.backup.sending import chunk_uses, inline_size
 from dfs.client.data.replication import admit_class
-from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.session.session import Session
-from dfs.client.settings import VolumeSettings, read_settings
+from dfs.client.volumes.settings import VolumeSettings, read_settings
 from dfs.errors import Corrupt, DfsError, InvalidArgument, Outdated
 from dfs.volume import items
 from dfs.volume.view import Txn, View

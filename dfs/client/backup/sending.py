@@ -19,12 +19,12 @@ from dfs.base.formatting import printable
 from dfs.client.backup.format import Change, StreamHead, StreamWriter
 from dfs.client.backup.lost_nodes import SkippedKeys, SurvivingDiff
 from dfs.client.history.tree_paths import TreePaths
-from dfs.client.session.fixed import FixedSession
+from dfs.client.session.view.fixed import FixedSession
 from dfs.errors import Corrupt, DfsError, FsError, NoQuorum, NotFound
 from dfs.volume import items
-from dfs.volume.node import Missing
-from dfs.volume.paged_diff import changes
-from dfs.volume.tree import EMPTY, Difference
+from dfs.volume.trees.node import Missing
+from dfs.volume.trees.paged_diff import changes
+from dfs.volume.trees.tree import EMPTY, Difference
 
 BATCH_ITEMS = 1024  # items looked at in one go
 ITEMS = 800  # in one frame, which becomes a transaction

@@ -8,17 +8,17 @@ from typing import NamedTuple
 import trio
 
 from dfs.base.ids import scheme_in
-from dfs.client.agreed_time import cluster_now
 from dfs.client.backup.following import settings_params
 from dfs.client.backup.format import CODED, StreamHead
+from dfs.client.cluster.agreed_time import cluster_now
 from dfs.client.data.replication import read_copies
+from dfs.client.history.pins import Pin, pin
 from dfs.client.history.restore_points import RestorePoints, read_restore_points
-from dfs.client.pins import Pin, pin
 from dfs.client.registry import Registry
-from dfs.client.session.fixed import FixedSession
-from dfs.client.settings import current_settings_for
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.snapshots import flush_volume
 from dfs.client.states import State, until
+from dfs.client.volumes.settings import current_settings_for
 from dfs.errors import DfsError, InvalidArgument, NotFound
 from dfs.volume import items
 from dfs.volume.parameters import sent_params

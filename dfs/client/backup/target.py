@@ -32,11 +32,11 @@ from dfs.client.registry import (
     check_name,
     complete,
 )
-from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.session.session import Session, open_session
-from dfs.client.settings import VolumeSettings, read_settings
 from dfs.client.snapshots import check_snapshot_name, check_there
 from dfs.client.states import State, until
+from dfs.client.volumes.settings import VolumeSettings, read_settings
 from dfs.errors import AlreadyExists, InvalidArgument, UnknownMethod
 from dfs.volume.entries import FOREIGN
 from dfs.volume.parameters import SENT_PARAMS, is_valid

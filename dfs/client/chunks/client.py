@@ -47,7 +47,7 @@ from dfs.rpc.client import was_interrupted
 from dfs.rpc.descriptors import boot_id as this_machine
 from dfs.rpc.unresponsive import unresponsive_nodes_of
 from dfs.system.cgroup import usable_cores
-from dfs.system.threads import ThreadPool
+from dfs.system.scheduling.threads import ThreadPool
 
 if TYPE_CHECKING:
     from dfs.chunks.sealing import Sealer

@@ -31,7 +31,7 @@ from dfs.env import Buffer, Priority, Rpc
 from dfs.errors import Corrupt, DfsError
 from dfs.rpc.descriptors import Descriptor, DescriptorClient
 from dfs.system import linux
-from dfs.system.threads import ThreadPool
+from dfs.system.scheduling.threads import ThreadPool
 
 if TYPE_CHECKING:
     from dfs.chunks.sealing import Sealer

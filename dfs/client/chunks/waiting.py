@@ -7,7 +7,7 @@ import trio
 
 from dfs.base.codec import Buffer
 from dfs.client.chunks.store import ChunkStore, PreparedChunk
-from dfs.client.outages import OutageRetrier
+from dfs.client.hard.outages import OutageRetrier
 from dfs.env import Buffers
 
 

@@ -4,7 +4,7 @@ import errno
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from dfs.client.data.writebuffer import ChunkUpload, DirtySegment
+from dfs.client.data.writing.writebuffer import ChunkUpload, DirtySegment
 from dfs.client.posix.attributes import (
     FLAG_XATTRS,
     fs_error,
@@ -18,10 +18,11 @@ from dfs.client.posix.namespace import Namespace
 from dfs.client.posix.privileges import drop_capabilities
 from dfs.errors import FsError
 from dfs.volume import effects as fx
-from dfs.volume import extents, held, holes, items, tree
+from dfs.volume import extents, held, holes, items
 from dfs.volume.items import DIR, REG, Inode
 from dfs.volume.overlay import Item
-from dfs.volume.predecessor import KeyRangeIndex, last_before
+from dfs.volume.trees import tree
+from dfs.volume.trees.predecessor import KeyRangeIndex, last_before
 from dfs.volume.view import Txn, View
 
 INLINE = 4 << 10  # bytes up to which a commit needs no chunk

@@ -29,8 +29,8 @@ from dfs.client.data.tasks import WaitingCaller
 from dfs.client.posix.attributes import fs_error
 from dfs.client.session.session import Session
 from dfs.errors import FsError
-from dfs.volume.lock_requests import DONE, TAKE, TEST, WAIT
-from dfs.volume.locks import END, EXCLUSIVE, SHARED, LockTarget, RangeLock
+from dfs.volume.grants.lock_requests import DONE, TAKE, TEST, WAIT
+from dfs.volume.grants.locks import END, EXCLUSIVE, SHARED, LockTarget, RangeLock
 
 log = logging.getLogger(__name__)
 

@@ -13,35 +13,35 @@ import trio
 from dfs.base.codec import Buffer
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.cache import ChunkCache
-from dfs.client.data.change_queue import ChangeQueues
-from dfs.client.data.cleaning import ChunkCleaner
-from dfs.client.data.commits import FileCommitter
-from dfs.client.data.compaction import Compactor
 from dfs.client.data.contents import FileContents
-from dfs.client.data.dirty import DirtyFiles
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.handles import FileHandle, HandleTable
 from dfs.client.data.listener import DataListener
 from dfs.client.data.openfile import OpenFile, WriteFate
 from dfs.client.data.orphans import OrphanPurger
-from dfs.client.data.quota import Quota
+from dfs.client.data.quotas.quota import Quota
 from dfs.client.data.reader import FileReader
-from dfs.client.data.spill import InlineSpiller
-from dfs.client.data.sync_prediction import SyncPredictor
+from dfs.client.data.rewriting.cleaning import ChunkCleaner
+from dfs.client.data.rewriting.compaction import Compactor
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.data.truncation import Truncator
-from dfs.client.data.uploads import ChunkUploader
-from dfs.client.data.write_errors import WriteErrors
-from dfs.client.data.writeback import APPENDED, WriteBack
+from dfs.client.data.writing.change_queue import ChangeQueues
+from dfs.client.data.writing.commits import FileCommitter
+from dfs.client.data.writing.dirty import DirtyFiles
+from dfs.client.data.writing.spill import InlineSpiller
+from dfs.client.data.writing.sync_prediction import SyncPredictor
+from dfs.client.data.writing.uploads import ChunkUploader
+from dfs.client.data.writing.write_errors import WriteErrors
+from dfs.client.data.writing.writeback import APPENDED, WriteBack
 from dfs.client.data.zeros import ZeroChunk
 from dfs.client.posix.attributes import MAX_SIZE, Attr, fs_error
 from dfs.client.posix.namespace import Namespace
-from dfs.client.session.change_recorder import ChangeRecorder
+from dfs.client.session.commit.change_recorder import ChangeRecorder
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.volume import items
+from dfs.volume.grants.sharing import time_after
 from dfs.volume.items import DIR
-from dfs.volume.sharing import time_after
 
 log = logging.getLogger(__name__)
 

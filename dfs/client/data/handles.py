@@ -19,7 +19,7 @@ class OpenHandle:
     __slots__ = ("last_closed_loss", "last_loss", "last_synced_loss", "revoked")
 
     def __init__(self) -> None:
-        self.last_loss = 0  # the last that it has reported; see `dfs.client.data.write_errors`
+        self.last_loss = 0  # the last that it has reported; see `writing/write_errors.py`
         self.last_synced_loss = 0  # the last that its `fsync` has reported
         self.last_closed_loss = 0  # the last that the close of one of its descriptors has reported
         self.revoked = ""  # why all calls fail; see `dfs.client.reintegration.crash`

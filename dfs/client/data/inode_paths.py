@@ -2,7 +2,7 @@
 
 `PathSearch` reads page by page with flat memory, in a session, a restore point or a watch.
 `InodePaths` is for code that cannot wait, or whose names exist only in uncommitted changes.
-Checks of a damaged volume cannot trust an inode's directory, and use `dfs.volume.inode_names`.
+Checks of a damaged volume cannot trust an inode's directory, and use `dfs.volume.fsck.inode_names`.
 """
 
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable
@@ -11,12 +11,12 @@ from typing import Protocol, TypeVar
 
 from dfs.base.ids import ROOT_INO
 from dfs.errors import NotFound
-from dfs.system.pacing import Paced
+from dfs.system.scheduling.pacing import Paced
 from dfs.system.scratch import Scratch, ScratchMap, ScratchSet
 from dfs.volume import items
-from dfs.volume.inode_names import Link, climb
+from dfs.volume.fsck.inode_names import Link, climb
 from dfs.volume.items import EntryRecord, Inode
-from dfs.volume.tree import Missing
+from dfs.volume.trees.tree import Missing
 from dfs.volume.view import Txn
 
 T = TypeVar("T")

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
-from dfs.client.data.writebuffer import DirtySegment, WriteBuffer
-from dfs.client.session.commit_trace import CommitTrace
+from dfs.client.data.writing.writebuffer import DirtySegment, WriteBuffer
+from dfs.client.session.commit.commit_trace import CommitTrace
 
 if TYPE_CHECKING:
     from dfs.errors import FsError
@@ -48,7 +48,7 @@ class OpenFile:
     def __init__(self, ino: int) -> None:
         self.ino = ino
         self.handles = 0
-        self.queued = 0  # changes that run or wait; see `dfs.client.data.change_queue`
+        self.queued = 0  # changes that run or wait; see `dfs.client.data.writing.change_queue`
         self._turn: trio.Semaphore | None = None
         self.orphan = False  # the file has no name, so its last close purges it
         self.removed_elsewhere = False  # another client has made it an orphan
@@ -72,7 +72,7 @@ class OpenFile:
         self.reserved = 0  # bytes of quota for uncommitted growth
         self.quotas: tuple[int, ...] = ()  # the directories against whose quotas they count
         self.overdraft: FsError | None = None  # of cached pages that were stored without room
-        # Appends; see `dfs.client.data.commits`.
+        # Appends; see `dfs.client.data.writing.commits`.
         self.append_start = -1  # provisional offset of the appended data; -1: there is none
         self.appender: object = None  # the `FileHandle` that appended last
         self.append_rest: trio.Event | None = None  # present while a split append is incomplete

@@ -7,10 +7,10 @@ from operator import attrgetter
 
 from dfs.base.codec import Buffer
 from dfs.client.data.cache import ChunkCache, join
-from dfs.client.data.change_queue import wait_for_changes
 from dfs.client.data.contents import find_extents, scan_extents
 from dfs.client.data.handles import FileHandle
 from dfs.client.data.openfile import OpenFile
+from dfs.client.data.writing.change_queue import wait_for_changes
 from dfs.client.posix.attributes import get_fields, get_inode
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError

@@ -1,10 +1,11 @@
 """The redundancy of a volume's data: a replication factor or an erasure coding scheme.
 
 Both are one setting, a redundancy class (`dfs.base.ids`), which stored data and the API call
-`copies`. It is an item of the volume, so every mount learns of a change (`dfs.client.settings`). A
-new chunk has its class in its ID, so clients and servers find its replicas or fragments without
-further agreement. `dfs.client.data.recopy` converts older data. Names, attributes and inline data
-are metadata, which always has the cluster's replication factor.
+`copies`. It is an item of the volume, so every mount learns of a change
+(`dfs.client.volumes.settings`). A new chunk has its class in its ID, so clients and servers find
+its replicas or fragments without further agreement. `dfs.client.data.rewriting.recopy` converts
+older data. Names, attributes and inline data are metadata, which always has the cluster's
+replication factor.
 """
 
 from collections.abc import Sequence
@@ -16,7 +17,7 @@ from dfs.client.session.session import Session
 from dfs.cluster.chunk_replicas import usable_servers
 from dfs.errors import ConfigError, InvalidArgument
 from dfs.volume import items
-from dfs.volume.tree import Missing
+from dfs.volume.trees.tree import Missing
 
 STATUS = "copies"  # field in the `node.status` of chunkservers that support such IDs
 
@@ -70,7 +71,7 @@ async def prepare_erasure(cluster: Cluster, scheme: Scheme) -> Redundancy:
     The first scheme locks older releases out, so call this after all other checks. Raises
     `ConfigError` if the cluster cannot carry the scheme; see `enable_scheme`.
     """
-    from dfs.client.schemes import enable_scheme  # slow to import, and rarely needed
+    from dfs.client.cluster.schemes import enable_scheme  # slow to import, and rarely needed
 
     await enable_scheme(cluster, scheme)  # Our map may still have a scheme that was disabled.
     return scheme.redundancy()
@@ -85,7 +86,7 @@ async def admit_class(cluster: Cluster, redundancy: Redundancy) -> None:
     """
     scheme = scheme_in(redundancy)
     if scheme is not None and scheme not in cluster.get_map().schemes:
-        from dfs.client.schemes import enable_scheme  # slow to import, and rarely needed
+        from dfs.client.cluster.schemes import enable_scheme  # slow to import, and rarely needed
 
         await enable_scheme(cluster, scheme, force=True)
 

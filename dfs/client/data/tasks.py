@@ -8,7 +8,7 @@ from typing import Any, TypeVar, cast
 import trio
 
 from dfs.errors import DfsError, FsError
-from dfs.system.future import ResultWaiter
+from dfs.system.scheduling.future import ResultWaiter
 
 log = logging.getLogger(__name__)
 

@@ -6,16 +6,16 @@ from functools import partial
 
 import trio
 
-from dfs.client.data.change_queue import ChangeQueues
-from dfs.client.data.commits import FileCommitter
 from dfs.client.data.contents import DataCount, FileContents, Uncounted, count_data_page
-from dfs.client.data.dirty import DirtyFiles
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.orphans import OrphanPurger
-from dfs.client.data.quota import Quota
+from dfs.client.data.quotas.quota import Quota
 from dfs.client.data.tasks import WaitingCaller
-from dfs.client.data.write_errors import WriteErrors
+from dfs.client.data.writing.change_queue import ChangeQueues
+from dfs.client.data.writing.commits import FileCommitter
+from dfs.client.data.writing.dirty import DirtyFiles
+from dfs.client.data.writing.write_errors import WriteErrors
 from dfs.client.posix.attributes import MAX_SIZE, fs_error
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError

@@ -21,8 +21,8 @@ from dfs.client.history.tree_paths import TreePaths
 from dfs.client.posix.attributes import get_inode
 from dfs.client.posix.namespace import Namespace
 from dfs.client.posix.permissions import FilePermissions, get_permissions
-from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import Session
+from dfs.client.session.view.fixed import FixedSession
 from dfs.volume import items
 from dfs.volume.items import DIR, Inode
 from dfs.volume.view import Txn

@@ -30,8 +30,8 @@ from dfs.client.posix.listing import Entry, Name
 from dfs.client.session.session import Session
 from dfs.client.states import State
 from dfs.errors import FsError
+from dfs.volume.grants.locks import RangeLock
 from dfs.volume.items import DIR, Inode, inode_key
-from dfs.volume.locks import RangeLock
 
 T = TypeVar("T")
 NAME = b".snapshots"

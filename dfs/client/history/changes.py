@@ -16,6 +16,7 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.history.pins import pin, reading
 from dfs.client.history.restore_points import current_state
 from dfs.client.history.tree_paths import FoundInode, Names, TreePaths
 from dfs.client.history.versions import (
@@ -28,20 +29,19 @@ from dfs.client.history.versions import (
     changes_of,
     compare_replacement,
 )
-from dfs.client.pins import pin, reading
 from dfs.client.registry import CREATED as EXISTS
 from dfs.client.registry import VolumeInfo, open_registry
-from dfs.client.session.fixed import FixedSession
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.states import READING, State
-from dfs.client.user_access import granted_volumes
+from dfs.client.volumes.user_access import granted_volumes
 from dfs.errors import Corrupt, DfsError, FsError
-from dfs.system.pacing import Paced
+from dfs.system.scheduling.pacing import Paced
 from dfs.system.scratch import Scratch, ScratchSet, ScratchSorter
 from dfs.system.scratch_list import ScratchList
 from dfs.volume import items
 from dfs.volume.items import DIR, Inode
-from dfs.volume.paged_diff import changes
-from dfs.volume.tree import Difference
+from dfs.volume.trees.paged_diff import changes
+from dfs.volume.trees.tree import Difference
 from dfs.volume.view import Txn
 
 PAGE = 2000  # items that are compared in one step

@@ -14,11 +14,11 @@ from dfs.base.formatting import count
 from dfs.client.history.timespec import utc_name
 from dfs.client.history.tree_paths import TreePaths
 from dfs.client.history.tree_walk import ItemPage, TreeWalk, chunk_uses
-from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import Session
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.states import State, is_readers
 from dfs.errors import Corrupt, FsError
-from dfs.volume.check import Range
+from dfs.volume.fsck.check import Range
 
 SHOWN = 5  # snapshots named in a message
 

@@ -12,7 +12,7 @@ import trio
 from dfs.client.connect import Cluster
 from dfs.errors import Corrupt, NotFound
 from dfs.system.scratch import Scratch
-from dfs.volume.node import Missing, TreeNode, decode
+from dfs.volume.trees.node import Missing, TreeNode, decode
 
 DECODED = 1024  # nodes in memory, of some 20 KB each
 FETCH = 256  # tree nodes per request

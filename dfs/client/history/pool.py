@@ -5,7 +5,7 @@ slow or has no quorum, the old list is used, because restore points never change
 can show that a name does not exist.
 
 Each restore point is read through its own `FileSystem`. Recently used ones stay open and pinned
-(`dfs.client.pins`), and all share one cache of tree nodes.
+(`dfs.client.history.pins`), and all share one cache of tree nodes.
 """
 
 import contextlib
@@ -19,16 +19,16 @@ from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client import states
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.filesystem import FileSystem
+from dfs.client.history.pins import reading
 from dfs.client.history.timespec import utc_name
-from dfs.client.pins import reading
 from dfs.client.registry import CREATED, VolumeInfo
-from dfs.client.session.fixed import FixedSession
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.session import Session, open_session
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.states import State, until
-from dfs.client.user_access import granted_history, granted_volumes
+from dfs.client.volumes.user_access import granted_history, granted_volumes
 from dfs.errors import DfsError, Forbidden, FsError
-from dfs.volume.nodecache import NodeCache
+from dfs.volume.trees.nodecache import NodeCache
 
 LIST_TTL = 5.0  # seconds for which the list is cached
 LIST_TIMEOUT = 3.0  # seconds after which the previous list is used

@@ -13,14 +13,14 @@ from functools import partial
 from typing import NamedTuple
 
 from dfs.client import states
-from dfs.client.agreed_time import date_now
+from dfs.client.cluster.agreed_time import date_now
 from dfs.client.history.restore_points import current_state, read_restore_points
 from dfs.client.history.tree_paths import Names, TreePaths, names_of, prefetch_path
 from dfs.client.registry import Registry, VolumeInfo
-from dfs.client.session.fixed import FixedSession
-from dfs.client.site_names import stem_of
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.snapshots import check_there, list_found
 from dfs.client.states import State
+from dfs.client.volumes.site_names import stem_of
 from dfs.errors import InUse, NotFound
 from dfs.volume.dates import next_date
 from dfs.volume.view import Txn

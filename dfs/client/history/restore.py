@@ -24,7 +24,7 @@ from dfs.base.formatting import count, printable
 from dfs.base.ids import ROOT_INO
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.renewal import renew_chunks
-from dfs.client.data.quota import read_limits
+from dfs.client.data.quotas.quota import read_limits
 from dfs.client.data.replication import read_copies
 from dfs.client.filesystem import FileSystem
 from dfs.client.history.restored_permissions import (
@@ -36,7 +36,7 @@ from dfs.client.paths import resolve_parent, split, visit_directory
 from dfs.client.posix.attributes import FLAG_XATTRS, Attr, fs_error, get_inode, patch_inode
 from dfs.client.posix.held_bytes import extra_of
 from dfs.client.posix.namespace import RENAME_EXCHANGE, RENAME_NOREPLACE
-from dfs.client.session.fixed import FixedSession
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.treeremoval import remove_tree
 from dfs.errors import (
     AlreadyExists,
@@ -51,8 +51,8 @@ from dfs.system.scratch import Scratch, ScratchMap
 from dfs.system.scratch_list import ScratchList
 from dfs.volume import effects as fx
 from dfs.volume import items
-from dfs.volume.coverage import ancestry
 from dfs.volume.directory_quotas import decode_quotas
+from dfs.volume.grants.coverage import ancestry
 from dfs.volume.held import RESERVED, attribute_bytes, data_bytes, extra_bytes
 from dfs.volume.items import DIR, LNK, REG, Inode
 from dfs.volume.view import Txn

@@ -8,7 +8,7 @@ from dfs.client import states
 from dfs.client.connect import Cluster
 from dfs.client.history.timespec import EXAMPLES, SECOND, parse
 from dfs.client.registry import VolumeInfo
-from dfs.client.session.checkpoints import force_checkpoint, recent_writers
+from dfs.client.session.requests.checkpoints import force_checkpoint, recent_writers
 from dfs.client.session.session import DEADLINE, open_session
 from dfs.client.states import State, until
 from dfs.errors import InvalidArgument, NotFound

@@ -29,7 +29,7 @@ from dfs.client.posix.permissions import (
 )
 from dfs.system.scratch import Scratch, ScratchMap
 from dfs.volume import items
-from dfs.volume.coverage import ancestry
+from dfs.volume.grants.coverage import ancestry
 from dfs.volume.items import DIR, REG, Inode
 from dfs.volume.view import Txn
 

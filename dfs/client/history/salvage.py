@@ -1,8 +1,8 @@
 """Rebuilds a volume whose current tree has lost nodes, from restore points and the journal.
 
-This module fetches the inputs and stores the result, and `dfs.volume.salvage` computes it. "Lost
-tree nodes" in README.md has the steps. The tree is copied to scratch space. The items of the lost
-ranges and of the journal are held in memory, at about 1 KB each.
+This module fetches the inputs and stores the result, and `dfs.volume.fsck.salvage` computes it.
+"Lost tree nodes" in README.md has the steps. The tree is copied to scratch space. The items of the
+lost ranges and of the journal are held in memory, at about 1 KB each.
 """
 
 import contextlib
@@ -19,23 +19,19 @@ from dfs.client.history.node_copies import FETCH, TIMEOUT, NodeCopies
 from dfs.client.history.restore_points import read_restore_points
 from dfs.client.history.tree_scan import TreeScan, run_steps
 from dfs.client.registry import Registry, VolumeInfo, open_registry
-from dfs.client.session.backlog import read_backlog
+from dfs.client.session.requests.tree_replacement import replace_tree
 from dfs.client.session.session import DEADLINE, Session, open_session
-from dfs.client.session.tree_replacement import replace_tree
+from dfs.client.session.view.backlog import read_backlog
 from dfs.client.snapshots import check_there, list_found
 from dfs.client.states import State
 from dfs.errors import Corrupt, FsError, InUse, NotFound
 from dfs.system.scratch import Scratch, ScratchSet
-from dfs.volume import effects, entries, items, tree
-from dfs.volume.check import VolumeChecker, check
-from dfs.volume.checkpoint import build_checkpoint
+from dfs.volume import effects, entries, items
 from dfs.volume.effects import of_entry
 from dfs.volume.extents import decode
-from dfs.volume.inode_names import InodeNames
-from dfs.volume.node import ID_SIZE, Missing, TreeNode
-from dfs.volume.nodecache import ALL, NodeCache
-from dfs.volume.overlay import Item, Overlay
-from dfs.volume.salvage import (
+from dfs.volume.fsck.check import VolumeChecker, check
+from dfs.volume.fsck.inode_names import InodeNames
+from dfs.volume.fsck.salvage import (
     EVERYTHING,
     PASSES,
     Fill,
@@ -47,8 +43,13 @@ from dfs.volume.salvage import (
     read_surviving,
     without,
 )
-from dfs.volume.slices import slices
-from dfs.volume.treeedit import TreeWriter
+from dfs.volume.overlay import Item, Overlay
+from dfs.volume.trees import tree
+from dfs.volume.trees.checkpoint import build_checkpoint
+from dfs.volume.trees.node import ID_SIZE, Missing, TreeNode
+from dfs.volume.trees.nodecache import ALL, NodeCache
+from dfs.volume.trees.slices import slices
+from dfs.volume.trees.treeedit import TreeWriter
 from dfs.volume.view import Txn
 
 LISTED = 100_000  # problems of the salvaged state that get a message

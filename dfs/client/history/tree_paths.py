@@ -13,11 +13,11 @@ from dfs.client.data.inode_paths import PathSearch
 from dfs.client.paths import real_path, split
 from dfs.client.posix.attributes import Attr, fs_error, get_attr, get_target
 from dfs.client.posix.namespace import Namespace
-from dfs.client.session.fixed import FixedSession
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.states import State
 from dfs.errors import FsError
 from dfs.volume import items
-from dfs.volume.inode_names import Link
+from dfs.volume.fsck.inode_names import Link
 from dfs.volume.items import Inode
 from dfs.volume.view import Txn
 

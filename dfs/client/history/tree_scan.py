@@ -8,11 +8,11 @@ import trio
 from dfs.client.chunks.replica_check import Progress
 from dfs.client.history.tree_walk import ItemPage, LoadNodes
 from dfs.client.session.session import Session
-from dfs.volume.check import VolumeChecker
-from dfs.volume.node import Missing, TreeNode
+from dfs.volume.fsck.check import VolumeChecker
+from dfs.volume.fsck.repair import ExcerptRepair, RepairPlan
+from dfs.volume.fsck.shape import ShapeCheck
 from dfs.volume.overlay import Overlay
-from dfs.volume.repair import ExcerptRepair, RepairPlan
-from dfs.volume.shape import ShapeCheck
+from dfs.volume.trees.node import Missing, TreeNode
 
 FETCH = 64  # tree nodes per request
 STEP = 4096  # rows that are processed before other tasks, such as heartbeats, get a turn

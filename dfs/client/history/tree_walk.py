@@ -20,9 +20,9 @@ from dfs.client.states import State
 from dfs.errors import Corrupt, NotFound
 from dfs.system.scratch import Scratch, ScratchSet
 from dfs.volume import items
-from dfs.volume.check import Range
-from dfs.volume.node import TreeNode, decode
-from dfs.volume.nodecache import NodeCache
+from dfs.volume.fsck.check import Range
+from dfs.volume.trees.node import TreeNode, decode
+from dfs.volume.trees.nodecache import NodeCache
 from dfs.volume.view import Txn
 
 FETCH = 256  # tree nodes per request

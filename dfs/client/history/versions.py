@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from dfs.client.history.tree_paths import FoundInode, Names, TreePaths, prefetch_path
-from dfs.client.session.fixed import FixedSession
 from dfs.client.session.naming import session_start_time
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.states import State
 from dfs.errors import FsError, NotFound
 from dfs.volume import holes

@@ -19,10 +19,10 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.connect import Cluster
 from dfs.client.keys.strict import record_of
 from dfs.client.kv import KV
-from dfs.client.links import check_mode
 from dfs.client.opening import find_volume, open_volume, registry
 from dfs.client.registry import Registry, VolumeInfo
-from dfs.client.usage import change_limits
+from dfs.client.volumes.links import check_mode
+from dfs.client.volumes.usage import change_limits
 from dfs.cluster.keyspaces import (
     ACTIVE,
     CREATING,

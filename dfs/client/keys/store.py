@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, BinaryIO, Unpack
 import trio
 
 from dfs.client import kv
+from dfs.client.cluster.zones import ZONE_VARIABLE
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reached
 from dfs.client.keys.operations import TypedKeyClient
 from dfs.client.kv import Options
-from dfs.client.zones import ZONE_VARIABLE
 from dfs.system.contexts import ClusterChoice, find_cluster
 
 if TYPE_CHECKING:

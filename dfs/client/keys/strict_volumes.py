@@ -8,7 +8,7 @@ from functools import partial
 
 import trio
 
-from dfs.client.cache_budget import OpenVolumeBudget
+from dfs.client.caches.cache_budget import OpenVolumeBudget
 from dfs.client.connect import Cluster
 from dfs.client.keys.conditions import WriteCondition
 from dfs.client.keys.strict import PAGE_STEP, StrictKeys
@@ -16,7 +16,7 @@ from dfs.client.kv import Entry
 from dfs.client.opening import granted_volumes, list_volumes, open_volume
 from dfs.client.pool import IdlePool
 from dfs.client.session.naming import make_session_name
-from dfs.client.usage import VolumeUsage, usages
+from dfs.client.volumes.usage import VolumeUsage, usages
 from dfs.cluster.keyspaces import Keyspace
 from dfs.errors import (
     ConfigError,

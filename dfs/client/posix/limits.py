@@ -29,7 +29,7 @@ LARGE_SIZE = 1 << 32  # Smaller files cannot reach either limit.
 
 
 class VolumeLimits:
-    """Checks growth against the quota. `dfs.client.data.quota.Quota` adds buffered writes."""
+    """Checks growth against the quota. The class `Quota` adds buffered writes."""
 
     __slots__ = (
         "_params",

@@ -9,8 +9,9 @@ from collections.abc import Collection, Iterator
 
 from dfs.client.posix import attributes
 from dfs.client.posix.attributes import Attr
-from dfs.volume import items, tree
-from dfs.volume.node import Missing
+from dfs.volume import items
+from dfs.volume.trees import tree
+from dfs.volume.trees.node import Missing
 from dfs.volume.view import Txn
 
 LARGE = 200_000  # entries; the inodes of a larger directory may not fit into the cache

@@ -17,17 +17,17 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.chunks.store import ChunkStore
-from dfs.client.data.commits import FileCommitter
 from dfs.client.data.inode_paths import InodePaths
-from dfs.client.data.writebuffer import WriteBuffer
+from dfs.client.data.writing.commits import FileCommitter
+from dfs.client.data.writing.writebuffer import WriteBuffer
 from dfs.client.posix import acl
 from dfs.client.posix.attributes import FLAG_XATTRS, get_inode, patch_inode
 from dfs.client.posix.namespace import Namespace
 from dfs.client.reintegration.merge import find_inode, write_extents
 from dfs.client.reintegration.old_view import read_view
 from dfs.client.reintegration.replay import renew_extents
+from dfs.client.session.commit.stranded import StrandedChanges
 from dfs.client.session.session import Session
-from dfs.client.session.stranded import StrandedChanges
 from dfs.errors import DfsError, NotFound
 from dfs.volume import effects as fx
 from dfs.volume import extents, held, holes, items

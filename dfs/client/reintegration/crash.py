@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from dfs.client.data.files import Files
 from dfs.client.data.handles import HandleTable
-from dfs.client.data.writebuffer import WriteBuffer
+from dfs.client.data.writing.writebuffer import WriteBuffer
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 

@@ -5,11 +5,11 @@ from collections.abc import AsyncIterator, Sequence
 
 import trio
 
-from dfs.client.session import closing
+from dfs.client.session.commit.stranded import StrandedChanges
 from dfs.client.session.recovery import LastCommit, SessionRecovery
+from dfs.client.session.requests import closing
 from dfs.client.session.router import VolumeRouter
 from dfs.client.session.session import Session
-from dfs.client.session.stranded import StrandedChanges
 from dfs.errors import DfsError
 
 

@@ -13,7 +13,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.data.contents import nearby_runs
 from dfs.client.posix.attributes import patch_inode
 from dfs.client.posix.namespace import Namespace
-from dfs.client.session.stranded import StrandedOperation
+from dfs.client.session.commit.stranded import StrandedOperation
 from dfs.volume import effects as fx
 from dfs.volume import extents, held, items
 from dfs.volume.items import DIR, REG, Inode

@@ -12,8 +12,8 @@ from dfs.client.data.inode_paths import InodePaths
 from dfs.client.posix.namespace import Namespace
 from dfs.client.reintegration import merge
 from dfs.client.reintegration.old_view import items_of, read_view
+from dfs.client.session.commit.stranded import StrandedChanges, StrandedOperation
 from dfs.client.session.session import Session
-from dfs.client.session.stranded import StrandedChanges, StrandedOperation
 from dfs.errors import NotFound
 from dfs.volume import items
 from dfs.volume.view import Txn

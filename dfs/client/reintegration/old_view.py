@@ -4,15 +4,15 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TypeVar
 
-from dfs.client.session.omissions import MAX_PARTS, request_parts
+from dfs.client.session.commit.stranded import StrandedChanges
 from dfs.client.session.router import VolumeRouter
 from dfs.client.session.session import DEADLINE, Session
-from dfs.client.session.stranded import StrandedChanges
+from dfs.client.session.view.omissions import MAX_PARTS, request_parts
 from dfs.errors import NoQuorum, NotFound
 from dfs.rpc.blobs import BELOW_QUORUM
 from dfs.volume.gaps import is_gap
 from dfs.volume.localtxn import LocalTxn
-from dfs.volume.tree import Missing
+from dfs.volume.trees.tree import Missing
 from dfs.volume.view import View
 
 T = TypeVar("T")

@@ -11,7 +11,7 @@ from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.files import Files
 from dfs.client.data.inode_paths import InodePaths
 from dfs.client.data.openfile import WriteFate
-from dfs.client.data.write_errors import LossAudience
+from dfs.client.data.writing.write_errors import LossAudience
 from dfs.client.posix.namespace import Namespace
 from dfs.client.reintegration import merge
 from dfs.client.reintegration.conflict_copies import ConflictCopies
@@ -21,18 +21,18 @@ from dfs.client.reintegration.journal_search import RecentCommits, last_commit_o
 from dfs.client.reintegration.merge import CHANGED, ReplayConflict
 from dfs.client.reintegration.old_view import items_of, read_view
 from dfs.client.reintegration.replay import StrandedReplay
+from dfs.client.session.commit.stranded import ReintegrationResult, StrandedChanges
+from dfs.client.session.commit.write_lease import inodes_of
 from dfs.client.session.router import VolumeRouter
 from dfs.client.session.session import Session
 from dfs.client.session.state import timeline_of
-from dfs.client.session.stranded import ReintegrationResult, StrandedChanges
-from dfs.client.session.write_lease import inodes_of
 from dfs.errors import DfsError, FsError, InvalidArgument, NotFound
 from dfs.volume import items
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.view import View
 
 if TYPE_CHECKING:
-    from dfs.client.data.writebuffer import WriteBuffer
+    from dfs.client.data.writing.writebuffer import WriteBuffer
     from dfs.client.session.recovery import LastCommit
 
 log = logging.getLogger(__name__)

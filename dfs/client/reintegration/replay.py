@@ -14,8 +14,8 @@ from dfs.client.reintegration.journal_search import RecentCommits, last_commit_o
 from dfs.client.reintegration.merge import CHANGED, ReplayConflict
 from dfs.client.reintegration.moved_directories import MovedDirectories
 from dfs.client.reintegration.old_view import read_view
+from dfs.client.session.commit.stranded import StrandedChanges, StrandedOperation
 from dfs.client.session.session import Session
-from dfs.client.session.stranded import StrandedChanges, StrandedOperation
 from dfs.errors import DfsError, NotFound
 from dfs.volume import items
 from dfs.volume.extents import Extent

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
-from dfs.client.session.stranded import HeldLock, ReintegrationResult
+from dfs.client.session.commit.stranded import HeldLock, ReintegrationResult
 
 OnChange = Callable[[Sequence[bytes] | None], None]
 OnFenced = Callable[[bool, set[int]], None]

@@ -3,7 +3,8 @@
 An inode number is a *prefix* and a counter (`dfs.base.ids`). The first prefix is the session's ID.
 When half of a prefix is used, a background task reserves a spare one: it opens a read-only session,
 closes it again, and keeps the ID. A leader of any release thereby guarantees that the prefix is
-unused, and records it in the journal for `dfs.volume.salvage`. The open recalls a lease on `/`.
+unused, and records it in the journal for `dfs.volume.fsck.salvage`. The open recalls a lease on
+`/`.
 
 The counter never passes its end, because the following numbers belong to another session.
 """
@@ -16,7 +17,7 @@ from collections.abc import AsyncIterator
 import trio
 
 from dfs.base import ids
-from dfs.client.session import closing
+from dfs.client.session.requests import closing
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.state import SessionPhase, SessionState
 from dfs.errors import DfsError, Fenced, FsError, NotFound

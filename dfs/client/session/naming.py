@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from dfs.client.locality import machine_name
-from dfs.volume.evictions import PROCESS_SUFFIX
-from dfs.volume.host_fences import session_host
+from dfs.client.cluster.locality import machine_name
+from dfs.volume.grants.evictions import PROCESS_SUFFIX
+from dfs.volume.grants.host_fences import session_host
 
 # Containers can agree in host name and process ID, so only the time tells their clients apart.
 _SINCE = "%Y-%m-%d %H:%M:%S.%f UTC"

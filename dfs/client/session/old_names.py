@@ -3,8 +3,8 @@
 from typing import Any
 
 from dfs.base.clock import Clock
-from dfs.client.session.lease_guard import LeaseGuard
-from dfs.client.session.oplock_client import OplockClient
+from dfs.client.session.leases.lease_guard import LeaseGuard
+from dfs.client.session.leases.oplock_client import OplockClient
 from dfs.client.session.rights import InodeRights
 
 

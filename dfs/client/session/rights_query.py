@@ -10,12 +10,12 @@ from functools import lru_cache
 from math import inf
 
 from dfs.base.ids import Ino
-from dfs.client.session.lease_guard import LeaseGuard
+from dfs.client.session.commit.write_lease import LEASE_SECONDS
+from dfs.client.session.leases.lease_guard import LeaseGuard
 from dfs.client.session.rights import InodeRights
 from dfs.client.session.state import SessionState
-from dfs.client.session.write_lease import LEASE_SECONDS
 from dfs.volume.items import inode_key
-from dfs.volume.tree import Missing
+from dfs.volume.trees.tree import Missing
 
 
 class RightsQuery:

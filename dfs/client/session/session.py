@@ -13,15 +13,14 @@ from typing import Any, TypeVar
 import trio
 
 from dfs.base import ids
-from dfs.client import outages
 from dfs.client.connect import Cluster
-from dfs.client.session import closing
-from dfs.client.session.change_recorder import ChangeRecorder, Ranges
-from dfs.client.session.commit_trace import CommitTrace
-from dfs.client.session.committer import Committer
-from dfs.client.session.flushing import FlushResponder
-from dfs.client.session.follower import JournalFollower
-from dfs.client.session.freshness import FRESH_SECONDS
+from dfs.client.hard import outages
+from dfs.client.session.commit.change_recorder import ChangeRecorder, Ranges
+from dfs.client.session.commit.commit_trace import CommitTrace
+from dfs.client.session.commit.committer import Committer
+from dfs.client.session.commit.stranded import StrandedChanges
+from dfs.client.session.commit.transactions import Change, TransactionRunner
+from dfs.client.session.commit.write_lease import LEASE_SECONDS
 from dfs.client.session.hooks import (
     BeforeCommit,
     OnChange,
@@ -32,25 +31,26 @@ from dfs.client.session.hooks import (
     Renew,
 )
 from dfs.client.session.inode_allocator import InodeAllocator, InodeNumbersPending
-from dfs.client.session.lease_guard import LeaseGuard
-from dfs.client.session.lease_holder import LeaseHolder
-from dfs.client.session.lock_client import LockClient
-from dfs.client.session.lock_survey import LockSurvey
+from dfs.client.session.leases.lease_guard import LeaseGuard
+from dfs.client.session.leases.lease_holder import LeaseHolder
+from dfs.client.session.locking.lock_client import LockClient
+from dfs.client.session.locking.lock_survey import LockSurvey
 from dfs.client.session.old_names import OldSessionNames
-from dfs.client.session.open_orphans import OpenOrphans, query_open_orphans
 from dfs.client.session.recovery import SessionRecovery
+from dfs.client.session.requests import closing
+from dfs.client.session.requests.flushing import FlushResponder
+from dfs.client.session.requests.open_orphans import OpenOrphans, query_open_orphans
 from dfs.client.session.rights import InodeRights
 from dfs.client.session.rights_query import RightsQuery
 from dfs.client.session.state import SessionState
-from dfs.client.session.stranded import StrandedChanges
-from dfs.client.session.transactions import Change, TransactionRunner
+from dfs.client.session.view.follower import JournalFollower
+from dfs.client.session.view.freshness import FRESH_SECONDS
 from dfs.client.session.watcher import Watcher
-from dfs.client.session.write_lease import LEASE_SECONDS
 from dfs.errors import DfsError, FsError
-from dfs.system.future import SyncCallback
+from dfs.system.scheduling.future import SyncCallback
 from dfs.volume.items import inode_key
 from dfs.volume.localtxn import LocalTxn
-from dfs.volume.tree import Missing
+from dfs.volume.trees.tree import Missing
 from dfs.volume.view import NodeCache, Txn, View
 
 T = TypeVar("T")

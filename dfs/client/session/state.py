@@ -11,21 +11,21 @@ import trio
 from dfs.base.gc_epochs import gc_epoch_of
 from dfs.base.ids import SessionId
 from dfs.client.connect import Cluster
-from dfs.client.outages import OutageRetrier
-from dfs.client.session.freshness import Freshness
+from dfs.client.hard.outages import OutageRetrier
+from dfs.client.session.commit.stranded import HeldLock, ReintegrationResult, StrandedChanges
+from dfs.client.session.commit.write_lease import WriteLease
 from dfs.client.session.hooks import SessionHooks
-from dfs.client.session.lease_planner import LeasePlanner
+from dfs.client.session.leases.lease_planner import LeasePlanner
+from dfs.client.session.leases.own_leases import OwnLeases
+from dfs.client.session.leases.own_oplocks import OwnOplocks
 from dfs.client.session.open_sessions import OpenSessions
-from dfs.client.session.own_leases import OwnLeases
-from dfs.client.session.own_oplocks import OwnOplocks
 from dfs.client.session.recovery import LastCommit, SessionRecovery
 from dfs.client.session.router import VolumeRouter
-from dfs.client.session.stranded import HeldLock, ReintegrationResult, StrandedChanges
-from dfs.client.session.write_lease import WriteLease
+from dfs.client.session.view.freshness import Freshness
 from dfs.errors import DfsError, FsError, VolumeDeleted
 from dfs.volume import entries
-from dfs.volume.evictions import eviction_behind
-from dfs.volume.leases import LeaseTable
+from dfs.volume.grants.evictions import eviction_behind
+from dfs.volume.grants.leases import LeaseTable
 
 if TYPE_CHECKING:
     from dfs.volume.view import View

@@ -19,17 +19,17 @@ from typing import Any, NamedTuple, NoReturn
 import trio
 
 from dfs.base.ids import ROOT_INO, Ino
-from dfs.client.outages import DEADLINE
-from dfs.client.session import closing
-from dfs.client.session.feed import Entries
-from dfs.client.session.follower import JournalFollower
-from dfs.client.session.lease_holder import NO_LEASE, LeaseHolder, LeaseStatus
-from dfs.client.session.quick_look import QuickLook
-from dfs.client.session.resting import RestTimer
+from dfs.client.hard.outages import DEADLINE
+from dfs.client.session.commit.stall import wait_until_disks_full
+from dfs.client.session.commit.stranded import ReintegrationResult
+from dfs.client.session.leases.lease_holder import NO_LEASE, LeaseHolder, LeaseStatus
+from dfs.client.session.requests import closing
 from dfs.client.session.router import ATTEMPT_TIMEOUT, blocker_is_alive
-from dfs.client.session.stall import wait_until_disks_full
 from dfs.client.session.state import SessionPhase, SessionState
-from dfs.client.session.stranded import ReintegrationResult
+from dfs.client.session.view.feed import Entries
+from dfs.client.session.view.follower import JournalFollower
+from dfs.client.session.view.quick_look import QuickLook
+from dfs.client.session.view.resting import RestTimer
 from dfs.errors import (
     Corrupt,
     DeadlineExceeded,
@@ -45,7 +45,7 @@ from dfs.errors import (
 )
 from dfs.rpc.latency import SLOW
 from dfs.volume import entries
-from dfs.volume.leases import LeaseNeed
+from dfs.volume.grants.leases import LeaseNeed
 
 log = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from dfs.client.transfer.matching import NameMatcher
 from dfs.client.transfer.tree import TreeEntry, TreeSlot, listing_of
 from dfs.client.transfer.workers import for_each
 from dfs.errors import FsError
-from dfs.system.pacing import Paced
+from dfs.system.scheduling.pacing import Paced
 from dfs.system.scratch import Scratch, ScratchSet
 from dfs.system.scratch_list import ScratchList
 

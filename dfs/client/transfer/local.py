@@ -26,8 +26,8 @@ from dfs.client.transfer.tree import (
     target_exists,
 )
 from dfs.errors import FsError
-from dfs.system.mountinfo import KIND, mounts
 from dfs.system.scratch import Scratch, ScratchSet, ScratchSorter
+from dfs.system.vfs.mountinfo import KIND, mounts
 
 SMALL = 256 << 10  # bytes up to which a read or write is cheaper than a thread
 

@@ -17,7 +17,7 @@ from dfs.client.transfer.tree import (
     TreeSlot,
     listing_of,
 )
-from dfs.system.pacing import Paced
+from dfs.system.scheduling.pacing import Paced
 from dfs.system.scratch import Scratch, ScratchMap
 from dfs.system.scratch_list import ScratchList
 

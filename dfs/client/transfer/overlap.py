@@ -15,7 +15,7 @@ from dfs.client.transfer.local import LocalTree, reachable
 from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.tree import FileTree, TreeEntry, TreeSlot, listing_of
 from dfs.errors import FsError
-from dfs.system.mountinfo import KIND, MountEntry, mounts, overlay_layers
+from dfs.system.vfs.mountinfo import KIND, MountEntry, mounts, overlay_layers
 
 SAMPLE = 1000  # entries by which a directory is recognized
 

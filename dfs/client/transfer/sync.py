@@ -37,7 +37,7 @@ from dfs.client.transfer.staging import CLEANUP_TIMEOUT
 from dfs.client.transfer.tree import TreeEntry, TreeSlot
 from dfs.client.transfer.workers import LOCAL_WORKERS, WORKERS
 from dfs.errors import FsError
-from dfs.system.pacing import Paced
+from dfs.system.scheduling.pacing import Paced
 from dfs.system.scratch import Scratch, ScratchSet
 from dfs.system.scratch_list import ScratchList
 

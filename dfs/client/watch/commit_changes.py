@@ -30,10 +30,10 @@ from dfs.client.history.versions import (
 from dfs.client.watch.journal import JournalReader
 from dfs.client.watch.temporary_names import looks_temporary
 from dfs.client.watch.tree_state import NameHints, WatchedTree, records_in
-from dfs.system.pacing import Paced
+from dfs.system.scheduling.pacing import Paced
 from dfs.volume import effects, items
 from dfs.volume.effects import Effect
-from dfs.volume.inode_names import Link
+from dfs.volume.fsck.inode_names import Link
 from dfs.volume.items import DIR, REG, Inode
 from dfs.volume.overlay import Overlay
 

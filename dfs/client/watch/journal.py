@@ -9,12 +9,13 @@ from typing import Any, NamedTuple, TypeVar
 import trio
 
 from dfs.client.connect import Cluster
+from dfs.client.session.requests.sessionless import ask_until_answered
 from dfs.client.session.router import VolumeRouter
-from dfs.client.session.sessionless import ask_until_answered
 from dfs.client.watch.cursor import WatchCursor
 from dfs.errors import DfsError, Forbidden, FsError, NotFound
-from dfs.volume import effects, entries, tree
+from dfs.volume import effects, entries
 from dfs.volume.effects import Effect
+from dfs.volume.trees import tree
 from dfs.volume.view import Missing, NodeCache, View
 
 T = TypeVar("T")

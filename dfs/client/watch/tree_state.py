@@ -11,10 +11,10 @@ from dfs.client.data.inode_paths import PathSearch, ReadableState
 from dfs.client.history.tree_paths import Names
 from dfs.client.watch.journal import JournalReader
 from dfs.client.watch.temporary_names import is_internal
-from dfs.system.pacing import Paced
+from dfs.system.scheduling.pacing import Paced
 from dfs.system.scratch import Scratch, ScratchMap
 from dfs.volume import items
-from dfs.volume.inode_names import Link
+from dfs.volume.fsck.inode_names import Link
 from dfs.volume.items import DIR, EntryRecord, Inode
 from dfs.volume.overlay import Overlay
 

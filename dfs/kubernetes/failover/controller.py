@@ -16,7 +16,7 @@ import trio
 
 from dfs.base.clock import Clock
 from dfs.base.formatting import count
-from dfs.client.clients import fence_host, host_silence, lift_fence
+from dfs.client.check.clients import fence_host, host_silence, lift_fence
 from dfs.client.connect import Cluster
 from dfs.client.opening import list_volumes
 from dfs.client.registry import CREATED
@@ -26,7 +26,7 @@ from dfs.kubernetes.failover.pods import FailoverPod, sharing_obstacles
 from dfs.kubernetes.failover.requests import FailoverRequests
 from dfs.monitor.fences import FenceSurvey, FenceTracker
 from dfs.monitor.volumes import SESSION_TIMEOUT
-from dfs.volume.host_fences import session_host
+from dfs.volume.grants.host_fences import session_host
 
 log = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterable, Callable, Mapping
 from functools import partial
 from typing import NoReturn
 
-from dfs.admin.access_keys import AccessKeyStore
+from dfs.admin.access.access_keys import AccessKeyStore
 from dfs.auth.access_keys import AccessKey
 from dfs.auth.audit import AuditLog
 from dfs.auth.grants import Grants

@@ -14,7 +14,7 @@ from dfs.s3.store.keys import BEYOND, MAX_KEY, STAGING, common_prefix, is_utf8, 
 from dfs.s3.store.name_index import NameIndex, NameIndexes
 from dfs.s3.store.records import etag_of
 from dfs.s3.store.tree import ObjectTree
-from dfs.volume.node import Missing
+from dfs.volume.trees.node import Missing
 from dfs.volume.view import Txn
 
 A = TypeVar("A")

@@ -19,7 +19,7 @@ from typing import NamedTuple, TypeVar
 
 import trio
 
-from dfs.client.agreed_time import median_offsets
+from dfs.client.cluster.agreed_time import median_offsets
 from dfs.client.filesystem import ROOT
 from dfs.client.posix import listing
 from dfs.client.posix.attributes import Attr

@@ -18,8 +18,8 @@ import trio
 
 from dfs.chunks import format as chunks
 from dfs.chunkserver.handlers import ChunkHandlers
-from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore
 from dfs.chunkserver.service import ChunkNode
+from dfs.chunkserver.store.segments import ChunkStoreOptions, SegmentStore
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.reader import ChunkReader
 from dfs.cluster.chunk_replicas import quorum, replicas_of

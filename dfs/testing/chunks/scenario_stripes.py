@@ -19,10 +19,10 @@ import trio
 from dfs.base.ids import Scheme, stored_ids
 from dfs.chunks import format as chunks
 from dfs.chunks import fragments
-from dfs.chunkserver import rebuild
-from dfs.chunkserver.peers import FetchedChunk
-from dfs.chunkserver.rebuild import FragmentRebuilder, StripeSurvey
-from dfs.chunkserver.stripe_catchup import StripePass
+from dfs.chunkserver.replication import rebuild
+from dfs.chunkserver.replication.peers import FetchedChunk
+from dfs.chunkserver.replication.rebuild import FragmentRebuilder, StripeSurvey
+from dfs.chunkserver.replication.stripe_catchup import StripePass
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.store import PreparedChunk
 from dfs.client.chunks.stripe_quorum import StripeQuorum

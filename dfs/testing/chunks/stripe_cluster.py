@@ -14,8 +14,8 @@ from dfs.base.ids import Scheme, fragment_id, stored_ids
 from dfs.chunks import format as chunks
 from dfs.chunks import fragments, reed_solomon
 from dfs.chunkserver.service import ChunkNode
+from dfs.cluster.changes.joint_quorum import ChunkProgress, blockers_of
 from dfs.cluster.chunk_replicas import replicas_of
-from dfs.cluster.joint_quorum import ChunkProgress, blockers_of
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffers, Env
 from dfs.errors import Corrupt, NotFound

@@ -31,13 +31,14 @@ from dfs.errors import (
     VolumeDeleted,
     VolumeNotFound,
 )
-from dfs.metadata.leader.requests import check_commit, parse_commit
+from dfs.metadata.leader.commit.requests import check_commit, parse_commit
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.testing.client.fake_chunks import FakeChunks, FakeChunkStore
 from dfs.testing.client.fake_volume import FakeVolume, chunks_named
 from dfs.volume import effects as fx
-from dfs.volume import entries, tree
+from dfs.volume import entries
 from dfs.volume.conflict_window import ConflictWindow
+from dfs.volume.trees import tree
 from dfs.volume.validation import validate
 
 REPLICAS = (1, 2, 3)

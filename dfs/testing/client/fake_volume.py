@@ -5,7 +5,7 @@ from typing import Any
 
 import trio
 
-from dfs.metadata.leader.open_orphans import OpenOrphanReports
+from dfs.metadata.leader.clients.open_orphans import OpenOrphanReports
 from dfs.volume import effects as fx
 from dfs.volume import entries, items
 from dfs.volume.conflict_window import ConflictWindow

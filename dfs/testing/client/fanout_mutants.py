@@ -5,9 +5,9 @@ from typing import Any
 
 import trio
 
-from dfs.client.session.resting import RestTimer
-from dfs.metadata.leader import grant_paths
-from dfs.metadata.leader.grant_paths import GrantPaths
+from dfs.client.session.view.resting import RestTimer
+from dfs.metadata.leader.leases import grant_paths
+from dfs.metadata.leader.leases.grant_paths import GrantPaths
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.testing.simulator.wrapping import Wrapper, wrapped
 from dfs.volume import gaps, items, thin

@@ -13,8 +13,8 @@ from unittest import mock
 from dfs.base.ids import ROOT_INO
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.volume import effects, entries, items
-from dfs.volume.check import check
-from dfs.volume.leases import LeaseTable
+from dfs.volume.fsck.check import check
+from dfs.volume.grants.leases import LeaseTable
 
 CHECK_EVERY = 16  # entries; a broken state stays broken
 

@@ -7,11 +7,11 @@ from typing import Any
 
 import trio
 
-from dfs.client.data.write_errors import WriteErrors
+from dfs.client.data.writing.write_errors import WriteErrors
 from dfs.client.reintegration.crash import ClientCrashes
-from dfs.client.session.committer import Committer
-from dfs.client.session.lease_holder import LeaseHolder
-from dfs.client.session.write_lease import LeaseBatch, WriteLease
+from dfs.client.session.commit.committer import Committer
+from dfs.client.session.commit.write_lease import LeaseBatch, WriteLease
+from dfs.client.session.leases.lease_holder import LeaseHolder
 from dfs.volume.view import LOCAL, View
 
 HOLDERS = {

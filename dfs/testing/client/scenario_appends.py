@@ -16,8 +16,8 @@ from typing import Any
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data import commits
 from dfs.client.data.openfile import OpenFile, WriteFate
+from dfs.client.data.writing import commits
 from dfs.client.filesystem import FileSystem
 from dfs.errors import DfsError, FsError
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster

@@ -22,10 +22,10 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.filesystem import FileSystem
-from dfs.client.session.freshness import FRESH_SECONDS, Freshness
+from dfs.client.session.view.freshness import FRESH_SECONDS, Freshness
 from dfs.client.session.watcher import Watcher
 from dfs.errors import FsError
-from dfs.metadata.leader.recall import LeaseRecall
+from dfs.metadata.leader.leases.recall import LeaseRecall
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
 

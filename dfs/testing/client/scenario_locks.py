@@ -27,10 +27,10 @@ from dfs.client.data.handles import FileHandle
 from dfs.client.filesystem import FileSystem
 from dfs.client.reintegration.crash import AfterConflict
 from dfs.client.reintegration.reintegrator import Reintegration
-from dfs.client.session.lock_client import LockClient
+from dfs.client.session.locking.lock_client import LockClient
 from dfs.errors import DfsError, FsError
-from dfs.metadata.leader.lock_service import LockService
-from dfs.metadata.leader.lock_table import LeaderLockTable
+from dfs.metadata.leader.locking.lock_service import LockService
+from dfs.metadata.leader.locking.lock_table import LeaderLockTable
 from dfs.metadata.leader.term import LeaderTerm
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded

@@ -18,11 +18,11 @@ from typing import NamedTuple
 import trio
 
 from dfs.client.filesystem import FileSystem
+from dfs.client.hard.outages import DEADLINE
 from dfs.client.lifetime import filesystem_of
-from dfs.client.outages import DEADLINE
 from dfs.client.registry import open_registry
-from dfs.client.session.fixed import FixedSession
 from dfs.client.session.recovery import SessionRecovery
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.snapshots import create_snapshot, flush_volume
 from dfs.client.states import State
 from dfs.errors import DfsError

@@ -23,8 +23,8 @@ from dfs.client.data import orphans
 from dfs.client.filesystem import FileSystem
 from dfs.client.fsck import fsck
 from dfs.errors import DfsError, FsError
-from dfs.metadata.leader import open_orphans
-from dfs.metadata.leader.open_orphans import OpenOrphanReports, OrphanUsage
+from dfs.metadata.leader.clients import open_orphans
+from dfs.metadata.leader.clients.open_orphans import OpenOrphanReports, OrphanUsage
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
 from dfs.volume import items

@@ -27,14 +27,14 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import LockSpec
-from dfs.client.data.write_errors import WriteErrors
+from dfs.client.data.writing.write_errors import WriteErrors
 from dfs.client.filesystem import FileSystem
 from dfs.client.reintegration import merge, replay
 from dfs.client.reintegration.conflict_copies import LOST_AND_FOUND
 from dfs.client.reintegration.crash import AfterConflict
 from dfs.client.reintegration.journal_search import RecentCommits
-from dfs.client.session.committer import Committer
-from dfs.client.session.lock_client import LockClient
+from dfs.client.session.commit.committer import Committer
+from dfs.client.session.locking.lock_client import LockClient
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.metadata.leader.replica import VolumeReplica
@@ -368,7 +368,7 @@ def trace(seed: int, *, mutant: str | None = None) -> ReintegrationTrace:
     with (
         _broken(mutant),
         mock.patch.object(VolumeReplica, "_on_chosen", record),
-        mock.patch("dfs.metadata.leader.tail.TAIL_BYTES", 1000),
+        mock.patch("dfs.metadata.leader.view.tail.TAIL_BYTES", 1000),
         mock.patch.object(replay, "GROUP", random.choice((1, 7, replay.GROUP))),
     ):
         return run_seeded(_main, random, journals, seed=seed)

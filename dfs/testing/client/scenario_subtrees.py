@@ -32,9 +32,9 @@ from dfs.client.data.filelocks import LockSpec
 from dfs.client.filesystem import FileSystem
 from dfs.client.registry import open_volume_by_name
 from dfs.client.reintegration.crash import AfterConflict
-from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import Session
+from dfs.client.session.view.freshness import FRESH_SECONDS
 from dfs.errors import DfsError, FsError
 from dfs.testing.client.lease_audit import JournalAudit, recorded_journals
 from dfs.testing.client.subtree_mutants import MUTANTS, broken

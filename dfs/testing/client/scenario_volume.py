@@ -24,14 +24,14 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import trio
 import trio.testing
 
-import dfs.client.session.write_lease
+import dfs.client.session.commit.write_lease
 from dfs.base.ids import ROOT_INO
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.store import PreparedChunk
 from dfs.client.filesystem import FileSystem
 from dfs.client.fsck import fsck
 from dfs.errors import DfsError, FsError
-from dfs.metadata.leader import checkpointer
+from dfs.metadata.leader.checkpoints import checkpointer
 from dfs.testing.client.lease_mutants import HOLDERS, SEEDED, broken
 from dfs.testing.client.volume_history import Arena, Diary
 from dfs.testing.client.volume_workload import ARENA, VolumeWorkload, judge
@@ -42,7 +42,7 @@ from dfs.volume import effects, items
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from dfs.metadata.leader.checkpoint import TreeBuilder
+    from dfs.metadata.leader.checkpoints.checkpoint import TreeBuilder
 
 NAME = "volume"
 SECONDS = 40.0  # virtual, with faults
@@ -110,7 +110,7 @@ class _small_checkpoints:  # noqa: N801 - reads as a verb where it is used
     _small: ClassVar[tuple[tuple[Any, str, float], ...]] = (
         (checkpointer, "CHECKPOINT_BYTES", 16 << 10),
         (checkpointer, "CHECKPOINT_AGE", 5.0),
-        (dfs.client.session.write_lease, "BATCH_BYTES", 1 << 10),
+        (dfs.client.session.commit.write_lease, "BATCH_BYTES", 1 << 10),
     )
 
     def __enter__(self) -> None:

@@ -9,23 +9,24 @@ from unittest import mock
 
 from dfs.client.posix import namespace
 from dfs.client.posix.namespace import Namespace
-from dfs.client.session import quick_look
-from dfs.client.session.committer import Committer
-from dfs.client.session.intents import IntentSender
-from dfs.client.session.lease_guard import LeaseGuard
+from dfs.client.session.commit.committer import Committer
+from dfs.client.session.commit.intents import IntentSender
+from dfs.client.session.commit.write_lease import WriteLease
+from dfs.client.session.leases.lease_guard import LeaseGuard
+from dfs.client.session.leases.subtree_leases import SubtreeLeases
 from dfs.client.session.rights import InodeRights
 from dfs.client.session.session import Session
-from dfs.client.session.subtree_leases import SubtreeLeases
-from dfs.client.session.write_lease import WriteLease
+from dfs.client.session.view import quick_look
 from dfs.metadata.intents.ring import IntentRing
-from dfs.metadata.leader import control, core, write_lease
-from dfs.metadata.leader.lock_table import LeaderLockTable
-from dfs.metadata.leader.recall import Access, LeaseRecall
-from dfs.metadata.leader.support import ReplicaSupport
+from dfs.metadata.leader import control, core
+from dfs.metadata.leader.leases import write_lease
+from dfs.metadata.leader.leases.recall import Access, LeaseRecall
+from dfs.metadata.leader.leases.support import ReplicaSupport
+from dfs.metadata.leader.locking.lock_table import LeaderLockTable
 from dfs.metadata.leader.term import LeaderTerm
 from dfs.testing.simulator.wrapping import wrapped
 from dfs.volume.conflict_window import ConflictWindow
-from dfs.volume.coverage import LeaseCoverage
+from dfs.volume.grants.coverage import LeaseCoverage
 from dfs.volume.localtxn import TrackedTxn
 from dfs.volume.view import LOCAL, View
 

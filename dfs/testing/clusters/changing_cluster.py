@@ -16,7 +16,7 @@ from dfs.errors import DfsError, StaleEpoch
 from dfs.metadata.gc.report import GcReport
 from dfs.metadata.journal.host import JournalHandle, JournalHost
 from dfs.metadata.journal.records import RecoveredState
-from dfs.metadata.leader.checkpoint import inline_builder
+from dfs.metadata.leader.checkpoints.checkpoint import inline_builder
 from dfs.metadata.node import MetadataNode
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.mapkeeper import MapKeeper

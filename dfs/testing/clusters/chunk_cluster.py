@@ -7,8 +7,8 @@ from typing import Any
 import trio
 
 from dfs.base.clock import Clock
-from dfs.chunkserver.segments import ChunkStoreOptions
 from dfs.chunkserver.service import ChunkNode
+from dfs.chunkserver.store.segments import ChunkStoreOptions
 from dfs.client.chunks.client import ChunkClient
 from dfs.cluster.map import ClusterMap, ClusterNode, ReplicationParams
 from dfs.env import Env

@@ -11,7 +11,7 @@ from dfs.base.clock import Clock, SystemClock
 from dfs.base.codec import pack
 from dfs.cluster.map import METADATA, ClusterMap, ClusterNode
 from dfs.errors import DfsError
-from dfs.metadata.leader.checkpoint import TreeBuilder, inline_builder
+from dfs.metadata.leader.checkpoints.checkpoint import TreeBuilder, inline_builder
 from dfs.metadata.node import MetadataNode
 from dfs.rpc.blobs import BlobClient
 from dfs.testing.simulator.host import SimHost, ended_by_disk

@@ -21,21 +21,21 @@ import trio
 
 from dfs.base import ids
 from dfs.base.ids import ROOT_INO
-from dfs.chunkserver.segments import SegmentStore
+from dfs.chunkserver.store.segments import SegmentStore
 from dfs.client.filesystem import FileSystem
 from dfs.client.fsck import fsck
 from dfs.client.session.inode_allocator import InodeAllocator
 from dfs.errors import DfsError, FsError
 from dfs.metadata.intents.ring import IntentRing
 from dfs.metadata.journal.log import JournalLog
-from dfs.metadata.leader.sessionids import SessionIds
+from dfs.metadata.leader.clients.sessionids import SessionIds
 from dfs.metadata.store import wal
 from dfs.metadata.store.maintenance import Maintenance
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.simulator.limits import choose_limits, shrunk
 from dfs.testing.simulator.seeded import run_judged
 from dfs.testing.simulator.wrapping import Wrapper, wrapped
-from dfs.volume.nodecache import NodeCache
+from dfs.volume.trees.nodecache import NodeCache
 
 NAME = "rollovers"
 VOLUME = "v"

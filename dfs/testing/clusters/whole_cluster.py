@@ -14,8 +14,8 @@ import trio
 
 from dfs.base.hashing import crc32
 from dfs.base.ids import SYSTEM_VOLUME, Scheme
-from dfs.chunkserver.segments import ChunkStoreOptions
 from dfs.chunkserver.service import ChunkNode
+from dfs.chunkserver.store.segments import ChunkStoreOptions
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.connect import Cluster
 from dfs.client.filesystem import FileSystem
@@ -24,7 +24,7 @@ from dfs.client.registry import create_volume, open_volume_by_name
 from dfs.client.session.session import Session
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode
 from dfs.env import Env
-from dfs.metadata.leader.checkpoint import inline_builder
+from dfs.metadata.leader.checkpoints.checkpoint import inline_builder
 from dfs.metadata.node import MetadataNode
 from dfs.rpc.blobs import BlobClient
 from dfs.testing.clusters.chunk_cluster import SimClock, cluster_map, inline
@@ -35,7 +35,7 @@ from dfs.testing.simulator.processes import SimProcesses
 from dfs.volume import entries
 
 if TYPE_CHECKING:
-    from dfs.metadata.leader.checkpoint import TreeBuilder
+    from dfs.metadata.leader.checkpoints.checkpoint import TreeBuilder
 
 SEGMENT_SIZE = 1 << 20  # bytes; small, so that segments are sealed while a scenario runs
 RING = 512 << 10  # also small, so that the intent rings wrap

@@ -22,22 +22,23 @@ from dfs.errors import (
     VolumeNotFound,
 )
 from dfs.metadata.gc.counting import references
-from dfs.metadata.leader.batches import Answer
-from dfs.metadata.leader.checkpointer import Checkpointer
+from dfs.metadata.leader.checkpoints.checkpointer import Checkpointer
+from dfs.metadata.leader.clients.exclusion import Excluded
+from dfs.metadata.leader.commit.batches import Answer
+from dfs.metadata.leader.commit.requests import Close, Commit, Delete, Mark, Open, Request, Rollback
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.deletion import client_sessions
-from dfs.metadata.leader.exclusion import Excluded
-from dfs.metadata.leader.requests import Close, Commit, Delete, Mark, Open, Request, Rollback
 from dfs.testing.gc.fast_loop import sleep
 from dfs.testing.gc.model_clients import SweepBlobs
 from dfs.testing.gc.model_cluster import WAY, SweepCluster
 from dfs.testing.leader.journal_model import ModelState
-from dfs.volume import effects, entries, items, tree
-from dfs.volume.checkpoint import build_checkpoint
+from dfs.volume import effects, entries, items
 from dfs.volume.effects import Effect
 from dfs.volume.localtxn import LocalTxn
-from dfs.volume.node import Missing, decode
-from dfs.volume.nodecache import NodeCache
+from dfs.volume.trees import tree
+from dfs.volume.trees.checkpoint import build_checkpoint
+from dfs.volume.trees.node import Missing, decode
+from dfs.volume.trees.nodecache import NodeCache
 from dfs.volume.view import Txn, View
 
 T = TypeVar("T")
@@ -461,7 +462,7 @@ class SweepSession:
 
 
 class SweepSnapshotSession:
-    """Reads a restore point, in place of `dfs.client.session.fixed.FixedSession`."""
+    """Reads a restore point, in place of `dfs.client.session.view.fixed.FixedSession`."""
 
     def __init__(
         self,

@@ -25,13 +25,13 @@ from dfs.client import states
 from dfs.client.chunks.dedup import DedupChunkClient
 from dfs.client.chunks.store import PreparedChunk
 from dfs.client.connect import Cluster
-from dfs.client.data.recopy import recopy
 from dfs.client.data.replication import set_copies
+from dfs.client.data.rewriting.recopy import recopy
 from dfs.client.filesystem import FileSystem
 from dfs.client.fsck import fsck
 from dfs.client.registry import create_volume, open_registry, open_volume_by_name
 from dfs.client.rollback import roll_back
-from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.session.session import open_session
 from dfs.client.session.state import SessionState
 from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot
@@ -42,7 +42,7 @@ from dfs.metadata.gc.refcounts import CHUNK, Garbage, RefCounts
 from dfs.metadata.leader import core
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
-from dfs.volume.node import decode
+from dfs.volume.trees.node import decode
 
 NAME = "collect"
 VOLUME = "v"

@@ -29,7 +29,7 @@ from dfs.metadata.gc import deleted_volumes
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.journal.log import JournalLog
 from dfs.metadata.journal.messages import PREPARE
-from dfs.metadata.leader import checkpointer
+from dfs.metadata.leader.checkpoints import checkpointer
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.node import MetadataNode
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster

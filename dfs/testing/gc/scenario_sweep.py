@@ -22,17 +22,19 @@ from typing import Any
 
 from dfs.base.gc_epochs import gc_cycle_of
 from dfs.base.ids import SYSTEM_VOLUME
-from dfs.chunkserver import segmentfiles, segments, transfers, writes
 from dfs.chunkserver.handlers import ChunkHandlers
-from dfs.chunkserver.records import TOUCH
-from dfs.client import agreed_time, diagnosis, registry, rollback, snapshots, states
+from dfs.chunkserver.replication import transfers
+from dfs.chunkserver.store import segmentfiles, segments, writes
+from dfs.chunkserver.store.records import TOUCH
+from dfs.client import diagnosis, registry, rollback, snapshots, states
 from dfs.client.chunks import client as chunkclient
 from dfs.client.chunks import dedup, put, touch
+from dfs.client.cluster import agreed_time
 from dfs.client.registry import Registry
 from dfs.client.rollback import roll_back
-from dfs.client.session import checkpoints
 from dfs.client.session import router as selector
-from dfs.client.session.volume_deletion import mark_volume_deleted
+from dfs.client.session.requests import checkpoints
+from dfs.client.session.requests.volume_deletion import mark_volume_deleted
 from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot
 from dfs.cluster.map import CHUNK
 from dfs.daemon import gc_cycle, workers
@@ -45,7 +47,8 @@ from dfs.metadata.gc import cycle as collecting
 from dfs.metadata.gc.counting import RootCounter
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
-from dfs.metadata.leader import checkpointer, core
+from dfs.metadata.leader import core
+from dfs.metadata.leader.checkpoints import checkpointer
 from dfs.rpc import hedging
 from dfs.testing.gc import fast_loop
 from dfs.testing.gc.fast_loop import Loop, Task, sleep

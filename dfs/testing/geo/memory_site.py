@@ -11,18 +11,19 @@ from typing import Any, NamedTuple, TypeVar
 
 from dfs.base.hashing import digest
 from dfs.base.ids import ROOT_INO
-from dfs.client.geo.merge.applier import Contended
-from dfs.client.geo.merge.bindings import read_attributes
-from dfs.client.geo.merge.editor import EditContext
-from dfs.client.geo.trees import TreeStore
 from dfs.client.posix.attributes import get_inode, get_target
 from dfs.client.registry import make_root
-from dfs.volume import commitsize, extents, items, tree
-from dfs.volume.check import check
+from dfs.geo.merge.applier import Contended
+from dfs.geo.merge.bindings import read_attributes
+from dfs.geo.merge.editor import EditContext
+from dfs.geo.trees import TreeStore
+from dfs.volume import commitsize, extents, items
 from dfs.volume.effects import PUT
+from dfs.volume.fsck.check import check
 from dfs.volume.items import DIR, LNK
-from dfs.volume.nodecache import NodeCache
-from dfs.volume.treeedit import Nodes
+from dfs.volume.trees import tree
+from dfs.volume.trees.nodecache import NodeCache
+from dfs.volume.trees.treeedit import Nodes
 from dfs.volume.validation import validate
 from dfs.volume.view import Txn, View
 

@@ -5,18 +5,18 @@ from contextlib import AbstractContextManager
 from typing import Any
 from unittest import mock
 
-from dfs.client.geo.merge import capture, rules
-from dfs.client.geo.merge.applier import ChangeApplier
-from dfs.client.geo.merge.capture import LocalCapture
-from dfs.client.geo.merge.content import StoredContent
-from dfs.client.geo.merge.editor import VolumeEditor
-from dfs.client.geo.merge.merger import StateMerger
-from dfs.client.geo.merge.receipts import TURN_KEY, ApplyTurn
-from dfs.client.geo.merge.reconcile import Reconciler
-from dfs.client.geo.merge.records import XATTR, SharedFile, locations_in
-from dfs.client.geo.merge.replica import SiteReplica
-from dfs.client.geo.merge.state import SiteActor
 from dfs.client.posix.attributes import get_inode
+from dfs.geo.merge import capture, rules
+from dfs.geo.merge.applier import ChangeApplier
+from dfs.geo.merge.capture import LocalCapture
+from dfs.geo.merge.content import StoredContent
+from dfs.geo.merge.editor import VolumeEditor
+from dfs.geo.merge.merger import StateMerger
+from dfs.geo.merge.receipts import TURN_KEY, ApplyTurn
+from dfs.geo.merge.reconcile import Reconciler
+from dfs.geo.merge.records import XATTR, SharedFile, locations_in
+from dfs.geo.merge.replica import SiteReplica
+from dfs.geo.merge.state import SiteActor
 from dfs.testing.simulator.wrapping import Wrapper, wrapped
 
 Real = Callable[..., Any]

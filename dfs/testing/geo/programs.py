@@ -7,7 +7,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.data.contents import FileContents
 from dfs.client.posix import attributes
 from dfs.client.posix.namespace import Caller, Namespace
-from dfs.client.site_names import parse_conflict, stem_of
+from dfs.client.volumes.site_names import parse_conflict, stem_of
 from dfs.errors import FsError
 from dfs.testing.geo.memory_site import SALT, MemoryObjects, MemoryVolume, finish
 from dfs.testing.geo.oracle import (
@@ -20,7 +20,7 @@ from dfs.testing.geo.oracle import (
     write_of,
 )
 from dfs.volume import extents
-from dfs.volume.coverage import inodes_in
+from dfs.volume.grants.coverage import inodes_in
 from dfs.volume.items import DIR, LNK, REG
 from dfs.volume.view import Txn
 

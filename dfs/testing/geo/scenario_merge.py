@@ -28,9 +28,11 @@ from typing import TYPE_CHECKING, NamedTuple
 from unittest import mock
 
 from dfs.client import states
-from dfs.client.geo import trees
-from dfs.client.geo.merge import applier, editor, merger
-from dfs.client.geo.merge.records import (
+from dfs.client.posix.attributes import get_inode
+from dfs.errors import Corrupt, Fenced
+from dfs.geo import trees
+from dfs.geo.merge import applier, editor, merger
+from dfs.geo.merge.records import (
     ENTRY_KEYS,
     EXTENT_KEYS,
     FAMILY_KEYS,
@@ -38,11 +40,9 @@ from dfs.client.geo.merge.records import (
     XATTR,
     FileFamily,
 )
-from dfs.client.geo.merge.replica import CAPTURED, SHARED, SiteReplica
-from dfs.client.geo.merge.state import SharedState, SiteActor
-from dfs.client.geo.policy import NEWEST, ConflictPolicy
-from dfs.client.posix.attributes import get_inode
-from dfs.errors import Corrupt, Fenced
+from dfs.geo.merge.replica import CAPTURED, SHARED, SiteReplica
+from dfs.geo.merge.state import SharedState, SiteActor
+from dfs.geo.policy import NEWEST, ConflictPolicy
 from dfs.system import scratch
 from dfs.testing.geo import merge_mutants
 from dfs.testing.geo.memory_site import (
@@ -63,7 +63,7 @@ from dfs.testing.geo.programs import (
     LABEL,
     RandomPrograms,
 )
-from dfs.volume.check import check
+from dfs.volume.fsck.check import check
 from dfs.volume.items import REG
 
 if TYPE_CHECKING:

@@ -24,12 +24,12 @@ import trio
 
 from dfs.client import states
 from dfs.client.fsck import fsck
-from dfs.client.geo import control, fetch, mirror, worker
-from dfs.client.geo.fetch import TreeFetcher
-from dfs.client.geo.mirror import MirrorRole
 from dfs.client.volume import Volume
 from dfs.cluster.map import CHUNK
 from dfs.errors import DfsError
+from dfs.geo import control, fetch, mirror, worker
+from dfs.geo.fetch import TreeFetcher
+from dfs.geo.mirror import MirrorRole
 from dfs.testing.geo.site_cluster import VOLUME, SimulatedSite, make_sites
 from dfs.testing.simulator.seeded import run_seeded
 from dfs.testing.simulator.wrapping import Wrapper, wrapped

@@ -11,13 +11,13 @@ import trio
 
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.connect import Cluster
-from dfs.client.geo.linking import LinkEnd, add_peer
-from dfs.client.geo.replicator import ClusterAccess
-from dfs.client.geo.worker import run_worker
 from dfs.client.registry import Registry, open_registry
 from dfs.client.volume import Volume
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError
+from dfs.geo.linking import LinkEnd, add_peer
+from dfs.geo.replicator import ClusterAccess
+from dfs.geo.worker import run_worker
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.testing.clusters.chunk_cluster import SimClock, cluster_map, inline

@@ -6,7 +6,7 @@
 from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import Any
 
-from dfs.cluster.joint_quorum import TransitionRules
+from dfs.cluster.changes.joint_quorum import TransitionRules
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError, StaleEpoch
 from dfs.metadata.digests import REGISTERS, Change, Op, PartitionDigests, value_digest

@@ -7,7 +7,7 @@ Most are implemented in `broken_rules`.  `process` and `writer` recognise the ot
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from dfs.cluster.joint_quorum import RULES, TransitionRules
+from dfs.cluster.changes.joint_quorum import RULES, TransitionRules
 from dfs.metadata.digests import PartitionDigests
 from dfs.metadata.kv.coordinator import KvCoordinator
 from dfs.metadata.kv.replica import KvReplica

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from dfs.cluster.joint_quorum import MetadataProgress, bitmap
+from dfs.cluster.changes.joint_quorum import MetadataProgress, bitmap
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError
 from dfs.metadata.digests import REGISTERS

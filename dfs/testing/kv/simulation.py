@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from random import Random
 from typing import Any
 
-from dfs.cluster.joint_quorum import missing_for_phase_2, missing_for_stable
+from dfs.cluster.changes.joint_quorum import missing_for_phase_2, missing_for_stable
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError, NotHome, Unreachable
 from dfs.metadata.digests import bucket_of

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from dfs.cluster.joint_quorum import missing_for_phase_2, missing_for_stable
+from dfs.cluster.changes.joint_quorum import missing_for_phase_2, missing_for_stable
 from dfs.cluster.map import METADATA
 from dfs.metadata.kv.replica import row_of
 from dfs.testing.kv.clients import KvSimClient, KvSimOperation

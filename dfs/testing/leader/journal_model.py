@@ -10,7 +10,7 @@ from random import Random
 from typing import Any, Protocol
 
 from dfs.base.codec import unpack
-from dfs.metadata.leader.requests import Txn
+from dfs.metadata.leader.commit.requests import Txn
 from dfs.volume import entries
 from dfs.volume.effects import ADD, DELETE, PATCH, PUT, SET, Effect, apply
 from dfs.volume.items import (

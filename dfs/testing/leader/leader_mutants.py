@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from dfs.metadata.leader.batches import Answer
+from dfs.metadata.leader.commit.batches import Answer
+from dfs.metadata.leader.commit.requests import Commit, Open, Request
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.requests import Commit, Open, Request
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.volume.conflict_window import ConflictWindow
 

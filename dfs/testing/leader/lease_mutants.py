@@ -4,9 +4,9 @@ from typing import Any
 
 from dfs.base.ids import SessionId
 from dfs.errors import DfsError
+from dfs.metadata.leader.commit.requests import Commit, Open, Request
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.requests import Commit, Open, Request
-from dfs.metadata.leader.write_lease import Delegated, LeaseTimers
+from dfs.metadata.leader.leases.write_lease import Delegated, LeaseTimers
 from dfs.volume import entries
 
 MUTANTS = {

@@ -27,11 +27,17 @@ from random import Random
 from typing import Any, NamedTuple
 
 from dfs.errors import Fenced
-from dfs.metadata.leader.batches import Answer
+from dfs.metadata.leader.commit.batches import Answer
+from dfs.metadata.leader.commit.requests import (
+    Commit,
+    GrantLease,
+    Request,
+    ReturnLease,
+    RevokeLease,
+)
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.requests import Commit, GrantLease, Request, ReturnLease, RevokeLease
-from dfs.metadata.leader.tail import kind_of
-from dfs.metadata.leader.write_lease import Delegated, LeaseTimers
+from dfs.metadata.leader.leases.write_lease import Delegated, LeaseTimers
+from dfs.metadata.leader.view.tail import kind_of
 from dfs.testing.leader.journal_model import ModelState, Op, Violation, invent, judged, run_op
 from dfs.testing.leader.lease_mutants import CORES, MUTANTS, TIMER_MUTANTS
 from dfs.testing.leader.scenario_home import LeaderWorld, ModelClient, ModelReplica

@@ -10,13 +10,13 @@ from random import Random
 from typing import Any
 
 from dfs.base.ids import SessionId
-from dfs.metadata.leader.batches import Answer
+from dfs.metadata.leader.clients.exclusion import Excluded, conflicting
+from dfs.metadata.leader.commit.batches import Answer
+from dfs.metadata.leader.commit.requests import Close, Open, Request
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.exclusion import Excluded, conflicting
-from dfs.metadata.leader.requests import Close, Open, Request
+from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT, LeaseTimers
 from dfs.metadata.leader.sessions import EXCLUSIVE, READ_WRITE, SessionRecord
-from dfs.metadata.leader.tail import kind_of
-from dfs.metadata.leader.write_lease import SESSION_TIMEOUT, LeaseTimers
+from dfs.metadata.leader.view.tail import kind_of
 from dfs.testing.leader.journal_model import Violation, judged
 from dfs.testing.leader.scenario_delegation import LEASE, LeaseWorld, ModelLeaseHolder
 from dfs.testing.leader.scenario_home import ModelReplica

@@ -14,9 +14,9 @@ from random import Random
 from typing import Any
 
 from dfs.errors import DfsError, Fenced, InvalidArgument
-from dfs.metadata.leader.batches import Answer
+from dfs.metadata.leader.commit.batches import Answer
+from dfs.metadata.leader.commit.requests import Checkpoint, Close, Commit, Open, Request
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.requests import Checkpoint, Close, Commit, Open, Request
 from dfs.testing.leader.journal_model import (
     JournalModel,
     Op,

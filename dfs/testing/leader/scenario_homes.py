@@ -18,8 +18,8 @@ import trio
 
 from dfs.base.clock import SystemClock
 from dfs.errors import Busy, DeadlineExceeded, DfsError, NoQuorum, NotHome, Unreachable
-from dfs.metadata.leader import checkpointer
-from dfs.metadata.leader.batches import Answers
+from dfs.metadata.leader.checkpoints import checkpointer
+from dfs.metadata.leader.commit.batches import Answers
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.term import LeaderTerm
@@ -35,9 +35,10 @@ from dfs.testing.leader.journal_model import JournalModel, Op, Violation, invent
 from dfs.testing.simulator import unsynced_start_mutant
 from dfs.testing.simulator.network import SimNetwork
 from dfs.testing.simulator.seeded import run_judged
-from dfs.volume import entries, tree
+from dfs.volume import entries
 from dfs.volume.items import inode_key
-from dfs.volume.nodecache import NodeCache
+from dfs.volume.trees import tree
+from dfs.volume.trees.nodecache import NodeCache
 
 NAME = "homes"
 VOLUME = b"homes of volumes"

@@ -27,17 +27,17 @@ import trio
 from dfs.base.clock import SystemClock
 from dfs.base.codec import pack, unpack
 from dfs.client.connect import Cluster
-from dfs.client.session import intents as holder_side
+from dfs.client.session.commit import intents as holder_side
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.router import VolumeRouter
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError
 from dfs.metadata.intents import ring
 from dfs.metadata.intents.witness import Witness
-from dfs.metadata.leader import replay
+from dfs.metadata.leader.commit import replay
+from dfs.metadata.leader.commit.generations import IntentGenerations
+from dfs.metadata.leader.commit.requests import Close, Configure, Mark, Request, Succeed
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.generations import IntentGenerations
-from dfs.metadata.leader.requests import Close, Configure, Mark, Request, Succeed
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.clusters.changing_cluster import MapCluster

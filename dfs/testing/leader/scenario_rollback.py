@@ -8,8 +8,8 @@ session without other sessions rolls back.
 
 from typing import Any
 
+from dfs.metadata.leader.commit.requests import Request, Rollback
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.requests import Request, Rollback
 from dfs.metadata.leader.sessions import EXCLUSIVE
 from dfs.testing.leader.journal_model import Violation, judged
 from dfs.testing.leader.scenario_exclusion import ExclusionWorld

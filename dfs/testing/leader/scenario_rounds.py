@@ -8,8 +8,8 @@ of the journal detects a leader that accepts such an operation in a later cycle.
 from typing import Any
 
 from dfs.base.codec import pack
+from dfs.metadata.leader.commit.requests import Mark
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.requests import Mark
 from dfs.testing.leader.journal_model import Op, judged
 from dfs.testing.leader.scenario_home import LeaderWorld, ModelClient, ModelReplica
 from dfs.volume import entries

@@ -13,9 +13,9 @@ sessions, which the leader closes without waiting for a timeout.  In addition to
 from typing import Any
 
 from dfs.base.ids import SessionId
-from dfs.metadata.leader.batches import Answer, Answers, FormedBatch
+from dfs.metadata.leader.commit.batches import Answer, Answers, FormedBatch
+from dfs.metadata.leader.commit.requests import Open, Request, Succeed
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.requests import Open, Request, Succeed
 from dfs.metadata.leader.sessions import Outcome, SessionRecord
 from dfs.testing.leader.journal_model import Violation, judged
 from dfs.testing.leader.scenario_delegation import ModelLeaseHolder

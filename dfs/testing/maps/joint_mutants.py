@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 
-from dfs.cluster.joint_quorum import RULES, TransitionRules
+from dfs.cluster.changes.joint_quorum import RULES, TransitionRules
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.cluster.node import Row
 from dfs.testing.maps.joint_simulation import PARTITION, JointSimulation

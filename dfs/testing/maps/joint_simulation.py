@@ -18,7 +18,7 @@ from itertools import combinations
 from random import Random
 
 from dfs.base.hashing import PARTITIONS, digest, partition_of
-from dfs.cluster.joint_quorum import (
+from dfs.cluster.changes.joint_quorum import (
     RULES,
     JournalReport,
     MetadataProgress,

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import astuple
 
-from dfs.cluster.edits import NewNode
+from dfs.cluster.changes.edits import NewNode
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode
 from dfs.cluster.node import Table
 

@@ -1,9 +1,9 @@
 """Nodes fail and return over two days: only those that are really down are marked out.
 
-The rules of `dfs.cluster.mark_out` run on real maps with a virtual clock.  A node dies, restarts,
-or flaps for half a day.  A single voter wrongly considers a node down.  A zone, or a third of the
-nodes, loses power or is partitioned.  Each map change is checked against what really happened, and
-after a day without faults the original placement must be back.
+The rules of `dfs.cluster.changes.mark_out` run on real maps with a virtual clock.  A node dies,
+restarts, or flaps for half a day.  A single voter wrongly considers a node down.  A zone, or a
+third of the nodes, loses power or is partitioned.  Each map change is checked against what really
+happened, and after a day without faults the original placement must be back.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -11,8 +11,7 @@ from dataclasses import replace
 from functools import cache
 from random import Random
 
-from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
-from dfs.cluster.mark_out import (
+from dfs.cluster.changes.mark_out import (
     OUT_AFTER,
     MarkOutRules,
     Observation,
@@ -21,6 +20,7 @@ from dfs.cluster.mark_out import (
     decide,
     with_out,
 )
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.testing.clusters.chunk_cluster import cluster_map
 
 NAME = "absence"

@@ -21,15 +21,15 @@ import trio
 
 from dfs.base.clock import SystemClock
 from dfs.base.ids import CLUSTER_SPACE, Scheme
-from dfs.chunkserver.catchup import CatchUp
-from dfs.chunkserver.completeness import ReplicaCompleteness
-from dfs.chunkserver.handover import HandOver
-from dfs.cluster import joint_quorum
+from dfs.chunkserver.replication.catchup import CatchUp
+from dfs.chunkserver.replication.completeness import ReplicaCompleteness
+from dfs.chunkserver.replication.handover import HandOver
 from dfs.cluster import map as cluster_map
-from dfs.cluster.amendments import MetadataMove, move_metadata
-from dfs.cluster.cancellation import cancelled
-from dfs.cluster.edits import Edit, Remove, SetWeight, Undrain, apply_edits, declare_lost
-from dfs.cluster.joint_quorum import TransitionRules
+from dfs.cluster.changes import joint_quorum
+from dfs.cluster.changes.amendments import MetadataMove, move_metadata
+from dfs.cluster.changes.cancellation import cancelled
+from dfs.cluster.changes.edits import Edit, Remove, SetWeight, Undrain, apply_edits, declare_lost
+from dfs.cluster.changes.joint_quorum import TransitionRules
 from dfs.cluster.map import CHUNK, ROLES, ClusterMap
 from dfs.cluster.node import Table
 from dfs.cluster.settings import KEY, ClusterSettings

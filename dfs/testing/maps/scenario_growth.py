@@ -20,12 +20,12 @@ import trio
 
 from dfs.base.clock import SystemClock
 from dfs.base.ids import CLUSTER_SPACE
-from dfs.chunkserver.segments import ChunkStoreOptions
 from dfs.chunkserver.service import ChunkNode
+from dfs.chunkserver.store.segments import ChunkStoreOptions
 from dfs.client.chunks.client import ChunkClient
 from dfs.cluster import map as cluster_map
-from dfs.cluster.edits import NewNode, SetCopies, Undrain, admit_node, apply_edits
-from dfs.cluster.joint_quorum import TransitionRules
+from dfs.cluster.changes.edits import NewNode, SetCopies, Undrain, admit_node, apply_edits
+from dfs.cluster.changes.joint_quorum import TransitionRules
 from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.cluster.settings import KEY, ClusterSettings
 from dfs.errors import DfsError

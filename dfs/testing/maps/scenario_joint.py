@@ -7,7 +7,7 @@ N of 3, 4 and 5, W = N, and R = N.
 from random import Random
 from typing import TYPE_CHECKING
 
-from dfs.cluster.joint_quorum import RULES
+from dfs.cluster.changes.joint_quorum import RULES
 from dfs.testing.maps import joint_mutants
 from dfs.testing.maps.joint_simulation import SHAPES, JointSimulation
 

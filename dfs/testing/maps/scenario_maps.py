@@ -22,7 +22,7 @@ import trio
 
 from dfs.base.clock import SystemClock
 from dfs.base.hashing import partition_of
-from dfs.cluster.joint_quorum import TransitionRules
+from dfs.cluster.changes.joint_quorum import TransitionRules
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.cluster.stand_ins import holders_suffice
 from dfs.errors import ConfigError, DfsError, ForkedMap

@@ -19,9 +19,9 @@ from unittest import mock
 import trio
 
 from dfs.base.clock import SystemClock
+from dfs.cluster.changes.recovery import recovered
 from dfs.cluster.eras import era_of
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.cluster.recovery import recovered
 from dfs.errors import DfsError
 from dfs.metadata.journal.host import JournalHandle, JournalHost
 from dfs.metadata.kv.replica import row_of

@@ -14,8 +14,8 @@ from unittest import mock
 import trio
 
 from dfs.base.ids import CLUSTER_SPACE
+from dfs.cluster.changes.mark_out import MarkOutRules
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.cluster.mark_out import MarkOutRules
 from dfs.cluster.settings import KEY, ClusterSettings
 from dfs.metadata.maps.redundancy import Redundancy
 from dfs.testing.leader.journal_model import Violation

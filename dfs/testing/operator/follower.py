@@ -9,7 +9,7 @@ from dfs.admin import garbage_collection
 from dfs.client.membership import Membership
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import delete_snapshot
-from dfs.cluster.edits import NewNode, Replace, SetWeight, declare_lost
+from dfs.cluster.changes.edits import NewNode, Replace, SetWeight, declare_lost
 from dfs.errors import DfsError
 from dfs.monitor.report import Advice, ClusterReport
 from dfs.testing.operator.machines import MachineRoom

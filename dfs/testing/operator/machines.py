@@ -18,14 +18,14 @@ from unittest import mock
 
 import trio
 
-from dfs.admin import disks
-from dfs.admin.disk_hosts import DiskHost
-from dfs.admin.disk_paths import CHUNKS
 from dfs.admin.local import ClusterDir, format_node
+from dfs.admin.storage import disks
+from dfs.admin.storage.disk_hosts import DiskHost
+from dfs.admin.storage.disk_paths import CHUNKS
 from dfs.base.ids import SYSTEM_VOLUME, Scheme
-from dfs.chunkserver.segments import ChunkStoreOptions
+from dfs.chunkserver.replication.transfers import RepairRate
 from dfs.chunkserver.service import ChunkNode
-from dfs.chunkserver.transfers import RepairRate
+from dfs.chunkserver.store.segments import ChunkStoreOptions
 from dfs.client.connect import Cluster
 from dfs.client.membership import Membership
 from dfs.cluster.disks import disk_name
@@ -39,7 +39,7 @@ from dfs.errors import ConfigError, DfsError, StoreFailed, leaves
 from dfs.metadata import collector
 from dfs.metadata.gc.job import run_cycle
 from dfs.metadata.gc.refcounts import RefCounts
-from dfs.metadata.leader.checkpoint import inline_builder
+from dfs.metadata.leader.checkpoints.checkpoint import inline_builder
 from dfs.metadata.node import MetadataNode
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.mapkeeper import MapKeeper

@@ -3,9 +3,10 @@
 from typing import Any
 
 from dfs.base.disk_limits import DiskLevel
-from dfs.chunkserver.corruptions import CorruptionLog
-from dfs.client import agreed_time, losses
-from dfs.client.agreed_time import MedianOffsets
+from dfs.chunkserver.store.corruptions import CorruptionLog
+from dfs.client.check import losses
+from dfs.client.cluster import agreed_time
+from dfs.client.cluster.agreed_time import MedianOffsets
 from dfs.client.membership import Membership
 from dfs.cluster.availability import Availability
 from dfs.cluster.map import CHUNK

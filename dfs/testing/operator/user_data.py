@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 import trio
 
 from dfs.base.ids import MIN_STRIPE, Scheme, scheme_of, stored_ids
+from dfs.client.check.losses import lost_files
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.locations import locate_file
-from dfs.client.losses import lost_files
 from dfs.client.opening import open_volume
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import create_snapshot

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from dfs.chunkserver import recovery
+from dfs.chunkserver.store import recovery
 from dfs.env import DiskFile
 from dfs.metadata.journal import log as journallog
 from dfs.metadata.store import wal

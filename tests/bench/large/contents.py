@@ -19,10 +19,11 @@ from dfs.base.ids import NODE_BITS, ROOT_INO, first_ino, session_id
 from dfs.client.diagnosis import reached
 from dfs.client.opening import open_volume
 from dfs.client.registry import open_volume_by_name
+from dfs.client.session.requests.tree_replacement import replace_tree
 from dfs.client.session.session import open_session
-from dfs.client.session.tree_replacement import replace_tree
-from dfs.volume import items, node
+from dfs.volume import items
 from dfs.volume.items import DIR, REG, Inode
+from dfs.volume.trees import node
 
 VOLUME = "large"
 EACH, FAN_OUT = 1000, 100  # files in a directory of /tree; such directories in their parent

@@ -29,8 +29,8 @@ def switch(*_):
     # At the start of the interpreter, it is too early for these imports.
     from unittest import mock
 
-    from dfs.client.data.sync_prediction import SyncPredictor
-    from dfs.client.session.intents import IntentSender
+    from dfs.client.data.writing.sync_prediction import SyncPredictor
+    from dfs.client.session.commit.intents import IntentSender
     from dfs.fuse.kernel.loop import RequestLoop
     from dfs.testing.client.mounts.mechanisms import Mechanism, only
 

@@ -7,7 +7,7 @@ import httpx
 
 from dfs.s3.server import serving
 from dfs.s3.settings import GatewaySettings
-from dfs.system.trio_thread import TrioThread
+from dfs.system.scheduling.trio_thread import TrioThread
 from tests.combined.actions import Action, Pick, check
 from tests.combined.compare import expect
 from tests.combined.features.files import Put, volume_for_commands

@@ -11,7 +11,7 @@ import trio
 from dfs.daemon.listening import listen
 from dfs.daemon.metrics import MetricsServer, parse_listen
 from dfs.rpc.transport import accept, listening
-from dfs.system.listen_options import listen_address
+from dfs.system.network.listen_options import listen_address
 
 NETWORKS = {
     "both": ("echo 1 > /proc/sys/net/ipv6/bindv6only", ["127.0.0.1", "::1"]),

@@ -15,12 +15,13 @@ from pathlib import Path
 import pytest
 import trio
 
-from dfs.admin import local, mounts, processes, unmount
+from dfs.admin import local, processes
 from dfs.admin.local import ClusterDir, ManagedProcess
-from dfs.admin.local_daemons import daemons_of
+from dfs.admin.mounting import mounts, unmount
 from dfs.admin.nodes import wait_until_serving
 from dfs.cli import runner
 from dfs.errors import DfsError, leaves
+from dfs.mounts.local_daemons import daemons_of
 from dfs.system.progress import SoftTimeout
 from tests.support.clusters.localcluster import LocalCluster
 
@@ -34,7 +35,7 @@ WORK += "def work():\n  end = time.process_time() + 0.1\n  while time.process_ti
 # The mount program with shorter timeouts. Its arguments begin with `-m fuse`.
 HURRIED_MOUNT = """
 import sys
-from dfs.client import outage_watch
+from dfs.client.hard import outage_watch
 from dfs.fuse import ending, program
 program.DEADLINE = ending.DEADLINE = outage_watch.DEADLINE = 5.0
 ending.FLUSH_TIMEOUT = 6.0

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.system.mountinfo import mounts_at
+from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import LocalCluster, wait_gone
 
 pytestmark = [pytest.mark.realtime, pytest.mark.full]

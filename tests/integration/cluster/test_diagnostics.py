@@ -15,7 +15,7 @@ from dfs.client.registry import Registry
 from dfs.client.volume import File
 from dfs.diagnostics import benchmark, local_checks
 from dfs.errors import NoQuorum
-from dfs.system.mountinfo import mounts
+from dfs.system.vfs.mountinfo import mounts
 from tests.support.clusters.localcluster import LocalCluster, wait_gone
 from tests.support.hosts.terminal import on_terminal
 from tests.support.waiting import wait_until

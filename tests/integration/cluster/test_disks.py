@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from dfs.admin import disk_hosts
+from dfs.admin.storage import disk_hosts
 from dfs.cli.runner import run
 from dfs.cluster.map import CHUNK
 from dfs.errors import DfsError

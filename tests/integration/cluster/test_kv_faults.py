@@ -19,7 +19,7 @@ from dfs.disk.real import disk_at
 from dfs.errors import DiskFull, InvalidArgument
 from dfs.metadata.kv.replica import partition_of_row, row_of
 from dfs.metadata.store import manifest
-from dfs.metadata.store.table import open_table
+from dfs.metadata.store.tables.table import open_table
 from tests.support.clusters.localcluster import LocalCluster, free_ports, wait_gone
 from tests.support.waiting import wait_until
 from tests.support.workloads.kvload import Load

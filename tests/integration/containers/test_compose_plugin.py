@@ -17,7 +17,7 @@ import pytest
 from kubernetes import images
 
 from dfs.admin.local import ClusterDir
-from dfs.admin.mount_points import release
+from dfs.admin.mounting.mount_points import release
 from tests.support.hosts.containers import REPO, Machine, image_environment
 from tests.support.hosts.dockerengine import PLUGINS, Engine
 from tests.support.waiting import wait_until

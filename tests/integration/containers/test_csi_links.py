@@ -114,7 +114,7 @@ def test_an_encrypted_database_fails_over(pair):
     request = claim("db", secrets | key, WRITER, mirror="busan", encrypt="true")
     wrong = request | {"secrets": key | {"busan.dfs": secrets["seoul.dfs"]}}
     assert "belongs to this cluster" in seoul.refused("INVALID_ARGUMENT", "CreateVolume", **wrong)
-    interrupt(seoul, request, "dfs.client.geo.linking._start_worker")
+    interrupt(seoul, request, "dfs.geo.linking._start_worker")
     volume = seoul("CreateVolume", **request).volume
     pod = Pod(seoul, volume.volume_id, "db", secrets=key).stage()
     (pod.publish() / "table").write_text("rows")

@@ -10,8 +10,8 @@ import subprocess
 import grpc
 import pytest
 
-from dfs.admin.mounts import fenced_processes, serving
-from dfs.system.mountinfo import mounts_at
+from dfs.admin.mounting.mounts import fenced_processes, serving
+from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import wait_gone
 from tests.support.hosts.namespaces import forgets
 from tests.support.services.csidriver import Pod, mode, running

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.admin.mounts import servers_of
+from dfs.admin.mounting.mounts import servers_of
 from dfs.errors import (
     AlreadyExists,
     ConfigError,
@@ -22,7 +22,7 @@ from dfs.errors import (
     VolumeNotFound,
 )
 from dfs.mountservice.client import MountRequest
-from dfs.system.mountinfo import mounts, mounts_at
+from dfs.system.vfs.mountinfo import mounts, mounts_at
 from tests.support.clusters.localcluster import wait_gone
 from tests.support.hosts.dockerengine import Engine
 from tests.support.hosts.namespaces import forgets

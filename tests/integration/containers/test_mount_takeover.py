@@ -14,14 +14,14 @@ import pytest
 import trio
 from prometheus_client.parser import text_string_to_metric_families
 
-from dfs.admin.mounts import servers_of, serving, upgrade_mount
+from dfs.admin.mounting.mounts import servers_of, serving, upgrade_mount
 from dfs.client.diagnosis import reached
 from dfs.errors import RemoteProtocolError
 from dfs.fuse.survive import takeover
 from dfs.mountservice.client import MountRequest
 from dfs.system.command_line import command_line
 from dfs.system.forks import is_descendant
-from dfs.system.mountinfo import mounts_at
+from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import free_ports, wait_gone
 from tests.support.services.mountservice import Service
 from tests.support.waiting import wait_until

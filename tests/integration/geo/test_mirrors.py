@@ -11,7 +11,7 @@ from functools import partial
 
 import pytest
 
-from dfs.client.geo.mirror import MAX_COMMIT
+from dfs.geo.mirror import MAX_COMMIT
 from tests.support.clusters.geoclusters import GEO_TIMEOUT, contents, linked, scrape, wait_for_equal
 from tests.support.services.postgresserver import BIN, Postgres, directory
 from tests.support.waiting import wait_until

@@ -13,7 +13,7 @@ import trio
 from dfs.client.backup.bucket_streams import BucketStream
 from dfs.client.backup.s3 import BucketStore
 from dfs.client.registry import open_volume_by_name
-from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.errors import AlreadyExists, ConfigError, Forbidden, Unreachable
 from tests.support.clusters.geoclusters import linked
 from tests.support.services.objectstores import BUCKET, check_store_contract, minio

@@ -108,7 +108,7 @@ def test_a_module_of_a_moved_package_has_its_released_names():
 
 def test_a_moved_module_shares_its_state_and_can_be_run(monkeypatch):
     from dfs.client import committer  # a moved module
-    from dfs.client.session import lease_holder
+    from dfs.client.session.leases import lease_holder
 
     monkeypatch.setattr(committer, "ASK_AFTER", 99)
     assert (committer.ASK_AFTER, lease_holder.ASK_AFTER) == (99, 99)
@@ -170,7 +170,10 @@ def test_a_release_after_0_4_records_only_documented_python_names():
         "dfs.client.volume.Volume.read_bytes",
         "dfs.errors.FsError",
     }
-    assert not names & {"dfs.client.kv.KvCall", "dfs.client.session.lease_holder.LeaseHolder"}
+    assert not names & {
+        "dfs.client.kv.KvCall",
+        "dfs.client.session.leases.lease_holder.LeaseHolder",
+    }
 
 
 @pytest.mark.realtime

@@ -4,7 +4,7 @@ import importlib
 
 import pytest
 
-from dfs.client.geo.merge.applier import Contended
+from dfs.geo.merge.applier import Contended
 from dfs.testing.geo import scenario_merge
 from tests.support.plugins.tiers import tiered
 from tests.support.release_trees import unpack

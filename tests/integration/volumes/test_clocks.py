@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from dfs.system.mountinfo import mounts_at
+from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import wait_gone
 
 pytestmark = [pytest.mark.realtime, pytest.mark.mount, pytest.mark.full]

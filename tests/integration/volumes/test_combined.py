@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.system.mountinfo import mounts
+from dfs.system.vfs.mountinfo import mounts
 from tests.combined.plan import FEATURES
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -2,9 +2,9 @@
 
 from manual.reference.markdown import fenced, table
 
-from dfs.admin.mount_options import MOUNT_OPTIONS
 from dfs.cli.volumes import mount_config
 from dfs.daemon.arguments import OPTIONS, make_parser
+from dfs.mounts.mount_options import MOUNT_OPTIONS
 
 INTRODUCTION = """
 # Configuration

@@ -2,7 +2,7 @@
 
 import textwrap
 
-from dfs.monitor.codes import CODES
+from dfs.monitor.health.codes import CODES
 
 INTRODUCTION = """
 # Health checks

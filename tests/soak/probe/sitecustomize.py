@@ -15,7 +15,7 @@ LIMITS = {
     "dfs.volume.view": ("WINDOW", 5000),
     "dfs.client.history.pool": ("NODES", 2 << 20),
     "dfs.metadata.digests": ("PartitionDigests", {"cache_bytes": 256 << 10}),
-    "dfs.chunkserver.segments": ("ChunkStoreOptions", {"least_dead": 512 << 10}),
+    "dfs.chunkserver.store.segments": ("ChunkStoreOptions", {"least_dead": 512 << 10}),
 }
 
 

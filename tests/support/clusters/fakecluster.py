@@ -12,7 +12,7 @@ from random import Random
 
 import trio
 
-from dfs.admin.spec import local_nodes
+from dfs.admin.membership.spec import local_nodes
 from dfs.base.clock import SystemClock
 from dfs.client.connect import Cluster
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap

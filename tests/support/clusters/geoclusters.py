@@ -14,8 +14,8 @@ from pathlib import Path
 from prometheus_client.parser import text_string_to_metric_families
 
 import dfs.blocking
-from dfs.client.geo.reports import ReportReader
 from dfs.client.opening import find_volume
+from dfs.geo.reports import ReportReader
 from tests.support.clusters.localcluster import LocalCluster
 from tests.support.clusters.netcluster import NetCluster
 from tests.support.waiting import wait_until

@@ -12,9 +12,9 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor, wait
 from urllib.error import URLError
 
-from dfs.client.session.lease_planner import READ_AFTER
-from dfs.client.session.shared_changes import SHARE_AFTER
-from dfs.client.session.write_lease import LEASE_SECONDS
+from dfs.client.session.commit.write_lease import LEASE_SECONDS
+from dfs.client.session.leases.lease_planner import READ_AFTER
+from dfs.client.session.leases.shared_changes import SHARE_AFTER
 from tests.support.clusters.localcluster import free_ports
 from tests.support.waiting import wait_until
 

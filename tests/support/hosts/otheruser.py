@@ -33,12 +33,22 @@ def main():
     import dfs.cli
     import dfs.client
     import dfs.cluster
+    import dfs.geo
     import dfs.rpc
     import dfs.volume
     import dfs.wire
 
     importlib.import_module("encodings.idna")  # getaddrinfo imports this
-    packages = (dfs.cli, dfs.client, dfs.rpc, dfs.volume, dfs.chunks, dfs.cluster, dfs.wire)
+    packages = (
+        dfs.cli,
+        dfs.client,
+        dfs.geo,
+        dfs.rpc,
+        dfs.volume,
+        dfs.chunks,
+        dfs.cluster,
+        dfs.wire,
+    )
     for package in packages:
         for module in pkgutil.walk_packages(package.__path__, package.__name__ + "."):
             importlib.import_module(module.name)

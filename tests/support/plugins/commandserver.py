@@ -25,7 +25,7 @@ def serve(tree, directory):
     """The server's main function.  It forks for each request until its socket is closed."""
     sys.path.insert(0, str(tree))
     assert Path(importlib.import_module("dfs").__file__).is_relative_to(tree)
-    for package in ("cli", "admin", "client"):
+    for package in ("cli", "admin", "client", "geo", "mounts"):
         for module in pkgutil.walk_packages([str(tree / "dfs" / package)], f"dfs.{package}."):
             if not module.name.endswith(".bashcompletion"):  # importing it changes click
                 importlib.import_module(module.name)

@@ -27,7 +27,7 @@ from pathlib import Path
 
 from dfs.system import linux
 from dfs.system.command_line import PADDING, set_command_line
-from dfs.system.python_gc import tune_for_startup
+from dfs.system.memory.python_gc import tune_for_startup
 
 SWITCH = "DFS_TEST_PRELOAD"
 MODULES = {

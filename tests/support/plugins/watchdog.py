@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 
 from dfs.system import linux
-from dfs.system.mountinfo import mounts
+from dfs.system.vfs.mountinfo import mounts
 
 LIMIT = 900  # seconds for a test with its fixtures; the longest takes 200 under load
 SOAK_LIMIT = 4 * 3600

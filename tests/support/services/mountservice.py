@@ -9,7 +9,7 @@ from pathlib import Path
 
 import trio
 
-from dfs.admin.mounts import serving
+from dfs.admin.mounting.mounts import serving
 from dfs.errors import Unreachable
 from dfs.mountservice.client import MountService
 from dfs.mountservice.http_client import request_json

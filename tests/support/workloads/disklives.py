@@ -9,7 +9,7 @@ from random import Random
 import trio
 
 from dfs.chunks import format as chunks
-from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore
+from dfs.chunkserver.store.segments import ChunkStoreOptions, SegmentStore
 from dfs.metadata.journal.log import JournalLog
 from dfs.metadata.journal.records import ENTRY, NO_HASH
 from dfs.metadata.store.engine import Store

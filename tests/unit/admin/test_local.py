@@ -20,13 +20,14 @@ from dfs.admin.local import (
     spawn,
     stop,
 )
+from dfs.admin.membership.spec import local_nodes
 from dfs.admin.processes import replacement_advice, stop_nodes
-from dfs.admin.spec import local_nodes
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
 from dfs.daemon.datadir import MARKER, DirectoryMarker, read_marker
 from dfs.errors import ConfigError
-from dfs.system import linux, mountinfo
-from dfs.system.mountinfo import MountEntry
+from dfs.system import linux
+from dfs.system.vfs import mountinfo
+from dfs.system.vfs.mountinfo import MountEntry
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ import trio
 
 from dfs.base.hashing import partition_of
 from dfs.client.chunks.client import ChunkClient
-from dfs.cluster import mark_out
-from dfs.cluster.joint_quorum import ChunkProgress, blockers_of
+from dfs.cluster.changes import mark_out
+from dfs.cluster.changes.joint_quorum import ChunkProgress, blockers_of
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.clusters.chunk_cluster import SALT, ChunkCluster, SimClock, inline

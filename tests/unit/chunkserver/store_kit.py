@@ -3,7 +3,7 @@
 import random
 
 from dfs.chunks import format as chunks
-from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore, allocate_record
+from dfs.chunkserver.store.segments import ChunkStoreOptions, SegmentStore, allocate_record
 from dfs.env import Env
 from dfs.testing.clusters.chunk_cluster import SALT, SimClock
 from dfs.testing.simulator.disk import SimDisk

@@ -9,7 +9,7 @@ import trio
 from dfs.base.hashing import partition_of
 from dfs.base.ids import copies_of
 from dfs.client.chunks.renewal import renew_chunks
-from dfs.cluster import lost_nodes
+from dfs.cluster.changes import lost_nodes
 from dfs.cluster.chunk_replicas import replicas_of
 from dfs.cluster.map import CHUNK
 from tests.unit.chunkserver.changing_cluster import kept_cluster, with_out

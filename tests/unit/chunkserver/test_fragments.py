@@ -8,8 +8,8 @@ from dfs.base.ids import Scheme, fragment_id, stored_ids
 from dfs.chunks import format as chunks
 from dfs.chunks import fragments
 from dfs.chunkserver.readiness import ChunkReadiness
-from dfs.chunkserver.stripe_catchup import StripePass
-from dfs.cluster import lost_nodes
+from dfs.chunkserver.replication.stripe_catchup import StripePass
+from dfs.cluster.changes import lost_nodes
 from dfs.cluster.chunk_replicas import replicas_of
 from dfs.cluster.map import CHUNK
 from dfs.cluster.settings import ClusterSettings

@@ -11,9 +11,9 @@ from dfs.base.codec import pack
 from dfs.base.gc_epochs import gc_epoch_of
 from dfs.base.hashing import partition_of
 from dfs.chunks import format as chunks
-from dfs.chunkserver import quarantine
 from dfs.chunkserver.handlers import ChunkHandlers
-from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore
+from dfs.chunkserver.store import quarantine
+from dfs.chunkserver.store.segments import ChunkStoreOptions, SegmentStore
 from dfs.client.chunks import client as chunkio
 from dfs.cluster.map import CHUNK
 from dfs.errors import (

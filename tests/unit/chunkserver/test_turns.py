@@ -7,9 +7,9 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from dfs.chunks import format as chunks
-from dfs.chunkserver.records import DROP, PUT
-from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore
-from dfs.chunkserver.writes import PendingRecord
+from dfs.chunkserver.store.records import DROP, PUT
+from dfs.chunkserver.store.segments import ChunkStoreOptions, SegmentStore
+from dfs.chunkserver.store.writes import PendingRecord
 from dfs.env import Env
 from dfs.errors import DiskFull
 from dfs.testing.clusters.chunk_cluster import SALT, SimClock

@@ -11,8 +11,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from dfs.admin.membership.spec import local_nodes
 from dfs.admin.nodes import partitions_without_quorum, system_genesis
-from dfs.admin.spec import local_nodes
 from dfs.admin.status import summarise
 from dfs.base.formatting import human_size
 from dfs.base.ids import SYSTEM_VOLUME
@@ -28,7 +28,7 @@ from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ReplicationParams
 from dfs.cluster.placement import TOLERANCE, Placer, balance
 from dfs.cluster.tables import candidates
 from dfs.errors import ConfigError, NoQuorum, Unreachable
-from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
+from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
 from dfs.volume import entries
 
 CLUSTER = ClusterMap.create(bytes(range(16)), local_nodes(3, 3, 7400))

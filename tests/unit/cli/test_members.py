@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from dfs.admin import changes, members
 from dfs.admin.local import ClusterDir
+from dfs.admin.membership import changes, members
 from dfs.base import codec
 from dfs.base.clock import SystemClock
 from dfs.base.hashing import PARTITIONS
@@ -21,7 +21,7 @@ from dfs.cli.commands import cli
 from dfs.client.connect import Cluster
 from dfs.client.membership import STAGED
 from dfs.cluster import settings
-from dfs.cluster.edits import Drain, SetWeight, edit_from_fields
+from dfs.cluster.changes.edits import Drain, SetWeight, edit_from_fields
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.errors import (
     ConfigError,
@@ -41,7 +41,7 @@ FAR = ("--metadata", "tcp://10.0.0.9:7400", "--chunk", "tcp://10.0.0.9:7401")
 @pytest.fixture
 def cluster(monkeypatch, tmp_path):
     made = FakeCluster(4)
-    made.patch(monkeypatch, "dfs.admin.members", "dfs.admin.nodes")
+    made.patch(monkeypatch, "dfs.admin.membership.members", "dfs.admin.nodes")
     (tmp_path / "cluster.json").write_text("{}")
     monkeypatch.setenv("DFS_CLUSTER", str(tmp_path))
     monkeypatch.setattr(changes, "_POLL", 0.01)

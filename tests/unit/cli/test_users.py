@@ -6,7 +6,7 @@ import os
 import pytest
 from click.testing import CliRunner
 
-from dfs.admin.users import UserAdmin
+from dfs.admin.access.users import UserAdmin
 from dfs.auth.authority import CertificateAuthority
 from dfs.auth.grants import Grants
 from dfs.base.ids import CLUSTER_SPACE
@@ -22,7 +22,7 @@ def cluster(monkeypatch, tmp_path):
     made = FakeCluster()
     authority = CertificateAuthority.create(made.map.cluster_id)
     made.answers["auth.certify"] = lambda _, args: (authority.certify(args[1], "dfs:user:x"),)
-    made.patch(monkeypatch, "dfs.admin.users")
+    made.patch(monkeypatch, "dfs.admin.access.users")
     (tmp_path / "cluster.json").write_text("{}")
     monkeypatch.chdir(tmp_path)
 

@@ -11,7 +11,7 @@ from dfs.cli.volumes.volumelist import entry_as_dict, table, usage_as_dict
 from dfs.client.capacity import MIN_FREE_BYTES, watching
 from dfs.client.posix.attributes import fs_error
 from dfs.client.registry import VolumeInfo
-from dfs.client.usage import VolumeUsage
+from dfs.client.volumes.usage import VolumeUsage
 from dfs.errors import DiskFull, FsError
 from tests.unit.client.fake_capacity import Map, Nodes, cluster_of
 

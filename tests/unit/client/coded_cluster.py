@@ -6,8 +6,8 @@ from random import Random
 import trio
 
 from dfs.base.ids import Scheme, scheme_of
-from dfs.client.data import recopy as conversion
 from dfs.client.data.replication import set_copies
+from dfs.client.data.rewriting import recopy as conversion
 from dfs.client.fsck import fsck
 from dfs.client.paths import read_path, write_path
 from dfs.metadata.gc.cycle import GcCycle

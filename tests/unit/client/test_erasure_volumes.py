@@ -6,8 +6,8 @@ import trio
 from dfs.base import ids
 from dfs.base.ids import ROOT_INO, Scheme
 from dfs.client.backup.format import check_items
-from dfs.client.data import recopy as conversion
 from dfs.client.data.replication import read_copies
+from dfs.client.data.rewriting import recopy as conversion
 from dfs.client.history.purge import purge
 from dfs.client.paths import write_path
 from dfs.client.rollback import roll_back

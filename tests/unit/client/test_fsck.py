@@ -7,18 +7,19 @@ import pytest
 import trio
 
 from dfs.client import fsck as module
+from dfs.client.check.losses import chunk_uses, list_restore_points
 from dfs.client.fsck import fsck
 from dfs.client.history import tree_scan
 from dfs.client.history.tree_scan import TreeScan
-from dfs.client.losses import chunk_uses, list_restore_points
-from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.cluster.map import CHUNK
 from dfs.errors import Busy, Forbidden
 from dfs.system import scratch
-from dfs.volume import items, tree
-from dfs.volume.check import VolumeChecker
+from dfs.volume import items
+from dfs.volume.fsck.check import VolumeChecker
 from dfs.volume.items import DIR, REG, Inode
 from dfs.volume.overlay import Overlay
+from dfs.volume.trees import tree
 from tests.unit.client.history.support import past
 
 SALT = bytes(16)

@@ -11,9 +11,9 @@ from dfs.cli.common.invocation import echo_json
 from dfs.cli.display import json_array
 from dfs.cli.files.sync_report import SyncPrinter
 from dfs.client import paths
-from dfs.client.globs import glob_matches
 from dfs.client.posix.attributes import Attr
 from dfs.client.transfer import sync
+from dfs.client.transfer.globs import glob_matches
 from dfs.client.transfer.job import SyncJob, SyncOptions
 from dfs.client.transfer.local import LocalTree
 from dfs.client.transfer.tree import TreeEntry

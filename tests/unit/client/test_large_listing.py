@@ -2,7 +2,8 @@
 
 from random import Random
 
-from dfs.volume import items, tree
+from dfs.volume import items
+from dfs.volume.trees import tree
 from tests.unit.client.support import PARAMS, VOLUME, filesystem, new_leader
 
 

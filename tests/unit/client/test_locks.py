@@ -7,11 +7,11 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import LockSpec
-from dfs.client.session.local_locks import LocalLocks, PendingLockRequest
-from dfs.client.session.lock_client import LockMode
+from dfs.client.session.locking.local_locks import LocalLocks, PendingLockRequest
+from dfs.client.session.locking.lock_client import LockMode
 from dfs.errors import FsError
-from dfs.volume.lock_requests import DONE, FREE, QUEUED, TAKE, WAIT, make_request
-from dfs.volume.locks import EXCLUSIVE, LockTarget, RangeLock
+from dfs.volume.grants.lock_requests import DONE, FREE, QUEUED, TAKE, WAIT, make_request
+from dfs.volume.grants.locks import EXCLUSIVE, LockTarget, RangeLock
 from tests.unit.client.support import filesystem, new_leader
 
 
@@ -176,5 +176,5 @@ async def test_a_local_downgrade_admits_waiters_and_too_many_locks_are_refused(m
                 nursery.start_soon(lambda: fs.lock(two, LockSpec(2), shared=True))
                 await trio.sleep(1)
                 await fs.lock(one, LockSpec(1), shared=True)
-        monkeypatch.setattr("dfs.volume.locks.MAX_LOCKS", 2)
+        monkeypatch.setattr("dfs.volume.grants.locks.MAX_LOCKS", 2)
         await refused(errno.ENOLCK, fs.lock(two, LockSpec(3), shared=True))

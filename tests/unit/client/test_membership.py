@@ -8,7 +8,16 @@ from dfs.base import codec
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.kv_contexts import unseal
 from dfs.client.membership import STAGED, Membership
-from dfs.cluster.edits import Add, Drain, NewNode, Remove, Replace, SetWeight, Undrain, edit_fields
+from dfs.cluster.changes.edits import (
+    Add,
+    Drain,
+    NewNode,
+    Remove,
+    Replace,
+    SetWeight,
+    Undrain,
+    edit_fields,
+)
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import ConfigError, Corrupt, InvalidArgument, NoQuorum, StaleEpoch, Unreachable
 from tests.support.clusters.fakecluster import FakeCluster

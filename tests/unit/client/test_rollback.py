@@ -9,14 +9,14 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client import rollback
-from dfs.client.data.quota import read_limits, set_limits
+from dfs.client.data.quotas.quota import read_limits, set_limits
 from dfs.client.registry import open_registry
 from dfs.client.rollback import roll_back
-from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.session.session import open_session
 from dfs.client.snapshots import create_snapshot, delete_snapshot, list_snapshots
 from dfs.errors import Fenced, FsError, InUse, NotFound
-from dfs.metadata.leader.watch_service import PACE
+from dfs.metadata.leader.view.watch_service import PACE
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.unit.client.support import names
 from tests.unit.client.volume_files import read, write

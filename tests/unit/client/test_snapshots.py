@@ -9,7 +9,7 @@ import trio
 from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
 from dfs.client import snapshots, states
 from dfs.client.registry import open_registry
-from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.session.session import open_session
 from dfs.client.snapshots import (
     MAX_SNAPSHOTS,

@@ -8,7 +8,7 @@ import trio
 from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
 from dfs.client import states
 from dfs.client.registry import open_volume_by_name
-from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.session.session import open_session
 from dfs.client.states import State
 from dfs.errors import InvalidArgument, VolumeNotFound

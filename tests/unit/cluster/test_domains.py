@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from dfs.admin.members import new_node, place_by_host
-from dfs.admin.spec import read_spec
-from dfs.cluster.change_plan import plan
+from dfs.admin.membership.members import new_node, place_by_host
+from dfs.admin.membership.spec import read_spec
+from dfs.cluster.changes.change_plan import plan
+from dfs.cluster.changes.edits import Add, SetDomains, apply_edits, edit_fields, edit_from_fields
 from dfs.cluster.domains import avoidable_sharing, sharing_warning
-from dfs.cluster.edits import Add, SetDomains, apply_edits, edit_fields, edit_from_fields
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.errors import ConfigError
 from dfs.metadata.maps.steps import check_step

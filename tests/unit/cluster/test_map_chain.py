@@ -6,7 +6,16 @@ from random import Random
 import pytest
 
 from dfs.base.hashing import PARTITIONS
-from dfs.cluster.edits import Add, Drain, NewNode, Remove, Replace, SetWeight, Undrain, apply_edits
+from dfs.cluster.changes.edits import (
+    Add,
+    Drain,
+    NewNode,
+    Remove,
+    Replace,
+    SetWeight,
+    Undrain,
+    apply_edits,
+)
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.errors import ConfigError
 from dfs.testing.maps.joint_simulation import member

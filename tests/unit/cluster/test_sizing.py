@@ -4,8 +4,15 @@ from dataclasses import replace
 
 import pytest
 
-from dfs.admin.spec import local_nodes
-from dfs.cluster.edits import Add, NewNode, SetWeight, UnmeasuredNode, edit_fields, edit_from_fields
+from dfs.admin.membership.spec import local_nodes
+from dfs.cluster.changes.edits import (
+    Add,
+    NewNode,
+    SetWeight,
+    UnmeasuredNode,
+    edit_fields,
+    edit_from_fields,
+)
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.cluster.sizing import even_weights, weight_by_size
 

@@ -7,7 +7,7 @@ import trio
 
 from dfs.base.clock import SystemClock
 from dfs.base.hashing import digest
-from dfs.cluster.joint_quorum import MetadataProgress, bitmap, blockers_of
+from dfs.cluster.changes.joint_quorum import MetadataProgress, bitmap, blockers_of
 from dfs.cluster.map import METADATA
 from dfs.cluster.stand_ins import candidates, handoff_veto, holders_suffice
 from dfs.errors import StaleEpoch

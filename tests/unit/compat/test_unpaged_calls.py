@@ -4,21 +4,22 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
-from dfs.cli.lookup import expand_location
-
-from dfs.base.ids import with_copies
-from dfs.chunkserver import peers, records
 from dfs.chunkserver.index import ChunkEntry
 from dfs.chunkserver.ledger import SegmentLedger
 from dfs.chunkserver.recovery import StoreRecovery, recover
 from dfs.chunkserver.segmentfiles import SegmentFiles, create_segment
-from dfs.cli.common.location import VolumeLocation
+from dfs.cli.lookup import expand_location
 from dfs.client.geo.merge.bindings import BindingTable
 from dfs.client.geo.merge.receipts import new_receipts
 from dfs.client.geo.merge.records import CONFLICT_KEYS, ID_SIZE
 from dfs.client.geo.merge.settle import settle
 from dfs.client.geo.merge.state import SharedState
 from dfs.client.geo.trees import TreeReader
+from dfs.volume.nodecache import NodeCache
+
+from dfs.base.ids import with_copies
+from dfs.chunkserver import peers, records
+from dfs.cli.common.location import VolumeLocation
 from dfs.client.transfer.local import LocalTree
 from dfs.client.transfer.tree import listing_of
 from dfs.errors import NotFound
@@ -28,7 +29,6 @@ from dfs.metadata.gc.refcounts import RefCounts
 from dfs.s3.store.name_index import NameIndex
 from dfs.testing.gc.model_machines import SmallIndex
 from dfs.volume import items, tree
-from dfs.volume.nodecache import NodeCache
 from tests.unit.chunkserver.store_kit import environment
 
 SALT = bytes(16)

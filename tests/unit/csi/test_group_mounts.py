@@ -5,7 +5,7 @@ import pytest
 from dfs.csi import group_mounts
 from dfs.csi.requests import VolumeAccess
 from dfs.mountservice.client import MountRequest, MountStatus
-from dfs.system.mountinfo import KIND, MountEntry
+from dfs.system.vfs.mountinfo import KIND, MountEntry
 
 SOURCES = {"0:1": "/staged", "0:2": "/staged.fsgroup-7", "0:3": "/staged.fsgroup-none"}
 

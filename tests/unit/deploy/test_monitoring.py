@@ -9,8 +9,8 @@ import yaml
 from manual.pages import exists
 
 from dfs.daemon.metrics import MetricsPage, render
-from dfs.monitor.codes import CODES
 from dfs.monitor.exporter import measure_cluster
+from dfs.monitor.health.codes import CODES
 from dfs.monitor.report import Check, ClusterReport, Severity
 from tests.support.services.prometheusfiles import (
     GROUPS,

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from dfs.admin.spec import local_nodes
+from dfs.admin.membership.spec import local_nodes
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.diagnostics.benchmark import check_room
 from dfs.diagnostics.workloads import BenchSize, Measurement

@@ -10,7 +10,7 @@ import trio
 from dfs.base.buffers import PAGE, allocate_aligned
 from dfs.disk.real import RWF_DONTCACHE, RealDisk, disk_at, translate
 from dfs.errors import Busy, ConfigError, DiskFull, NotFound, StoreFailed
-from dfs.system.threads import ThreadPool
+from dfs.system.scheduling.threads import ThreadPool
 from dfs.testing.contracts.disk import DiskContract, FullDiskContract
 
 

@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from dfs.disk.real import STALL, RealDisk
-from dfs.system.run_delay import RunDelay
+from dfs.system.scheduling.run_delay import RunDelay
 
 pytestmark = pytest.mark.realtime
 

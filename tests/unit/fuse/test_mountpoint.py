@@ -12,7 +12,7 @@ import trio
 from dfs.errors import ConfigError
 from dfs.fuse import mountpoint
 from dfs.fuse.mountpoint import lock_mountpoint
-from dfs.system.mountinfo import MountEntry
+from dfs.system.vfs.mountinfo import MountEntry
 
 OURS = MountEntry("0:45", "/m", "fuse.dfs", "dfs:photos")
 

@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from dfs.admin.schemes import scheme_states
+from dfs.admin.storage.schemes import scheme_states
 from dfs.base.ids import Scheme
 from dfs.client.registry import CREATED
 from dfs.cluster.map import ClusterMap

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import trio
 from trio.testing import lockstep_stream_pair
 
-from dfs.admin.access_keys import AccessKeyStore
+from dfs.admin.access.access_keys import AccessKeyStore
 from dfs.auth.grants import Grants
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.keys.store import open_store

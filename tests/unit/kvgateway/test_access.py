@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 import trio
 
-from dfs.admin.access_keys import AccessKeyStore
+from dfs.admin.access.access_keys import AccessKeyStore
 from dfs.base.codec import pack
 from dfs.client.kv import partition_of_key
 from dfs.cluster.map import METADATA

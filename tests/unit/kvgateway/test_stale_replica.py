@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from dfs.admin.access_keys import AccessKeyStore
+from dfs.admin.access.access_keys import AccessKeyStore
+from dfs.admin.access.users import UserAdmin
 from dfs.admin.newest_records import NewestRecords
-from dfs.admin.users import UserAdmin
 from dfs.base.codec import pack
 from dfs.client.kv import KV, Entry
 from dfs.errors import DfsError

@@ -8,9 +8,10 @@ import pytest
 from dfs.base.ids import ROOT_INO
 from dfs.errors import Corrupt, StoreFailed
 from dfs.metadata.sums.table import SummedTree, SumsTable, opened_table
-from dfs.volume import extents, held, items, tree
+from dfs.volume import extents, held, items
 from dfs.volume.items import DIR, REG, Inode
-from dfs.volume.node import decode
+from dfs.volume.trees import tree
+from dfs.volume.trees.node import decode
 
 
 class Trees:

@@ -3,7 +3,7 @@
 import pytest
 
 from dfs.mountservice.holders import has_volume
-from dfs.system.mountinfo import KIND, MountEntry
+from dfs.system.vfs.mountinfo import KIND, MountEntry
 
 TARGET = "/var/lib/kubelet/plugins/csi/globalmount"
 BIND = "1f/volumes/kubernetes.io~csi/pv/mount"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.admin.mounts import start_mount
+from dfs.admin.mounting.mounts import start_mount
 from dfs.errors import DeadlineExceeded, DfsError
 from dfs.mountservice.mount_logs import MAX_READ, MountLogRelay, describe_log
 

@@ -10,7 +10,7 @@ from dfs.daemon import metrics_socket
 from dfs.daemon.metrics import MetricsPage, render
 from dfs.mountservice import metrics
 from dfs.mountservice.manager import MountCondition
-from dfs.system.unix_sockets import listen_in_place
+from dfs.system.network.unix_sockets import listen_in_place
 
 pytestmark = pytest.mark.realtime
 

@@ -2,7 +2,7 @@
 
 from dfs.mountservice import nesting
 from dfs.mountservice.nesting import NestedMount
-from dfs.system.mountinfo import KIND, MountEntry
+from dfs.system.vfs.mountinfo import KIND, MountEntry
 
 DISK = MountEntry("8:1", "/", "ext4", "/dev/sda1", 1, 1)
 DATA = MountEntry("0:50", "/data", KIND, "dfs:data", 10, 9)

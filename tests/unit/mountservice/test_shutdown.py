@@ -8,7 +8,7 @@ import trio
 from dfs.errors import DfsError, InUse
 from dfs.mountservice import machine
 from dfs.mountservice.service import _end_all
-from dfs.system.mountinfo import KIND
+from dfs.system.vfs.mountinfo import KIND
 
 
 async def test_a_failing_mount_does_not_cut_short_the_wait_for_another():

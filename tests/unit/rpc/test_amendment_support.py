@@ -2,8 +2,8 @@
 
 import pytest
 
-from dfs.cluster.amendments import ChangeMustWait
-from dfs.cluster.edits import Remove, SetWeight, apply_edits
+from dfs.cluster.changes.amendments import ChangeMustWait
+from dfs.cluster.changes.edits import Remove, SetWeight, apply_edits
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.rpc.amendment_support import require_amendments
 from tests.support.clusters.fakecluster import FakeCluster

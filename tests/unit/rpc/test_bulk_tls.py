@@ -18,7 +18,7 @@ from dfs.errors import DeadlineExceeded, Unreachable
 from dfs.rpc.bulk_tls import INLINE, BulkTlsChannel
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.tls import TlsChannel
-from dfs.system.poller import current_poller
+from dfs.system.scheduling.poller import current_poller
 from tests.support.waiting import wait_until_async
 from tests.unit.rpc.support import ID, serving
 

@@ -9,7 +9,7 @@ import trio
 from dfs.auth.authority import CertificateAuthority
 from dfs.base.clock import SystemClock
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.system.poller import current_poller
+from dfs.system.scheduling.poller import current_poller
 from dfs.testing.contracts.rpc import EndpointPair, RpcContract
 from dfs.testing.simulator.network import SimNetwork
 from tests.unit.rpc.support import make_credential

@@ -9,7 +9,7 @@ import trio
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from dfs.admin.invitations import Invitation
+from dfs.admin.access.invitations import Invitation
 from dfs.auth.credentials import NODE, PeerIdentity
 from dfs.auth.grants import Grants, merge_siblings
 from dfs.errors import ConfigError, Corrupt, DfsError, Forbidden

@@ -11,7 +11,7 @@ from dfs.gateway import connections, workers
 from dfs.gateway.workers import EXIT_TIMEOUT, HANG_TIMEOUT, WorkerGroup
 from dfs.s3 import http
 from dfs.s3.errors import S3Error
-from dfs.system.http_connection import HEAD_TIMEOUT, LINGER, STALL_TIMEOUT
+from dfs.system.network.http_connection import HEAD_TIMEOUT, LINGER, STALL_TIMEOUT
 
 GET = b"GET / HTTP/1.1\r\nHost: h\r\n\r\n"
 

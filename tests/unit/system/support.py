@@ -1,6 +1,6 @@
 """What the tests of the poller and of its users share."""
 
-from dfs.system.poller import current_poller
+from dfs.system.scheduling.poller import current_poller
 
 TIMEOUT = 20  # seconds after which a leader that has missed something is stopped
 

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from dfs.system.cgroup import MemoryCgroup, usable_cores
-from dfs.system.oom import GroupKillSwitch
+from dfs.system.memory.oom import GroupKillSwitch
 
 VERSIONS = {
     "cgroup": ("5:cpu:/x\n4:memory:{}\n0::/\n", "memory.limit_in_bytes", "9223372036854771712"),

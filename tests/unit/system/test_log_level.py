@@ -79,7 +79,7 @@ for job in (expiry_job.expire, recode_job.recode, geo_job.replicate, health_job.
         trio.run(job, b"not a cluster map", 1)
 for when, until in (("during", float("inf")), ("after", 1.0)):
     change_log_level(os.getpid(), "debug", until)
-    for name in ("dfs.client.geo", "dfs.rpc"):
+    for name in ("dfs.geo", "dfs.rpc"):
         for level in ("debug", "info"):
             getattr(logging.getLogger(name), level)(f"{when}:{name}:{level}")
 """
@@ -87,9 +87,9 @@ for when, until in (("during", float("inf")), ("after", 1.0)):
         [sys.executable, "-c", script], capture_output=True, text=True, check=True
     )
     assert [line.split()[-1] for line in done.stderr.splitlines()] == [
-        "during:dfs.client.geo:debug",
-        "during:dfs.client.geo:info",
+        "during:dfs.geo:debug",
+        "during:dfs.geo:info",
         "during:dfs.rpc:debug",
         "during:dfs.rpc:info",
-        "after:dfs.client.geo:info",
+        "after:dfs.geo:info",
     ]

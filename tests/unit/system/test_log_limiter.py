@@ -2,7 +2,7 @@
 
 import logging
 
-from dfs.client.data.loss_report import LossReport
+from dfs.client.data.writing.loss_report import LossReport
 from dfs.system.log_limiter import LINES, LogLimiter
 
 

@@ -7,8 +7,9 @@ import sys
 
 import pytest
 
-from dfs.system import progress, run_delay
+from dfs.system import progress
 from dfs.system.progress import MAX_STRETCH, ProgressDeadline, SoftTimeout
+from dfs.system.scheduling import run_delay
 
 PID = 7
 TICKS = os.sysconf("SC_CLK_TCK")

@@ -6,7 +6,7 @@ import textwrap
 
 import pytest
 
-from dfs.admin.invitations import Invitation
+from dfs.admin.access.invitations import Invitation
 from dfs.auth import authority
 from dfs.auth.authority import CertificateAuthority
 from dfs.client.connect import ClusterRef

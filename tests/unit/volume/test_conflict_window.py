@@ -4,11 +4,12 @@ import pytest
 
 from dfs.errors import Corrupt
 from dfs.volume import effects as fx
-from dfs.volume import items, tree
+from dfs.volume import items
 from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.effects import writes
-from dfs.volume.node import Missing
-from dfs.volume.nodecache import NodeCache
+from dfs.volume.trees import tree
+from dfs.volume.trees.node import Missing
+from dfs.volume.trees.nodecache import NodeCache
 
 A, B = items.entry_key(1, 10), items.entry_key(1, 20)
 DIR = items.group(1, items.ENTRY)

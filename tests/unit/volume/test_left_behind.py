@@ -4,9 +4,9 @@ from random import Random
 
 import pytest
 
-from dfs.volume import tree
-from dfs.volume.node import Missing
-from dfs.volume.nodecache import NodeCache
+from dfs.volume.trees import tree
+from dfs.volume.trees.node import Missing
+from dfs.volume.trees.nodecache import NodeCache
 from dfs.volume.view import View
 
 SALT = b"s" * 16

@@ -2,9 +2,9 @@
 
 import pytest
 
-from dfs.volume import tree
-from dfs.volume.node import Missing
-from dfs.volume.nodecache import NodeCache
+from dfs.volume.trees import tree
+from dfs.volume.trees.node import Missing
+from dfs.volume.trees.nodecache import NodeCache
 
 
 def get(cache, root, key):

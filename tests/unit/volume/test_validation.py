@@ -8,9 +8,9 @@ from dfs.base.codec import pack
 from dfs.errors import InvalidArgument
 from dfs.volume import effects as fx
 from dfs.volume import items
-from dfs.volume.checkpoint import build_checkpoint
 from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.items import Inode
+from dfs.volume.trees.checkpoint import build_checkpoint
 from dfs.volume.validation import MAX_EFFECTS, validate
 from tests.unit.volume.samples import CHUNK, INODE, SAMPLES
 

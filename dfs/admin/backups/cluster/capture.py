@@ -3,21 +3,21 @@
 from collections.abc import Callable, Sequence
 from dataclasses import astuple
 
-from dfs.admin.access_keys import AccessKeyStore
+from dfs.admin.access.access_keys import AccessKeyStore
+from dfs.admin.access.users import UserAdmin
 from dfs.admin.backups import documents
 from dfs.admin.backups.catalog import IncludedVolume
 from dfs.admin.backups.cluster import key_data, records
 from dfs.admin.backups.locking import locked
 from dfs.admin.backups.policies import POLICY, BackupPolicy, PolicyTable
 from dfs.admin.backups.restoring import SUFFIX
-from dfs.admin.users import UserAdmin
 from dfs.base.codec import pack
 from dfs.base.formatting import count
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.backup.increment import staging_name
 from dfs.client.kv import KV
-from dfs.client.links import COPY_OF
 from dfs.client.registry import CREATED, PENDING, RECEIVED, SEALED_KEY, Registry, VolumeInfo
+from dfs.client.volumes.links import COPY_OF
 from dfs.cluster import settings
 from dfs.volume.entries import FOREIGN
 from dfs.volume.parameters import KEYSPACE, SENT_PARAMS

@@ -46,8 +46,8 @@ from dfs.admin.backups.policies import BackupPolicy, RunRecord
 from dfs.admin.backups.rebuilding import replace_damaged_catalog
 from dfs.admin.backups.snapshots import PolicySnapshots, backup_name, delete_own_snapshots
 from dfs.base.formatting import count
-from dfs.client.agreed_time import cluster_now, date_now
 from dfs.client.backup.target import MakeChunks
+from dfs.client.cluster.agreed_time import cluster_now, date_now
 from dfs.client.registry import Registry
 from dfs.errors import DfsError
 

@@ -22,6 +22,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 
 from dfs.admin import restore_marks
+from dfs.admin.access.users import UserAdmin
 from dfs.admin.backups.age import AgeIdentities
 from dfs.admin.backups.catalog import IncludedVolume, StoredBackup
 from dfs.admin.backups.cluster import records
@@ -34,7 +35,6 @@ from dfs.admin.backups.contents import SILENT, ByteProgress
 from dfs.admin.backups.locking import locked
 from dfs.admin.backups.restoring import BackupDamaged, restore_chain
 from dfs.admin.backups.salvage.state import FileLoss
-from dfs.admin.users import UserAdmin
 from dfs.auth.grants import Grants
 from dfs.base.codec import pack, unpack
 from dfs.base.formatting import count

@@ -12,7 +12,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from dfs.admin import restore_marks
-from dfs.admin.access_keys import AccessKeyStore
+from dfs.admin.access.access_keys import AccessKeyStore
+from dfs.admin.access.users import UserAdmin
 from dfs.admin.backups import documents
 from dfs.admin.backups.age import AgeIdentities
 from dfs.admin.backups.catalog import UNKNOWN_ROOT, IncludedVolume, StoredBackup
@@ -33,21 +34,20 @@ from dfs.admin.backups.locking import locked
 from dfs.admin.backups.policies import POLICY, BackupPolicy, PolicyTable
 from dfs.admin.backups.rebuilding import identify, load_catalog
 from dfs.admin.backups.restoring import BackupDamaged, restore_chain
-from dfs.admin.users import UserAdmin
 from dfs.auth import access_keys, grants
 from dfs.base.codec import pack, unpack
 from dfs.base.formatting import count, local_time
 from dfs.base.hashing import digest
 from dfs.base.ids import CLUSTER_SPACE
-from dfs.client import links
-from dfs.client.agreed_time import cluster_now
 from dfs.client.backup.following import ReceiveRecord
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.backup.target import MakeChunks
+from dfs.client.cluster.agreed_time import cluster_now
 from dfs.client.keys.store import open_store
 from dfs.client.kv import KV
 from dfs.client.registry import Registry, VolumeInfo
 from dfs.client.states import CLUSTER_BACKUP
+from dfs.client.volumes import links
 from dfs.cluster import settings
 from dfs.errors import AlreadyExists, Corrupt, DfsError, Forbidden, WrongCluster
 from dfs.volume.lineage import VolumeLineage

@@ -19,16 +19,16 @@ from dfs.admin.backups.salvage.verdicts import (
 )
 from dfs.base.ids import ROOT_INO
 from dfs.client.backup.sending import chunk_of
-from dfs.client.settings import KINDS as SETTINGS
+from dfs.client.volumes.settings import KINDS as SETTINGS
 from dfs.system.scratch import Scratch, ScratchSet
 from dfs.volume import items
-from dfs.volume.check import LOST_FOUND, VolumeChecker
 from dfs.volume.effects import DELETE_RANGE, PUT
-from dfs.volume.inode_names import InodeNames, Link
+from dfs.volume.fsck.check import LOST_FOUND, VolumeChecker
+from dfs.volume.fsck.inode_names import InodeNames, Link
+from dfs.volume.fsck.repair import ExcerptRepair
+from dfs.volume.fsck.salvage import PASSES
 from dfs.volume.overlay import Item
-from dfs.volume.repair import ExcerptRepair
-from dfs.volume.salvage import PASSES
-from dfs.volume.treeedit import TreeWriter
+from dfs.volume.trees.treeedit import TreeWriter
 
 _NO_FILES = (items.ADMIN_INO, items.REGISTRY_INO)
 _UNLINKED = (Verdict.DELETED, Verdict.MISSING, Verdict.DAMAGED)

@@ -16,8 +16,8 @@ from dfs.admin.backups.salvage.permissions import LastPermissions, is_acl
 from dfs.admin.backups.salvage.reading import ChainRemains, LostKeys
 from dfs.client.backup.sending import chunk_of
 from dfs.volume import items
+from dfs.volume.fsck.repair import XATTRS
 from dfs.volume.items import DIR, LNK, REG, Inode
-from dfs.volume.repair import XATTRS
 
 
 class Verdict(Enum):

@@ -34,8 +34,8 @@ from dfs.client.session.session import Session
 from dfs.errors import Corrupt, DfsError
 from dfs.system.scratch import Scratch, ScratchSet
 from dfs.volume.effects import PUT, Effect
+from dfs.volume.fsck.salvage import LOST_CHUNK
 from dfs.volume.overlay import Item
-from dfs.volume.salvage import LOST_CHUNK
 from dfs.volume.view import Txn
 
 T = TypeVar("T")

@@ -6,12 +6,12 @@ from typing import Any
 import trio
 
 from dfs.base.clock import Clock
-from dfs.client.session.lease_planner import FOREIGN
+from dfs.client.session.leases.lease_planner import FOREIGN
 from dfs.cluster.map import METADATA
 from dfs.testing.client.mounts.history import CallKind
 from dfs.testing.client.mounts.machines import ClientMachine, MountsStage
 from dfs.testing.client.mounts.processes import Activity
-from dfs.testing.kv.pausing_network import PausingNetwork
+from dfs.testing.kv.calls.pausing_network import PausingNetwork
 from dfs.testing.simulator.network import SimEndpoint
 
 # All times are virtual seconds. The leader revokes the leases of a client that is away for 15 s.

@@ -6,12 +6,12 @@ from enum import Enum
 from random import Random
 from unittest import mock
 
-from dfs.client.session.intents import IntentSender
-from dfs.client.session.lease_holder import LeaseHolder
-from dfs.client.session.lease_planner import Wish
-from dfs.client.session.omissions import Omissions
-from dfs.client.session.subtree_leases import WHOLE_VOLUME, SubtreeLeases
-from dfs.metadata.leader import lock_service
+from dfs.client.session.commit.intents import IntentSender
+from dfs.client.session.leases.lease_holder import LeaseHolder
+from dfs.client.session.leases.lease_planner import Wish
+from dfs.client.session.leases.subtree_leases import WHOLE_VOLUME, SubtreeLeases
+from dfs.client.session.view.omissions import Omissions
+from dfs.metadata.leader.locking import lock_service
 
 
 class Mechanism(Enum):

@@ -8,18 +8,18 @@ from unittest import mock
 
 import trio
 
-from dfs.client.data.change_queue import ChangeQueues
-from dfs.client.data.commits import FileCommitter
-from dfs.client.data.earlier_writes import EarlierWrites
 from dfs.client.data.filelocks import FileLocks
 from dfs.client.data.handles import HandleTable
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.reader import FileReader
 from dfs.client.data.tasks import WaitingCaller, Work
 from dfs.client.data.truncation import Truncator
-from dfs.client.data.write_errors import WriteErrors
+from dfs.client.data.writing.change_queue import ChangeQueues
+from dfs.client.data.writing.commits import FileCommitter
+from dfs.client.data.writing.earlier_writes import EarlierWrites
+from dfs.client.data.writing.write_errors import WriteErrors
 from dfs.client.reintegration.reintegrator import Reintegration
-from dfs.client.session.lock_client import LockClient
+from dfs.client.session.locking.lock_client import LockClient
 from dfs.client.session.session import Session
 from dfs.metadata.leader import service
 from dfs.volume.localtxn import LocalTxn

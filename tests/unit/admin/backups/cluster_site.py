@@ -10,7 +10,8 @@ import pyrage
 import pytest
 import trio
 
-from dfs.admin.access_keys import AccessKeyStore
+from dfs.admin.access.access_keys import AccessKeyStore
+from dfs.admin.access.users import UserAdmin
 from dfs.admin.backups.age import AgeIdentities
 from dfs.admin.backups.catalog import read_catalog
 from dfs.admin.backups.cluster import records
@@ -22,7 +23,6 @@ from dfs.admin.backups.cluster.inspection import (
 from dfs.admin.backups.cluster.restoring import ClusterRestore
 from dfs.admin.backups.policies import BackupPolicy, PolicyTable
 from dfs.admin.backups.runner import BackupRunner
-from dfs.admin.users import UserAdmin
 from dfs.auth.grants import Grants
 from dfs.base.ids import CLUSTER_SPACE, ROOT_INO
 from dfs.client.kv import KV

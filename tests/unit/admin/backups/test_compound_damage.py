@@ -10,10 +10,10 @@ from dfs.admin.backups.inspection import check_backups
 from dfs.admin.backups.restoring import BackupDamaged
 from dfs.client import encryption
 from dfs.client.session.session import open_session
-from dfs.client.settings import VolumeSettings, read_settings
 from dfs.client.snapshots import mark_now
+from dfs.client.volumes.settings import VolumeSettings, read_settings
 from dfs.errors import StoreFailed
-from dfs.volume.node import decode
+from dfs.volume.trees.node import decode
 from tests.support.clusters.decay import rot
 from tests.unit.admin.backups.backup_site import NO_KEYS, make_site
 from tests.unit.admin.backups.salvaging import (

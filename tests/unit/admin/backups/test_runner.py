@@ -11,7 +11,6 @@ from dfs.admin.backups.inspection import BackupVerdict
 from dfs.admin.backups.policies import PolicyTable, RunRecord
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.backup import parts, sending
-from dfs.client.geo.staleness import StaleCopy
 from dfs.client.kv import KV
 from dfs.client.rollback import roll_back
 from dfs.client.snapshots import create_snapshot, delete_snapshot
@@ -25,6 +24,7 @@ from dfs.errors import (
     StoreFailed,
     WrongCluster,
 )
+from dfs.geo.staleness import StaleCopy
 from dfs.testing.clusters.chunk_cluster import inline
 from dfs.testing.simulator.object_store import MemoryStore
 from tests.unit.admin.backups.backup_site import make_site

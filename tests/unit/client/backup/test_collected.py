@@ -14,7 +14,7 @@ from dfs.client.backup import sending
 from dfs.client.backup.format import Cut
 from dfs.client.backup.source import source
 from dfs.client.fsck import fsck
-from dfs.client.session.fixed import FixedSession
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.snapshots import create_snapshot, delete_snapshot, list_snapshots
 from dfs.errors import DfsError, FsError
 from dfs.metadata.gc.cycle import GcCycle

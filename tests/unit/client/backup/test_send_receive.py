@@ -15,7 +15,7 @@ from dfs.client.backup.target import token
 from dfs.client.fsck import fsck
 from dfs.client.paths import list_directory, resolve
 from dfs.client.registry import open_volume_by_name
-from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.snapshots import create_snapshot, find_snapshot, list_snapshots
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import (
@@ -27,7 +27,7 @@ from dfs.errors import (
     NotFound,
     VolumeNotFound,
 )
-from dfs.metadata.leader.foreign import UnusedSessionIds
+from dfs.metadata.leader.clients.foreign import UnusedSessionIds
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import entries, items
 from dfs.volume.entries import FOREIGN, TIMELINE

@@ -13,8 +13,8 @@ from dfs.base.clock import SystemClock
 from dfs.base.hashing import partition_of
 from dfs.base.ids import Scheme, fragment_id
 from dfs.chunks import format as chunks
-from dfs.chunkserver.segments import ChunkStoreOptions
 from dfs.chunkserver.service import ChunkNode
+from dfs.chunkserver.store.segments import ChunkStoreOptions
 from dfs.client.chunks import short_circuit
 from dfs.client.chunks.client import ChunkClient
 from dfs.cluster.map import CHUNK, ClusterMap, ClusterNode, ReplicationParams

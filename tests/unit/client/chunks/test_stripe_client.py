@@ -18,9 +18,9 @@ from dfs.client.chunks.renewal import renew_chunks
 from dfs.client.chunks.replica_check import check_replicas, find_missing, wait_repaired
 from dfs.client.chunks.store import PreparedChunk
 from dfs.client.chunks.stripe_quorum import StripeQuorum
-from dfs.client.geo.storage import FreshChunks
 from dfs.cluster.chunk_replicas import old_replicas_of, replicas_of
 from dfs.errors import Corrupt, DiskFull, InvalidArgument, NoQuorum, NotFound, Outdated
+from dfs.geo.storage import FreshChunks
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.chunks.stripe_cluster import stripe_cluster
 from dfs.testing.clusters.chunk_cluster import SALT, cluster_map, inline

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from dfs.client.data.filelocks import LockSpec
-from dfs.client.data.writebuffer import WINDOW
+from dfs.client.data.writing.writebuffer import WINDOW
 from dfs.errors import FsError
 from tests.unit.client.support import filesystem, new_leader, read_file, write_file
 

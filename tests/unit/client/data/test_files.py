@@ -6,7 +6,9 @@ import random
 import pytest
 import trio
 
-from dfs.client.data import compaction, contents, writeback
+from dfs.client.data import contents
+from dfs.client.data.rewriting import compaction
+from dfs.client.data.writing import writeback
 from dfs.client.posix.attributes import get_inode
 from dfs.errors import FsError
 from dfs.volume import extents, items
@@ -706,7 +708,7 @@ async def test_a_file_that_is_written_over_and_over_does_not_fill_the_memory():
 
 async def test_an_error_of_one_file_is_not_reported_to_the_writer_of_another(monkeypatch):
     for module in ("dirty", "writeback"):
-        monkeypatch.setattr(f"dfs.client.data.{module}.MAX_DIRTY", 100_000)
+        monkeypatch.setattr(f"dfs.client.data.writing.{module}.MAX_DIRTY", 100_000)
     leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         stale = await write_file(a, 1, b"gone", b"0")

@@ -14,7 +14,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.capacity import stalled_by_disks
 from dfs.client.lifetime import open_filesystem
 from dfs.client.registry import make_root
-from dfs.client.session import committer, stall
+from dfs.client.session.commit import committer, stall
 from dfs.client.session.session import DEADLINE, Session
 from dfs.errors import FsError
 from tests.support.plugins.pinned import violates

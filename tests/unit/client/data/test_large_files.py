@@ -12,9 +12,10 @@ from dfs.client.data import contents
 from dfs.client.locations import first_chunks
 from dfs.client.transfer.remote import _Content
 from dfs.errors import FsError
-from dfs.metadata.leader.checkpoint import build_tree
-from dfs.volume import entries, extents, items, tree
+from dfs.metadata.leader.checkpoints.checkpoint import build_tree
+from dfs.volume import entries, extents, items
 from dfs.volume.items import MAX_EXTENT
+from dfs.volume.trees import tree
 from dfs.volume.view import NodeCache, View
 from tests.unit.client.support import PARAMS, VOLUME, filesystem, new_leader
 

@@ -12,8 +12,8 @@ import pytest
 import trio
 
 from dfs.client.data import contents
-from dfs.client.session import write_lease
-from dfs.metadata.leader import requests
+from dfs.client.session.commit import write_lease
+from dfs.metadata.leader.commit import requests
 from dfs.volume import commitsize, extents, items
 from dfs.volume.commitsize import TooLarge
 from tests.unit.client.support import filesystem, new_leader, read_file, write_file

@@ -5,8 +5,9 @@ from random import Random
 import pytest
 import trio
 
-from dfs.client.data import compaction, reader
+from dfs.client.data import reader
 from dfs.client.data.contents import scan_extents
+from dfs.client.data.rewriting import compaction
 from dfs.testing.client.fake_chunks import FakeChunks
 from dfs.volume import extents
 from dfs.volume.items import MAX_EXTENT

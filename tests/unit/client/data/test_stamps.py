@@ -10,7 +10,7 @@ import trio
 from dfs.client.chunks import client as chunkio
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.dedup import DedupChunkClient
-from dfs.client.data import commits, uploads
+from dfs.client.data.writing import commits, uploads
 from dfs.client.filesystem import FileSystem
 from dfs.client.registry import make_root
 from dfs.client.session.session import Session

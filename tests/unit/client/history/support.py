@@ -11,8 +11,8 @@ from dfs.client import opening, states
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.history.restore_points import current_state
 from dfs.client.registry import create_volume, open_volume_by_name
-from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import open_session
+from dfs.client.session.view.fixed import FixedSession
 from dfs.client.states import State
 from dfs.testing.clusters.chunk_cluster import inline
 from dfs.testing.clusters.whole_cluster import make_whole_cluster

@@ -7,10 +7,10 @@ from random import Random
 import pytest
 import trio
 
+from dfs.client.check.losses import find_damage, lost_files
 from dfs.client.diagnosis import silent_volume
 from dfs.client.fsck import fsck
 from dfs.client.history.timespec import utc_name
-from dfs.client.losses import find_damage, lost_files
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import delete_snapshot
 from dfs.cluster.map import CHUNK

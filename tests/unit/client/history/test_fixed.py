@@ -4,7 +4,7 @@ import errno
 
 import pytest
 
-from dfs.client.data.quota import read_usage
+from dfs.client.data.quotas.quota import read_usage
 from dfs.client.history.restore_points import reference
 from dfs.errors import FsError, NotFound
 from tests.unit.client.history.support import past

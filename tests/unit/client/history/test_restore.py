@@ -6,12 +6,12 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.quota import set_limits
+from dfs.client.data.quotas.quota import set_limits
 from dfs.client.history import restore as module
 from dfs.client.history.restore import Restore, RestoreProgress
 from dfs.client.history.restore_points import reference
 from dfs.client.posix import acl
-from dfs.client.quota_settings import set_quota
+from dfs.client.volumes.quota_settings import set_quota
 from dfs.errors import AlreadyExists, FsError, InvalidArgument, NoQuorum
 from dfs.volume import commitsize, items
 from dfs.volume.items import DIR

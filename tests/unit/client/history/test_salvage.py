@@ -8,22 +8,23 @@ from unittest.mock import AsyncMock
 import pytest
 
 from dfs.base.formatting import local_time
+from dfs.client.check.losses import lost_files
 from dfs.client.data.contents import scan_extents
 from dfs.client.fsck import fsck
 from dfs.client.history import salvage
 from dfs.client.history.restore_points import current_state, read_restore_points
 from dfs.client.history.versions import history_of
-from dfs.client.losses import lost_files
 from dfs.client.registry import open_registry, open_volume_by_name
-from dfs.client.session.backlog import read_backlog
+from dfs.client.session.view.backlog import read_backlog
 from dfs.client.snapshots import list_snapshots
 from dfs.cluster.map import METADATA
 from dfs.errors import Corrupt, DfsError, FsError, InUse
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
-from dfs.volume import extents, items, tree
+from dfs.volume import extents, items
 from dfs.volume.effects import DELETE_RANGE
-from dfs.volume.nodecache import NodeCache
+from dfs.volume.trees import tree
+from dfs.volume.trees.nodecache import NodeCache
 from tests.support.plugins.tiers import tiered
 from tests.unit.client.history.support import past
 
@@ -491,7 +492,7 @@ async def number_at(v, path, place):
 
 async def test_a_lost_range_that_is_too_long_to_mark_splits_the_file(monkeypatch):
     monkeypatch.setattr(salvage, "read_backlog", short_backlog)
-    monkeypatch.setattr("dfs.volume.salvage.MARKED", 2 * items.MAX_EXTENT)
+    monkeypatch.setattr("dfs.volume.fsck.salvage.MARKED", 2 * items.MAX_EXTENT)
     async with past() as p:
         lost = await lose_the_middle_of_a_file(p)
         planned = (await fsck(p.cluster, "v")).planned

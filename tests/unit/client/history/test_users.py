@@ -9,13 +9,13 @@ import trio
 
 from dfs.auth.grants import Grants
 from dfs.base.ids import SYSTEM_VOLUME
-from dfs.client import pins, states
-from dfs.client.history import pool
+from dfs.client import states
+from dfs.client.history import pins, pool
 from dfs.client.history.browsing import BrowsingFileSystem
 from dfs.client.opening import find_history, find_volume, open_volume
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import delete_snapshot, list_snapshots
-from dfs.client.user_access import granted_history, request_pin
+from dfs.client.volumes.user_access import granted_history, request_pin
 from dfs.cluster.map import METADATA
 from dfs.dashboard.files import BrowsedVolume
 from dfs.dashboard.logins import DashboardUser

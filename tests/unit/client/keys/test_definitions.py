@@ -12,7 +12,7 @@ from dfs.client.registry import list_volumes
 from dfs.cluster.keyspaces import ACTIVE, DROPPING
 from dfs.cluster.map import METADATA
 from dfs.errors import AlreadyExists, Busy, InvalidArgument, NoQuorum, NotFound, WrongKeyspace
-from dfs.metadata.kv.keeper import FILE
+from dfs.metadata.kv.keyspaces.keeper import FILE
 from dfs.testing.simulator.disk import SimDisk
 from tests.unit.client.keys.world import running, stored
 

@@ -11,8 +11,9 @@ from dfs.client.kv import partition_of_key
 from dfs.cluster.keyspaces import ACTIVE, LEVELS, Keyspace, KeyspaceCatalog
 from dfs.cluster.map import METADATA
 from dfs.errors import ConfigError, InvalidArgument, NoQuorum, QuotaExceeded, WrongKeyspace
-from dfs.metadata.kv import ranges, versions
+from dfs.metadata.kv import versions
 from dfs.metadata.kv.format_switch import RECEIPTS
+from dfs.metadata.kv.keyspaces import ranges
 from dfs.metadata.kv.replica import MERGE
 from dfs.metadata.kv.routing import row_in
 from dfs.metadata.store.engine import Store

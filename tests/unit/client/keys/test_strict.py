@@ -6,8 +6,7 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.clients import evict_client, list_clients
-from dfs.client.geo.linking import become_site
+from dfs.client.check.clients import evict_client, list_clients
 from dfs.client.keys.definitions import KeyspaceAdmin
 from dfs.client.keys.store import open_store
 from dfs.client.keys.strict import KeyRecord
@@ -23,6 +22,7 @@ from dfs.errors import (
     NoQuorum,
     VolumeDeleted,
 )
+from dfs.geo.linking import become_site
 from tests.unit.client.keys.world import running
 
 full = pytest.mark.full

@@ -13,7 +13,7 @@ from dfs.cluster.keyspaces import MAX_MEMBERS, MAX_SUFFIX, TYPES
 from dfs.cluster.map import METADATA
 from dfs.errors import DiskFull, InvalidArgument, NoQuorum, QuotaExceeded
 from dfs.metadata.kv import routing, versions
-from dfs.metadata.kv.keeper import KeyspaceKeeper
+from dfs.metadata.kv.keyspaces.keeper import KeyspaceKeeper
 from dfs.metadata.sync.tombstones import GRACE
 from tests.unit.client.keys.world import running, stored
 

@@ -7,7 +7,7 @@ import trio
 
 from dfs.client.keys.store import open_store
 from dfs.cluster.map import METADATA
-from dfs.metadata.kv.ledger import SPACE
+from dfs.metadata.kv.keyspaces.ledger import SPACE
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 
 

@@ -19,7 +19,7 @@ from dfs.errors import FsError
 from dfs.fuse.ending import commit_last_writes
 from dfs.system.progress import ProgressDeadline
 from dfs.volume import entries, extents, items
-from dfs.volume.check import check
+from dfs.volume.fsck.check import check
 from tests.property.fileoracle import Disk
 from tests.unit.client.session.lease_holders import delegating, holder
 from tests.unit.client.support import (

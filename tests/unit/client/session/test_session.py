@@ -7,9 +7,9 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.session.committer import Committer
-from dfs.client.session.freshness import FRESH_SECONDS
+from dfs.client.session.commit.committer import Committer
 from dfs.client.session.session import open_session
+from dfs.client.session.view.freshness import FRESH_SECONDS
 from dfs.errors import FsError, NotFound
 from dfs.volume import items
 from tests.support.plugins.pinned import violates

@@ -5,8 +5,8 @@ import errno
 import pytest
 import trio
 
-from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.session import open_session
+from dfs.client.session.view.freshness import FRESH_SECONDS
 from dfs.errors import FsError
 from tests.unit.client.session.size_counter import increment, size_of
 from tests.unit.client.support import VOLUME, filesystem, new_leader

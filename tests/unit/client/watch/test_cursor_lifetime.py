@@ -5,15 +5,16 @@ import trio
 
 from dfs.base.disk_limits import DiskLevel, DiskWatch
 from dfs.client.opening import find_volume
-from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.watch import journal, stream
 from dfs.cluster.map import METADATA
 from dfs.errors import NoQuorum
 from dfs.metadata.gc import cycle
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.metadata.journal import schedule
-from dfs.metadata.leader import tail, trimming
+from dfs.metadata.leader.checkpoints import trimming
 from dfs.metadata.leader.core import LeaderCore
+from dfs.metadata.leader.view import tail
 from tests.unit.client.history.support import past
 from tests.unit.client.watch.support import Replica, summary, take, watching
 

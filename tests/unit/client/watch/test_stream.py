@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from dfs.auth.grants import Grants
+from dfs.client.cluster.locality import machine_name
 from dfs.client.lifetime import open_filesystem
-from dfs.client.locality import machine_name
 from dfs.client.opening import find_volume
 from dfs.client.registry import delete_volume
 from dfs.client.volume import Volume

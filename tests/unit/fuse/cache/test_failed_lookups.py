@@ -14,7 +14,7 @@ from dfs.fuse.cache.failed_lookups import DEFERRAL
 from dfs.fuse.callers import Requester
 from dfs.fuse.protocol import Opcode
 from dfs.fuse.survive.replay import RequestOutcome, replay_request
-from dfs.volume.tree import Missing
+from dfs.volume.trees.tree import Missing
 from tests.unit.client.support import filesystem, new_leader, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 

@@ -11,7 +11,8 @@ import pyfuse3
 import pytest
 import trio
 
-from dfs.fuse.cache import pins, stale_sizes
+from dfs.fuse.cache import pins
+from dfs.fuse.cache.pages import stale_sizes
 from dfs.volume import items
 from tests.unit.client.support import filesystem, new_leader, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers

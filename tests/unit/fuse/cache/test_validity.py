@@ -9,7 +9,7 @@ import trio
 import trio.lowlevel
 
 from dfs.base.ids import HISTORY_INO, ROOT_INO
-from dfs.client.session.write_lease import LEASE_SECONDS
+from dfs.client.session.commit.write_lease import LEASE_SECONDS
 from dfs.fuse.cache import validity
 from dfs.fuse.cache.validity import SHORT, CacheValidity, ListingCache
 from tests.support.waiting import wait_until_async

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from dfs.client.data.writeback import MAX_AGE
-from dfs.client.session.write_lease import LINGER
+from dfs.client.data.writing.writeback import MAX_AGE
+from dfs.client.session.commit.write_lease import LINGER
 from tests.unit.client.support import filesystem, new_leader, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 

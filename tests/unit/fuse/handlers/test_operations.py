@@ -29,7 +29,7 @@ from dfs.fuse.kernel.requests import _Fields
 from dfs.fuse.mount import MountOptions
 from dfs.fuse.mountpoint import check_mountpoint
 from dfs.fuse.program import ReadyNotifier, main
-from dfs.system.fuse_support import check_system
+from dfs.system.vfs.fuse_support import check_system
 from tests.unit.client.support import filesystem, new_leader, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 

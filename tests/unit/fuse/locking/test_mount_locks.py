@@ -11,7 +11,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import LockSpec
 from dfs.errors import FsError
 from dfs.fuse.cache.inodes import InodeTable
-from dfs.fuse.cache.stale_sizes import StaleSizes
+from dfs.fuse.cache.pages.stale_sizes import StaleSizes
 from dfs.fuse.locking.barrier import LockBarrier
 from dfs.fuse.locking.mount_locks import KernelLock, MountLocks
 from dfs.volume import items

@@ -5,10 +5,10 @@ from random import Random
 
 import pytest
 
-from dfs.admin.memory_ledger import MemoryLedger, cache_budget, max_volumes
 from dfs.errors import ConfigError
 from dfs.fuse.memory import share
 from dfs.fuse.memory.share import FLOOR, FREE, PEAK_TICKS, MemoryPool, MemoryShare
+from dfs.mounts.memory_ledger import MemoryLedger, cache_budget, max_volumes
 from dfs.system.cgroup import MemoryCgroup
 
 MIB = 1 << 20

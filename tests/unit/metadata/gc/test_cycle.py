@@ -19,13 +19,13 @@ from dfs.client.registry import (
     open_registry,
     open_volume_by_name,
 )
-from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.requests.checkpoints import force_checkpoint
+from dfs.client.session.requests.volume_deletion import mark_volume_deleted
 from dfs.client.session.session import open_session
-from dfs.client.session.volume_deletion import mark_volume_deleted
 from dfs.client.snapshots import clone_volume, create_snapshot
 from dfs.client.states import State
+from dfs.cluster.changes.mark_out import with_out
 from dfs.cluster.map import ClusterMap
-from dfs.cluster.mark_out import with_out
 from dfs.metadata.gc import cycle as round_module
 from dfs.metadata.gc.early_expiry import DiskShortage
 from dfs.metadata.gc.history import inherit_writers
@@ -34,7 +34,7 @@ from dfs.testing.clusters.chunk_cluster import inline
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import entries
 from dfs.volume.items import REG
-from dfs.volume.nodecache import NodeCache
+from dfs.volume.trees.nodecache import NodeCache
 from tests.unit.metadata.gc.gc_cluster import SIZE, GcCluster, gc_cluster
 
 

@@ -5,11 +5,11 @@ import contextlib
 import pytest
 import trio
 
-from dfs.client import agreed_time
-from dfs.client.agreed_time import AgreedTime, MedianOffsets, cluster_now
+from dfs.client.cluster import agreed_time
+from dfs.client.cluster.agreed_time import AgreedTime, MedianOffsets, cluster_now
+from dfs.client.history.pins import pin
 from dfs.client.history.restore_points import RestorePoints, reference
 from dfs.client.opening import find_history, find_volume
-from dfs.client.pins import pin
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import create_snapshot, list_snapshots
 from dfs.client.states import State

@@ -8,9 +8,9 @@ import pytest
 
 from dfs.base.ids import ROOT_INO
 from dfs.client import states
-from dfs.client.reconfigure import change_volume
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import create_snapshot
+from dfs.client.volumes.reconfigure import change_volume
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.metadata.gc.early_expiry import DiskShortage
 from dfs.metadata.gc.history_space import spare

@@ -8,7 +8,7 @@ import trio
 
 from dfs.auth.grants import PREFIX, Grants
 from dfs.base.ids import CLUSTER_SPACE, ROOT_INO, with_copies
-from dfs.client.data.quota import Quota, read_usage, set_limits
+from dfs.client.data.quotas.quota import Quota, read_usage, set_limits
 from dfs.client.fsck import fsck
 from dfs.client.kv import KV
 from dfs.client.lifetime import open_filesystem

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dfs.client import states
-from dfs.client.pins import pin
+from dfs.client.history.pins import pin
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import create_snapshot, list_snapshots
 from dfs.metadata.gc import retentionclock

@@ -12,8 +12,9 @@ from dfs.metadata.gc import budget, counting, cycle, quotas, sizes
 from dfs.metadata.gc.budget import PhaseBudget
 from dfs.metadata.gc.counting import RootCounter, references
 from dfs.metadata.gc.refcounts import CHUNK, COUNT, NODE, Garbage, RefCounts, Reference, opened
-from dfs.volume import items, tree
-from dfs.volume.node import decode
+from dfs.volume import items
+from dfs.volume.trees import tree
+from dfs.volume.trees.node import decode
 from tests.unit.metadata.gc.gc_cluster import gc_cluster
 
 SALT = bytes(16)

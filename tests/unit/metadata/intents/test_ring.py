@@ -12,7 +12,7 @@ from dfs.disk.real import RealDisk
 from dfs.errors import Busy, DiskFull, StoreFailed
 from dfs.metadata.intents import format as frames
 from dfs.metadata.intents.ring import MADE, RING, IntentRing
-from dfs.metadata.leader.replay import Intent
+from dfs.metadata.leader.commit.replay import Intent
 from dfs.rpc.mapkeeper import await_reply
 from dfs.testing.simulator.disk import SimDisk
 

@@ -13,14 +13,14 @@ from dfs.base.codec import pack
 from dfs.base.gc_epochs import gc_epoch_of
 from dfs.base.ids import ROOT_INO
 from dfs.client.registry import open_volume_by_name
+from dfs.client.session.commit.write_lease import LINGER
 from dfs.client.session.session import open_session
-from dfs.client.session.write_lease import LINGER
 from dfs.cluster.map import METADATA
 from dfs.errors import Busy, DfsError, DiskFull, Forbidden, FsError, InvalidArgument, UnknownMethod
 from dfs.metadata.intents.ring import RING, IntentRing
 from dfs.metadata.intents.witness import Witness
-from dfs.metadata.leader.generations import IntentGenerations
-from dfs.metadata.leader.replay import Intent, group_into_commits, missing_intents
+from dfs.metadata.leader.commit.generations import IntentGenerations
+from dfs.metadata.leader.commit.replay import Intent, group_into_commits, missing_intents
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import entries, items
 from dfs.volume.effects import PUT

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from dfs.base.hashing import PARTITIONS
-from dfs.cluster.edits import Drain, Remove, SetDomains, apply_edits
+from dfs.cluster.changes.edits import Drain, Remove, SetDomains, apply_edits
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.metadata.kv.zone_moves import UnsettledZones, ZoneMove, mask_of
 from tests.support.clusters.smallkv import member

@@ -2,8 +2,8 @@
 
 from typing import NamedTuple
 
+from dfs.metadata.leader.commit.requests import Commit, Open
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.requests import Commit, Open
 from dfs.volume import entries
 from tests.support.protocol.vol import Outcome
 

@@ -2,8 +2,8 @@
 
 from typing import NamedTuple
 
+from dfs.metadata.leader.commit.requests import Open
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.requests import Open
 from tests.unit.metadata.leader.core_journal import GENESIS, commit, named_answer
 
 

@@ -7,8 +7,8 @@ import pytest
 
 from dfs.errors import Busy, Corrupt, Fenced, InvalidArgument, RemoteProtocolError
 from dfs.metadata.leader import control, core
+from dfs.metadata.leader.commit.requests import Checkpoint, Close, Open
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.requests import Checkpoint, Close, Open
 from dfs.volume import entries
 from dfs.volume.effects import ADD, DELETE_RANGE, LAST, SET
 from dfs.volume.items import (

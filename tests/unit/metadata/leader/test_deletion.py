@@ -4,9 +4,10 @@ import pytest
 import trio
 
 from dfs.errors import Fenced, InUse, InvalidArgument, VolumeDeleted
-from dfs.metadata.leader import service, write_lease
-from dfs.metadata.leader.exclusion import Excluded
-from dfs.metadata.leader.requests import Checkpoint, Close, Delete, GrantLease, Open
+from dfs.metadata.leader import service
+from dfs.metadata.leader.clients.exclusion import Excluded
+from dfs.metadata.leader.commit.requests import Checkpoint, Close, Delete, GrantLease, Open
+from dfs.metadata.leader.leases import write_lease
 from tests.support.protocol import vol
 from tests.support.protocol.changes import put, txn
 from tests.support.protocol.vol import VOLUME

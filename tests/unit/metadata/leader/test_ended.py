@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from dfs.errors import Fenced, VolumeDeleted
-from dfs.metadata.leader.requests import Delete
+from dfs.metadata.leader.commit.requests import Delete
 from tests.support.protocol import vol
 from tests.support.protocol.changes import put, txn
 from tests.support.protocol.vol import VOLUME

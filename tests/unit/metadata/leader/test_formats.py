@@ -7,10 +7,10 @@ import pytest
 from dfs.base.codec import unpack
 from dfs.errors import Corrupt
 from dfs.metadata.leader.sessions import ControlState, SessionRecord
-from dfs.metadata.leader.tail import kind_of
+from dfs.metadata.leader.view.tail import kind_of
 from dfs.volume import entries
 from dfs.volume.effects import ADD, DELETE, DELETE_RANGE, PATCH, PUT
-from dfs.volume.leases import LeaseStep, LeaseTable
+from dfs.volume.grants.leases import LeaseStep, LeaseTable
 
 GOLDEN = Path(__file__).parents[3] / "data" / "home-entries-v1.txt"
 

@@ -6,12 +6,13 @@ import pytest
 import trio
 
 from dfs.errors import Fenced, InUse, InvalidArgument
-from dfs.metadata.leader import checkpointer
-from dfs.metadata.leader.exclusion import Excluded
-from dfs.metadata.leader.requests import Checkpoint, Close, GrantLease, Open, Rollback
+from dfs.metadata.leader.checkpoints import checkpointer
+from dfs.metadata.leader.clients.exclusion import Excluded
+from dfs.metadata.leader.commit.requests import Checkpoint, Close, GrantLease, Open, Rollback
 from dfs.testing.clusters.metadata_cluster import SALT, nonce
-from dfs.volume import entries, tree
+from dfs.volume import entries
 from dfs.volume.items import inode_key
+from dfs.volume.trees import tree
 from tests.support.protocol import vol
 from tests.support.protocol.changes import inode_item, put, txn
 from tests.support.protocol.vol import Outcome, ScriptClient

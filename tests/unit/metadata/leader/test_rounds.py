@@ -4,10 +4,11 @@ import pytest
 
 from dfs.base.gc_epochs import gc_epoch_of
 from dfs.errors import Outdated
+from dfs.metadata.leader.commit.requests import Checkpoint, Close, Mark, Open
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.requests import Checkpoint, Close, Mark, Open
 from dfs.testing.clusters.metadata_cluster import nonce
-from dfs.volume import entries, items, tree
+from dfs.volume import entries, items
+from dfs.volume.trees import tree
 from tests.support.protocol import vol
 from tests.support.protocol.changes import inode_item, put, txn
 from tests.support.protocol.vol import Outcome, ScriptClient

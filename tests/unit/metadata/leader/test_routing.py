@@ -19,9 +19,10 @@ from dfs.errors import (
     Unreachable,
     VolumeNotFound,
 )
-from dfs.metadata.leader import control, requests, routing, service
+from dfs.metadata.leader import control, routing, service
+from dfs.metadata.leader.commit import requests
+from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
 from dfs.metadata.leader.replica import VolumeReplica
-from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
 from dfs.testing.clusters.metadata_cluster import MetadataCluster, nonce
 from dfs.testing.simulator.network import SimNetwork
 from dfs.volume import entries, items
@@ -564,7 +565,7 @@ async def test_a_replica_that_missed_the_creation_forwards_requests():
 
 
 async def test_a_client_far_behind_gets_entries_in_portions(monkeypatch):
-    monkeypatch.setattr("dfs.metadata.leader.tail.ANSWER_BYTES", 2000)
+    monkeypatch.setattr("dfs.metadata.leader.view.tail.ANSWER_BYTES", 2000)
     async with cluster() as c:
         a = await opened(c)
         start = a.seq

@@ -8,8 +8,8 @@ import trio
 
 from dfs.base.clock import SystemClock
 from dfs.errors import DiskFull, NoQuorum, NotHome
+from dfs.metadata.leader.commit.requests import Open
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.requests import Open
 from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
 from dfs.volume import entries
 

@@ -7,7 +7,7 @@ import pytest
 
 from dfs.base.clock import SystemClock
 from dfs.base.codec import pack, unpack
-from dfs.cluster.joint_quorum import ChunkProgress, MetadataProgress, bitmap
+from dfs.cluster.changes.joint_quorum import ChunkProgress, MetadataProgress, bitmap
 from dfs.cluster.settings import ClusterSettings
 from dfs.cluster.settings import decode as decode_settings
 from dfs.env import Env

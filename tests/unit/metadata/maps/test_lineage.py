@@ -10,8 +10,8 @@ import trio
 
 from dfs.base.clock import SystemClock
 from dfs.base.codec import pack
+from dfs.cluster.changes.recovery import recovered
 from dfs.cluster.forks import ANY_JOURNAL, Fork
-from dfs.cluster.recovery import recovered
 from dfs.errors import Corrupt, NoQuorum, leaves
 from dfs.metadata.maps import lineage
 from dfs.metadata.maps.lineage import DirectoryLineage

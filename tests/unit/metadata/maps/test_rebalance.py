@@ -7,7 +7,7 @@ import trio
 
 from dfs.base.clock import SystemClock
 from dfs.base.hashing import PARTITIONS
-from dfs.cluster.joint_quorum import has
+from dfs.cluster.changes.joint_quorum import has
 from dfs.cluster.map import METADATA
 from dfs.env import Env
 from dfs.errors import Unreachable

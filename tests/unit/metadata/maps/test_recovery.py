@@ -10,7 +10,7 @@ from dfs.base.clock import SystemClock
 from dfs.base.ids import ROOT_INO
 from dfs.client.connect import Cluster
 from dfs.client.session.session import Session, open_session
-from dfs.cluster.recovery import recovered
+from dfs.cluster.changes.recovery import recovered
 from dfs.errors import StaleEpoch
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.mapkeeper import MapKeeper

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from dfs.admin.spec import local_nodes
+from dfs.admin.membership.spec import local_nodes
 from dfs.base.ids import Scheme
 from dfs.cluster.eras import ERA
 from dfs.cluster.map import ClusterMap

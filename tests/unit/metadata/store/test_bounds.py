@@ -11,11 +11,11 @@ import trio
 from dfs.base.clock import SystemClock
 from dfs.base.codec import pack, unpack
 from dfs.env import Env
-from dfs.metadata.store import bloom
 from dfs.metadata.store.engine import Store
-from dfs.metadata.store.filters import MAX_BITS, MIN_BITS, allocate
 from dfs.metadata.store.options import LsmOptions
-from dfs.metadata.store.table import FILTER_BLOCK
+from dfs.metadata.store.tables import bloom
+from dfs.metadata.store.tables.filters import MAX_BITS, MIN_BITS, allocate
+from dfs.metadata.store.tables.table import FILTER_BLOCK
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.processes import SimProcesses
 

@@ -10,7 +10,7 @@ from dfs.env import Env
 from dfs.errors import Corrupt, DiskFull
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import LsmOptions
-from dfs.metadata.store.sorted_run import SortedRun
+from dfs.metadata.store.tables.sorted_run import SortedRun
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.processes import SimProcesses
 

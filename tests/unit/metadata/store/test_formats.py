@@ -10,13 +10,14 @@ from dfs.base.clock import SystemClock
 from dfs.disk.real import RealDisk
 from dfs.env import Env
 from dfs.errors import Corrupt
-from dfs.metadata.store import bloom, manifest, wal
-from dfs.metadata.store.cache import BlockCache
+from dfs.metadata.store import manifest, wal
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.manifest import Manifest, RunMeta
 from dfs.metadata.store.memtable import Memtable
-from dfs.metadata.store.table import FOOTER_SIZE, MISSING, SSTable, TableMeta
-from dfs.metadata.store.tablewriter import write_table
+from dfs.metadata.store.tables import bloom
+from dfs.metadata.store.tables.cache import BlockCache
+from dfs.metadata.store.tables.table import FOOTER_SIZE, MISSING, SSTable, TableMeta
+from dfs.metadata.store.tables.tablewriter import write_table
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.processes import SimProcesses
 

@@ -11,10 +11,10 @@ import trio
 from dfs.base.clock import SystemClock
 from dfs.env import Env
 from dfs.errors import Corrupt
-from dfs.metadata.store.block_index import TableIndex
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.store.policy import full_level
+from dfs.metadata.store.tables.block_index import TableIndex
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.processes import SimProcesses
 

@@ -8,12 +8,12 @@ import pytest
 import trio
 
 from dfs.base.ids import USER_SPACE
-from dfs.client import handover_wait
+from dfs.client.cluster import handover_wait
 from dfs.client.keys.definitions import KeyspaceAdmin
 from dfs.client.kv import partition_of_key
 from dfs.client.membership import Membership
-from dfs.cluster.edits import Drain, NewNode, Remove, Replace, apply_edits
-from dfs.cluster.joint_quorum import Blockers
+from dfs.cluster.changes.edits import Drain, NewNode, Remove, Replace, apply_edits
+from dfs.cluster.changes.joint_quorum import Blockers
 from dfs.cluster.keyspaces import Keyspace
 from dfs.cluster.map import METADATA
 from dfs.errors import AlreadyExists, Busy, ConfigError, DfsError, NoQuorum, StaleEpoch
@@ -24,7 +24,7 @@ from dfs.metadata.sync import doubtful
 from dfs.metadata.sync.steps import WriteLocal
 from dfs.metadata.sync.synchronise import Synchroniser
 from dfs.testing.clusters.chunk_cluster import SimClock
-from dfs.testing.kv.keyspace_cluster import KeyspaceCluster
+from dfs.testing.kv.calls.keyspace_cluster import KeyspaceCluster
 from dfs.testing.simulator.network import SimNetwork
 from dfs.testing.simulator.seeded import run_seeded
 

@@ -9,7 +9,8 @@ from dfs.base.hashing import digest
 from dfs.cluster.keyspaces import ACTIVE, DELETE, LWW, PUT, Keyspace
 from dfs.errors import Corrupt
 from dfs.metadata.digests import REGISTERS, partition_of_row
-from dfs.metadata.kv import counters, datatypes, horizon, ledger, receipts, versions
+from dfs.metadata.kv import horizon, receipts, versions
+from dfs.metadata.kv.keyspaces import counters, datatypes, ledger
 from dfs.metadata.kv.receipts import WriteOrigin
 from dfs.metadata.kv.replica import LONE_MINT, MERGE, MINT, PURGE
 from dfs.metadata.sync import doubtful

@@ -6,7 +6,7 @@ from itertools import combinations
 
 import pytest
 
-from dfs.admin.spec import local_nodes
+from dfs.admin.membership.spec import local_nodes
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.metadata.kv.regained import RegainedPartitions
 from dfs.metadata.sync.rejoin import PullFirst

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dfs.base.hashing import digest
-from dfs.cluster.lost_nodes import LOST_AFTER
+from dfs.cluster.changes.lost_nodes import LOST_AFTER
 from dfs.cluster.map import METADATA
 from dfs.env import Env
 from dfs.errors import Busy, Corrupt, DiskFull, InvalidArgument

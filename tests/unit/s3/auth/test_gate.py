@@ -53,7 +53,7 @@ class Site:
 def site(monkeypatch, tmp_path):
     cluster = FakeCluster()
     cluster.answers["auth.certify"] = (b"certificate",)
-    cluster.patch(monkeypatch, "dfs.admin.users")
+    cluster.patch(monkeypatch, "dfs.admin.access.users")
     (tmp_path / "cluster.json").write_text("{}")
     monkeypatch.chdir(tmp_path)
     made = Site(cluster)

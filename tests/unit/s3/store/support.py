@@ -6,7 +6,7 @@ import hashlib
 import pytest
 import trio
 
-from dfs.client.data.quota import read_usage
+from dfs.client.data.quotas.quota import read_usage
 from dfs.s3.errors import S3Error
 from dfs.s3.store.bucket import Bucket
 from dfs.s3.store.multipart import ChosenPart

@@ -7,7 +7,7 @@ import pytest
 from dfs.base.ids import ROOT_INO
 from dfs.client.paths import resolve, write_path
 from dfs.client.posix import acl
-from dfs.client.quota_settings import set_quota
+from dfs.client.volumes.quota_settings import set_quota
 from dfs.s3.store import multipart
 from dfs.s3.store.multipart import ChosenPart
 from dfs.s3.store.objects import Condition

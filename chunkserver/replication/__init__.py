@@ -1,0 +1,1 @@
+"""The workers that verify chunks and bring them to the servers that should hold them."""

@@ -1,0 +1,206 @@
+"""The repair worker, which replaces corrupt or missing chunks with copies from other servers.
+
+Recovery, readers' reports, failed reads and the scrubber fill its queue. The worker retries each
+chunk with a growing backoff until it is repaired or collected. A chunk that every other server
+lacks is reported as lost, and is retried rarely. A fragment is rebuilt (`rebuild.py`).
+
+A membership change waits for pending repairs (`chunk.fence`), but not for lost chunks. Nor does it
+wait for a server that is down and stays a member, because that server hands its chunks over when it
+returns. It does wait for a server that is being removed, until that has been unresponsive for an
+hour.
+"""
+
+import logging
+from collections import Counter
+from collections.abc import Awaitable, Callable
+
+from dfs.base.backoff import backoff
+from dfs.base.ids import index_of, scheme_of
+from dfs.chunkserver.replication.peers import ChunkPeers, FetchedChunk
+from dfs.chunkserver.replication.rebuild import FragmentRebuilder
+from dfs.chunkserver.replication.transfers import RepairRate, TransferWorker, for_each
+from dfs.chunkserver.store.segments import SegmentStore
+from dfs.cluster.changes.lost_nodes import LostNodes
+from dfs.cluster.map import CHUNK
+from dfs.env import Env
+from dfs.errors import Corrupt, DfsError, DiskFull, NoQuorum, NotFound, StoreFailed
+
+log = logging.getLogger(__name__)
+
+NOT_FOUND = "a reader did not find it on this chunkserver"
+MIN_BACKOFF, MAX_BACKOFF = 1.0, 300.0  # seconds between tries
+MAX_REPORTED = 50_000  # queued chunks beyond which absent ones are left to the catch-up worker
+CONFIRMATIONS = 2  # failed attempts; the first may miss a chunk that is being moved
+
+
+class Repair(TransferWorker):
+    """The repair worker. `queue` maps a chunk ID to (reason, attempts, time of the next one)."""
+
+    name = "repair"
+
+    def __init__(
+        self,
+        env: Env,
+        store: SegmentStore,
+        peers: ChunkPeers,
+        rebuilder: FragmentRebuilder,
+        rate: RepairRate,
+        on_foreign: Callable[[], None] = lambda: None,
+        on_corrupt: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        """`on_foreign` is called after the repair of a chunk that belongs elsewhere.
+
+        `on_corrupt` is awaited once for each corrupt copy.
+        """
+        super().__init__(env, rate, 30.0, first=0.5)
+        self._store = store
+        self._peers = peers
+        self._rebuilder = rebuilder
+        self._on_foreign = on_foreign
+        self._on_corrupt = on_corrupt
+        self.queue: dict[bytes, tuple[str, int, float]] = {}
+        self.lost: set[bytes] = set()  # chunks that no server has
+        self.repaired = 0
+        self.errors: Counter[str] = Counter()  # for `node.status`
+        self._failed: dict[bytes, int] = {}  # chunk -> failed attempts
+        self._may_have: dict[bytes, tuple[int, ...]] = {}  # chunk -> servers that may have it
+        self._awaited: Counter[int] = Counter()  # server -> its mentions in `_may_have`
+        self._silence = LostNodes()
+        self._doubtful: set[bytes] = set()
+
+    def add(self, chunk_id: bytes, reason: str, *, doubtful: bool = False) -> None:
+        """Queue a chunk for repair. `doubtful` means that it may never have been acknowledged."""
+        if doubtful:
+            self._doubtful.add(chunk_id)
+        if chunk_id not in self.queue:
+            self.queue[chunk_id] = (reason, 0, 0.0)
+        self.wake()
+
+    async def verify(self, chunk_id: bytes) -> str:
+        """Verify the local copy and queue any repair. Return "ok", "absent" or "quarantined"."""
+        try:
+            await self._store.check(chunk_id)
+        except NotFound:
+            if self._peers.is_replica(chunk_id) and len(self.queue) < MAX_REPORTED:
+                self.add(chunk_id, NOT_FOUND)
+            return "quarantined" if chunk_id in self._store.quarantine.ids else "absent"
+        except Corrupt as e:
+            await self.handle_corrupt(chunk_id, f"reported by a reader: {e}")
+            return "quarantined"
+        return "ok"
+
+    async def handle_corrupt(self, chunk_id: bytes, reason: str) -> None:
+        """Report and quarantine a corrupt local copy, and queue its repair."""
+        log.error("chunk %s is bad: %s", chunk_id.hex(), reason)
+        self.errors["a corrupt chunk replica is quarantined until a good replica is fetched"] += 1
+        try:
+            moved = await self._store.quarantine_chunk(chunk_id, reason, unless_intact=True)
+        except StoreFailed as e:  # the copy stays, but readers verify it
+            self.errors[str(e)] += 1
+            return
+        self.add(chunk_id, reason)
+        if moved and self._on_corrupt is not None:
+            await self._on_corrupt()
+
+    def pending(self) -> set[bytes]:
+        """Return the queued chunks that a membership change must wait for."""
+        m, now = self._peers.map(), self._env.clock.monotonic()
+        leaving = set(m.transition.leaving) if m.transition is not None else set()
+        leaving -= self._silence.lost(m, CHUNK, now)
+        return {
+            chunk_id
+            for chunk_id in self.queue
+            if self._failed.get(chunk_id, 0) < CONFIRMATIONS
+            or leaving.intersection(self._may_have[chunk_id])
+        }
+
+    def missing(self) -> tuple[int, list[int]]:
+        """Return (number of chunks that only unresponsive servers may have, those servers)."""
+        members = set(self._peers.numbers())
+        found = [down for ids in self._may_have.values() if (down := members.intersection(ids))]
+        return len(found), sorted(set().union(*found))
+
+    def _note_failure(self, chunk_id: bytes, may_have: tuple[int, ...]) -> None:
+        """Record an attempt in which no server supplied the chunk."""
+        self._failed[chunk_id] = self._failed.get(chunk_id, 0) + 1
+        self._awaited.subtract(self._may_have.get(chunk_id, ()))
+        self._awaited.update(may_have)
+        self._may_have[chunk_id] = may_have
+        self._silence.note(+self._awaited, self._env.clock.monotonic())
+
+    async def run_once(self) -> int:
+        """Try each chunk that is due, and return how many left the queue."""
+        now = self._env.clock.monotonic()
+        tried = [i for i, (_, _, due) in self.queue.items() if due <= now or self._has_moved(i)]
+        await for_each(tried, self._attempt)
+        self.progress = f"{len(self.queue)} chunks waiting, {self.repaired} repaired"
+        if self.queue:
+            soonest = min(due for _, _, due in self.queue.values())
+            self._interval = max(0.1, min(30.0, soonest - self._env.clock.monotonic()))
+        else:
+            self._interval = 30.0
+        return sum(chunk_id not in self.queue for chunk_id in tried)
+
+    def _has_moved(self, chunk_id: bytes) -> bool:
+        """Whether an absent chunk now belongs elsewhere, so that GC would never end its repair."""
+        return (
+            self.queue.get(chunk_id, ("",))[0] == NOT_FOUND
+            and chunk_id not in self._store.quarantine.ids
+            and self._peers.map().transition is None
+            and not self._peers.is_replica(chunk_id)
+        )
+
+    async def _attempt(self, chunk_id: bytes) -> None:
+        """Try one repair. Remove the chunk from the queue, or schedule the next attempt."""
+        self.progress = f"{len(self.queue)} chunks waiting, {self.repaired} repaired"
+        try:
+            async with self.transfer(0):
+                finished = self._has_moved(chunk_id) or await self._repair(chunk_id)
+        except (NotFound, DiskFull) as e:
+            # A torn chunk that no other server has was never acknowledged by a quorum.
+            finished = isinstance(e, NotFound) and chunk_id in self._doubtful
+            if not finished:
+                self.last_error = str(e)
+                if isinstance(e, NotFound):
+                    self._note_failure(chunk_id, ())
+                    self.lost.add(chunk_id)
+        except DfsError as e:
+            self.last_error = str(e)
+            finished = False
+            if isinstance(e, NoQuorum):
+                self._note_failure(chunk_id, e.details)
+        if finished:
+            self.queue.pop(chunk_id, None)
+            self.lost.discard(chunk_id)
+            self._doubtful.discard(chunk_id)
+            self._failed.pop(chunk_id, None)
+            self._awaited.subtract(self._may_have.pop(chunk_id, ()))
+        elif chunk_id in self.queue:
+            reason, tries, _ = self.queue[chunk_id]
+            pause = backoff(tries, MIN_BACKOFF, MAX_BACKOFF)
+            due = self._env.clock.monotonic() + pause
+            self.queue[chunk_id] = (reason, tries + 1, due)
+
+    async def _fetch(self, chunk_id: bytes) -> FetchedChunk:
+        if scheme := scheme_of(chunk_id):
+            stripe = await self._rebuilder.survey(chunk_id, scheme)
+            copy = await self._rebuilder.obtain(chunk_id, stripe)
+            self._rate.charge(stripe.cost(index_of(chunk_id)))
+        else:
+            copy = await self._peers.fetch(chunk_id)
+            self._rate.charge(len(copy.data))
+        return copy
+
+    async def _repair(self, chunk_id: bytes) -> bool:
+        store = self._store
+        if not store.has(chunk_id) and not store.condemned(chunk_id, 0):
+            copy = await self._fetch(chunk_id)
+            size = len(copy.data)
+            self.repaired += await store.put(
+                chunk_id, [copy.data], size, copy.plain, copy.stamp, copy=True
+            )
+            await store.sync()
+        await store.release_quarantine(chunk_id)
+        if store.has(chunk_id) and not self._peers.is_replica(chunk_id):
+            self._on_foreign()
+        return True

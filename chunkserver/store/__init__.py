@@ -1,0 +1,1 @@
+"""Stores the chunks of one disk in append-only segment files."""

@@ -1,0 +1,1 @@
+"""Manages users, access keys and the credentials of nodes and operators."""

@@ -1,0 +1,97 @@
+"""`dfs cluster credential rotate`: replaces the operator credential and revokes all earlier ones.
+
+1. A metadata node certifies a new key, and a new map accepts it in addition to the old ones.
+2. The new credential is written over the old one.
+3. Using the new credential, the command proposes a map that accepts no other.
+
+One credential is valid at every moment, so an interrupted command can be repeated. The daemons keep
+their own certificates.
+"""
+
+import os
+import secrets
+from pathlib import Path
+
+import trio
+
+from dfs.admin.access.node_credentials import NodeCredentials, subject_of
+from dfs.admin.access.users import portable_credential_file, request_credential
+from dfs.admin.membership.members import membership
+from dfs.auth.credentials import OPERATOR
+from dfs.client.connect import ClusterRef
+from dfs.disk.sharedfile import replace_file
+from dfs.errors import ConfigError, DfsError, Forbidden, StaleEpoch, Unreachable
+from dfs.system.usertext import read_pem, split_pem
+
+NOTE = "operator credential rotated"
+PROPAGATION_TIMEOUT = 30.0  # seconds for the nodes to learn of the new credential
+_POLL = 0.5
+
+
+async def rotate(file: Path, output: Path | None, timeout: float) -> list[Path]:
+    """Do all three steps; returns the files that have the new one.  Raises `DfsError`, `OSError`.
+
+    `output`: also write it there, as a file that works on any machine.
+    """
+    own = _own(file)
+    if own is not None and not os.access(own.parent, os.W_OK):  # in a container, for example
+        if output is None:
+            raise ConfigError(
+                f"{own} cannot be replaced from here: use --output to name a file for the new "
+                "credential"
+            )
+        own = None
+    elif own is None and output is None:
+        raise ConfigError(
+            f"{file} does not use the operator credential: use --output to name a file for the "
+            "new credential"
+        )
+    new = secrets.token_bytes(16)
+    async with membership(file, timeout) as (cluster, members):
+        known = await members.newest()
+        made = await request_credential(cluster, "auth.operator", new, timeout)
+        while True:
+            try:
+                await members.propose(known.with_operators({*known.operators, new}), NOTE)
+                break
+            except StaleEpoch:  # something else was changed at that moment
+                known = await members.newest()
+    written = []
+    if output is not None:
+        replace_file(output, portable_credential_file(known, made), secret=True)
+        written.append(output)
+    if own is not None:
+        before, _ = split_pem(own.read_bytes(), own)
+        replace_file(own, (before and before + b"\n") + made, secret=True)
+        written.append(own)
+    await _finish(output or file, new, timeout)
+    return written
+
+
+def _own(file: Path) -> Path | None:
+    """Return the credential file that a cluster file uses, if it is the operator's."""
+    credential = ClusterRef.load(file).credential
+    if credential is None or credential.path is None:
+        return None
+    is_operator = subject_of(NodeCredentials(read_pem(credential.path), b"")).kind == OPERATOR
+    return credential.path if is_operator else None
+
+
+async def _finish(file: Path, new: bytes, timeout: float) -> None:
+    """Revoke all operator credentials except `new`. Raises `DfsError`."""
+    failure: DfsError | None = None
+    with trio.move_on_after(PROPAGATION_TIMEOUT):
+        while True:
+            try:
+                async with membership(file, timeout) as (_, members):
+                    known = await members.newest()
+                    await members.propose(known.with_operators({new}), NOTE)
+            except (Forbidden, StaleEpoch, Unreachable) as e:  # the nodes may lack the new map
+                failure = e
+            else:
+                return
+            await trio.sleep(_POLL)
+    raise DfsError(
+        f"the new credential was written, but the old one is still valid ({failure}): repeat the "
+        "command"
+    )

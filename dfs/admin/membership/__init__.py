@@ -1,0 +1,1 @@
+"""Creates a cluster, and adds, removes and recovers its nodes."""

@@ -1,0 +1,233 @@
+"""Helpers for membership changes: describing new nodes, and querying the state of a change."""
+
+import contextlib
+import secrets
+import socket
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import trio
+
+from dfs.admin.local import ClusterDir, check_name
+from dfs.admin.nodes import PING_TIMEOUT, statuses
+from dfs.base.formatting import count
+from dfs.client.connect import Cluster
+from dfs.client.diagnosis import grouped, reached, reason
+from dfs.client.membership import Membership
+from dfs.cluster.changes.edits import Add, Edit, NewNode, Replace, SetDomains, UnmeasuredNode
+from dfs.cluster.domains import common_domains, inherit_domains, split_hosts
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
+from dfs.cluster.settings import ClusterSettings
+from dfs.errors import ConfigError, DfsError, Unreachable
+
+
+@contextlib.asynccontextmanager
+async def membership(file: Path, timeout: float) -> AsyncIterator[tuple[Cluster, Membership]]:
+    """Connect for membership changes. Each step is limited to `timeout` seconds."""
+    async with reached(file) as cluster:
+        yield cluster, Membership(cluster, timeout=timeout)
+
+
+async def settings(file: Path, timeout: float, **changes: Any) -> ClusterSettings:
+    """Apply `changes` to the cluster-wide settings, and return the result."""
+    async with membership(file, timeout) as (_, members):
+        return await members.settings(**changes)
+
+
+def new_node(
+    file: Path,
+    cluster: ClusterMap,
+    staged: Sequence[Edit],
+    name: str,
+    *,
+    metadata: str | None,
+    chunk: str | None,
+    zone: str | None,
+    rack: str,
+    host: str | None,
+    weights: tuple[float, float],
+    like: ClusterNode | None = None,
+    by_size: bool = False,
+) -> NewNode:
+    """Fill in what was not given: on a local cluster, the next free loopback ports and a zone.
+
+    `weights` are those of the metadata and the chunk role.  Without `zone`, the node gets the zone
+    and rack of its host's other nodes, or else of `like`.  Raises `ConfigError` if addresses are
+    needed and were not given.
+    """
+    check_name(name)
+    coming = [edit.node for edit in staged if isinstance(edit, Add | Replace)]
+    default_zone = name
+    if metadata is None and chunk is None:
+        if not ClusterDir.of_file(file).local_nodes(cluster):
+            raise ConfigError(
+                f"{name} needs an address to listen at: give --metadata ADDRESS, --chunk ADDRESS, "
+                "or both"
+            )
+        taken = {a for node in cluster.nodes for role in ROLES if (a := node.address(role))}
+        taken |= {a for new in coming for a in (new.metadata_addr, new.chunk_addr)}
+        metadata, chunk = _free_addresses(taken)
+        host = host or f"host-{name}"
+        default_zone = _smallest_zone(cluster, coming)
+    host = host or (metadata or chunk or "").removeprefix("tcp://").rpartition(":")[0]
+    zone, rack = inherit_domains([*cluster.nodes, *coming], host, zone or "", rack)
+    if not zone and like is not None:
+        zone, rack = like.zone, rack or like.rack
+    return (UnmeasuredNode if by_size else NewNode)(
+        node_id=secrets.token_bytes(16),
+        name=name,
+        zone=zone or default_zone,
+        rack=rack,
+        host=host,
+        metadata_addr=metadata or "",
+        chunk_addr=chunk or "",
+        metadata_weight=weights[0],
+        chunk_weight=weights[1],
+    )
+
+
+def place_by_host(cluster: ClusterMap) -> list[Edit]:
+    """Return edits that give each host one zone and rack. Raises `ConfigError` if none is due."""
+    edits: list[Edit] = []
+    for nodes in split_hosts(cluster.nodes).values():
+        zone, rack = common_domains(nodes)
+        edits += [
+            SetDomains(node.name, zone, rack, None)
+            for node in nodes
+            if (node.zone, node.rack) != (zone, rack)
+        ]
+    if not edits:
+        raise ConfigError("nothing to change: the nodes of each host are in one zone and one rack")
+    return edits
+
+
+def _free_addresses(taken: set[str]) -> tuple[str, str]:
+    """Return two free loopback addresses above the ports that the cluster uses."""
+    prefix = "tcp://127.0.0.1:"
+    ports = [int(a.removeprefix(prefix)) for a in taken if a.startswith(prefix)]
+    found: list[str] = []
+    for port in range(max(ports, default=7399) + 1, 65536):
+        with socket.socket() as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            try:
+                probe.bind(("127.0.0.1", port))
+            except OSError:
+                continue
+        found.append(f"{prefix}{port}")
+        if len(found) == 2:
+            return found[0], found[1]
+    raise ConfigError("no free loopback ports above those of the cluster: give --metadata, --chunk")
+
+
+def _smallest_zone(cluster: ClusterMap, coming: Sequence[NewNode]) -> str:
+    """The zone with the least capacity, so that zones stay even."""
+    weights: dict[str, float] = {}
+    for node in cluster.nodes:
+        weights[node.zone] = weights.get(node.zone, 0.0) + node.weight(METADATA)
+    for new in coming:
+        weights[new.zone] = weights.get(new.zone, 0.0) + new.metadata_weight
+    return min(sorted(weights), key=lambda zone: weights[zone])
+
+
+class NodeUsage(NamedTuple):
+    """The disk usage of the daemons that answered, by (role, node number)."""
+
+    used: dict[tuple[str, int], int]  # bytes
+    disks: dict[tuple[str, int], tuple[int, int]]  # bytes, and how many are free
+
+
+async def usage(cluster: Cluster, newest: ClusterMap) -> NodeUsage:
+    """Ask all nodes for their disk usage."""
+    found = NodeUsage({}, {})
+    for (number, role), answer in (await statuses(cluster.rpc, newest)).items():
+        if isinstance(answer, dict):
+            found.used[role, number] = int(answer.get("used", 0))
+            disk = int(answer.get("disk_total", 0)), int(answer.get("disk_free", 0))
+            found.disks[role, number] = disk
+    return found
+
+
+async def change_blockers(cluster: Cluster) -> list[str]:
+    """Return what the voter that drives the current change is waiting for."""
+    newest = cluster.get_map()
+    found: list[tuple[bool, list[str]]] = []
+
+    async def ask(address: str) -> None:
+        with contextlib.suppress(DfsError):  # an unresponsive voter does not drive the change
+            (_, _, reasons, owned), _ = await cluster.rpc.call(
+                address, "map.waiting", timeout=PING_TIMEOUT
+            )
+            found.append((owned, list(reasons)))
+
+    async with trio.open_nursery() as nursery:
+        for number in newest.voters:
+            nursery.start_soon(ask, newest.address(METADATA, number))
+    reports = [entry for entry in found if entry[1]]
+    return max(reports)[1] if reports else []
+
+
+def describe_transition(cluster: ClusterMap) -> str:
+    """Describe the current transition in one line, or return "" if there is none."""
+    if cluster.transition is None:
+        return ""
+    parts = []
+    if cluster.phase(METADATA):
+        parts.append(
+            f"moving metadata replicas, phase {cluster.phase(METADATA)} of 2, "
+            f"{count(len(cluster.changed(METADATA)), 'partition')}"
+        )
+    if cluster.phase(CHUNK):
+        parts.append(f"moving chunks, {count(len(cluster.moving(CHUNK)), 'partition')}")
+    leaving = [cluster.node(number).name for number in cluster.transition.leaving]
+    if leaving:
+        parts.append(f"removing {', '.join(leaving)}")
+    return "; ".join(parts)
+
+
+async def history(cluster: Cluster, newest: ClusterMap) -> Any:
+    """Return the recent maps from the first voter that answers. Raises `Unreachable`."""
+    failures: list[tuple[str, str]] = []
+    for number in newest.voters:
+        address = newest.address(METADATA, number)
+        try:
+            (entries,), _ = await cluster.rpc.call(address, "map.history", timeout=PING_TIMEOUT)
+        except DfsError as e:
+            failures.append((newest.node(number).name, reason(e, address)))
+        else:
+            return entries
+    raise Unreachable(f"no voter returned the history of the cluster map: {grouped(failures)}")
+
+
+def history_as_json(entries: Any) -> list[dict[str, Any]]:
+    """Return the JSON form of the result of `history`."""
+    return [{"epoch": e, "digest": d, "time_ns": t, "note": n} for e, d, t, n in entries]
+
+
+def map_as_json(found: ClusterMap) -> dict[str, Any]:
+    """Return the JSON form of a map."""
+    return {
+        "epoch": found.epoch,
+        "digest": found.digest,
+        "cluster_id": found.cluster_id,
+        "voters": [found.node(n).name for n in found.voters],
+        "transition": describe_transition(found),
+        "nodes": [_node_as_json(found, node) for node in found.nodes],
+        "erasure": [str(scheme) for scheme in found.schemes],
+        "banned": [number for number, _ in found.removed],
+    }
+
+
+def _node_as_json(found: ClusterMap, node: ClusterNode) -> dict[str, Any]:
+    return {
+        "number": node.number,
+        "name": node.name,
+        "zone": node.zone,
+        "rack": node.rack,
+        "host": node.host,
+        "out": [role for role in ROLES if node.number in found.out(role)],
+        "addresses": {role: node.address(role) for role in ROLES if node.address(role)},
+        "partitions": {
+            role: sum(node.number in row for row in found.tables[i]) for i, role in enumerate(ROLES)
+        },
+    }

@@ -1,0 +1,1 @@
+"""Starts, upgrades and stops the mounts of this machine."""

@@ -1,0 +1,1 @@
+"""Adds, measures and replaces disks, and estimates the data that fits on them."""

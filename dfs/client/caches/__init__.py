@@ -1,0 +1,1 @@
+"""Sizes and fills the caches of open volumes."""

@@ -1,0 +1,1 @@
+"""What a client finds out about the cluster as a whole: time, zones and redundancy."""

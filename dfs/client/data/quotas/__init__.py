@@ -1,0 +1,1 @@
+"""Enforces the quotas of volumes and directories before writes are committed."""

@@ -1,0 +1,1 @@
+"""Rewrites stored data to free space, undo fragmentation or change its redundancy."""

@@ -1,0 +1,220 @@
+"""Converting a volume's existing data to a new redundancy class, after `set_copies`.
+
+The class is part of a chunk's ID. Each chunk is therefore stored again under a new ID, without
+decoding it, and the extents that reference it are replaced if they are unchanged. An interrupted
+run can be repeated and continues with what is left. The old chunks are collected once no restore
+point references them.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import islice
+from typing import NamedTuple
+
+import trio
+
+from dfs.base.ids import redundancy_for, redundancy_of
+from dfs.chunks.format import ChunkHeader
+from dfs.client.chunks.client import ChunkClient
+from dfs.client.data.contents import FileContents, find_extents
+from dfs.client.data.replication import read_copies
+from dfs.client.posix.namespace import Namespace
+from dfs.client.posix.object_marks import mark_converted
+from dfs.client.session.session import Session
+from dfs.errors import DfsError, NotFound, Outdated
+from dfs.system.scratch import Scratch, ScratchSet
+from dfs.volume import extents, items
+from dfs.volume.fsck.salvage import LOST_CHUNK
+from dfs.volume.items import GROUP_SIZE
+from dfs.volume.view import Txn
+
+PAGE = 5000  # items per read of the volume
+BATCH = 500  # extents that are replaced in one transaction
+BATCH_BYTES = 64 << 20  # of their chunks
+PARALLEL = 8  # chunks that are copied at a time
+ATTEMPTS = 5  # per batch, if new GC cycles keep invalidating its chunks
+PASSES = 5  # over the volume, because mounts may learn the new class slightly late
+
+
+class ExtentToRecopy(NamedTuple):
+    """An extent whose chunk has another redundancy class than the volume asks for."""
+
+    ino: int
+    extent: extents.Extent
+
+
+class RecopyResult(NamedTuple):
+    """The totals of a `recopy` run."""
+
+    chunks: int
+    bytes: int
+    lost: int  # chunks that no server has; `dfs fsck --lost` lists their files
+
+
+async def recopy(
+    session: Session,
+    namespace: Namespace,
+    chunks: ChunkClient,
+    progress: Callable[[int], None] = lambda _size: None,
+) -> RecopyResult:
+    """Convert all data of the volume to its current replication factor or scheme.
+
+    `progress(bytes)` is called after each chunk. Read and write errors are raised.
+    """
+    copies = await read_copies(session)
+    work = _Recopier(
+        session, FileContents(namespace, clear_privileges=False), chunks, copies, progress
+    )
+    for _ in range(PASSES):
+        before = work.chunks
+        await work.run()
+        if work.chunks == before:
+            break
+    return RecopyResult(work.chunks, work.bytes, work.lost_chunks)
+
+
+async def recopy_extents(
+    session: Session,
+    contents: FileContents,
+    chunks: ChunkClient,
+    found: list[ExtentToRecopy],
+    replaced: Callable[[int], None] = lambda _ino: None,
+) -> int:
+    """Convert those of the extents that are still current. Returns how many have a lost chunk.
+
+    `replaced(inode)` is called for the files whose extents may have changed.
+    """
+
+    def current(txn: Txn) -> list[ExtentToRecopy]:
+        return [
+            x for x in found if x.extent in find_extents(txn, x.ino, x.extent.offset, x.extent.end)
+        ]
+
+    work = _Recopier(session, contents, chunks, await read_copies(session), lambda _size: None)
+    try:
+        await work.replace(await session.read(current))
+    finally:
+        for ino, _ in found:
+            replaced(ino)
+    return sum(extent.chunk_id in work.lost for _, extent in found)
+
+
+class _Recopier:
+    def __init__(
+        self,
+        session: Session,
+        contents: FileContents,
+        chunks: ChunkClient,
+        copies: int,
+        progress: Callable[[int], None],
+    ) -> None:
+        self._session = session
+        self._contents = contents
+        self._chunks = chunks
+        self._copies = copies
+        self._progress = progress
+        self.chunks = self.bytes = self.lost_chunks = 0
+        self.lost = ScratchSet[bytes](Scratch())
+        self.lost.add(LOST_CHUNK)
+
+    async def run(self) -> None:
+        """Go through the volume once."""
+        waiting: list[ExtentToRecopy] = []
+        sizes: dict[bytes, int] = {}
+        after = b""
+        while page := await self._session.read(partial(_page, after=after)):
+            after = page[-1][0]
+            for item in self._select(page):
+                waiting.append(item)
+                sizes[item.extent.chunk_id] = item.extent.chunk_length
+                if len(waiting) >= BATCH or sum(sizes.values()) >= BATCH_BYTES:
+                    await self.replace(waiting)
+                    waiting, sizes = [], {}
+        if waiting:
+            await self.replace(waiting)
+
+    def _select(self, page: Iterable[tuple[bytes, bytes]]) -> Iterator[ExtentToRecopy]:
+        for key, value in page:
+            if key[GROUP_SIZE - 1] == items.EXTENT:
+                (extent,) = extents.decode([(key, value)])
+                chunk_id = extent.chunk_id
+                wanted = redundancy_for(self._copies, extent.chunk_length)
+                if chunk_id and redundancy_of(chunk_id) != wanted and chunk_id not in self.lost:
+                    yield ExtentToRecopy(int.from_bytes(key[:8], "big"), extent)
+
+    async def replace(self, batch: list[ExtentToRecopy]) -> None:
+        """Store the chunks under their new IDs, and update the extents."""
+        for attempt in range(ATTEMPTS):
+            began, least = self._session.cluster.clock.elapsed_ns(), self._session.min_gc_epoch
+            new, gc_epochs = await self._store({p.extent.chunk_id for p in batch}, least)
+            op = partial(self._update_extents, batch, new)
+            if not new:
+                return
+            try:
+                await self._session.transact(op, oldest=min(gc_epochs) or began)
+            except Outdated:  # a new GC cycle has started
+                if attempt == ATTEMPTS - 1:
+                    raise
+            else:
+                break
+        lengths = {p.extent.chunk_id: p.extent.chunk_length for p in batch}
+        lengths = {chunk_id: n for chunk_id, n in lengths.items() if chunk_id in new}
+        self.chunks += len(lengths)
+        self.bytes += sum(lengths.values())
+
+    def _update_extents(
+        self, batch: list[ExtentToRecopy], new: dict[bytes, bytes], txn: Txn
+    ) -> None:
+        originals: dict[int, dict[bytes, bytes]] = {}
+        for ino, extent in batch:
+            if extent.chunk_id in new:
+                other = extent._replace(chunk_id=new[extent.chunk_id])
+                if self._contents.replace(txn, ino, [extent], [other]):
+                    originals.setdefault(ino, {})[_value(other)] = _value(extent)
+        for ino, values in originals.items():  # Copies of an S3 object keep its ETag.
+            mark_converted(txn, ino, values)
+
+    async def _store(
+        self, wanted: Iterable[bytes], least: int
+    ) -> tuple[dict[bytes, bytes], list[int]]:
+        """Store chunks durably under new IDs. Returns old ID -> new ID, and their GC epochs."""
+        new: dict[bytes, bytes] = {}
+        gc_epochs: list[int] = []
+        errors: list[DfsError] = []
+        lost: list[bytes] = []
+        left = iter(sorted(wanted))
+
+        async def work() -> None:
+            for chunk_id in left:
+                if errors:
+                    return
+                try:
+                    encoded = await self._chunks.read_encoded(chunk_id)
+                    header = ChunkHeader.parse(encoded)
+                    prepared = await self._chunks.prepare_encoded(encoded, self._copies)
+                    gc_epoch = await self._chunks.put_prepared(prepared, durable=True, least=least)
+                except NotFound:
+                    lost.append(chunk_id)
+                except DfsError as e:
+                    errors.append(e)
+                else:
+                    new[chunk_id] = prepared.chunk_id
+                    gc_epochs.append(gc_epoch)
+                    self._progress(header.length)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(PARALLEL):
+                nursery.start_soon(work)
+        if errors:
+            raise errors[0]
+        self.lost_chunks += sum(chunk_id not in self.lost for chunk_id in lost)
+        self.lost.update(lost)
+        return new, gc_epochs
+
+
+def _value(e: extents.Extent) -> bytes:
+    return items.encode_chunk(e.length, e.chunk_id, e.chunk_offset, e.chunk_length)
+
+
+def _page(txn: Txn, after: bytes) -> list[tuple[bytes, bytes]]:
+    return list(islice(txn.view.scan(after + b"\0" if after else b""), PAGE))

@@ -1,0 +1,511 @@
+"""Committing the buffered writes of one file.
+
+A commit uploads the remaining data, waits until the chunks are durable on W chunkservers, and then
+commits the extents, size and times in one transaction. It therefore never references a chunk that
+could be lost. A few KiB need no chunk and become inline extents. Writes that do not fit into one
+transaction are committed in several, in the order of their offsets.
+
+Appended data has a provisional offset in the buffer (`OpenFile.append_start`), and the transaction
+moves it to the real end of the file. Repeating a commit would append the data twice, or overwrite
+newer writes of other clients. After a lost reply, the client therefore first asks the leader for
+the outcome (`Session.outcome`).
+"""
+
+import errno
+import logging
+import sys
+from bisect import bisect_right
+from collections.abc import Callable
+from functools import partial
+from operator import attrgetter
+from typing import TypeVar
+
+import trio
+
+from dfs.client.data.contents import (
+    INLINE,
+    FileContents,
+    ScatteredLookup,
+    extents_of,
+    shift_extents,
+    split_inline,
+)
+from dfs.client.data.file_table import FileTable
+from dfs.client.data.openfile import CommitInDoubt, OpenFile, WriteFate, append_offset
+from dfs.client.data.quotas.quota import Quota
+from dfs.client.data.rewriting.compaction import Compactor
+from dfs.client.data.tasks import WaitingCaller
+from dfs.client.data.writing.change_queue import ChangeQueues
+from dfs.client.data.writing.dirty import DirtyFiles
+from dfs.client.data.writing.uploads import ChunkUploader
+from dfs.client.data.writing.write_errors import WriteErrors
+from dfs.client.data.writing.writebuffer import ChunkUpload, DirtySegment, WriteBuffer
+from dfs.client.posix.attributes import FLAG_XATTRS, REPLACED_XATTR, get_inode
+from dfs.client.session.commit.commit_trace import CommitTrace
+from dfs.client.session.recovery import LastCommit
+from dfs.client.session.session import Session
+from dfs.errors import DfsError, FsError, Outdated
+from dfs.volume import extents, items
+from dfs.volume.commitsize import TooLarge
+from dfs.volume.grants.lock_requests import WAIT
+from dfs.volume.grants.locks import APPEND_LOCK_BIT, END, EXCLUSIVE, LockTarget, RangeLock
+from dfs.volume.localtxn import LocalTxn
+from dfs.volume.trees.tree import Missing
+from dfs.volume.view import Txn
+
+log = logging.getLogger(__name__)
+
+INLINE_LEASED = 16 << 10  # inline limit under the write lease, where commits share journal entries
+# The same for a file that is synced again and again. It stays below `write_lease.LARGE`, from which
+# an operation closes its batch before a spill.
+INLINE_SYNCED = 96 << 10
+LOG_SYNCS = 2  # fsyncs after which a file counts as such
+SCAN_EVERY = 32  # under the write lease, one commit in so many checks for fragmentation
+APPEND_REST_TIMEOUT = 0.25  # seconds that a commit waits for the rest of a split append
+APPEND_LOCK_TIMEOUT = 2.0  # seconds
+_APPEND_LOCK = RangeLock(0, END, EXCLUSIVE, (0, 1))
+
+_Result = tuple[int, bool]  # (the file's new size, whether the written range is fragmented)
+
+_Then = Callable[[Txn], None]
+T = TypeVar("T")
+
+
+class _Dropped(FsError):
+    """The writes of a commit were dropped before its transaction ran."""
+
+
+class _Superseded(FsError):
+    """Another client has changed a file whose writes are `WriteFate.GUARDED`."""
+
+
+class FileCommitter:
+    """Turns the write buffer of a file into chunks and a transaction."""
+
+    def __init__(
+        self,
+        session: Session,
+        contents: FileContents,
+        quota: Quota,
+        table: FileTable,
+        dirty: DirtyFiles,
+        uploads: ChunkUploader,
+        errors: WriteErrors,
+        compactor: Compactor,
+        queues: ChangeQueues,
+    ) -> None:
+        self.count = 0  # of successful commits
+        self._inline = True
+        self._in_flight: dict[OpenFile, CommitInDoubt] = {}
+        self._session = session
+        self._contents = contents
+        self._quota = quota
+        self._table = table
+        self._dirty = dirty
+        self._uploads = uploads
+        self._errors = errors
+        self._compactor = compactor
+        self._queues = queues
+        self._clock = session.cluster.clock
+
+    def disable_inline(self) -> None:
+        """Store all data in chunks, as encryption requires: metadata nodes can read inline data."""
+        self._inline = False
+
+    def commit_nowait(self, file: OpenFile, *, syncing: bool = False) -> bool:
+        """Fast path of `commit`, for inline data under the write lease. False: use `commit`.
+
+        The commit is local; see `dfs.client.session.commit.write_lease` for what a crash leaves of
+        it. `syncing`: the caller syncs the session in the same step.
+        """
+        buffer = file.buffer
+        if not buffer.size:
+            return file.truncating_to < 0
+        if (
+            not self._session.rights(file.ino).writable
+            or file.in_doubt is not None
+            or file.orphan
+            or file.queued
+            or file.append_rest is not None
+            or not self._inline
+            or (buffer.size > INLINE_LEASED and not self._is_log_write(file))
+            or buffer.has_uploads
+        ):
+            return False
+        segments, position = buffer.segments(), self._dirty.recorder.position(file.ino)
+        try:
+            op = self._make_operation(file, buffer, segments, position, leased=True)
+            done = self._session.transact_nowait(op, settling=syncing)
+        except FsError:
+            return False  # `commit` meets the same error and handles it
+        if done is None:
+            return False
+        self._dirty.size -= buffer.size
+        buffer.clear()  # nothing has yielded, so there are no newer writes
+        self._finish(file, segments, 0.0, *done[0])
+        self._dirty.recorder.data_committed(file.ino, position)
+        return True
+
+    def _is_log_write(self, file: OpenFile) -> bool:
+        """Whether a larger write should go into an intent, and later share a chunk with others.
+
+        That saves an upload and its syncs. A writer that outruns `dfs.client.data.writing.spill`,
+        or has no witnesses, uploads its own chunks, because its data would otherwise reach the
+        journal.
+        """
+        return (
+            file.sync_count >= LOG_SYNCS
+            and file.buffer.size <= INLINE_SYNCED
+            and self._session.intent_log_has_room
+        )
+
+    async def commit_inode(self, ino: int) -> None:
+        """Commit the inode's writes, if any, so that they cannot undo the change that follows."""
+        if file := self._dirty.files.get(ino):
+            file.end_append()
+            if not self.commit_nowait(file):
+                await self.commit(file)
+
+    async def commit_and_change(self, ino: int, change: Callable[[Txn], T]) -> T:
+        """Commit the inode's writes and then `change`, in one transaction if that saves a request.
+
+        `change` may fail only if the inode is gone.
+        """
+        file = self._dirty.files.get(ino)
+        results: list[T] = []
+
+        async def commit_both(file: OpenFile, caller: WaitingCaller) -> bool:
+            def then(txn: Txn) -> None:
+                if not caller.abandoned:
+                    results.append(change(txn))
+
+            return await self.commit_in_turn(file, then)
+
+        if file is None or self._session.rights(ino).writable:
+            await self.commit_inode(ino)
+        else:
+            file.end_append()
+            if await self._queues.run(file, partial(commit_both, file)):
+                return results[-1]
+        return await self._session.transact(change)
+
+    async def commit(self, file: OpenFile) -> None:
+        """Commit the file's buffered writes, after its earlier changes. Raises `FsError`."""
+        await self._queues.run(file, lambda _caller: self.commit_in_turn(file))
+
+    async def commit_in_turn(self, file: OpenFile, then: _Then | None = None) -> bool:
+        """`commit` for the change that runs in the file's queue; returns whether there were writes.
+
+        `then` runs at the end of the last transaction.
+        """
+        if file.buffer and file.base_version is None:
+            file.base_version = self._cached_version(file.ino)
+        if file.in_doubt is not None:
+            await self._resolve_doubt(file, file.in_doubt)
+        if not file.buffer:
+            return False
+        if file.orphan and not file.handles:
+            self._dirty.drop(file)
+            return False
+        began, buffer = self._clock.monotonic(), file.buffer
+        try:
+            while True:
+                if file.append_rest is not None:
+                    await _wait_for_whole_append(file)
+                position = self._dirty.recorder.position(file.ino)
+                segments, oldest = await self._store_chunks(file.ino, buffer)
+                try:
+                    last, done = await self._commit_extents(
+                        file, buffer, segments, oldest, position, then
+                    )
+                    break
+                except Outdated as e:  # a GC cycle may have deleted the chunks
+                    log.debug("storing the data of inode %x again: %s", file.ino, e)
+        except _Dropped:  # the code that dropped the writes has recorded any loss
+            return False
+        except _Superseded as e:
+            if file.buffer is buffer:
+                self._errors.discard_writes(file, str(e))
+            return False
+        except FsError as e:
+            if e.errno == errno.ESTALE:
+                self._errors.record(file.ino, "the file was deleted")
+                self._dirty.drop(file)
+                raise self._errors.translate_stale(file, e) from e
+            raise
+        except DfsError as e:
+            raise FsError(f"write-back of inode {file.ino:x}: {e}", e.errno) from e
+        self._remove_segments(file, last)
+        self._finish(file, last, began, *done)
+        self._dirty.recorder.data_committed(file.ino, position)
+        return True
+
+    def _cached_version(self, ino: int) -> int:
+        """The version of a file's content in the view, or -1, which matches no version."""
+        try:
+            value = self._session.view.get(items.inode_key(ino))
+        except Missing:
+            return -1
+        return -1 if value is None else items.Inode.decode(value).dataver
+
+    async def store(self, buffer: WriteBuffer) -> tuple[list[extents.Extent], int]:
+        """Store a buffer in chunks; returns its extents and their oldest GC epoch."""
+        segments, oldest = await self._upload(buffer)
+        return extents_of(segments), oldest
+
+    async def _store_chunks(self, ino: int, buffer: WriteBuffer) -> tuple[list[DirtySegment], int]:
+        """Make the buffered data durable on the chunkservers, unless it can be stored inline.
+
+        Returns the segments to commit and the oldest GC epoch of their chunks, 0 without chunks.
+        """
+        limit = INLINE_LEASED if self._session.rights(ino).writable else INLINE
+        if self._inline and buffer.size <= limit and not buffer.has_uploads:
+            return buffer.segments(), 0
+        return await self._upload(buffer)
+
+    async def _upload(self, buffer: WriteBuffer) -> tuple[list[DirtySegment], int]:
+        self._start_uploads(buffer)
+        # Commit the buffer as it is now, even if parts are overwritten during the upload. The
+        # result is then a state that the file really had, and a busy file still makes progress.
+        segments = buffer.segments()
+        uploads = dict.fromkeys(s.source for s in segments if isinstance(s.source, ChunkUpload))
+        return segments, await self._uploads.wait_durable(list(uploads))
+
+    def _start_uploads(self, buffer: WriteBuffer) -> None:
+        first = not buffer.has_uploads
+        uploads = buffer.pack()
+        for upload in uploads:
+            # The put of a single chunk also syncs it, which saves the round trip of a barrier.
+            self._uploads.start(upload, durable=first and len(uploads) == 1)
+
+    async def _commit_extents(
+        self,
+        file: OpenFile,
+        buffer: WriteBuffer,
+        segments: list[DirtySegment],
+        oldest: int,
+        position: int,
+        then: _Then | None,
+    ) -> tuple[list[DirtySegment], _Result]:
+        """Commit stored segments, in several transactions if they are too many for one.
+
+        Returns the segments and the result of the last transaction, which the caller finishes. It
+        contains all appended data, which must stay in one piece. Only that transaction tells the
+        `ChangeRecorder` that the writes up to `position` are being committed.
+        """
+        limit = len(segments)  # per transaction
+        while True:
+            fixed, appends = len(segments), file.append_start >= 0
+            if appends:  # only the segments before the appended data may go ahead
+                fixed = bisect_right(segments, file.append_start, key=attrgetter("end"))
+            last = fixed == 0 or len(segments) <= limit
+            part = segments if last else segments[: min(limit, fixed)]
+            record = partial(self._dirty.recorder.data_committing, file.ino, position, appends)
+            attempt = CommitInDoubt(
+                CommitTrace(record) if last else CommitTrace(), part, last and appends
+            )
+            op = self._make_operation(file, buffer, part, position, last=last)
+            if last and then is not None:
+                op = partial(_run_both, op, then)
+            try:
+                done = await self._transact(file, op, oldest, attempt)
+            except TooLarge:
+                if len(part) == 1 or fixed == 0:
+                    raise
+                limit = len(part) // 2
+                continue
+            if last:
+                return part, done
+            self._remove_segments(file, part)
+            file.note_own_change()
+            file.cached_extents, file.size, file.rewritten = None, done[0], True
+            self._quota.committed(file)
+            if done[1]:
+                self._schedule_compaction(file, part)
+            segments = segments[len(part) :]
+            await trio.lowlevel.checkpoint()
+
+    def _make_operation(
+        self,
+        file: OpenFile,
+        buffer: WriteBuffer,
+        segments: list[DirtySegment],
+        position: int,
+        *,
+        leased: bool = False,
+        last: bool = True,
+    ) -> Callable[[Txn], _Result]:
+        """Return the operation that writes the extents of `segments`, the size and the times.
+
+        `position` is the `ChangeRecorder.position` of the segments. `leased`: the operation runs
+        under the write lease. `last`: no further transaction of this commit follows.
+        """
+        ino, mtime, start = file.ino, file.mtime, file.append_start if last else -1
+        new = extents_of(segments)
+        if leased and buffer.size > INLINE_LEASED:
+            new = split_inline(new, INLINE_LEASED)
+        before = [s for s in segments if s.start < start][-1:] if segments[0].start < start else []
+        file.commit_count += 1
+        scan = not leased or file.commit_count % SCAN_EVERY == 0
+        lookup = ScatteredLookup(ino) if len(new) > 1 else None
+
+        def op(txn: Txn) -> _Result:
+            if file.buffer is not buffer:  # the transaction may have waited for a new session
+                raise _Dropped("the written data was discarded", errno.EIO)
+            inode, placed = get_inode(txn, ino), new
+            if file.fate is not WriteFate.COMMIT and inode.dataver != file.base_version:
+                why = "their commit had failed, and another client has changed the file since"
+                raise _Superseded(why, errno.EIO)
+            if not inode.nlink and inode.flags & FLAG_XATTRS:
+                mark = txn.get(items.xattr_key(ino, REPLACED_XATTR))
+                file.replaced_path = items.decode_xattr(mark) if mark else b""
+            if start >= 0 and (shift := append_offset(inode.size, start, before) - start):
+                placed = shift_extents(new, start, shift)
+            done = self._contents.write(txn, ino, inode, placed, mtime, scan=scan, lookup=lookup)
+            if start >= 0 and isinstance(txn, LocalTxn):
+                txn.on_applied = partial(self._dirty.recorder.append_placing, ino, position)
+            return done
+
+        return op
+
+    async def _transact(
+        self, file: OpenFile, op: Callable[[Txn], _Result], oldest: int, attempt: CommitInDoubt
+    ) -> _Result:
+        """Run one transaction. If its outcome stays unknown, keep `attempt` in `file.in_doubt`.
+
+        An append that keeps conflicting takes the file's append lock, so that it is not starved.
+        """
+        buffer, locks, trace = file.buffer, self._session.locks, attempt.trace
+        target, requested = LockTarget(file.ino | APPEND_LOCK_BIT, flock=False), False
+
+        async def take_append_lock() -> None:
+            nonlocal requested
+            requested = True
+            with trio.move_on_after(APPEND_LOCK_TIMEOUT):
+                try:
+                    await locks.request(WAIT, target, _APPEND_LOCK)
+                except FsError as e:
+                    log.debug("cannot get the append lock of inode %x: %s", file.ino, e)
+
+        turn = take_append_lock if attempt.has_appends else None
+        self._in_flight[file] = attempt
+        try:
+            return await self._session.transact(op, oldest=oldest, kept=True, sent=trace, turn=turn)
+        except DfsError:
+            if file.buffer is buffer and (trace.in_doubt or trace.committed):
+                file.in_doubt = attempt
+            raise
+        finally:
+            del self._in_flight[file]
+            if requested:
+                locks.unlock(target, _APPEND_LOCK)
+
+    def size_with_writes(self, file: OpenFile, size: int) -> int:
+        """Return a file's size if the view has `size`.
+
+        The view can get a commit before the reply does, and until then the buffer still has its
+        appended data. A follower that saw that data counted twice would map too much.
+        """
+        attempt = self._in_flight.get(file)
+        if attempt is not None and attempt.has_appends and self._session.is_in_view(attempt.trace):
+            return size + max(0, file.buffer.end - attempt.segments[-1].end)
+        return file.size_with_writes(size)
+
+    def has_landed(self, file: OpenFile, last_commit: LastCommit) -> bool:
+        """Whether all buffered writes are in a commit that took effect, but got no reply.
+
+        `last_commit` is that of the session that was just lost.
+        """
+        attempt = file.in_doubt or self._in_flight.get(file)
+        if attempt is None or not file.buffer.consists_of(attempt.segments):
+            return False
+        trace = attempt.trace
+        return bool(trace.result_from(last_commit) if trace.in_doubt else trace.committed)
+
+    async def _resolve_doubt(self, file: OpenFile, doubt: CommitInDoubt) -> None:
+        """Find out whether an earlier commit took effect, and finish it if so.
+
+        If the outcome cannot be determined, plain writes stay buffered and are committed again. A
+        commit with appended data is not repeated, and is reported as lost.
+        """
+        buffer = file.buffer
+        committed = await self._session.outcome(doubt.trace)
+        if file.buffer is not buffer:
+            return
+        if committed is False or (committed is None and not doubt.has_appends):
+            file.in_doubt = None
+            return
+        try:  # The doubt must outlast an outage during this read.
+            size = (await self._session.read(lambda txn: get_inode(txn, file.ino))).size
+        except FsError as e:
+            if e.errno == errno.ESTALE:  # The file was deleted.
+                file.in_doubt = None
+            raise
+        if file.buffer is buffer:
+            file.in_doubt, recorder = None, self._dirty.recorder
+            self._remove_segments(file, doubt.segments)
+            if not buffer:
+                recorder.data_committed(file.ino, recorder.position(file.ino))
+            self._finish(file, doubt.segments, self._clock.monotonic(), size, fragmented=False)
+            if committed is None:
+                self._errors.report_losses((file.ino,), "the outcome of an append is unknown")
+
+    def _remove_segments(self, file: OpenFile, segments: list[DirtySegment]) -> None:
+        before = file.buffer.size
+        file.buffer.remove_committed(segments)
+        self._dirty.size -= before - file.buffer.size
+
+    def _finish(
+        self, file: OpenFile, done: list[DirtySegment], began: float, size: int, fragmented: bool
+    ) -> None:
+        """Update the file's state after the committed segments have left its buffer."""
+        self._dirty.files.pop(file.ino, None)
+        if file.append_start >= 0:
+            if size != done[-1].end:
+                for listener in self._table.listeners:
+                    listener.append_moved(file.ino)
+            _rebase_appended(file, size)
+        if file.reserved:
+            self._quota.committed(file)
+        if file.buffer.size:
+            file.dirty_since = began
+            self._dirty.files[file.ino] = file
+        file.forget_failures()
+        if file.replaced_path:
+            why = "the version of another site has replaced the open file; open it again"
+            self._errors.record(file.ino, why, self._errors.report.add(file.replaced_path, why))
+        self.count += 1
+        file.cached_extents, file.size, file.rewritten = None, size, True
+        if fragmented:
+            self._schedule_compaction(file, done)
+        if not file.handles:
+            self._table.remove_if_unused(file)
+
+    def _schedule_compaction(self, file: OpenFile, written: list[DirtySegment]) -> None:
+        bulk = isinstance(written[0].source, ChunkUpload)
+        self._compactor.schedule(file, [(s.start, s.end) for s in written], bulk=bulk)
+
+
+def _run_both(first: Callable[[Txn], _Result], then: _Then, txn: Txn) -> _Result:
+    result = first(txn)
+    then(txn)
+    return result
+
+
+async def _wait_for_whole_append(file: OpenFile) -> None:
+    """Wait for the rest of a split append, so that no other client can append in between."""
+    with trio.move_on_after(APPEND_REST_TIMEOUT):
+        while file.append_rest is not None:
+            await file.append_rest.wait()
+    file.end_append()
+
+
+def _rebase_appended(file: OpenFile, size: int) -> None:
+    """Move the data that was appended during a commit to the new end of the file."""
+    rest = file.buffer.size and file.buffer.overlapping(file.append_start, sys.maxsize)
+    if not rest:
+        file.append_start = -1
+        return
+    start, at = max(rest[0].start, file.append_start), file.place_appended(size)
+    file.buffer.shift(start, at - start)
+    file.append_start = at

@@ -1,0 +1,407 @@
+"""Write-back: buffering writes, and deciding when to upload and commit them.
+
+A complete 4 MiB window of a file is uploaded at once, in the background. The rest is uploaded when
+the file is committed: on flush or fsync, when it is `MAX_AGE` old or has `MAX_SEGMENTS`, or when
+the client has too much uncommitted data. After a failure the data stays buffered and is retried.
+
+A write that fails is never buffered. Data from a page cache is never refused for lack of room,
+because its program has already been told that the write succeeded. `WriteFate` says what becomes of
+the buffered writes once `fsync` or `close` has reported that their commit failed.
+"""
+
+import errno
+import logging
+from collections.abc import Callable, Iterable, Sequence
+
+import trio
+
+from dfs.base.codec import Buffer
+from dfs.client.data.openfile import OpenFile, WriteFate
+from dfs.client.data.orphans import OrphanPurger
+from dfs.client.data.quotas.quota import NO_ROOM, Quota
+from dfs.client.data.tasks import BackgroundTasks
+from dfs.client.data.writing.commits import INLINE_LEASED, FileCommitter
+from dfs.client.data.writing.dirty import MAX_DIRTY, DirtyFiles
+from dfs.client.data.writing.sync_prediction import SyncPredictor
+from dfs.client.data.writing.uploads import ChunkUploader
+from dfs.client.data.writing.writebuffer import WINDOW
+from dfs.client.posix.attributes import MAX_SIZE, fs_error, get_inode
+from dfs.client.session.session import Session
+from dfs.errors import FsError
+from dfs.volume.items import inode_key
+
+log = logging.getLogger(__name__)
+
+PARALLEL = 64  # files that are committed concurrently
+MAX_AGE = 1.0  # seconds after which dirty data is committed in the background
+MAX_SEGMENTS = 2000  # more are committed early, because building their commit blocks the event loop
+APPENDED = (1 << 64) - 1  # the offset that `ChangeRecorder` gets for appended data
+
+
+def _accept() -> None:
+    """The default `check` of a write."""
+
+
+class WriteBack:
+    """Accepts the writes of one client and schedules their commits."""
+
+    def __init__(
+        self,
+        session: Session,
+        quota: Quota,
+        orphans: OrphanPurger,
+        dirty: DirtyFiles,
+        uploads: ChunkUploader,
+        commits: FileCommitter,
+        predictor: SyncPredictor,
+        kernel_times: bool,
+    ) -> None:
+        self._session = session
+        self._quota = quota
+        self._orphans = orphans
+        self._dirty = dirty
+        self._uploads = uploads
+        self._commits = commits
+        self._predictor = predictor
+        self._tasks = BackgroundTasks()
+        self._stalled: set[int] = set()  # inodes whose commits `_try_commits` no longer waits for
+        self._kernel_times = kernel_times
+        self._clock = session.cluster.clock
+
+    async def write(
+        self,
+        file: OpenFile,
+        offset: int,
+        data: Buffer,
+        cached: bool = False,
+        check: Callable[[], None] = _accept,
+    ) -> int:
+        """Buffer a write and return its length. Normally this does not wait.
+
+        `check` may still refuse the write after all waits.
+        """
+        if (gaps := self._session.view.gaps) and gaps.absent(keys := [inode_key(file.ino)]):
+            await self._session.fetch(keys)  # Reintegration needs the version that is overwritten.
+        if file.error is not None and not (cached and file.error.errno in (errno.EIO, *NO_ROOM)):
+            _raise_write_back_error(file)
+        self._session.check()
+        length = len(data)
+        if offset < 0:
+            raise fs_error(errno.EINVAL, f"offset {offset}")
+        if offset + length > MAX_SIZE:
+            raise fs_error(errno.EFBIG)
+        if not length:
+            return 0
+        file.end_append()
+        if not cached and self._must_wait(length):
+            await self._throttle(file)
+        growth = 0
+        while True:
+            while 0 <= file.append_start < offset + length:  # appended data needs its final offset
+                if not self._commits.commit_nowait(file):
+                    await self._commits.commit(file)
+            if self._quota.limited:
+                admit = self._admit_cached if cached else self.admit
+                growth = await admit(file, offset, offset + length)
+            if not 0 <= file.append_start < offset + length:  # An append may have come in between.
+                break
+        check()
+        self._buffer(file, offset, data, growth)
+        if cached and self._must_wait():  # A page cache would discard data that is refused.
+            await self._throttle_cached(file)
+        return length
+
+    async def append(
+        self,
+        file: OpenFile,
+        data: Buffer,
+        *,
+        at: int = -1,
+        more: bool = False,
+        cached: bool = False,
+        check: Callable[[], None] = _accept,
+    ) -> int:
+        """Buffer an append and return its provisional offset; see `FileSystem.append`."""
+        if file.error is not None and not cached:
+            _raise_write_back_error(file)
+        self._session.check()
+        if not cached and self._must_wait(len(data)):
+            file.end_append()
+            await self._throttle(file)
+        length, admitted_at, growth = len(data), -1, 0
+        while True:  # the end of the file may move during each wait
+            if (end := _known_end(file)) < 0:
+                file.size = (await self._session.read(lambda txn: get_inode(txn, file.ino))).size
+                continue
+            if at not in (-1, end):
+                await self.write(file, at, data, check=check)
+                return at
+            if end + length > MAX_SIZE:
+                raise fs_error(errno.EFBIG)
+            if not length or not self._quota.limited or admitted_at == end:
+                break
+            admitted_at = end
+            admit = self._admit_cached if cached else self.admit
+            growth = await admit(file, end, end + length, appends=True)
+        if length:
+            check()
+            if file.append_start < 0:
+                file.append_start = end
+            self._buffer(file, end, data, growth)
+            file.end_append()
+            if more:
+                file.append_rest = trio.Event()
+        return end
+
+    async def admit(self, file: OpenFile, start: int, end: int, *, appends: bool = False) -> int:
+        """Return the bytes of quota that a write needs. Raises ENOSPC or EDQUOT."""
+        quota = self._quota
+        if quota.full or quota.full_of_data:
+            await quota.require_space(end)
+        return await self._admit_in_quota(file, start, end, appends)
+
+    async def _admit_in_quota(self, file: OpenFile, start: int, end: int, appends: bool) -> int:
+        quota = self._quota
+        try:
+            growth = await quota.admit_write(file, start, end, appends=appends)
+        except FsError as e:
+            if not await self._orphans.free_quota(e):
+                raise
+            growth = await quota.admit_write(file, start, end, appends=appends)
+        if growth and quota.overdraft:
+            quota.note_room(file)
+        return growth
+
+    async def _admit_cached(
+        self, file: OpenFile, start: int, end: int, *, appends: bool = False
+    ) -> int:
+        """`admit` data that is stored in any case. What does not fit becomes an overdraft."""
+        quota = self._quota
+        try:
+            if reason := quota.full or quota.full_of_data:
+                raise fs_error(errno.ENOSPC, reason)
+            return await self._admit_in_quota(file, start, end, appends)
+        except FsError as e:
+            log.debug("cached data of inode %x is accepted without room: %s", file.ino, e)
+            if e.errno in NO_ROOM:
+                quota.overdraw(file, end - start)
+            if e.errno == errno.EDQUOT:  # In a full cluster, the commit itself fails.
+                file.overdraft = e
+        return end - start  # at most; the next commit corrects the reservation
+
+    def report_overdraft(self, file: OpenFile) -> None:
+        """Raise EDQUOT once after cached data was stored beyond a quota, so the program stops."""
+        error = file.overdraft
+        file.overdraft = None
+        if error is not None:
+            raise error
+
+    def _buffer(self, file: OpenFile, offset: int, data: Buffer, growth: int) -> None:
+        """Add a write to the file's buffer, and upload the windows that it completes."""
+        if growth:
+            self._quota.take(file, growth)
+        dirty, buffer = self._dirty, file.buffer
+        before = buffer.size
+        if not before:
+            dirty.add(file)
+        elif file.fate is WriteFate.FAILED:
+            file.fate = WriteFate.GUARDED
+        buffer.write(offset, data)
+        # A client that appends first may arrive only after this process has died.
+        may_move = 0 <= file.append_start <= offset and not self._session.exclusive
+        dirty.recorder.data_written(file.ino, APPENDED if may_move else offset, data)
+        dirty.size += buffer.size - before
+        self._predictor.wrote(file)
+        if not self._kernel_times:
+            file.mtime = self._clock.time_ns()
+        if buffer.size >= WINDOW:
+            for window in range(offset // WINDOW, (offset + len(data) - 1) // WINDOW + 1):
+                if buffer.loose.get(window, 0) == WINDOW and _may_pack(file, window):
+                    self._uploads.start(buffer.pack_window(window))
+
+    def _must_wait(self, coming: int = 0) -> bool:
+        """Whether the buffers are too full for `coming` more bytes."""
+        dirty, uploading = self._dirty, self._uploads.bytes
+        if dirty.over_limit or uploading > MAX_DIRTY:
+            return True
+        return not dirty.allowance.allows(max(uploading, dirty.size + coming))
+
+    async def _throttle(self, file: OpenFile) -> None:
+        """Commit the writer's file, then the oldest ones, until the client is below its limit.
+
+        If other files fail and the limit is still exceeded, the writer gets an error too.
+        """
+        await self._commits.commit(file)
+        while self._dirty.over_limit and (others := self._unstalled()):
+            failed: FsError | None = None
+            for other in others:
+                if self._dirty.over_limit and other.ino not in self._stalled:
+                    failed = await self._try_commits([other]) or failed
+            if failed is not None and self._dirty.over_limit:
+                message = f"too much data is waiting to be committed: {failed}"
+                raise FsError(message, failed.errno) from failed
+        await self._uploads.wait_below(min(MAX_DIRTY, self._dirty.allowance.limit))
+
+    async def _throttle_cached(self, file: OpenFile) -> None:
+        """`_throttle` after data was buffered. It stays there until the cluster has room."""
+        try:
+            await self._throttle(file)
+        except FsError as e:
+            if e.errno not in NO_ROOM:
+                raise
+            log.debug("cached data of inode %x waits for room: %s", file.ino, e)
+
+    async def flush(self, file: OpenFile) -> None:
+        """Commit the file's writes. Raises the error of this commit."""
+        if file.buffer or file.truncating_to >= 0:
+            await self._commits.commit(file)
+
+    def note_reported_failure(self, file: OpenFile, error: FsError) -> None:
+        """Record that a writer's `fsync` or `close` has failed with this error."""
+        file.error = None
+        file.failure_known = True
+        self._dirty.guard(file)
+        # Writes are not given up for lack of space. An exclusive session has no other writer to
+        # harm, and its kernel would go on showing the data.
+        may_give_up = error.errno == errno.EIO and not self._session.exclusive
+        if may_give_up and file.fate is WriteFate.GUARDED:
+            file.fate = WriteFate.FAILED
+
+    async def try_commit(self, file: OpenFile) -> FsError | None:
+        """Commit the file's writes. An error is returned, and kept for the file's next write."""
+        try:
+            await self._commits.commit(file)
+        except FsError as e:
+            if file.buffer:
+                file.error = file.error or e
+            file.dirty_since = self._clock.monotonic() + MAX_AGE  # delays the retry
+            log.warning("write-back of inode %x: %s", file.ino, e)
+            return e
+        return None
+
+    def _unstalled(self) -> list[OpenFile]:
+        return [file for ino, file in self._dirty.files.items() if ino not in self._stalled]
+
+    async def _try_commits(self, files: Sequence[OpenFile]) -> FsError | None:
+        """`try_commit` the files concurrently, and return one of their errors.
+
+        A hung lease holder must not delay the files in other directories. While the session waits
+        for a holder, the commits that exceed `MAX_AGE` therefore continue without the caller.
+        """
+        left, done = {file.ino for file in files}, trio.Event()
+        failure: FsError | None = None
+
+        async def commit(file: OpenFile) -> None:
+            nonlocal failure
+            failure = await self.try_commit(file) or failure
+            self._stalled.discard(file.ino)
+            left.remove(file.ino)
+            if not left:
+                done.set()
+
+        for file in files:
+            self._tasks.start_soon(commit, file)
+        while left:
+            with trio.move_on_after(MAX_AGE):
+                await done.wait()
+            if self._session.awaits_holder:
+                self._stalled |= left
+                break
+        return failure
+
+    async def flush_all(self) -> None:
+        """`flush` until every file is clean or has failed, then raise the first error."""
+        failures: dict[int, FsError] = {}
+
+        async def flush(file: OpenFile) -> None:
+            try:
+                await self.flush(file)
+            except FsError as e:
+                failures[file.ino] = e
+
+        while due := [f for f in self._dirty.files.values() if f.ino not in failures]:
+            async with trio.open_nursery() as nursery:
+                for file in due[:PARALLEL]:
+                    nursery.start_soon(flush, file)
+        for error in failures.values():
+            raise error
+
+    async def commit_all(self) -> None:
+        """Commit the files that are dirty now, and raise the first error."""
+        failures = await self.commit_each(self._dirty.files.values())
+        for error in failures.values():
+            raise error
+
+    async def commit_each(self, files: Iterable[OpenFile]) -> dict[OpenFile, FsError]:
+        """`try_commit` the files concurrently, and return their errors."""
+        failures: dict[OpenFile, FsError] = {}
+        left = [file for file in [*files] if not self._commits.commit_nowait(file)]
+        left.reverse()
+
+        async def work() -> None:
+            while left:
+                file = left.pop()
+                if error := await self.try_commit(file):
+                    failures[file] = error
+
+        if len(left) == 1:
+            await work()
+            return failures
+        async with trio.open_nursery() as nursery:
+            for _ in range(min(PARALLEL, len(left))):
+                nursery.start_soon(work)
+        return failures
+
+    def start_predicted_commits(self) -> None:
+        """Start the commits for which an fsync is expected. A mount calls this after each reply."""
+        due = self._predictor.due
+        while due:
+            file = due.popleft()
+            # With `kernel_times`, setting the times has already emptied the buffer.
+            has_changes = file.buffer.size or self._kernel_times
+            if has_changes and self._commits.commit_nowait(file, syncing=True):
+                self._session.start_sync()
+
+    async def run(self) -> None:
+        """Commit old or heavily fragmented buffers until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._tasks.attach(nursery)
+            while True:
+                await self._dirty.wait()
+                now = self._clock.monotonic()
+                due = [
+                    file
+                    for file in self._unstalled()
+                    if (age := now - file.dirty_since) >= MAX_AGE
+                    or (age >= 0 and len(file.buffer) >= MAX_SEGMENTS)
+                ]
+                if due:
+                    await self._try_commits(due[:PARALLEL])
+                await trio.sleep(MAX_AGE / 4)
+
+
+def _raise_write_back_error(file: OpenFile) -> None:
+    """Refuse one write after a failed background commit, so that the program stops in time."""
+    error = file.error
+    file.error = None
+    if error is not None:
+        raise error
+
+
+def _may_pack(file: OpenFile, window: int) -> bool:
+    """Whether no unfinished transaction has to recognize its segments in this window.
+
+    Packing replaces the segments, so an inline append in flight would be committed a second time.
+    """
+    if file.in_doubt is not None:
+        return False
+    appending = file.append_start >= 0 and file.queued > 0
+    return not appending or window * WINDOW >= file.append_start + INLINE_LEASED
+
+
+def _known_end(file: OpenFile) -> int:
+    """Return the end of the file including its buffer, or -1 if its size must be looked up."""
+    if file.append_start >= 0:
+        return file.buffer.end
+    size = file.size if file.truncating_to < 0 else file.truncating_to
+    return -1 if size < 0 else max(size, file.buffer.end)

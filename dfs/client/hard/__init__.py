@@ -1,0 +1,1 @@
+"""Lets hard mounts wait out an outage instead of failing."""

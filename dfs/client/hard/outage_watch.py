@@ -1,0 +1,73 @@
+"""Logs the outages that a hard file system waits out, and ends the wait when it must close."""
+
+import logging
+from math import inf
+
+import trio
+
+from dfs.client.data.handles import HandleTable
+from dfs.client.data.writing.write_errors import WriteErrors
+from dfs.client.hard.outages import DEADLINE
+from dfs.client.session.session import Session
+from dfs.system.progress import Pids, ProgressDeadline, SoftTimeout
+
+log = logging.getLogger(__name__)
+
+INTERVAL = 0.5  # seconds between checks
+LOG_AFTER = 5.0  # seconds; a failover is shorter
+GAVE_UP = "the cluster was unavailable when the volume was closed"
+
+
+class OutageWatch:
+    """The background task of a file system whose session is hard."""
+
+    def __init__(
+        self, session: Session, errors: WriteErrors, handles: HandleTable, *, kernel_writes: bool
+    ) -> None:
+        """`kernel_writes`: the kernel acknowledges writes before it passes them on."""
+        self._session = session
+        self._errors = errors
+        self._handles = handles
+        self._kernel_writes = kernel_writes
+        self._closing_since = inf
+        self._daemons: Pids | None = None
+
+    def limit_waiting(self, daemons: Pids | None = None) -> None:
+        """From now on, give up after `DEADLINE` further seconds of an outage.
+
+        The time in which one of the local `daemons` is starved does not count.
+        """
+        self._daemons = self._daemons or daemons
+        self._closing_since = min(self._closing_since, trio.current_time())
+
+    async def run(self) -> None:
+        """Watch until cancelled, or until the session has given up."""
+        since, logged = inf, False
+        soft_limit: ProgressDeadline | None = None
+        while True:
+            await trio.sleep(INTERVAL)
+            now = trio.current_time()
+            if not self._session.in_outage:
+                if logged:
+                    log.warning("the cluster is available again after %.0f s", now - since)
+                since, logged = inf, False
+                soft_limit = None
+                continue
+            since = min(since, now)
+            if not logged and now >= since + LOG_AFTER:
+                logged = True
+                log.warning("the cluster is unavailable, and operations wait: run `dfs health`")
+            if soft_limit is None and self._daemons is not None:
+                timeout = SoftTimeout(DEADLINE)
+                soft_limit = ProgressDeadline(timeout, self._daemons, trio.current_time)
+            if soft_limit is not None and not soft_limit.expired():
+                continue
+            if now >= max(since, self._closing_since) + DEADLINE:
+                self._give_up()
+                return
+
+    def _give_up(self) -> None:
+        self._session.give_up(GAVE_UP)
+        if self._kernel_writes:
+            inos = {handle.ino for handle in self._handles.files() if handle.writable}
+            self._errors.report_losses(inos, "it was open, and the kernel may hold unsynced writes")

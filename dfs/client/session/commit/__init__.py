@@ -1,0 +1,1 @@
+"""Takes a session's transactions to the journal and makes them durable."""

@@ -1,0 +1,224 @@
+"""Runs a session's transactions: locally under a write lease, or else through the leader."""
+
+import errno
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import TypeVar
+
+import trio
+
+from dfs.client.session.commit.change_recorder import Ranges
+from dfs.client.session.commit.commit_trace import CommitTrace
+from dfs.client.session.commit.committer import Committer, ResultLost
+from dfs.client.session.commit.submission import Submission
+from dfs.client.session.leases.lease_guard import LeaseGuard
+from dfs.client.session.leases.lease_holder import LeaseHolder
+from dfs.client.session.leases.own_oplocks import HeldOplocks
+from dfs.client.session.state import SessionState
+from dfs.client.session.view.follower import JournalFollower
+from dfs.client.session.view.freshness import FRESH_SECONDS
+from dfs.errors import DfsError, FsError, Outdated
+from dfs.volume import items
+from dfs.volume.trees.tree import Missing
+from dfs.volume.validation import sets_limits
+from dfs.volume.view import Txn
+
+T = TypeVar("T")
+Change = tuple[bytes, bytes | None]  # a key and its new value; None deletes the key
+INHERIT = 5.0  # seconds that `redo` waits for the predecessor's write lease
+FASTER = 3  # conflicts after which `run` awaits `turn`
+
+
+class TransactionRunner:
+    """The implementation of `Session.transact` and its variants, in the caller's task."""
+
+    def __init__(
+        self,
+        state: SessionState,
+        follower: JournalFollower,
+        holder: LeaseHolder,
+        guard: LeaseGuard,
+        committer: Committer,
+    ) -> None:
+        self._state = state
+        self._follower = follower
+        self._holder = holder
+        self._guard = guard
+        self._committer = committer
+        self._clock = state.clock
+        self._freshness = state.freshness
+        self._lease = state.lease
+        self._leases = state.own_leases
+
+    async def run(
+        self,
+        op: Callable[[Txn], T],
+        oldest: int,
+        sent: CommitTrace | None = None,
+        turn: Callable[[], Awaitable[None]] | None = None,
+        *,
+        kept: bool = False,
+    ) -> T:
+        """See `Session.transact`."""
+        lease = self._lease
+        leases = self._leases
+        began = self._clock.monotonic()
+        give_up = began + self._state.deadline
+        stale_at = 0.0
+        conflicts = 0
+        while True:
+            if leases.subtrees or leases.use(leases.volume, self._clock.monotonic()):
+                self._require_recent_chunks(oldest)
+                if lease.backlogged:
+                    await self._committer.wait_unblocked(give_up)
+                    continue
+                try:
+                    if done := self._try_locally(op, oldest):
+                        return done[0]
+                except Missing as e:
+                    await self._follower.fetch(e.hashes)
+                    continue
+            if not self._freshness.is_fresh:
+                # The leader validates reads of an older view, but a lease must be valid right now.
+                stale_at = stale_at or self._clock.monotonic()
+                since = stale_at if self._state.hard else began
+                await self._state.wait_fresh(give_up, None if leases.volume else since)
+                if leases.volume or (leases.subtrees and self._freshness.age <= FRESH_SECONDS):
+                    continue  # The reply may have renewed the leases.
+            self._require_recent_chunks(oldest)
+            if leases.volume:  # It has stopped, and no validated commit may precede its return.
+                await self._committer.wait_unblocked(give_up)
+                continue
+            # Without a lease, the leader validates the transaction.
+            txn = self._state.view.begin()
+            error: DfsError | None = None
+            try:
+                result = op(txn)
+            except Missing as e:
+                await self._follower.fetch(e.hashes)
+                continue
+            except DfsError as e:
+                error = e
+                txn.effects.clear()
+            if txn.effects and self._state.mode != "rw" and not sets_limits(txn.effects):
+                raise FsError("volume is mounted read-only", errno.EROFS)
+            if (oplocks := await self._make_way(txn, give_up)) is None:
+                continue
+            trace = sent
+            if trace is None and txn.effects:
+                trace = lease.recorder.trace_next_commit() or CommitTrace()
+            submission = Submission(txn, oldest, kept=kept, trace=trace, oplocks=oplocks)
+            self._committer.submit(submission)
+            if await self._wait_for_result(submission, give_up):
+                if error is not None:
+                    raise error
+                if txn.tally is not None:
+                    txn.tally.applied()
+                    txn.tally.journaled(self._state.view.seq)
+                return result
+            conflicts += 1
+            self._committer.counts["conflicts"] += 1
+            if self._clock.monotonic() > give_up:
+                raise self._not_committed(conflicts)
+            if turn is not None and conflicts == FASTER:
+                await turn()
+            elif conflicts > 4:  # Other clients commit faster than one round trip: add jitter.
+                await trio.sleep(self._state.cluster.random.uniform(0, 0.002 * min(conflicts, 50)))
+
+    def _not_committed(self, attempts: int) -> FsError:
+        state = self._state
+        return FsError(
+            f"a change of volume {state.volume.hex()} was not committed within {state.deadline:g} s"
+            f" (attempts: {attempts}), because other clients kept changing the same items or the"
+            " leader was slow: check `dfs health`, and try again",
+            errno.EIO,
+        )
+
+    async def _wait_for_result(self, submission: Submission, give_up: float) -> bool:
+        """Return whether a submitted transaction has committed.
+
+        The leader may close the session while the request or its reply is on the way. The
+        reintegration then reads the result from the journal, so the caller need not notice.
+        """
+        try:
+            return bool(await submission.wait())
+        except ResultLost:
+            if self._state.stranded is None and not self._state.active:
+                raise
+            trace = submission.trace
+            if trace is None:  # It changes nothing.
+                return False
+            committed = await self._committer.outcome(trace, give_up - self._clock.monotonic())
+            if committed is None:
+                raise
+            trace.note_result(committed)
+            return committed
+
+    def _require_recent_chunks(self, oldest: int) -> None:
+        if 0 < oldest < self._state.min_gc_epoch:
+            raise Outdated("a GC cycle has started since the chunks were stored")
+
+    def _try_locally(
+        self, op: Callable[[Txn], T], oldest: int, *, wake: bool = True
+    ) -> tuple[T] | None:
+        """`LeaseGuard.try_locally`, and `wake` the commit task if that has changed anything."""
+        last_op = self._lease.last_op
+        done = self._guard.try_locally(op, oldest)
+        if wake and self._lease.last_op != last_op:
+            self._committer.wake()
+        return done
+
+    async def _make_way(self, txn: Txn, give_up: float) -> HeldOplocks | None:
+        """The oplocks with which to submit `txn`. None: this has waited, so it runs again."""
+        state = self._state
+        if not state.leases_known:
+            if outdated := self._state.leases.partitioned:
+                await self._holder.refresh()
+            return None if outdated else {}
+        try:
+            if obstacles := self._guard.obstacles(txn):
+                if self._clock.monotonic() > give_up:
+                    raise state.router.no_quorum(self._state.deadline)
+                await self._guard.clear(obstacles, give_up, self._committer.stall.check)
+                return None
+            oplocks = await self._guard.shared.oplocks_for(txn) if state.leases.shared else {}
+        except Missing as e:
+            await self._follower.fetch(e.hashes)
+            return None
+        if oplocks is None and self._clock.monotonic() > give_up:
+            raise state.router.no_quorum(state.deadline)
+        txn.keys[items.LEASES_KEY] = None
+        return oplocks
+
+    def run_nowait(self, op: Callable[[Txn], T], oldest: int, *, settling: bool) -> tuple[T] | None:
+        """See `Session.transact_nowait`."""
+        lease = self._lease
+        if not lease.epoch or lease.backlogged:
+            return None
+        try:  # Under subtree leases, a sync cannot send a batch without the commit task.
+            return self._try_locally(op, oldest, wake=lease.partial or not settling)
+        except Missing:
+            return None
+
+    async def redo(self, done: Sequence[tuple[int, Ranges, Sequence[Change]]]) -> None:
+        """Apply a predecessor's operations; see `Session.redo`."""
+
+        def replay(ranges: Ranges, changes: Sequence[Change], txn: Txn) -> None:
+            for start, end in ranges:
+                txn.delete_range(start, end)
+            for key, value in changes:
+                if value is None:
+                    txn.delete(key)
+                else:
+                    txn.put(key, value)
+
+        if done:
+            await self._holder.inherit(self._clock.monotonic() + INHERIT)
+        in_subtrees, generation = self._lease.partial, self._state.generation
+        for oldest, ranges, changes in done:
+            op = partial(replay, ranges, changes)
+            if in_subtrees:
+                self._require_recent_chunks(oldest)
+                await self._guard.redo(op, oldest, generation)
+            else:
+                await self.run(op, oldest)

@@ -1,0 +1,242 @@
+"""The messages of the write lease on `/`: request, renewal, recall and return.
+
+The lease is an `OwnLease` like the subtree leases, but releases before 0.3 know it too, so it has
+requests of its own. It begins with the reply to `vol.delegate` and ends with that to `vol.return`.
+The commit task sends both, between two commits. Every confirmed reply names the holder, and so
+renews the lease.
+"""
+
+import logging
+from typing import NamedTuple
+
+import trio
+
+from dfs.base.ids import ROOT_INO, SessionId
+from dfs.client.session.leases.leader_locality import LeaderLocality
+from dfs.client.session.leases.own_leases import LeasePhase, OwnLease
+from dfs.client.session.leases.subtree_leases import WHOLE_VOLUME, SubtreeLeases
+from dfs.client.session.router import ATTEMPT_TIMEOUT
+from dfs.client.session.state import SessionState
+from dfs.client.session.view.follower import JournalFollower
+from dfs.errors import DfsError, Fenced
+from dfs.volume.grants.leases import Lease
+
+log = logging.getLogger(__name__)
+
+REACQUIRE_DELAY = 1.0  # seconds from returning the lease until it may be requested again
+ASK_AFTER = 3  # round trips after which the lease is requested
+
+
+class LeaseStatus(NamedTuple):
+    """What a confirmed reply says about the write lease on `/`."""
+
+    epoch: int
+    holder: SessionId  # 0 if no session has the lease
+    wanted: bool  # For the holder, a recall. For another session, a request for a lock report.
+
+
+NO_LEASE = LeaseStatus(epoch=0, holder=0, wanted=False)
+
+
+class LeaseHolder:
+    """Acquires, renews and returns the write lease on `/`, and confirms the view's freshness."""
+
+    def __init__(self, state: SessionState, follower: JournalFollower, *, delegate: bool) -> None:
+        """Leases are requested only if `delegate` is true."""
+        self.round_trips = 0  # that the lease would have saved since it was last requested
+        self.lost_grant_epoch = 0  # of a lease whose grant was lost and that must be returned
+        self._wake = state.commit_wakeup.unpark_all
+        self.subtrees = SubtreeLeases(state, follower, self._wake, ask=delegate)
+        self._state = state
+        self._leases = state.own_leases
+        self._delegate = delegate
+        self._request_at = 0.0
+        self._locality = LeaderLocality(state.cluster, state.volume, state.router)
+        state.hooks.opened.append(self._on_opened)
+
+    def _on_opened(self) -> None:
+        self.round_trips = 0
+        self.lost_grant_epoch = 0
+        self._request_at = 0.0
+
+    # ------------------------------------------------------------------ renewal and recall
+
+    def note_reply(
+        self, asked_at: float, leader: int | None, status: LeaseStatus, *, flushed: bool = False
+    ) -> None:
+        """Process a confirmed reply to a request that was sent at the monotonic time `asked_at`.
+
+        `flushed`: the request made any holder of `/` commit what it had acknowledged.
+        """
+        state = self._state
+        state.router.note_leader(leader)
+        if not state.active:
+            return
+        if status.wanted and status.holder != state.sid:
+            for report_locks in state.hooks.lock_report_wanted:
+                report_locks()
+        own = self._leases.volume
+        if own is None:
+            self._note_without_lease(asked_at, status, flushed=flushed)
+        else:
+            self._note_under_lease(own, asked_at, status)
+
+    def _note_without_lease(self, asked_at: float, status: LeaseStatus, *, flushed: bool) -> None:
+        state = self._state
+        if self._is_recall(status) and not self.lost_grant_epoch:
+            # The reply to `vol.delegate` was lost or is late, and another session waits.
+            self.lost_grant_epoch = status.epoch
+            self._wake()
+        if flushed or status.holder in (0, state.sid):
+            state.freshness.confirm(asked_at)
+        else:
+            state.freshness.follow(asked_at)
+
+    def _note_under_lease(self, own: OwnLease, asked_at: float, status: LeaseStatus) -> None:
+        state = self._state
+        if status.epoch < own.row.epoch:
+            return  # The leader sent this reply before the grant.
+        if own.stopped and not state.lease.batches:
+            # The return may have taken effect, and this reply may have overtaken the reply to it.
+            # A newer epoch is then no revocation, and no change is left that could be lost.
+            return
+        if status.epoch > own.row.epoch or status.holder != state.sid:
+            state.lose("its write lease was revoked")
+            return
+        if self._is_recall(status):
+            self.release()
+        self._renew(asked_at)
+
+    def _is_recall(self, status: LeaseStatus) -> bool:
+        """Whether to return the lease. A successor first redoes the changes of its predecessor."""
+        state = self._state
+        return status.wanted and status.holder == state.sid and state.recovery.redone
+
+    def _renew(self, asked_at: float) -> None:
+        """Renew the lease together with the view, so that it never expires while that is fresh."""
+        freshness = self._state.freshness
+        freshness.confirm(asked_at)
+        self._leases.renew(freshness.confirmed_at)
+        self._locality.check()
+
+    def release(self) -> None:
+        """Start to return the lease."""
+        state = self._state
+        own = self._leases.volume
+        if own is not None and own.held:
+            log.info("volume %s: the leader recalled the write lease", state.volume.hex())
+            state.planner.note_contended((ROOT_INO,), state.clock.monotonic(), True)
+            self._leases.release(own)
+
+    # ------------------------------------------------------------------ requests
+
+    async def refresh(self) -> None:
+        """See `Session.refresh`."""
+        state = self._state
+        if self._leases.excludes_others(state.clock.monotonic()):
+            return
+        self.round_trips += 1
+        if self.should_request():
+            self._wake()
+        await state.freshness.request_refresh().wait()
+
+    def should_request(self) -> bool:
+        """Whether to request the lease now. Own subtree leases must first be returned for it."""
+        subtrees = self.subtrees
+        due = subtrees.wish == WHOLE_VOLUME if subtrees.plans else self.round_trips >= ASK_AFTER
+        if not (due and self._delegate and self._state.mode == "rw"):
+            return False
+        if self._state.clock.monotonic() < self._request_at:
+            self._postpone(self._request_at)
+            return False
+        for own in subtrees.own.values():
+            self._leases.release(own)
+        return not subtrees.own
+
+    def _postpone(self, until: float) -> None:
+        self._request_at = until
+        self._state.planner.postpone(WHOLE_VOLUME, until)
+        if self.subtrees.wish == WHOLE_VOLUME:
+            self.subtrees.wish = None
+
+    async def inherit(self, give_up: float) -> None:
+        """Wait, at most until `give_up`, for the lease that a predecessor left to this session."""
+        lease = self._state.lease
+        clock = self._state.clock
+        while not lease.epoch and (left := give_up - clock.monotonic()) > 0:
+            self.round_trips = ASK_AFTER
+            self._wake()
+            with trio.move_on_after(min(left, REACQUIRE_DELAY)):
+                await lease.wait_change()
+
+    async def request(self) -> None:
+        """Request the lease once; after a refusal, set the time of the next request."""
+        state = self._state
+        self.round_trips = 0
+        self.subtrees.wish = None
+        generation = state.generation
+        asked_at = state.clock.monotonic()
+        try:
+            epoch, seq, wait, leader = await state.router.ask(
+                "vol.delegate", (state.volume, state.sid), timeout=ATTEMPT_TIMEOUT
+            )
+            if not state.is_current(generation):
+                return
+            if not epoch:
+                self._postpone(state.clock.monotonic() + wait)
+                return
+            # Other sessions may have committed just before the grant. Operations under the lease
+            # are not validated, so the lease begins only when the view has those commits.
+            while state.view.seq < seq and generation == state.generation:
+                await self.refresh()
+        except Fenced as e:
+            state.lose(str(e), generation)
+            return
+        except DfsError as e:
+            # If the leader did grant it, the next request finds that out, or the leader revokes it.
+            log.debug("write lease of volume %s: %s", state.volume.hex(), e)
+            self._request_at = state.clock.monotonic() + ATTEMPT_TIMEOUT
+            return
+        if state.is_current(generation):
+            state.router.note_leader(leader)
+            self._begin(epoch, asked_at)
+
+    def _begin(self, epoch: int, asked_at: float) -> None:
+        state = self._state
+        self.lost_grant_epoch = 0
+        state.planner.forget_demands()
+        row = Lease(sid=state.sid, root=ROOT_INO, write=True, epoch=epoch)
+        self._leases.volume = OwnLease(row, state.clock.monotonic())
+        state.lease.grant(epoch)
+        self._leases.expire()  # The renewals of earlier leases do not count for this one.
+        self._renew(asked_at)
+        log.info("volume %s: acquired the write lease, epoch %d", state.volume.hex(), epoch)
+
+    async def give_back(self, epoch: int) -> None:
+        """Return the lease of this epoch, retrying until the leader has answered."""
+        state = self._state
+        generation = state.generation
+        if self._leases.volume is not None:  # Otherwise it is the `lost_grant_epoch`.
+            self._leases.volume.enter(LeasePhase.RETURNING)
+        attempt = 0
+        while state.is_current(generation):
+            try:
+                args = (state.volume, state.sid, epoch)
+                await state.router.ask("vol.return", args, timeout=ATTEMPT_TIMEOUT)
+            except Fenced as e:
+                state.lose(str(e), generation)
+                return
+            except DfsError as e:
+                log.debug("returning the write lease of volume %s: %s", state.volume.hex(), e)
+                attempt += 1
+                await state.router.back_off(attempt)
+            else:
+                break
+        if state.is_current(generation):
+            self._leases.volume = None
+            state.freshness.invalidate()  # Other sessions may already have changed the volume.
+            state.freshness.request_refresh()
+            self._request_at = state.clock.monotonic() + REACQUIRE_DELAY
+            self.lost_grant_epoch = 0
+            state.lease.end()
+            log.info("volume %s: returned the write lease", state.volume.hex())

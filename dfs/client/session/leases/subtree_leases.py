@@ -1,0 +1,423 @@
+"""The messages of subtree leases: request, renewal, recall and return.
+
+The view's table of leases says what the session holds, so a lease begins and ends with a journal
+entry. Replies to `vol.tail` renew all of them, and carry the requests of other sessions. The commit
+task sends `request` and `give_back`, between two commits.
+"""
+
+import logging
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+
+import trio
+
+from dfs.base.ids import ROOT_INO, Ino
+from dfs.client.session.commit.write_lease import MAX_SLACK
+from dfs.client.session.leases.lease_planner import (
+    BUSY,
+    PAUSE_MIN,
+    WRITE_AFTER,
+    AnyWish,
+    SharedWish,
+    Wish,
+    is_shared_file,
+    rival_roots,
+)
+from dfs.client.session.leases.own_leases import LeasePhase, OwnLease
+from dfs.client.session.router import ATTEMPT_TIMEOUT
+from dfs.client.session.state import SessionState
+from dfs.client.session.view.follower import JournalFollower
+from dfs.errors import DfsError, Fenced, InvalidArgument, UnknownMethod
+from dfs.volume.grants.coverage import ancestry
+from dfs.volume.grants.leases import MAX_LEASES, Lease, LeaseNeed, LeaseStep
+from dfs.volume.items import inode_key
+from dfs.volume.trees.tree import Missing
+
+log = logging.getLogger(__name__)
+
+IDLE_TIMEOUT = 12.0  # seconds without use after which a lease is returned
+SHARED_IDLE_TIMEOUT = 3.0  # the same for a shared lease, which keeps others from better ones
+UNSUPPORTED = 10.0  # seconds until a leader of an older release is asked again
+SLOW_READS = 40  # round trips in which a busy reader gets through `READ_AFTER` reads
+WHOLE_VOLUME = Wish(ROOT_INO, True)
+
+Notice = tuple[int, tuple[tuple[Ino, Ino, int], ...]]  # see `vol.tail`
+
+
+class SubtreeLeases:
+    """Acquires, renews and returns subtree leases, and keeps the wish for the next lease."""
+
+    def __init__(
+        self,
+        state: SessionState,
+        follower: JournalFollower,
+        wake: Callable[[], object],
+        *,
+        ask: bool,
+    ) -> None:
+        """`wake` wakes the commit task. Leases are requested only if `ask` is true."""
+        self.wish: AnyWish | None = None
+        self.echo: tuple[int, ...] = ()  # the answer to the leader's last notice
+        self._state = state
+        self._leases = state.own_leases
+        self._follower = follower
+        self._wake = wake
+        self._ask = ask and not state.exclusive
+        self._now = state.clock.monotonic
+        self._request_at = self._unsupported_until = float("-inf")
+        self._share_at = float("-inf")  # no shared lease is requested before this time
+        self._requested: SharedWish | None = None  # while its request is in flight
+        self._unplanned = 0  # round trips since the planner was last consulted
+        state.hooks.leases_changed.append(self._on_table_changed)
+        state.hooks.fenced.append(self._on_fenced)
+
+    # ------------------------------------------------------------------ the table
+
+    @property
+    def own(self) -> dict[Ino, OwnLease]:
+        """The session's subtree leases by root."""
+        return self._leases.subtrees
+
+    def _on_table_changed(self) -> None:
+        state, lease, table = self._state, self._state.lease, self._state.leases
+        if not state.active:
+            return
+        rows = table.of(state.sid) if table.partitioned else []
+        known = {each.row: each for each in self.own.values()}
+        now = self._now()
+        self._leases.subtrees = {row.root: known.get(row) or OwnLease(row, now) for row in rows}
+        if any(row.shared and row not in rows for row in known):
+            state.oplocks.clear()
+        elif any(row.shared and row not in known for row in rows):
+            state.oplocks.distrust()
+        lease.slack = min(1 + 2 * len(table.writers.keys() - {state.sid}), MAX_SLACK)
+        epoch = table.writers.get(state.sid, 0) if table.partitioned else 0
+        if lease.partial and epoch != lease.epoch:
+            if lease.batches:
+                state.lose("its write lease was revoked")
+                return
+            lease.end()
+        if epoch and not lease.epoch:
+            lease.grant(epoch, partial=True)
+        lease.notify_change()
+
+    def _on_fenced(self, _discard: bool, _inos: set[int]) -> None:
+        if not self._state.active:
+            self._leases.subtrees = {}
+            self.wish = None
+            self.echo = ()
+            self._state.oplocks.clear()
+
+    def shares(self, directory: Ino) -> bool:
+        """Whether a shared lease on this directory may serve an operation now."""
+        own = self._leases.subtrees.get(directory)
+        if own is None or own.stopped or not own.row.shared:
+            return False
+        return self._now() <= self._leases.valid_until
+
+    def below(self, ino: Ino) -> list[OwnLease]:
+        """The usable leases whose path leads through this directory."""
+        if self._now() > self._leases.valid_until:
+            return []
+        found = []
+        for root, own in self._leases.subtrees.items():
+            own.path = own.path or self._ancestry(root)
+            if not own.stopped and ino in own.path:
+                found.append(own)
+        return found
+
+    # ------------------------------------------------------------------ renewal and recall
+
+    def renew(self, asked_at: float) -> None:
+        """Record a confirmed reply that recalled nothing, to a request sent at `asked_at`."""
+        if self._leases.volume is None:  # Only a reply that names the holder of `/` renews that.
+            self._leases.renew(asked_at)
+
+    def note_reply(self, asked_at: float, notice: Notice, give_up: Callable[[], None]) -> None:
+        """Act on a reply to `vol.tail`. `give_up` returns the write lease on `/` voluntarily."""
+        state, now = self._state, self._now()
+        ticket, needs = notice
+        if all(need != LeaseNeed.RECALL for _, _, need in needs):
+            self.renew(asked_at)
+        if not state.recovery.redone:
+            return  # The predecessor's acknowledged changes are not in the view yet.
+        if ticket and self.echo[:1] != (ticket,):
+            state.oplocks.note_ticket(now)
+            self.echo = ticket, state.lease.hurry()
+            self._wake()
+        for root, want, need in needs:
+            own = self.own.get(root)
+            whole = root == ROOT_INO and self._leases.volume is not None
+            if not (whole or (own is not None and own.held)):
+                continue
+            path = (root, *self._ancestry(want))
+            if need == LeaseNeed.RECALL:
+                state.planner.note_contended(path, now, True, False)
+                if root in state.leases.shared:
+                    state.planner.pause([SharedWish(root)], now)
+            elif state.lease.recently_changed(now).isdisjoint(path[1:] or path):
+                state.planner.note_contended(path, now, True)
+            else:
+                continue  # A smaller lease would not cover this session's own work.
+            if own is not None:
+                self._leases.release(own)
+            elif need == LeaseNeed.SHARE:
+                give_up()
+        for own in self.own.values():
+            timeout = SHARED_IDLE_TIMEOUT if own.row.shared else IDLE_TIMEOUT
+            if now - own.used_at > timeout and not self._reads_alone:
+                self._leases.release(own)
+
+    def answer(self) -> tuple[int, ...]:
+        """The `echo` of the next `vol.tail`, with the release of oplocks."""
+        if self._state.sid not in self._state.leases.sharers:
+            return self.echo
+        return *(self.echo or (0, 0)), *self._state.oplocks.report(self._now())
+
+    def _ancestry(self, ino: Ino) -> tuple[Ino, ...]:
+        with suppress(Missing):  # The next recall then narrows the lease further.
+            return ancestry(self._state.view, ino) if ino else ()
+        return ()
+
+    def due_returns(self) -> list[Lease]:
+        """The leases that the commit task should return now."""
+        stopped = [own.row for own in self._leases.subtrees.values() if own.stopped]
+        if self._state.locks_on_loan:  # The leader must first learn of the locks.
+            return [row for row in stopped if not row.write]
+        return stopped
+
+    async def give_back(self, rows: Collection[Lease]) -> None:
+        """Return leases whose changes are all in the journal; retries until the view shows it."""
+        state = self._state
+        generation = state.generation
+        roots = tuple(row.root for row in rows)
+        epochs = tuple(row.epoch for row in rows)
+        for own in self.own.values():
+            if own.row in rows:
+                own.enter(LeasePhase.RETURNING)
+        attempt = 0
+        while state.is_current(generation) and any(own.row in rows for own in self.own.values()):
+            try:
+                await self._send(LeaseStep.RETURN, roots, epochs)
+            except DfsError as e:
+                log.debug("returning leases of volume %s: %s", state.volume.hex(), e)
+                attempt += 1
+                await state.router.back_off(attempt)
+
+    # ------------------------------------------------------------------ requests
+
+    @property
+    def plans(self) -> bool:
+        """Whether the planner chooses the next lease; otherwise a writer requests all of `/`."""
+        state = self._state
+        shares = state.mode == "ro" or state.open_sessions.has_peers(state.sid)
+        supported = state.leases_known and self._now() >= self._unsupported_until
+        return self._ask and shares and supported and state.leases.holder != state.sid
+
+    def note_unsupported(self) -> None:
+        """COMPAT(0.2): record that a replica does not know subtree leases."""
+        self._unsupported_until = self._now() + UNSUPPORTED
+
+    @property
+    def _reads_alone(self) -> bool:
+        """Whether this is a read-only session whose read lease would be in no other's way."""
+        state = self._state
+        return state.mode == "ro" and not state.open_sessions.has_peers(state.sid)
+
+    def note_demand(self, inos: Iterable[Ino], *, wrote: bool, passing: bool = False) -> None:
+        """Record an operation that needed the leader, and decide whether to request a lease."""
+        if not self.plans:
+            return
+        state, now = self._state, self._now()
+        if not (state.planner.is_demand(now, passing=passing) or self._reads_alone):
+            return
+        state.planner.note_demand(state.view, inos, now, wrote=wrote)
+        self._unplanned += 1
+        if self._unplanned < WRITE_AFTER or now < self._request_at or self.wish is not None:
+            return
+        self._unplanned = 0
+        try:
+            self.wish = self._choose(now)
+        except Missing as e:  # No operation may ever read the inodes that other sessions work in.
+            self._follower.prefetch(sorted({e.hashes[0], *self._unread_roots()}))
+            self._unplanned = WRITE_AFTER
+        if self.wish == WHOLE_VOLUME:  # Their batches would keep the commit task from that request.
+            self._release_shared()
+        if self.wish is not None:
+            self._wake()
+
+    def _choose(self, now: float) -> Wish | None:
+        """The planner's wish, except that the only writer beside idle readers acts as if alone.
+
+        Its first change would otherwise end the read lease, and with it the kernel's caches.
+        """
+        state, planner = self._state, self._state.planner
+        wish = planner.choose(state.view, state.sid, now, self.busy_window)
+        alone = wish == Wish(ROOT_INO, False) and state.open_sessions.is_only_writer(state.sid)
+        if alone and planner.is_volume_free(state.view, state.sid, now):
+            return WHOLE_VOLUME
+        return wish
+
+    def _unread_roots(self) -> set[bytes]:
+        """What the view lacks to find the paths of all leases, as far as one fetch can tell."""
+        lacking: set[bytes] = set()
+        for root in self._state.leases.by_root:
+            try:
+                ancestry(self._state.view, root)
+            except Missing as e:
+                lacking.add(e.hashes[0])
+        return lacking
+
+    @property
+    def busy_window(self) -> float:
+        """The seconds within which `READ_AFTER` reads make a busy reader."""
+        if self._reads_alone:
+            return float("inf")
+        return max(BUSY, SLOW_READS * self._state.router.latency)
+
+    def may_share(self, directory: Ino) -> bool:
+        """Whether the session may request a shared lease on this directory."""
+        state, now = self._state, self._now()
+        able = self.plans and state.mode == "rw" and len(self.own) < MAX_LEASES
+        paused = state.planner.is_paused(SharedWish(directory), now)
+        return able and now >= self._share_at and not paused
+
+    def stop_sharing(self, seconds: float) -> None:
+        """Return the shared leases, and request none for this long."""
+        self._share_at = self._now() + seconds
+        self._release_shared()
+
+    def _release_shared(self) -> None:
+        for own in self.own.values():
+            if own.row.shared:
+                self._leases.release(own)
+
+    def wish_for(self, wish: SharedWish) -> None:
+        """Let the commit task request a lease, unless it has another wish."""
+        if self.wish is None and self._requested != wish:
+            self.wish = wish
+            self._wake()
+
+    async def join(self, directory: Ino) -> None:
+        """Wait for one request of a shared lease that other sessions already hold."""
+        wish = SharedWish(directory)
+        if isinstance(self.wish, Wish):
+            self.wish = None
+        self.wish_for(wish)
+        with trio.move_on_after(ATTEMPT_TIMEOUT):
+            await self._state.lease.wait_change()
+
+    def make_room(self, root: Ino) -> bool:
+        """Start to return the own leases that overlap `root`; False if there are none.
+
+        Raises `Missing`.
+        """
+        if not self.own:
+            return False
+        view = self._state.view
+        above = [ino for ino in ancestry(view, root) if ino not in self._state.leases.shared]
+        found = [own for at, own in self.own.items() if at in above or root in ancestry(view, at)]
+        for own in found:
+            self._leases.release(own)
+        return bool(found)
+
+    def wish_is_due(self) -> bool:
+        """Whether the commit task should call `request`; the wish may first end other leases."""
+        if self.wish is None or self.wish == WHOLE_VOLUME:
+            return False
+        try:
+            return isinstance(self.wish, SharedWish) or not self.make_room(self.wish.root)
+        except Missing:
+            self.wish = None
+            return False
+
+    async def request(self) -> None:
+        """Request the lease that is wished for, once."""
+        state, wish = self._state, self.wish
+        self.wish = None
+        if isinstance(wish, SharedWish):
+            await self._request_shared(wish)
+            return
+        try:
+            keys = wish and self._proof(wish)
+            if wish and keys:
+                step = LeaseStep.WRITE if wish.write else LeaseStep.READ
+                if wait := await self._send(step, (wish.root,), keys):
+                    state.planner.postpone(wish, self._now() + wait)
+                if wait > PAUSE_MIN:  # A short wait concerns only this root.
+                    self._request_at = self._now() + wait
+                if wish.root in self.own:
+                    state.planner.forget_demands()
+                    log.debug("volume %s: acquired %s", state.volume.hex(), self.own[wish.root].row)
+                else:  # Usually another grant came first, so the next round trip asks again.
+                    self._unplanned = WRITE_AFTER
+        except UnknownMethod:
+            self.note_unsupported()
+        except (DfsError, Missing) as e:
+            # If the leader did grant it, the journal will say so.
+            log.debug("lease on a part of volume %s: %s", state.volume.hex(), e)
+            self._request_at = self._now() + ATTEMPT_TIMEOUT
+
+    async def _request_shared(self, wish: SharedWish) -> None:
+        """Unless another grant came first, a refusal pauses the wish, so that `join` ends."""
+        state, table, self._requested = self._state, self._state.leases, wish
+        wait, version = PAUSE_MIN, table.version
+        try:
+            path = await self._fetch_ancestry(wish.root)
+            free = path[:1] == (wish.root,) and table.by_root.keys().isdisjoint(path)
+            if free and state.leases_known and wish.root not in self.own:
+                wait = await self._send(LeaseStep.SHARED, path[:1], tuple(map(inode_key, path)))
+        except DfsError as e:  # COMPAT(0.3): this includes a leader that does not know the step.
+            log.debug("shared lease in volume %s: %s", state.volume.hex(), e)
+            wait = UNSUPPORTED if isinstance(e, InvalidArgument | UnknownMethod) else PAUSE_MIN
+        if wait > PAUSE_MIN:
+            self._share_at = max(self._share_at, self._now() + wait)
+        elif wish.root not in self.own and (wait or table.version == version):
+            state.planner.postpone(wish, self._now() + PAUSE_MIN)
+        self._requested = None
+        state.lease.notify_change()
+
+    async def _fetch_ancestry(self, ino: Ino) -> tuple[Ino, ...]:
+        while True:
+            try:
+                return ancestry(self._state.view, ino)
+            except Missing as e:
+                await self._follower.fetch(e.hashes)
+
+    def _proof(self, wish: Wish) -> tuple[bytes, ...]:
+        """The items that show that the lease overlaps no conflicting one; () if it does."""
+        state = self._state
+        path = ancestry(state.view, wish.root)
+        if not state.leases_known or path[:1] != (wish.root,):
+            return ()
+        above_shared = any(wish.root in ancestry(state.view, ino) for ino in state.leases.shared)
+        if above_shared or is_shared_file(state.leases, state.view, wish.root):
+            return ()
+        read = dict.fromkeys(path)
+        for rival in rival_roots(state.leases, state.sid, write=wish.write):
+            other = ancestry(state.view, rival)
+            if rival in path or wish.root in other:
+                return ()
+            # A leased root cannot move, and its holder may change its other fields all the time.
+            read.update(dict.fromkeys(other[1:]))
+        return tuple(map(inode_key, read))
+
+    async def _send(self, step: LeaseStep, roots: tuple[Ino, ...], proof: object) -> float:
+        """Send `vol.lease` and advance the view to its outcome; returns the reply's `wait`."""
+        state, generation = self._state, self._state.generation
+        args = (state.volume, state.sid, state.view.seq, int(step), roots, proof)
+        try:
+            wait, seq, received, leader = await state.router.ask(
+                "vol.lease", args, timeout=ATTEMPT_TIMEOUT
+            )
+        except Fenced as e:
+            state.lose(str(e), generation)
+            raise
+        state.router.note_leader(leader)
+        if state.is_current(generation):
+            await self._follower.absorb(received)
+        if state.is_current(generation) and (
+            state.view.seq < seq or self._now() > self._leases.valid_until
+        ):
+            await state.freshness.request_refresh().wait()
+        return float(wait)

@@ -1,0 +1,1 @@
+"""The file locks of a session, whether the leader or the session itself grants them."""

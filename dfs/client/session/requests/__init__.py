@@ -1,0 +1,1 @@
+"""Single requests to a volume's leader, such as a checkpoint, a flush or a deletion."""

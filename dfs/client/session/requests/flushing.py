@@ -1,0 +1,100 @@
+"""Asking all sessions of a volume to commit their buffered writes.
+
+The request is a journal entry, so every session receives it, including a lease holder. An older
+client reads the entry as the closing of no session, and is reported as unresponsive.
+"""
+
+import logging
+
+import trio
+
+from dfs.client.connect import Cluster
+from dfs.client.session.commit.committer import Committer
+from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
+from dfs.client.session.state import SessionState
+from dfs.errors import DfsError, Fenced, InvalidArgument, UnknownMethod, VolumeDeleted
+
+log = logging.getLogger(__name__)
+
+FLUSH_TIMEOUT = 10.0  # seconds that sessions have to confirm
+LEADER_WAIT = 0.5  # seconds that the leader waits for confirmations before it replies
+CONFIRM_ATTEMPTS = 5
+
+
+async def flush_sessions(
+    cluster: Cluster, volume: bytes, *, deadline: float, patience: float = FLUSH_TIMEOUT
+) -> tuple[str, ...]:
+    """Commit everything written before the call; returns the names of unresponsive sessions.
+
+    Raises `VolumeDeleted`, `UnknownMethod` from an older leader, or `FsError` EIO at the deadline.
+    """
+    router, clock = VolumeRouter(cluster, volume), cluster.clock
+    give_up, attempt, seq, until = clock.monotonic() + deadline, 0, 0, 0.0
+    waiting: dict[int, str] = {}
+    while True:
+        try:
+            number, left, _ = await router.ask_any(
+                "vol.flush", (volume, seq), timeout=2 * ATTEMPT_TIMEOUT, waits=LEADER_WAIT
+            )
+        except (InvalidArgument, UnknownMethod, VolumeDeleted):
+            raise
+        except DfsError as e:
+            if clock.monotonic() > give_up:
+                raise router.no_quorum(deadline, e) from e
+            attempt += 1
+            await router.back_off(attempt)
+            continue
+        unconfirmed = dict(left)
+        if not seq:
+            seq, until, waiting = number, clock.monotonic() + patience, unconfirmed
+            give_up = max(give_up, until)
+        waiting = {sid: name for sid, name in waiting.items() if sid in unconfirmed}
+        if not waiting or clock.monotonic() >= until:
+            return tuple(waiting.values())
+
+
+class FlushResponder:
+    """Answers flush requests: runs the `on_flush` hooks, commits, and confirms to the leader."""
+
+    def __init__(self, state: SessionState, committer: Committer) -> None:
+        self._state = state
+        self._committer = committer
+        self._requested = 0  # the `seq` of the newest flush entry
+        self._wakeup = trio.lowlevel.ParkingLot()
+        state.hooks.flush_requested.append(self._on_flush)
+
+    def _on_flush(self, seq: int) -> None:
+        self._requested = seq
+        self._wakeup.unpark_all()
+
+    async def run(self) -> None:
+        """Answer flush requests until cancelled."""
+        done = 0
+        while True:
+            while self._requested == done:
+                await self._wakeup.park()
+            done = self._requested
+            try:
+                for step in self._state.hooks.flush_steps:
+                    await step()
+                await self._committer.commit_pending()
+                await self._confirm(done)
+            except DfsError as e:
+                log.warning(
+                    "volume %s was not flushed on this client: %s", self._state.volume.hex(), e
+                )
+
+    async def _confirm(self, seq: int) -> None:
+        state = self._state
+        for attempt in range(1, CONFIRM_ATTEMPTS + 1):
+            try:
+                request = (state.volume, state.sid, seq)
+                await state.router.ask("vol.flushed", request, timeout=ATTEMPT_TIMEOUT)
+            except (Fenced, InvalidArgument, UnknownMethod):
+                raise
+            except DfsError:
+                if attempt == CONFIRM_ATTEMPTS:
+                    raise
+                await state.router.back_off(attempt)
+            else:
+                return

@@ -1,0 +1,1 @@
+"""Keeps a session's view of the volume current by following the journal."""

@@ -1,0 +1,108 @@
+"""A read-only session on a restore point, which never changes and so needs no leader."""
+
+import errno
+from collections.abc import Callable, Sequence
+from math import inf
+from typing import Any, NoReturn, TypeVar
+
+import trio
+
+from dfs.client.connect import Cluster
+from dfs.client.posix.attributes import fs_error
+from dfs.client.session.rights import InodeRights
+from dfs.client.session.session import DEADLINE, Session
+from dfs.errors import DfsError, FsError, NotFound
+from dfs.volume.localtxn import LocalTxn
+from dfs.volume.trees.tree import Missing
+from dfs.volume.view import Txn, View
+
+T = TypeVar("T")
+MAX_PREFETCH_NODES = 1000  # tree nodes of 8 KiB that `prefetch` requests at most
+_UNCHANGING = InodeRights(
+    fresh=True, current=True, protected_until=inf, keeps_place=True, place_until=inf
+)
+
+
+class FixedSession(Session):
+    """Reads one fixed tree of a volume, and other trees of it through the same cache.
+
+    Writes fail with EROFS. If the restore point expires, reads of deleted data fail with ESTALE.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        volume: bytes,
+        params: dict[str, Any],
+        root: bytes,
+        seq: int,
+        *,
+        time: int = 0,
+        deadline: float = DEADLINE,
+    ) -> None:
+        """`root` is the tree that covers the journal up to entry `seq`; `time` is in ns."""
+        super().__init__(cluster, volume, mode="ro", deadline=deadline)
+        self.time = time
+        self._freshness.permanent = True
+        self._follower.begin(0, root, seq, params)
+        self._feed.leave_tree = None
+        self.locks.keep_local()
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Report `started` and return; no background task is needed."""
+        self._freshness.confirm(self._clock.monotonic())
+        task_status.started()
+
+    async def close(self) -> None:
+        """Do nothing, because the leader does not know this session."""
+
+    async def refresh(self, *inos: int) -> None:
+        """Do nothing, because later commits do not affect a restore point."""
+
+    def rights(self, *inos: int) -> InodeRights:
+        """Every inode is current for ever, and none is writable."""
+        return _UNCHANGING
+
+    async def read(self, op: Callable[[Txn], T]) -> T:
+        """See `Session.read`."""
+        return await self.read_tree(self.view.root, op)
+
+    async def read_tree(self, root: bytes, op: Callable[[Txn], T]) -> T:
+        """Run a read-only operation on any tree of the volume."""
+        view = self.view
+        if root != view.root:
+            view = View(self.nodes, root, view.seq, view.salt)
+        while True:
+            try:
+                return op(LocalTxn(view))
+            except Missing as e:
+                await self.fetch(e.hashes)
+
+    async def prefetch(self, hashes: Sequence[bytes]) -> None:
+        """Fetch up to `MAX_PREFETCH_NODES` tree nodes that will be read soon, in one request."""
+        wanted = [name for name in dict.fromkeys(hashes) if name and name not in self.nodes]
+        if wanted:
+            await self.fetch(wanted[:MAX_PREFETCH_NODES])
+
+    async def fetch(self, hashes: Sequence[bytes]) -> None:
+        """See `Session.fetch`."""
+        try:
+            await self._feed.fetch(hashes)
+        except FsError as e:
+            if isinstance(e.__cause__, DfsError):
+                raise self.unreadable("a part of the tree", e.__cause__) from e.__cause__
+            raise
+
+    def unreadable(self, what: str, error: DfsError) -> FsError:
+        """See `Session.unreadable`."""
+        if isinstance(error, NotFound):
+            return FsError(
+                f"{what} is gone: this restore point has expired or its data is lost; choose"
+                " another restore point",
+                errno.ESTALE,
+            )
+        return super().unreadable(what, error)
+
+    async def transact(self, op: Callable[[Txn], T], **_options: Any) -> NoReturn:
+        """Raise `FsError` EROFS."""
+        raise fs_error(errno.EROFS, "a restore point of the volume")

@@ -1,0 +1,236 @@
+"""Following the journal: what each entry means for the session, and skipping to newer trees."""
+
+import logging
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import trio
+
+from dfs.client.hard.outages import DEADLINE
+from dfs.client.session.hooks import DIRECTORY_SUMS
+from dfs.client.session.router import ATTEMPT_TIMEOUT
+from dfs.client.session.state import SessionState
+from dfs.client.session.view.feed import Entries, Gone, JournalFeed
+from dfs.client.session.view.omissions import Omissions
+from dfs.errors import DfsError, NoQuorum, UnknownMethod
+from dfs.volume import effects as fx
+from dfs.volume import entries
+from dfs.volume.gaps import is_gap
+from dfs.volume.thin import changed_keys, is_private
+from dfs.volume.view import Missing, NodeCache
+
+log = logging.getLogger(__name__)
+
+
+class JournalFollower:
+    """Advances a session's view. Every task that receives journal entries passes them here.
+
+    A client that was suspended for several GC cycles may find that its tree has been deleted. The
+    view then moves to the newest checkpoint.
+    """
+
+    def __init__(self, state: SessionState, nodes: NodeCache) -> None:
+        self._state = state
+        self.feed = JournalFeed(
+            state.cluster.blobs,
+            state.volume,
+            nodes,
+            DEADLINE if state.hard else state.deadline,
+            self._on_applied,
+            self._effects_of,
+            state.retrier,
+        )
+        self.omissions = Omissions(state, self.feed.warmup.switch_now)
+        self._wanted: dict[bytes, None] = {}
+        self._prefetch_wanted = trio.lowlevel.ParkingLot()
+        if state.hard:
+            self.feed.leave_tree = self._leave_unreachable_tree
+
+    def begin(self, sid: int, root: bytes, seq: int, params: dict[str, Any]) -> None:
+        """Start the view of a new session at the checkpoint `root`, which covers entry `seq`."""
+        self.feed.start(root, seq, params["salt"])
+        self._state.begin(sid, params, self.feed.view)
+
+    async def absorb(self, received: Entries) -> None:
+        """Apply entries from a reply of the leader."""
+        while True:
+            root = self._state.view.root
+            try:
+                moved = await self.feed.absorb(received)
+            except Gone as e:
+                await self._leave_deleted_tree(root, e)
+                received = ()
+            else:
+                break
+        if moved:
+            self._state.freshness.wake()
+
+    async def fetch(self, hashes: Sequence[bytes]) -> None:
+        """See `Session.fetch`."""
+        if DIRECTORY_SUMS in hashes and (read_sums := self._state.hooks.read_sums) is not None:
+            await read_sums()
+            return
+        if groups := [name for name in hashes if is_gap(name)]:
+            await self.omissions.fetch(groups)
+            return  # The view may have moved to another tree. The caller runs its operation again.
+        root = self._state.view.root
+        try:
+            await self.feed.fetch(hashes)
+        except Gone as e:
+            await self._leave_deleted_tree(root, e)
+
+    def prefetch(self, hashes: Sequence[bytes]) -> None:
+        """`fetch` in the background, for a caller that cannot wait and will try again."""
+        self._wanted.update(dict.fromkeys(hashes))
+        self._prefetch_wanted.unpark_all()
+
+    async def serve_prefetches(self) -> None:
+        """Serve the calls of `prefetch`, until cancelled."""
+        while True:
+            while not self._wanted:
+                await self._prefetch_wanted.park()
+            wanted, self._wanted = [*self._wanted], {}
+            try:
+                await self.fetch(wanted)
+                for group in filter(is_gap, wanted):
+                    self._state.view.get(group)  # Later effects then need not queue in its gap.
+            except (DfsError, Missing) as e:
+                log.debug("prefetch for volume %s: %s", self._state.volume.hex(), e)
+
+    async def _leave_deleted_tree(self, root: bytes, error: Gone) -> None:
+        """Move the view to the newest tree; raises `error` if none is newer than `root`."""
+        if not self._state.active:
+            return  # The next session will move the view.
+        try:
+            left = await self._state.retrier.call(partial(self._leave_tree, root))
+        except DfsError:
+            if isinstance(error.__cause__, NoQuorum):  # The outage includes the leader.
+                raise error from error.__cause__
+            raise
+        if not left:
+            raise error
+
+    async def _leave_tree(self, root: bytes) -> bool:
+        """Move the view from `root` to the newest tree, and return whether it has moved."""
+        state, view = self._state, self._state.view
+        if view.root != root:
+            return True  # Another task has moved the view.
+        # SAME would wait for this session's flush, which may in turn need the new tree.
+        number = entries.JOURNALED if state.leases.shared else entries.SAME
+        try:
+            _, _, covered, newest, *_ = await state.router.ask_any(
+                "vol.mark", (state.volume, number), timeout=ATTEMPT_TIMEOUT
+            )
+        except UnknownMethod:  # Servers of that version delete no trees.
+            return False
+        if covered <= view.root_seq:
+            return view.root != root
+        if covered > view.seq:
+            self.jump(newest, covered)
+        else:
+            view.rebase(newest, covered)
+        return True
+
+    async def _leave_unreachable_tree(self, root: bytes) -> bool:
+        """Like `_leave_tree`, but a lost session keeps the view for its stranded changes."""
+        return self._state.active and await self._leave_tree(root)
+
+    def jump(self, root: bytes, seq: int) -> None:
+        """Skip to the checkpoint `root`, because the leader has dropped the entries up to `seq`."""
+        self.feed.jump(root, seq)
+        self._state.open_sessions.forget()
+        self._state.leases_known = False  # The checkpoint's entry follows, with the table.
+        if self._state.leases.partitioned:
+            self._state.freshness.invalidate()
+        self._state.hooks.notify_changed(None)
+
+    def _effects_of(self, entry: entries.JournalEntry) -> Sequence[fx.Effect]:
+        """The effects that the view lacks, which excludes those made under own write leases."""
+        state = self._state
+        if entry.kind != entries.DATA or not state.lease.batches:
+            return fx.of_entry(entry)
+        found = []
+        for sid, number, _, effects in entry.body[0]:
+            if sid == state.sid and state.lease.is_pending(number):
+                found += [effect for effect in effects if effect[0] == fx.PATCH]  # the sums
+                continue
+            if self._breaks_lease(effects):
+                state.lose("another client changed what this session had a write lease on")
+            found += effects
+        return found
+
+    def _breaks_lease(self, effects: Sequence[fx.Effect]) -> bool:
+        """Whether these effects of the journal contradict the pending operations.
+
+        The leader trusts clients to respect leases. If one does not, the pending batches would
+        overwrite its changes without validation.
+        """
+        state = self._state
+        if state.own_leases.volume is not None:
+            return True
+        keys = [effect[1] for effect in effects]
+        if effects and effects[0][0] == fx.OMITTED:
+            keys += changed_keys(effects[0])
+        return not all(map(state.view.journaled, keys))
+
+    def _on_data(self, parts: Sequence[tuple[Any, ...]], changed: list[bytes]) -> None:
+        state, lease = self._state, self._state.lease
+        foreign = False
+        for sid, number, results, effects in parts:
+            if sid != state.sid:
+                foreign = True
+                self.feed.warmup.note_foreign(effects)
+                if effects and effects[0][0] != fx.OMITTED:
+                    self.omissions.note_full_part()
+                if not is_private(sid, effects, state.leases):
+                    state.planner.note_foreign(effects, state.clock.monotonic())
+            elif lease.is_pending(number):
+                lease.confirm(state.view, number, state.view.seq)
+            else:
+                state.commit_in_view = state.nonce, (number, state.view.seq, results)
+        if changed and foreign:
+            state.hooks.notify_changed(changed)
+        elif changed:
+            for fn in state.hooks.committed:
+                fn(changed)
+
+    def _note_leases(self, entry: entries.JournalEntry) -> None:
+        state, table, seq = self._state, self._state.leases, self._state.view.seq
+        version = table.version
+        if state.leases_known:
+            table.apply(seq, entry.kind, entry.body)
+        elif entry.kind == entries.CHECKPOINT:
+            _, params, _, epoch, holder, _ = entry.body[2]
+            table.restore(seq, params, epoch, holder)
+        state.leases_known |= entry.kind in (entries.GENESIS, entries.CHECKPOINT)
+        if table.version != version:
+            state.view.note_leases_changed()
+            for fn in state.hooks.leases_changed:
+                fn()
+
+    def _on_applied(self, entry: entries.JournalEntry, changed: list[bytes]) -> None:
+        state, hooks = self._state, self._state.hooks
+        if entry.kind == entries.DATA:
+            self._on_data(entry.body[0], changed)
+            return
+        if entries.rolls_back(entry, state.view.seq):
+            hooks.notify_changed(None)
+        if entries.flushes(entry) and state.mode == "rw":
+            for flush in hooks.flush_requested:
+                flush(state.view.seq)
+        if entries.surveys(entry):
+            for answer in hooks.locks_surveyed:
+                answer(state.view.seq)
+        state.open_sessions.note(entry)
+        if entry.kind == entries.SESSION and entry.body[0] == state.sid:
+            state.planner.forget_foreign()
+        state.note_gc_cycle(entries.marked(entry))
+        if entry.kind == entries.CHECKPOINT:  # A jump to it may have skipped the last MARK.
+            state.note_gc_cycle(entry.body[2][1].get("round", 0))
+        if ended := entries.closed(entry):
+            if state.sid in ended:
+                state.lose("the volume's leader closed it")
+            for fn in hooks.closed:
+                fn(ended)
+        self._note_leases(entry)

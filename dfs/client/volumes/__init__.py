@@ -1,0 +1,1 @@
+"""The settings, quotas, links and user secrets of volumes."""

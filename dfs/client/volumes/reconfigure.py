@@ -1,0 +1,80 @@
+"""Changes the settings of an existing volume."""
+
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
+from typing import Any, NamedTuple
+
+from dfs.client.chunks.client import ChunkClient
+from dfs.client.data.quotas.quota import read_limits, read_usage
+from dfs.client.data.replication import prepare_erasure, set_copies, validate_copies
+from dfs.client.data.rewriting.recopy import recopy
+from dfs.client.opening import open_volume
+from dfs.client.registry import Registry
+from dfs.client.session.session import open_session
+from dfs.client.volumes.usage import change_limits
+from dfs.errors import InvalidArgument
+from dfs.volume.parameters import PARAMETERS, parse_params
+from dfs.volume.retention import MINIMUM
+
+# Takes the number of bytes to convert, and yields a function that is called with each step.
+ConversionProgress = Callable[[int], AbstractContextManager[Callable[[int], None]]]
+
+
+class ChangedVolume(NamedTuple):
+    """The quotas after a change, and the number of chunks that could not be converted."""
+
+    quota_bytes: int
+    quota_inodes: int
+    lost_chunks: int = 0
+
+
+async def change_volume(
+    volumes: Registry,
+    name: str,
+    params: Mapping[str, Any],
+    *,
+    on_change: Callable[[str], None] = lambda _: None,
+    progress: ConversionProgress = lambda _: nullcontext(lambda _: None),
+    chunks: type[ChunkClient] = ChunkClient,
+) -> ChangedVolume:
+    """Change the given settings, and convert existing data to a new redundancy.
+
+    Everything that may refuse the request comes before the first change. `on_change` gets the name
+    of each completed step. After a failure, the call can be repeated.
+    """
+    wanted = parse_params(params)
+    mutable = [key for key, row in PARAMETERS.items() if row.mutable]
+    if fixed := [key for key in wanted if key not in mutable]:
+        raise InvalidArgument(f"{fixed[0]} cannot be changed; only {', '.join(mutable)} can")
+    cluster, timeout = volumes.cluster, volumes.session.deadline
+    volume_id = (await volumes.find(name)).volume_id
+    if redundancy := wanted.get("copies", 0):
+        redundancy = await validate_copies(cluster, redundancy)
+    async with AsyncExitStack() as stack:
+        if converts := "copies" in wanted or "erasure" in wanted:
+            opening = open_volume(
+                cluster, name, timeout=timeout, user="dfs volume set", watch=False, chunks=chunks
+            )
+            volume = await stack.enter_async_context(opening)
+        if scheme := wanted.get("erasure"):
+            redundancy = await prepare_erasure(cluster, scheme)
+        if (quotas := (wanted.get("quota_bytes"), wanted.get("quota_inodes"))) != (None, None):
+            limits = await change_limits(volumes, name, *quotas)
+            on_change("quota")
+        else:
+            async with open_session(cluster, volume_id, mode="ro", deadline=timeout) as session:
+                limits = await read_limits(session)
+        if "history" in wanted:
+            await volumes.set_retention(name, wanted["history"])
+            on_change("history")
+        if MINIMUM in wanted:
+            await volumes.update_params(name, {MINIMUM: wanted[MINIMUM]})
+            on_change("minimum of history")
+        if not converts:
+            return ChangedVolume(*limits)
+        await set_copies(volume.fs.session, redundancy)
+        on_change(f"{'scheme' if scheme else 'number of copies'} for new data")
+        await volumes.update_params(name, {"copies": redundancy})
+        with progress((await read_usage(volume.fs.session))[0]) as advance:
+            done = await recopy(volume.fs.session, volume.fs.namespace, volume.chunks, advance)
+    return ChangedVolume(*limits, done.lost)

@@ -1,0 +1,1 @@
+"""Places the fragments of erasure-coded chunks on servers and failure domains."""

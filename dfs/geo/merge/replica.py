@@ -1,0 +1,162 @@
+"""One site's replica of a volume, and its three steps: capture, merge and apply."""
+
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+
+from dfs.errors import NotFound
+from dfs.geo.merge import rules
+from dfs.geo.merge.applier import ChangeApplier, LiveVolume
+from dfs.geo.merge.bindings import BindingTable
+from dfs.geo.merge.capture import LocalCapture
+from dfs.geo.merge.content import PlainChunks
+from dfs.geo.merge.discarded import DiscardedVersions
+from dfs.geo.merge.merger import FindFamily, StateMerger
+from dfs.geo.merge.receipts import RECEIPT_KEYS
+from dfs.geo.merge.reconcile import Reconciler
+from dfs.geo.merge.records import (
+    ENTRY_KEYS,
+    EXTENT_KEYS,
+    FAMILY_KEYS,
+    FileFamily,
+    VersionVector,
+)
+from dfs.geo.merge.recovery import RecoveryCapture
+from dfs.geo.merge.settle import settle_families
+from dfs.geo.merge.state import SharedState, SiteActor
+from dfs.geo.policy import ConflictPolicy
+from dfs.geo.trees import DOUBTED, TreeDraft, TreeStore
+from dfs.volume.trees.tree import EMPTY
+
+log = logging.getLogger(__name__)
+
+# The names of the replica's trees.
+SHARED, BINDINGS, CAPTURED = ".shared", ".bindings", ".captured"
+
+
+class SiteReplica:
+    """The steps run one at a time. `capture` and `merge` are atomic and only read the volume.
+
+    `capture` comes first, and again after each `apply`, whether that succeeded or not.
+    """
+
+    def __init__(
+        self,
+        store: TreeStore,
+        actor: SiteActor,
+        policy: ConflictPolicy,
+        chunks: PlainChunks | None,
+    ) -> None:
+        """`chunks` is None if the volume is encrypted."""
+        self._store = store
+        self._actor = actor
+        self._policy = policy
+        self._chunks = chunks
+
+    @property
+    def state(self) -> SharedState:
+        """The saved shared state."""
+        return SharedState(self._store.open(self._store.root(SHARED)))
+
+    @property
+    def bindings(self) -> BindingTable:
+        """The saved bindings."""
+        return BindingTable(self._store.open(self._store.root(BINDINGS)))
+
+    async def capture(self, checkpoint: bytes, now: int) -> None:
+        """Record the local changes up to a checkpoint of the volume, which must be retained."""
+        store = self._store
+        if checkpoint == store.root(CAPTURED):
+            return
+        if store.root(CAPTURED + DOUBTED) and not store.root(CAPTURED):
+            try:
+                await self._capture(RecoveryCapture, DOUBTED, checkpoint, now)
+            except NotFound as e:
+                log.warning("all files count as new, because their bindings are lost: %s", e)
+            else:
+                return
+        await self._capture(LocalCapture, "", checkpoint, now)
+
+    async def _capture(
+        self, kind: type[LocalCapture], suffix: str, checkpoint: bytes, now: int
+    ) -> None:
+        store = self._store
+        bindings = BindingTable(store.edit(BINDINGS, base=BINDINGS + suffix))
+        last = store.root(CAPTURED + suffix)
+        capture = kind(store, last, checkpoint, bindings, self._actor, self._chunks)
+        roots = {CAPTURED: checkpoint, CAPTURED + DOUBTED: EMPTY, BINDINGS + DOUBTED: EMPTY}
+        run = partial(capture.run, self.state)
+        await self._change(run, capture.directory, bindings, roots, now)
+
+    async def may_need(self, seen: VersionVector, offer: TreeDraft, key: bytes) -> bool:
+        """Whether a later `merge` may read an item of an offer. `seen` is any earlier own vector.
+
+        The indexes are derived. A version that was seen is here or is obsolete, unless a KEPT fact
+        brings it back.
+        """
+        if not key.startswith(EXTENT_KEYS):
+            return key < ENTRY_KEYS
+        file_id = key[len(EXTENT_KEYS) : -8]
+        file = await SharedState(offer).find(file_id)
+        if file is None or file.version is None:
+            return False
+        if not all(map(seen.covers, (file.version.dot, *(fact.dot for fact in file.keeps)))):
+            return True
+        own = await self.state.find(file_id) if file.keeps else None
+        return bool(own and own.keeps & file.keeps)
+
+    async def merge(self, name: str, now: int) -> None:
+        """Merge another site's shared state, which was fetched under this name, and drop it."""
+        store, actor = self._store, self._actor
+        theirs = SharedState(store.open(store.root(name)))
+
+        async def join(merger: StateMerger) -> None:
+            vectors = VersionVector(actor.seen), await theirs.vector()
+            actor.seen.update(
+                {a: max(row, actor.seen.get(a, row)) for a, row in vectors[1].items()}
+            )
+            rows = store.differences(store.root(SHARED), store.root(name), FAMILY_KEYS)
+            async for key, our_value, their_value in rows:
+                if not key.startswith(FAMILY_KEYS):
+                    break
+                old, arriving = FileFamily.decode(our_value), FileFamily.decode(their_value)
+                joined = rules.join(old, arriving, *vectors)
+                await merger.add(key[len(FAMILY_KEYS) :], joined, old, arriving, theirs.content)
+
+        bindings = BindingTable(store.edit(BINDINGS))
+        await self._change(join, theirs.family, bindings, {name: EMPTY}, now)
+
+    async def _change(
+        self,
+        add: Callable[[StateMerger], Awaitable[None]],
+        source: FindFamily,
+        bindings: BindingTable,
+        roots: Mapping[str, bytes],
+        now: int,
+    ) -> None:
+        store, actor = self._store, self._actor
+        state = SharedState(store.edit(SHARED))
+        actor.begin(await state.vector(), now)
+        discarded = DiscardedVersions(
+            store, store.open(roots.get(CAPTURED) or store.root(CAPTURED)), now
+        )
+        reconciler = Reconciler(actor, self._policy, self._chunks, discarded, now)
+        merger = StateMerger(state, actor, reconciler, (self.state.family, source))
+        await add(merger)
+        await merger.repair()
+        await state.put_vector(actor.seen)
+        await settle_families(state, bindings, merger.changed)
+        drafts = {SHARED: state.tree, BINDINGS: bindings.tree, discarded.name: discarded.tree}
+        await store.commit(drafts, roots)
+
+    async def has_work(self) -> bool:
+        """Whether `apply` would change the volume."""
+        receipts = self._store.open(self._store.root(CAPTURED)).scan(RECEIPT_KEYS)
+        return bool(await anext(receipts, None) or await self.bindings.count_pending())
+
+    async def apply(self, volume: LiveVolume, token: bytes) -> list[str]:
+        """Update the volume, and describe the files that do not fit. `token` must be unique."""
+        captured = self._store.root(CAPTURED)
+        applier = ChangeApplier(self.state, self.bindings, captured, volume, token, self._policy)
+        await applier.run()
+        return applier.problems

@@ -1,0 +1,169 @@
+"""Reads chunks and tree nodes from another cluster, each from one server at a time."""
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+import trio
+
+from dfs.base.hashing import digest, partition_of
+from dfs.base.ids import scheme_of
+from dfs.chunks.header import BLOCK, ChunkHeader
+from dfs.client.chunks.client import INLINE, Offload
+from dfs.client.chunks.reader import ChunkReader
+from dfs.client.chunks.stripe_reader import StripeReader
+from dfs.cluster.map import CHUNK, METADATA
+from dfs.env import Buffer
+from dfs.errors import Corrupt, DfsError, NoQuorum, NotFound
+from dfs.geo.line import MIN_REQUEST, LineRequest, PeerLine
+from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.volume.trees.node import TARGET
+from dfs.volume.trees.nodecache import NodeCache
+
+T = TypeVar("T")
+NODES_PER_REQUEST = MIN_REQUEST // TARGET
+
+
+class PeerReader:
+    """Verifies all that it reads, and asks another server only after one has failed."""
+
+    def __init__(self, line: PeerLine, nodes: NodeCache, offload: Offload) -> None:
+        peer = line.peer
+        self.line = line
+        self._nodes = nodes
+        self._replicas = _PiecewiseReader(line, offload)
+        unresponsive = unresponsive_nodes_of(peer.rpc, peer.clock)
+        self._stripes = StripeReader(
+            self._replicas, peer.get_map, unresponsive, offload, hedges=False
+        )
+
+    async def read_encoded(self, chunk_id: bytes) -> Buffer:
+        """See `ChunkClient.read_encoded`."""
+        reader = self._stripes if scheme_of(chunk_id) else self._replicas
+        return await reader.read_encoded(chunk_id)
+
+    async def load_nodes(self, names: Sequence[bytes]) -> Mapping[bytes, bytes]:
+        """The tree nodes with these hashes. Raises `NotFound` or `NoQuorum`."""
+        search = _NodeSearch(self.line, names)
+        try:
+            await search.run()
+        except DfsError:
+            self._nodes.add(search.found)  # The next attempt need not fetch them again.
+            raise
+        return search.found
+
+
+class _PiecewiseReader(ChunkReader):
+    """Reads whole chunks and fragments in several requests."""
+
+    def __init__(self, line: PeerLine, offload: Offload) -> None:
+        peer = line.peer
+        super().__init__(
+            peer.rpc, peer.get_map, peer.clock,
+            random=peer.random, host="", offload=offload, inline=INLINE,
+        )  # fmt: skip
+        self._line = line
+
+    async def fetch(
+        self,
+        chunk_id: bytes,
+        first: int,
+        count: int,
+        verified: Callable[[Buffer], Awaitable[T]],
+        *,
+        everywhere: bool = False,
+    ) -> T:
+        """See `ChunkReader.fetch`. The range must be the whole chunk or fragment."""
+        failures: dict[int, DfsError] = {}
+        order = partial(self.order, chunk_id, everywhere=everywhere)
+        while (node := next((n for n in order() if n not in failures), None)) is not None:
+            try:
+                return await verified(await self._read_from(node, chunk_id, first))
+            except DfsError as e:
+                failures[node] = e
+                if isinstance(e, Corrupt):
+                    self._report(node, chunk_id)
+                if self._line.peer.learn(e):
+                    failures.clear()
+        raise self._give_up(chunk_id, failures)
+
+    async def _read_from(self, node: int, chunk_id: bytes, first: int) -> bytes:
+        """All pieces come from one server, because replicas may be compressed differently."""
+        line, address = self._line, self._get_map().address(CHUNK, node)
+        pieces: dict[int, Buffer] = {}  # by first block; each begins with the header
+        next_block = first
+
+        def take(block: int, _result: Any, data: Buffer) -> None:
+            pieces[block] = data
+
+        def requests(end: int) -> Iterator[LineRequest]:
+            nonlocal next_block
+            while (block := next_block) < end:
+                count = min(line.window.request_size // BLOCK, end - block)
+                next_block += count
+                yield LineRequest((chunk_id, block, count), count * BLOCK, partial(take, block))
+
+        await line.transfer(address, "chunk.get", requests(first + MIN_REQUEST // BLOCK))
+        header = ChunkHeader.parse(head := pieces.pop(first))
+        if next_block < header.held.stop:
+            await line.transfer(address, "chunk.get", requests(header.held.stop), begun=True)
+        return b"".join([head, *(memoryview(pieces[b])[header.size :] for b in sorted(pieces))])
+
+
+class _NodeSearch:
+    """One `load_nodes`. Each round asks one more server for every node that is still missing."""
+
+    def __init__(self, line: PeerLine, names: Sequence[bytes]) -> None:
+        self.found: dict[bytes, bytes] = {}
+        self._line = line
+        self._failures: dict[bytes, dict[int, DfsError]] = {name: {} for name in names}
+        self._rechecked: set[bytes] = set()
+
+    async def run(self) -> None:
+        while missing := [name for name in self._failures if name not in self.found]:
+            groups = defaultdict(list)
+            for name in missing:
+                groups[self._next_server(name)].append(name)
+            cluster = self._line.peer.get_map()
+            async with trio.open_nursery() as nursery:
+                for server, names in groups.items():
+                    nursery.start_soon(self._ask, server, cluster.address(METADATA, server), names)
+            if self._line.peer.get_map().epoch > cluster.epoch:  # The nodes may have moved.
+                self._failures = {name: {} for name in missing}
+
+    def _next_server(self, name: bytes) -> int:
+        cluster, failures = self._line.peer.get_map(), self._failures[name]
+        for server in cluster.preference(METADATA, partition_of(name)):
+            if server not in failures:
+                return server
+        if name not in self._rechecked:  # A stand-in may have handed it over meanwhile.
+            self._rechecked.add(name)
+            for server in cluster.replicas(METADATA, partition_of(name)):
+                if isinstance(failures[server], NotFound):
+                    del failures[server]
+            return self._next_server(name)
+        reasons = "; ".join(f"{cluster.name_of(n)}: {e}" for n, e in failures.items())
+        absent = all(isinstance(e, NotFound) for e in failures.values())
+        text = f"tree node {name.hex()[:16]} cannot be read: {reasons}"
+        raise NotFound(text) if absent else NoQuorum(text)
+
+    async def _ask(self, server: int, address: str, names: list[bytes]) -> None:
+        step = NODES_PER_REQUEST
+        parts = (tuple(names[at : at + step]) for at in range(0, len(names), step))
+        requests = (LineRequest((p,), len(p) * TARGET, partial(self._take, p)) for p in parts)
+        error: DfsError = NotFound("it has no intact copy")
+        try:
+            await self._line.transfer(address, "blob.get", requests)
+        except DfsError as e:
+            self._line.peer.learn(error := e)
+        for name in names:
+            self._failures[name][server] = error
+
+    def _take(self, names: tuple[bytes, ...], result: Any, data: Buffer) -> None:
+        at = 0
+        for name, length in zip(names, result[0], strict=False):
+            node = bytes(data[at : at + max(length, 0)])
+            at += len(node)
+            if digest(node) == name:
+                self.found[name] = node

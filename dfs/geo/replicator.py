@@ -1,0 +1,267 @@
+"""Replicates one volume: a task for each link polls and fetches, and one task runs the cycles.
+
+A failure of a link affects only that link. Any other failure ends all tasks, and the worker starts
+them again from what is stored.
+"""
+
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
+from functools import partial
+from typing import Any, NamedTuple
+
+import trio
+
+from dfs.client.capacity import ClusterWatch
+from dfs.client.chunks.client import ChunkClient
+from dfs.client.connect import Cluster
+from dfs.client.volumes.links import VolumeLinks
+from dfs.errors import DfsError, DiskFull, Fenced, Forbidden, InvalidArgument, WrongCluster
+from dfs.geo.fetch import PeerStorage, TreeFetcher
+from dfs.geo.line import LineWindow, PeerLine
+from dfs.geo.merge.state import SiteActor
+from dfs.geo.mirror import MirrorRole
+from dfs.geo.peer_reader import PeerReader
+from dfs.geo.reports import ReportReader
+from dfs.geo.roles import FetchedOffer, VolumeRole
+from dfs.geo.settings import change_links, load_credential
+from dfs.geo.site import SiteRole
+from dfs.geo.storage import ClusterTrees
+from dfs.geo.trees import TreeReader
+from dfs.geo.worker_session import close_dead_sessions
+from dfs.volume.trees.tree import EMPTY
+from dfs.wire.geo_report import MIRROR, OPPOSITE, SITE, SOURCE, GeoReport
+
+log = logging.getLogger(__name__)
+
+CYCLE = 1.5  # seconds between cycles, unless an offer has been fetched
+POLL, POLL_PAUSED, POLL_FETCHING = 0.5, 3.0, 2.0  # seconds between requests for a peer's offer
+RETRY, RETRY_REFUSED = 2.0, 15.0  # seconds after a failure of a link
+ABANDON_AFTER = 7 * 24 * 3600 * 10**9  # ns without progress after which a partial fetch is dropped
+
+
+class ClusterAccess(NamedTuple):
+    """How the worker reaches clusters, which the simulator replaces."""
+
+    connect: Callable[[bytes], AbstractAsyncContextManager[Cluster]]  # by a credential file
+    chunks: Callable[[Cluster, Mapping[str, Any]], ChunkClient]  # by the volume's parameters
+
+
+class VolumeReplicator:
+    """Runs with one revision of a volume's links, and keeps `report` up to date."""
+
+    def __init__(
+        self,
+        store: ClusterTrees,
+        links: VolumeLinks,
+        report: GeoReport,
+        actor: SiteActor,
+        access: ClusterAccess,
+        windows: Mapping[bytes, LineWindow],
+    ) -> None:
+        """`windows` has a window for the ID of any other cluster, which all volumes share."""
+        self._windows = windows
+        self._store = store
+        self._links = links
+        self._report = report
+        self._actor = actor
+        self._access = access
+        self._cluster = store.volumes.cluster
+        self._offers: list[FetchedOffer] = []
+        self._included: dict[str, GeoReport] = {}  # offers that count once they are applied
+        self._applying = False
+        self._wake = trio.Event()
+        self._why_full = ""
+
+    async def run(self) -> None:
+        """Replicate until cancelled, or until a failure, which may be in an exception group."""
+        await self._store.become_worker(self._links.revision)
+        await close_dead_sessions(self._cluster, self._store.info.volume_id)
+        async with trio.open_nursery() as nursery:
+            role = self._role(nursery)
+            await role.start()
+            watch = ClusterWatch(self._cluster)
+            watch.tell(self._store.info.volume_id, self._note_space)
+            nursery.start_soon(watch.run)
+            await self._cycle(role)
+            for name in () if self._links.paused else self._links.peers:
+                nursery.start_soon(self._follow, role, name)
+            while True:
+                with trio.move_on_after(CYCLE):
+                    await self._wake.wait()
+                await self._cycle(role)
+
+    def _role(self, nursery: trio.Nursery) -> VolumeRole:
+        store, report, actor = self._store, self._report, self._actor
+        if source := self._links.source:
+            return MirrorRole(store, report, actor.id, source, nursery)
+        if self._links.group:
+            return SiteRole(store, report, actor, nursery)
+        return VolumeRole(store, report, actor.id)
+
+    def _note_space(self, full: str, _full_of_data: str, /, *, coming: bool) -> None:
+        self._why_full = full
+
+    async def _cycle(self, role: VolumeRole) -> None:
+        offers, self._offers, self._wake = self._offers, [], trio.Event()
+        began, self._applying = self._cluster.clock.elapsed_ns(), True
+        await role.cycle(offers)
+        self._applying = bool(role.problems)
+        self._report.own.has[self._report.site] = began
+        while self._included and not self._applying:
+            self._include(self._included.popitem()[1])
+        for offer in offers:
+            self._include(offer.report)
+            offer.done.set()
+        note_error(self._report, self._store.info.name, self._report.site, *role.problems[:1])
+
+    def _include(self, offer: GeoReport) -> None:
+        """Record that the volume has all that a peer had, once it has been applied."""
+        if self._applying:
+            self._included[offer.site] = offer
+            return
+        has = self._report.own.has
+        for name, at in offer.own.has.items():
+            if name != self._report.site:
+                has[name] = max(at, has.get(name, at))
+
+    # ------------------------------------------------------------------ links
+
+    async def _follow(self, role: VolumeRole, name: str) -> None:
+        store = self._store
+        clear_error = partial(note_error, self._report, store.info.name, name)
+        fetcher = TreeFetcher(store, name, lambda: self._why_full, clear_error)
+        while True:
+            try:
+                file = await load_credential(self._cluster, store.info.volume_id, name)
+                async with self._access.connect(file) as peer:
+                    await self._poll(role, name, peer, fetcher)
+            except Fenced:
+                raise
+            except DfsError as e:
+                refused = isinstance(e, Forbidden | WrongCluster)
+                text = f"{e}; {self._how_to_renew(name)}" if refused else str(e)
+                note_error(self._report, store.info.name, name, text)
+                await trio.sleep(RETRY_REFUSED if refused or isinstance(e, DiskFull) else RETRY)
+            begun = store.rows.get(fetcher.name)
+            if begun and self._cluster.clock.time_ns() > begun.time + ABANDON_AFTER:
+                await store.commit({}, {fetcher.name: EMPTY})
+
+    def _count(self, name: str, size: int) -> None:
+        fetched = self._report.fetched_bytes
+        fetched[name] = fetched.get(name, 0) + size
+
+    def _how_to_renew(self, name: str) -> str:
+        if self._links.peers[name][0] == SITE:
+            return "renew the link with `dfs site link`, or end it with `dfs site remove`"
+        return (
+            "renew the link with `dfs mirror add` at the source, or end it with `dfs mirror remove`"
+        )
+
+    async def _poll(self, role: VolumeRole, name: str, peer: Cluster, fetcher: TreeFetcher) -> None:
+        store, (its_role, volume) = self._store, self._links.peers[name]
+        reports = ReportReader(peer, bytes.fromhex(volume))
+        window = self._windows[peer.get_map().cluster_id]
+        line = PeerLine(peer, window, partial(self._count, name))
+        reader = PeerReader(line, store.nodes, store.chunks.offload)
+        storage = PeerStorage(TreeReader(reader.load_nodes, store.nodes, store.salt), reader)
+        while True:
+            offer = await reports.read()
+            self._check(name, offer)
+            self._learn_progress(offer)
+            if its_role == SITE and offer.policy > self._links.policy:
+                await self._adopt_policy(offer)
+            if not fetcher.failing:
+                note_error(self._report, store.info.name, name, *_troubles(offer, self._links.site))
+            offers = its_role != MIRROR and offer.checkpoint and not offer.paused
+            fetch = partial(role.fetch, offer, storage, fetcher)
+            if offers and await self._keeping_contact(name, reports, fetch):
+                self._offers.append(fetched := FetchedOffer(offer, fetcher.name))
+                self._wake.set()
+                await fetched.done.wait()
+            elif offers:
+                self._include(offer)
+                await store.commit({}, {fetcher.name: EMPTY})  # Another peer has brought the rest.
+            fetcher.failing = False
+            await trio.sleep(POLL_PAUSED if offer.paused else POLL)
+
+    async def _keeping_contact(
+        self, name: str, reports: ReportReader, fetch: Callable[[], Awaitable[bool]]
+    ) -> bool:
+        """Run a fetch, which can take hours, and keep learning the peer's progress meanwhile."""
+
+        async def listen() -> None:
+            while True:
+                await trio.sleep(POLL_FETCHING)
+                try:
+                    self._check(name, offer := await reports.read())
+                    self._learn_progress(offer)
+                except DfsError as e:  # The fetch may succeed without the peer's worker.
+                    log.debug("volume %s, %s: no report: %s", self._store.info.name, name, e)
+
+        result: bool | DfsError
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(listen)
+            try:
+                result = await fetch()
+            except DfsError as e:
+                result = e
+            nursery.cancel_scope.cancel()
+        if isinstance(result, DfsError):
+            raise result
+        return result
+
+    def _check(self, name: str, offer: GeoReport) -> None:
+        """Raise an error unless both ends agree about the link."""
+        links, volume = self._links, self._store.info.name
+        its_role, our_role = links.peers[name][0], offer.own.links.get(links.site)
+        if its_role == our_role == MIRROR:
+            raise InvalidArgument(
+                "both sides are writable since a failover, so nothing is copied: run `dfs mirror"
+                f" demote {volume}` on the side that is to follow the other"
+            )
+        if its_role == our_role == SOURCE:
+            raise InvalidArgument(
+                f"both sides are mirrors: run `dfs mirror promote {volume}` on one"
+            )
+        other_group = its_role == SITE and offer.group != links.group
+        if our_role != OPPOSITE[its_role] or offer.site != name or other_group:
+            raise InvalidArgument(f"it has no link to {links.site}; {self._how_to_renew(name)}")
+
+    def _learn_progress(self, offer: GeoReport) -> None:
+        report = self._report
+        for name, row in offer.progress.items():
+            known = report.progress.get(name)
+            if name != report.site and (known is None or name == offer.site or row.at > known.at):
+                report.progress[name] = row
+        for name in report.progress.keys() - {report.site, *report.roles()}:
+            del report.progress[name]
+
+    async def _adopt_policy(self, offer: GeoReport) -> None:
+        store = self._store
+        await change_links(
+            store.volumes,
+            store.info,
+            lambda old: replace(old, policy=max(old.policy, offer.policy)),
+        )
+        raise Fenced("the conflict policy has changed")
+
+
+_THERE = "it reports: "
+
+
+def _troubles(offer: GeoReport, own_name: str) -> list[str]:
+    """What keeps a reachable peer from replicating, as at most one message."""
+    found = ["replication is paused"] if offer.paused else []
+    found += [offer.errors[name] for name in (offer.site, own_name) if name in offer.errors]
+    return [_THERE + text for text in found if not text.startswith(_THERE)][:1]
+
+
+def note_error(report: GeoReport, volume: str, name: str, text: str = "") -> None:
+    """Set or clear the error of a link or of this site, and log when it changes."""
+    if text and text != report.errors.get(name):
+        log.warning("volume %s, %s: %s", volume, name, text)
+        report.errors[name] = text
+    elif not text and report.errors.pop(name, ""):
+        log.info("volume %s, %s: replication works again", volume, name)

@@ -1,0 +1,167 @@
+"""The role of an active-active site, which runs a `SiteReplica` on a real cluster."""
+
+from collections.abc import Callable, Sequence
+from functools import cached_property, partial
+from math import inf
+from typing import TypeVar
+
+import trio
+
+from dfs.client.cluster.agreed_time import TimeTracker
+from dfs.client.data.file_table import FileTable
+from dfs.client.data.orphans import OrphanPurger
+from dfs.client.registry import SEALED_KEY
+from dfs.client.session.requests.flushing import flush_sessions
+from dfs.client.session.session import Session
+from dfs.geo.converted_chunks import read_converted
+from dfs.geo.fetch import PeerStorage, TreeFetcher
+from dfs.geo.merge.applier import Contended
+from dfs.geo.merge.editor import EditContext, merge_namespace
+from dfs.geo.merge.records import CONFLICT_KEYS, VersionVector
+from dfs.geo.merge.replica import BINDINGS, CAPTURED, SHARED, SiteReplica
+from dfs.geo.merge.state import SharedState, SiteActor
+from dfs.geo.policy import ConflictPolicy
+from dfs.geo.redundancy import SiteChunks
+from dfs.geo.roles import FetchedOffer, VolumeRole
+from dfs.geo.storage import ClusterTrees
+from dfs.geo.worker_session import WorkerSession
+from dfs.volume import items
+from dfs.volume.trees.tree import EMPTY
+from dfs.volume.view import Txn
+from dfs.wire.geo_report import GeoReport
+
+T = TypeVar("T")
+LINGER = 30.0  # seconds for which an unused session stays open; each open recalls the lease on `/`
+FLUSH_TIMEOUT = 1.0  # seconds that mounts have to commit; also how long a flush counts
+
+
+class SiteRole(VolumeRole):
+    """Captures local changes, and merges and applies those of other sites."""
+
+    DERIVED: tuple[str, ...] = BINDINGS, CAPTURED
+
+    def __init__(
+        self, store: ClusterTrees, report: GeoReport, actor: SiteActor, nursery: trio.Nursery
+    ) -> None:
+        super().__init__(store, report, actor.id)
+        chunks = None if SEALED_KEY in store.info.params else store.written
+        self._replica = SiteReplica(store, actor, ConflictPolicy(*report.policy), chunks)
+        self._volume = _SessionVolume(
+            WorkerSession(store, "rw", nursery), SiteChunks(store), report.site
+        )
+        self._vector = VersionVector()
+        self._merged: dict[str, bytes] = {}  # peer -> the last of its roots that is included
+
+    async def start(self) -> None:
+        """See `VolumeRole.start`."""
+        await super().start()
+        await self._report_state()
+
+    @cached_property
+    def _time(self) -> TimeTracker:
+        """The time that decides for how long discarded versions are kept."""
+        return TimeTracker(self._store.volumes.cluster)
+
+    async def fetch(self, offer: GeoReport, peer: PeerStorage, fetcher: TreeFetcher) -> bool:
+        """See `VolumeRole.fetch`."""
+        await self._volume.chunks.fetch_lost(peer.chunks.read_encoded)
+        if offer.shared in (EMPTY, self._store.root(SHARED), self._merged.get(offer.site)):
+            return False
+        ours, theirs = self._vector, await SharedState(peer.trees.open(offer.shared)).vector()
+        # Equal vectors do not prove equal states, because a merge drops things without a new dot.
+        if ours != theirs and ours.includes(theirs):
+            return False
+        wanted = partial(self._replica.may_need, ours)
+        substitute = partial(read_converted, peer, offer, self._store.chunks)
+        await fetcher.fetch(peer._replace(substitute=substitute), offer.shared, SHARED, wanted)
+        return True
+
+    async def cycle(self, offers: Sequence[FetchedOffer]) -> None:
+        """See `VolumeRole.cycle`."""
+        replica, report = self._replica, self._report
+        await self._capture()
+        for offer in offers:
+            await replica.merge(offer.tree, await self._time.now())
+            self._merged[offer.report.site] = offer.report.shared
+            await self._report_state()
+        self.problems = []
+        self._volume.chunks.begin_turn()
+        if await replica.has_work():
+            report.pending = await replica.bindings.count_pending()
+            token = self._store.volumes.cluster.random.randbytes(8)
+            self.problems = await replica.apply(self._volume, token)
+            await self._capture()
+        report.pending = await replica.bindings.count_pending()
+        await self._volume.rest()
+
+    async def _capture(self) -> None:
+        await self._replica.capture(await self._mark(), await self._time.now())
+        self._store.written.clear()
+        if self._report.shared != self._store.root(SHARED):
+            await self._report_state()
+
+    async def _report_state(self) -> None:
+        report, state = self._report, self._replica.state
+        self._vector, report.conflicts = await state.vector(), await state.tree.count(CONFLICT_KEYS)
+        report.shared, report.newest = self._store.root(SHARED), self._vector.by_site()
+        report.actors = len(self._vector)
+
+
+class _SessionVolume:
+    """The `LiveVolume` of a cluster. To its mounts, the worker is one more client."""
+
+    def __init__(self, session: WorkerSession, chunks: SiteChunks, site: str) -> None:
+        self.chunks = chunks
+        self._session = session
+        self._site = site
+        self._held: list[int] = []
+        self._orphans: OrphanPurger | None = None
+        self._used_at = self._flushed_at = -inf
+
+    async def _open(self) -> Session:
+        session = await self._session.open()
+        if self._orphans is None:
+            session.set_open_orphans_source(lambda: tuple(self._held))
+            namespace = merge_namespace(session.params["salt"])
+            self._orphans = OrphanPurger(session, namespace, FileTable(session))
+        self._used_at = trio.current_time()
+        return session
+
+    async def transact(self, op: Callable[[Txn, EditContext], T]) -> T:
+        session = await self._open()
+
+        def may_be_open(txn: Txn) -> bool:
+            if not session.has_peers:
+                txn.reads(items.COMPANY_KEY)
+            return session.has_peers
+
+        async def give_up() -> None:
+            raise Contended("local programs keep changing these files")
+
+        ctx = EditContext(
+            self._site, session.cluster.clock.time_ns(), session.mint_ino, may_be_open
+        )
+        return await self._session.transact(lambda txn: op(txn, ctx), give_up)
+
+    async def flush_mounts(self) -> None:
+        session = await self._open()
+        if not session.is_only_writer and trio.current_time() > self._flushed_at + FLUSH_TIMEOUT:
+            await flush_sessions(
+                session.cluster, session.volume, deadline=session.deadline, patience=FLUSH_TIMEOUT
+            )
+            self._flushed_at = trio.current_time()
+
+    def hold_open(self, ino: int) -> None:
+        self._held.append(ino)
+
+    async def rest(self) -> None:
+        """After a turn, purge orphans like any other writer, or close the idle session."""
+        self._held.clear()
+        session, orphans = self._session.current, self._orphans
+        if session is None or orphans is None:
+            return
+        if trio.current_time() > self._used_at + LINGER:
+            self._orphans = None
+            await self._session.close()
+        elif not session.rights().leased_elsewhere and await orphans.scan():
+            await orphans.purge()

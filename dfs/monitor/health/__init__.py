@@ -1,0 +1,1 @@
+"""The health checks, with their codes and the advice that goes with them."""

@@ -1,0 +1,202 @@
+"""The health checks of volumes, their data and their backups."""
+
+from collections.abc import Iterator
+
+from dfs.admin.backups.policies import subject_of
+from dfs.admin.storage.schemes import describe_scheme, stored_schemes
+from dfs.base.formatting import count, human_duration, human_size, printable
+from dfs.client.capacity import is_full
+from dfs.client.registry import CREATED
+from dfs.client.session.naming import parse_session_name
+from dfs.cluster.map import CHUNK, METADATA
+from dfs.errors import DfsError
+from dfs.monitor.observation import ClusterObservation, Finding
+from dfs.monitor.report import VolumeSummary
+from dfs.monitor.volume_states import unreachable_data, write_obstacle
+from dfs.mounts.conflict_sessions import ConflictReport, parse_conflict_report
+
+NEAR, REACHED = 0.9, 0.99  # of a quota
+LARGEST_WRITE = 1 << 20  # bytes; a refused write leaves up to this much of the quota unused
+MAX_LAG = 60.0  # seconds
+RECENT_WRITES = 32  # copies that a server may lack because their writers did not wait for it
+_CONFLICT_CODES = {ConflictReport.FENCED: "MOUNT_FENCED", ConflictReport.REOPENED: "MOUNT_CONFLICT"}
+
+
+def check_volumes(seen: ClusterObservation) -> Iterator[Finding]:
+    """Yield the findings about stored data."""
+    for rule in (_lost, _audited, _refilling, _unavailable, _stripes, _backups, _old_clients):
+        yield from rule(seen)
+    yield from _mount_conflicts(seen)
+    yield from seen.directories
+    for volume in seen.volumes:
+        for code, text in (*_quota(volume), *_replication(volume)):
+            yield code, volume.name, text
+        if volume.invalid_settings:
+            yield "SETTING_INVALID", volume.name, "; ".join(volume.invalid_settings)
+
+
+def _mount_conflicts(seen: ClusterObservation) -> Iterator[Finding]:
+    sessions = [*seen.granted_sessions]
+    for volume in seen.volumes:
+        readers = (client for client in volume.clients if client.mode == "ro")
+        sessions += [(volume.name, parse_session_name(client.name)) for client in readers]
+    for volume_name, session in sessions:
+        if found := parse_conflict_report(session):
+            report, mount = found
+            yield _CONFLICT_CODES[report], volume_name, printable(mount)
+
+
+def _old_clients(seen: ClusterObservation) -> Iterator[Finding]:
+    names = {bytes.fromhex(volume.id): volume.name for volume in seen.volumes}
+    own = {"collector", *(f"{node.name}/{METADATA}" for node in seen.map.nodes)}  # VERSION_MIXED
+    for daemon in seen.daemons():
+        for client, host, volumes in daemon.status.get("old_clients", ()):
+            if client not in own:
+                yield from (
+                    ("CLIENT_OLD", names[v], f"{client} at {host}") for v in volumes if v in names
+                )
+
+
+def _lost(seen: ClusterObservation) -> Iterator[Finding]:
+    _, lost = seen.lost_chunks()
+    if not lost:
+        return
+    for path, size in sorted(seen.lost_files.items()):
+        yield "DATA_LOST", path, f"{human_size(size)} lost"
+    chunks = f"{count(lost, 'chunk')} lost"
+    if not seen.lost_files_complete:
+        yield "DATA_LOST", "cluster", f"{chunks}; not all affected files are known yet"
+    elif not seen.lost_files and not any(audit.damaged for audit in seen.audits.values()):
+        yield "HISTORY_DAMAGED", "cluster", chunks
+
+
+def _audited(seen: ClusterObservation) -> Iterator[Finding]:
+    model = seen.availability()
+    # Otherwise NO_QUORUM names the role, instead of every volume.
+    cluster_works = model.can_change_map() and not model.unwritable_chunks()
+    named = {path.partition(":")[0] for path in seen.lost_files}
+    for volume in seen.volumes:
+        name, audit = volume.name, seen.audits.get(volume.id)
+        if volume.state == CREATED and seen.status["registry_available"]:
+            if cluster_works and (why := write_obstacle(model, volume)):
+                yield "NO_QUORUM", name, why
+            elif volume.id in seen.unaudited:
+                yield "DATA_UNCHECKED", name, seen.unaudited[volume.id]
+        if audit is None:
+            continue
+        if audit.lost_tree:
+            yield "DATA_LOST", name, f"a part of its metadata is lost: run `dfs fsck {name}`"
+        if audit.lost_chunks and seen.lost_files_complete and name not in named:
+            yield "DATA_LOST", name, f"{count(audit.lost_chunks, 'chunk')} lost at its last audit"
+        for snapshot in audit.damaged_snapshots:
+            yield "DATA_LOST", f"{name}@{snapshot}", "this snapshot has lost data"
+        if audit.damaged_history and not audit.damaged:
+            points = count(audit.damaged_history, "restore point")
+            yield "HISTORY_DAMAGED", "cluster", f"{points} of volume {name}"
+        if text := unreachable_data(seen.map, audit):
+            yield "DATA_UNAVAILABLE", name, text
+
+
+def _refilling(seen: ClusterObservation) -> Iterator[Finding]:
+    lacking = seen.lacking()
+    urgent = {key for audit in seen.audits.values() if audit.exposed for key, _ in audit.lacking}
+    for daemon in seen.daemons():
+        key = daemon.number, daemon.role
+        if daemon.status.get("refilling") and seen.map.transition is None:
+            yield "RECOVERING", daemon.node, f"{daemon.program}: may still lack key-value entries"
+        if not lacking[key] or is_full(daemon.role, daemon.status):
+            continue
+        behind = daemon.status.get("catching_up") or daemon.status.get("incomplete")
+        if behind or key in urgent or lacking[key] > RECENT_WRITES:
+            yield "RECOVERING", daemon.node, f"{daemon.program}: lacks data of degraded volumes"
+
+
+def _unavailable(seen: ClusterObservation) -> Iterator[Finding]:
+    """Judge by the placement while an audit is outstanding."""
+    if _all_audited(seen):
+        return
+    down = {
+        number: seen.map.name_of(number)
+        for (number, role), answer in sorted(seen.answers.items())
+        if role == CHUNK and isinstance(answer, DfsError)
+    }
+    for daemon in seen.daemons():
+        _, holders = daemon.status.get("unavailable", (0, ()))
+        for number in down.keys() & holders:
+            yield (
+                "DATA_UNAVAILABLE",
+                down[number],
+                "may have the last intact replica of some chunks",
+            )
+    for volume in seen.volumes:
+        if volume.erasure or volume.id in seen.audits:
+            continue  # `_stripes` or the audit knows which servers matter
+        if volume.bytes and 0 < volume.copies <= min(len(down), seen.map.copies(CHUNK) - 1):
+            text = f"has {count(volume.copies, 'replica')}, possibly on {', '.join(down.values())}"
+            yield "DATA_UNAVAILABLE", volume.name, text
+
+
+def _all_audited(seen: ClusterObservation) -> bool:
+    return bool(seen.audits) and not seen.unaudited
+
+
+def _stripes(seen: ClusterObservation) -> Iterator[Finding]:
+    for state in seen.status["erasure"]:
+        if not state["has_data"]:
+            continue
+        if state["partitions_unreadable"] and not _all_audited(seen):
+            yield "DATA_UNAVAILABLE", state["scheme"], describe_scheme(state)
+        elif state["partitions_degraded"]:
+            yield "ERASURE_DEGRADED", state["scheme"], describe_scheme(state)
+        elif "host" not in state["survives"]:
+            yield "REDUNDANCY_REDUCED", state["scheme"], describe_scheme(state)
+    stored = {x for d in seen.daemons() if d.role == CHUNK for x in stored_schemes(d.status)}
+    for scheme in sorted(stored.difference(seen.map.schemes)):
+        advice = f"run `dfs cluster erasure --enable {scheme}`"
+        yield "REDUNDANCY_REDUCED", str(scheme), f"has fragments, but is disabled: {advice}"
+
+
+def _quota(volume: VolumeSummary) -> Iterator[tuple[str, str]]:
+    used = volume.counted_bytes, volume.inodes or 0
+    for reached, text in fullness(*used, volume.quota_bytes, volume.quota_inodes):
+        yield "QUOTA_REACHED" if reached else "QUOTA_NEAR", text
+
+
+def fullness(
+    size: int, inodes: int, quota_bytes: int, quota_inodes: int
+) -> Iterator[tuple[bool, str]]:
+    """For each limit that is nearly used up, yield whether it is reached, and the figures."""
+    for used, quota, slack, text in (
+        (size, quota_bytes, LARGEST_WRITE, f"{human_size(size)} of {human_size(quota_bytes)}"),
+        (inodes, quota_inodes, 0, f"{inodes} of {quota_inodes} files"),
+    ):
+        if quota and used >= NEAR * quota:
+            yield used >= REACHED * quota or quota - used < slack, text
+
+
+def _replication(volume: VolumeSummary) -> Iterator[tuple[str, str]]:
+    for peer in volume.peers:
+        lag = "unknown" if peer.lag is None else human_duration(peer.lag)
+        link = f"{peer.role} {peer.name}, lag {lag}"
+        if peer.lag is not None and peer.lag <= MAX_LAG:
+            continue  # A short interruption, such as the restart of a worker, needs no operator.
+        if peer.error and not volume.paused:
+            yield "REPLICATION_FAILED", f"{link}: {peer.error}"
+        else:
+            yield "REPLICATION_LAG", f"{link}, paused" if volume.paused else link
+    if volume.conflicts:
+        yield "SITE_CONFLICTS", count(volume.conflicts, "conflict")
+
+
+def _backups(seen: ClusterObservation) -> Iterator[Finding]:
+    for backup in seen.backups:
+        if backup.error:
+            yield "BACKUP_FAILED", backup.policy, backup.error
+        if backup.late_at and seen.time > backup.late_at:
+            last = backup.last_success
+            when = "never" if last is None else f"{human_duration(seen.time - last)} ago"
+            yield (
+                "BACKUP_LATE",
+                backup.policy,
+                f"last backup of {subject_of(backup.volume)}: {when}",
+            )

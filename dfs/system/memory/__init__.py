@@ -1,0 +1,1 @@
+"""Tunes how a process allocates, shares and frees memory."""

@@ -1,0 +1,1 @@
+"""Listening sockets, and the HTTP server that the services share."""

@@ -1,0 +1,1 @@
+"""Reads what the kernel knows about mounts, file locks and FUSE."""

@@ -1,0 +1,1 @@
+"""The scenario in which several mounts work in the same directories."""

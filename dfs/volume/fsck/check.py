@@ -1,0 +1,377 @@
+"""The consistency check of a volume, which depends only on its items.
+
+It reads every item once and compares redundant information: names with inodes, link counts and
+usage with a recount, and extents with sizes. It covers the invariants V1 (every directory has one
+parent and reaches the root) and V2 (counts equal a recount). The caller checks V3 (the tree) and C1
+(chunk replicas), which need more than the items.
+
+The items of an inode are adjacent, so most checks need only a few counters. Names are stored with
+their directory, so they are sorted by inode in scratch space and compared in a second step.
+"""
+
+import sys
+from collections.abc import Container, Iterable, Iterator
+from dataclasses import dataclass, field
+from itertools import groupby
+from operator import itemgetter
+from typing import Any
+
+from dfs.base.ids import ROOT_INO
+from dfs.errors import Corrupt
+from dfs.system.scratch import Scratch, ScratchMap, ScratchSet, ScratchSorter
+from dfs.volume import items
+from dfs.volume.directory_quotas import decode_quotas
+from dfs.volume.fsck.inode_names import InodeNames, Link, path_by_links
+from dfs.volume.items import BACKLINK, DIR, ENTRY, EXTENT, INODE, ORPHAN, REG
+
+LOST_FOUND = b"lost+found"
+
+Range = tuple[int, int, int]  # inode, offset, length
+
+
+@dataclass(slots=True)
+class Findings:
+    """The result of a check: counts, chunk references, and a message for each problem."""
+
+    inodes: int = 0
+    directories: int = 0
+    file_bytes: int = 0
+    items: int = 0
+    chunks: dict[bytes, int] = field(default_factory=dict)  # chunk id -> plain length
+    problems: list[tuple[str, str]] = field(default_factory=list)  # (invariant, text)
+    # The file ranges that use each chunk, and the ranges that cannot be repaired.
+    references: dict[bytes, list[Range]] = field(default_factory=dict)
+    damaged: list[tuple[Range, str]] = field(default_factory=list)
+    links: dict[int, set[tuple[int, bytes]]] = field(default_factory=dict)
+    redundancy: int = 0  # the volume's setting
+    unlisted: int = 0  # problems beyond the checker's limit
+
+    def problem(self, invariant: str, text: str) -> None:
+        """Note a problem."""
+        self.problems.append((invariant, text))
+
+    def path(self, ino: int) -> str:
+        """A path of the inode, or "inode N" if it has none."""
+        return path_by_links(ino, lambda at: min(self.links.get(at, ()), default=None))
+
+
+def check(content: Iterable[tuple[bytes, bytes]], salt: bytes) -> Findings:
+    """Check the items of a small volume, given in key order; `salt` is its name-hash salt."""
+    with Scratch() as scratch:
+        checker = VolumeChecker(salt, scratch)
+        checker.read(content)
+        for _ in checker.finish():
+            pass
+        found = checker.found
+        for chunk_id, ino, offset, length, chunk_length in checker.uses:
+            found.chunks[chunk_id] = chunk_length
+            found.references.setdefault(chunk_id, []).append((ino, offset, length))
+        found.links = {ino: set(links) for ino, links in checker.links() if links}
+        return found
+
+
+def inode_fields(value: bytes) -> tuple[int, ...]:
+    """Parse an INODE value strictly; raises `Corrupt`."""
+    fields = items.decode(value, items.INODE_FIELDS)
+    if {*map(type, fields)} != {int} or fields[items.F_KIND] not in items.KINDS:
+        raise Corrupt("an inode of unknown type")
+    return fields
+
+
+class VolumeChecker:
+    """A check in bounded memory: `read` all items in key order, and then exhaust `finish`.
+
+    `found` gets the counts and up to `limit` problems, but no chunks and links. Methods that return
+    an iterator of None work in small steps, between which the caller can do something else.
+    """
+
+    def __init__(self, salt: bytes, scratch: Scratch, limit: int = sys.maxsize) -> None:
+        self.salt = salt
+        self.found = Findings()
+        # Chunk ID, inode, offset, length, and the length of the chunk.
+        self.uses = ScratchSorter[tuple[bytes, int, int, int, int]](scratch)
+        self._scratch = scratch
+        self._limit = limit
+        # (inode, INODE, kind, nlink, parent), (inode, ENTRY, parent, name, kind, kind of parent),
+        # (inode, BACKLINK, parent, name) and (inode, ORPHAN).
+        self._facts = ScratchSorter[tuple[Any, ...]](scratch)
+        self._parents = ScratchMap[int, int](scratch)  # as directories record them
+        self._orphans = ScratchSet[int](scratch)
+        self._usage: tuple[int, int] | None = None
+        # What a repair must look at: inodes, and names that it may want to create.
+        self._suspects = ScratchSet[int](scratch)
+        self._misplaced: set[Link] = set()
+        self._lost_found: set[int] = set()
+        self._inode: tuple[int, ...]  # the fields of the inode that is being read, if it exists
+        self._begin(items.ADMIN_INO)
+
+    def _problem(self, ino: int, invariant: str, text: str) -> None:
+        self._suspects.add(ino)
+        if len(self.found.problems) < self._limit:
+            self.found.problem(invariant, text)
+        else:
+            self.found.unlisted += 1
+
+    # ------------------------------------------------------------------ the items of one inode
+
+    def read(self, content: Iterable[tuple[bytes, bytes]]) -> None:
+        """Check the next items."""
+        for key, value in content:
+            self.found.items += 1
+            try:
+                ino, kind, suffix = items.split_key(key)
+                if ino != self._ino:
+                    self._end()
+                    self._begin(ino)
+                if ino == items.ADMIN_INO:
+                    self._read_setting(key, kind, value)
+                elif kind == INODE:
+                    self._inode = inode_fields(value)
+                elif kind == ENTRY:
+                    self._read_entries(ino, items.suffix_u64(key), value)
+                elif kind == EXTENT:
+                    self._read_extent(ino, items.suffix_u64(key), value)
+                else:
+                    self._read_other(key, kind, suffix, value)
+            except (Corrupt, TypeError, ValueError) as e:
+                self._problem(self._ino, "format", f"item {key.hex()}: {e}")
+                if len(key) > items.GROUP_SIZE and key[8] == EXTENT:
+                    where = self._ino, items.suffix_u64(key), 1
+                    self.found.damaged.append((where, "what is stored there cannot be read"))
+
+    def _begin(self, ino: int) -> None:
+        self._ino = ino
+        self._inode = ()
+        self._entries = self._subdirs = 0
+        self._extent_end = -1
+        self._attached = self._has_target = False
+
+    def _read_setting(self, key: bytes, kind: int, value: bytes) -> None:
+        if kind == ORPHAN:
+            self._orphans.add(ino := items.suffix_u64(key))
+            self._suspects.add(ino)
+            self._facts.add((ino, ORPHAN))
+        elif kind == items.USAGE:
+            self._usage = items.decode_usage(value)
+        elif kind == items.QUOTA:
+            items.decode_quota(value)
+        elif kind == items.DIRECTORY_QUOTAS:
+            decode_quotas(value)
+        elif kind == items.COPIES:
+            self.found.redundancy = items.decode_copies(value)
+        elif kind == items.SECRET:
+            items.decode_secret(value)
+        else:
+            self._problem(items.ADMIN_INO, "format", f"unknown administrative item {key.hex()}")
+
+    def _read_other(self, key: bytes, kind: int, suffix: bytes, value: bytes) -> None:
+        ino = self._ino
+        if kind == BACKLINK:
+            parent, bucket = int.from_bytes(suffix[:8]), int.from_bytes(suffix[8:16])
+            names = items.decode_backlinks(value)
+            self._attached = True
+            if len(names) != 1:
+                self._suspects.add(ino)
+            if {items.name_hash(self.salt, name) for name in names} - {bucket}:
+                self._problem(ino, "V2", f"inode {ino} has a backlink in a wrong bucket")
+            for name in names:
+                self._facts.add((ino, BACKLINK, parent, name))
+        elif kind == items.SYMLINK:
+            items.decode_symlink(value)
+            self._has_target = True
+        elif kind == items.XATTR:
+            items.decode_xattr(value)
+            self._attached |= not key.startswith(items.SITE_KEYS)
+        else:
+            self._problem(ino, "format", f"item {key.hex()} has unknown type {kind}")
+
+    def _read_entries(self, parent: int, bucket: int, value: bytes) -> None:
+        records = items.decode_entries(value)
+        holder = self._inode[items.F_KIND] if self._inode else 0
+        # A repair rewrites whole buckets, and recreates a directory only if it sees an entry.
+        # It drops the entries of an inode that is no directory.
+        suspect = len(records) != 1 or not (holder or self._entries) or holder not in (0, DIR)
+        for name, ino, kind in records:
+            if type(ino) is not int or type(kind) is not int or ino < 0:
+                raise Corrupt("a malformed directory entry")
+            if items.name_hash(self.salt, name) != bucket:
+                self._problem(
+                    ino, "V1", f"name {name!r} of directory {parent} is in a wrong bucket"
+                )
+                self._misplaced.add((parent, name))
+            if parent == ROOT_INO and name.rstrip(b"_") == LOST_FOUND:
+                self._lost_found.add(ino)
+            if suspect or (parent in self._lost_found and name.startswith(b"#")):
+                self._suspects.update((ino, parent))
+            self._facts.add((ino, ENTRY, parent, name, kind, holder))
+            self._entries += 1
+            self._subdirs += kind == DIR
+        if not records:
+            self._problem(parent, "V1", f"directory {parent} has an empty bucket {bucket:x}")
+        elif suspect and len({name for name, _, _ in records}) != len(records):
+            self._problem(parent, "V1", f"directory {parent} has a name twice in bucket {bucket:x}")
+
+    def _read_extent(self, ino: int, offset: int, value: bytes) -> None:
+        extent, damaged = items.decode_extent(value), self.found.damaged
+        length = extent[0]
+        if offset < self._extent_end:
+            self._problem(ino, "V2", f"inode {ino} has overlapping extents at offset {offset}")
+            where = ino, offset, min(self._extent_end - offset, length)
+            damaged.append((where, "two versions of these bytes are stored"))
+        self._extent_end = max(offset + length, self._extent_end)
+        if extent[1] == 1:
+            _, _, chunk_id, chunk_offset, chunk_length = extent
+            if type(chunk_id) is not bytes:
+                raise Corrupt("a malformed chunk ID")
+            if chunk_offset + length > chunk_length:
+                self._problem(ino, "C1", f"inode {ino} at {offset} reads past the end of its chunk")
+                where = ino, offset, length
+                damaged.append((where, "an extent extends past the end of its chunk"))
+            self.uses.add((chunk_id, ino, offset, length, chunk_length))
+
+    def _end(self) -> None:
+        ino, inode, found = self._ino, self._inode, self.found
+        if not inode:
+            for present, what in (
+                (self._extent_end >= 0, "extents"),
+                (self._attached, "attributes or backlinks"),
+                (self._has_target, "link target"),
+            ):
+                if present:
+                    self._problem(ino, "V2", f"{what} of inode {ino}, which does not exist")
+            return
+        kind, size, nlink = inode[items.F_KIND], inode[items.F_SIZE], inode[items.F_NLINK]
+        found.inodes += 1
+        self._facts.add((ino, INODE, kind, nlink, inode[items.F_PARENT]))
+        if kind == REG:
+            found.file_bytes += size
+            if max(self._extent_end, 0) > size:
+                self._problem(ino, "V2", f"inode {ino} has extents past its size {size}")
+        elif kind == DIR:
+            found.directories += 1
+            self._parents[ino] = max(inode[items.F_PARENT], 0)
+            if nlink != (want := 2 + self._subdirs) and ino not in self._orphans:
+                self._problem(
+                    ino, "V2", f"directory {ino} has nlink {nlink}, a recount says {want}"
+                )
+            if size != (want := self._entries):
+                self._problem(ino, "V2", f"directory {ino} has size {size}, a recount says {want}")
+        elif kind == items.LNK and not self._has_target:
+            self._problem(ino, "V2", f"symbolic link {ino} has no target")
+            found.damaged.append(((ino, 0, size), "the target of the link is gone"))
+
+    # ------------------------------------------------------------------ across inodes
+
+    def finish(self) -> Iterator[None]:
+        """Compare the names with the inodes, and check the directory tree and the usage."""
+        self._end()
+        for ino, group in groupby(self._facts, itemgetter(0)):
+            facts = list(group)
+            if len(facts) != 2 or not _is_plain(*facts):
+                self._check_inode(ino, facts)
+            yield
+        yield from self._check_directories()
+        usage, found = self._usage, self.found
+        if usage is None:
+            self._problem(items.ADMIN_INO, "V2", "the usage record is missing")
+        elif usage != (found.file_bytes, found.inodes):
+            self._problem(
+                items.ADMIN_INO,
+                "V2",
+                f"usage says {usage[0]} bytes in {usage[1]} inodes, a recount says"
+                f" {found.file_bytes} in {found.inodes}",
+            )
+
+    def _check_inode(self, ino: int, facts: list[tuple[Any, ...]]) -> None:
+        exists, orphan = facts[0][1] == INODE, facts[-1][1] == ORPHAN
+        links = {fact[2:4] for fact in facts if fact[1] == ENTRY}
+        if links and exists:
+            self._check_names(ino, facts, links)
+        elif links:
+            parent, name = min(links)
+            text = f"name {name!r} of directory {parent} leads to no inode ({ino})"
+            self._problem(ino, "V1", text)
+        elif exists and not orphan and ino != ROOT_INO:
+            self._problem(ino, "V2", f"inode {ino} has no name and is not marked as an orphan")
+        if orphan and links:
+            self._problem(ino, "V2", f"inode {ino} is marked as an orphan but has a name")
+        elif orphan and not exists:
+            self._problem(ino, "V2", f"inode {ino} is marked as an orphan but does not exist")
+        elif orphan and (nlink := facts[0][3]):
+            self._problem(ino, "V2", f"orphan {ino} has nlink {nlink} but no names")
+
+    def _check_names(self, ino: int, facts: list[tuple[Any, ...]], links: set[Link]) -> None:
+        _, _, kind, nlink, recorded = facts[0]
+        for _, _, parent, name, said, holder in dict.fromkeys(f for f in facts if f[1] == ENTRY):
+            if said != kind:
+                text = f"name {name!r} of directory {parent} records the wrong file type"
+                self._problem(ino, "V1", text)
+            if holder != DIR:
+                text = f"name {name!r} is in inode {parent}, which is not a directory"
+                self._problem(parent, "V1", text)
+        if kind == DIR:
+            if len(links) != 1:
+                self._problem(ino, "V1", f"directory {ino} has {len(links)} names")
+            if recorded not in {parent for parent, _ in links}:
+                self._problem(ino, "V1", f"directory {ino} records the wrong parent {recorded}")
+            return
+        if nlink != len(links):
+            self._problem(ino, "V2", f"inode {ino} has nlink {nlink} but {len(links)} names")
+        extra = {fact[2:] for fact in facts if fact[1] == BACKLINK}
+        primary = links - extra
+        if not extra <= links:
+            self._problem(ino, "V2", f"inode {ino} has a backlink to a name that is gone")
+        if [parent for parent, _ in primary] != [recorded]:
+            self._problem(ino, "V2", f"inode {ino} has {len(primary)} primary names")
+
+    def _check_directories(self) -> Iterator[None]:
+        if ROOT_INO not in self._parents:
+            self._problem(ROOT_INO, "V1", "the root directory is missing")
+        rooted = ScratchMap[int, bool](self._scratch)  # of directories that have subdirectories
+        rooted[ROOT_INO] = True
+        for ino, parent in self._parents.items():
+            path: set[int] = set()
+            at: int | None = ino if ino == ROOT_INO else parent
+            reaches = None
+            while at is not None and at not in path and (reaches := rooted.get(at)) is None:
+                path.add(at)
+                at = self._parents.get(at)
+            for above in path:
+                rooted[above] = bool(reaches)
+            if not reaches and ino not in self._orphans:
+                self._problem(ino, "V1", f"directory {ino} does not reach the root")
+            yield
+
+    # ------------------------------------------------------------------ after the check
+
+    def links(self) -> Iterator[tuple[int, list[Link]]]:
+        """Yield each inode with its names, both in order."""
+        for ino, facts in groupby(self._facts, itemgetter(0)):
+            yield ino, [fact[2:4] for fact in facts if fact[1] == ENTRY]
+
+    def name(self, inodes: Container[int], names: InodeNames) -> Iterator[None]:
+        """Add what the paths of these inodes need to `names`."""
+        for ino, group in groupby(self._facts, itemgetter(0)):
+            first, *others = group
+            link = next((fact for fact in (first, *others) if fact[1] == ENTRY), None)
+            if link and (ino in inodes or link[4] == DIR or first[1:3] != (INODE, REG)):
+                names[ino] = link[2:4]
+            yield
+
+    def involved(self, inodes: set[int]) -> Iterator[None]:
+        """Add the inodes that a repair may change to `inodes`, and all directories above them."""
+        suspects = {items.ADMIN_INO, ROOT_INO, *self._suspects, *self._lost_found}
+        inodes |= suspects
+        for ino, links in self.links():
+            if ino in suspects or not self._misplaced.isdisjoint(links):
+                inodes.add(ino)
+                for parent, _ in links:
+                    while parent not in inodes:  # It is no suspect, so its record is right.
+                        inodes.add(parent)
+                        parent = self._parents.get(parent) or ROOT_INO
+            yield
+
+
+def _is_plain(inode: tuple[Any, ...], entry: tuple[Any, ...]) -> bool:
+    """Whether two facts are a sound inode and its only name, which is the common case."""
+    return entry[1] == ENTRY and entry[5] == DIR and inode[1:] == (INODE, entry[4], 1, entry[2])

@@ -1,0 +1,1 @@
+"""The leases, locks, evictions and fences that decide what a client may do."""

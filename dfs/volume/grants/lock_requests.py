@@ -1,0 +1,101 @@
+"""The wire form of lock requests to a volume's leader, and their execution on a `LockTable`.
+
+A request is `(what, ticket, ino, flock, owner, kind, start, end)`. The session numbers its owners
+and, in increasing order, its tickets. The result is `DONE`, a Linux errno, `QUEUED` for a WAIT
+(`vol.granted` reports the grant), or the conflicting `(start, end, kind, owner)` for a TEST.
+"""
+
+import errno
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Any
+
+from dfs.base.ids import SessionId
+from dfs.errors import InvalidArgument
+from dfs.volume.grants.locks import (
+    END,
+    EXCLUSIVE,
+    LockDeadlock,
+    LockTable,
+    LockTarget,
+    RangeLock,
+    TooManyLocks,
+)
+
+# HAVE reclaims a granted lock, and appears only in a session's complete list of locks. LEAVE
+# cancels a wait, and returns ENOENT if the ticket has already left the queue.
+HAVE, TAKE, WAIT, FREE, TEST, LEAVE = range(6)
+GRANTING = frozenset((TAKE, WAIT, TEST))  # their results need a confirmed leader
+MAX_REQUESTS = 256  # per RPC, except for a session's complete list of locks
+
+DONE, QUEUED = 0, -1
+OTHER_SESSION = -1  # the reported owner of another session's lock
+
+LockRequestTuple = tuple[int, int, int, bool, int, int, int, int]
+LockResult = int | tuple[int, int, int, int]
+
+SURVEY_WAIT = 3.0  # seconds that the leader waits for the sessions to describe their locks
+MAX_SURVEYED = 10_000  # locks in one session's answer
+SurveyedLock = tuple[int, ...]  # (ino, flock, kind, start, end, waiting, process ID or 0)
+
+
+def surveyed(place: LockTarget, lock: RangeLock, *, waiting: bool, pid: int = 0) -> SurveyedLock:
+    """Describe a lock for `dfs locks`."""
+    return place.ino, int(place.flock), lock.kind, lock.start, lock.end, int(waiting), pid
+
+
+def make_request(what: int, ticket: int, place: LockTarget, lock: RangeLock) -> LockRequestTuple:
+    """Build a request; the sending session is the session of the lock's owner."""
+    return (what, ticket, *place, lock.owner[1], lock.kind, lock.start, lock.end)
+
+
+def parts(sid: SessionId, request: LockRequestTuple) -> tuple[LockTarget, RangeLock]:
+    """Extract the target and the lock from a request of session `sid`."""
+    _, _, ino, flock, owner, kind, start, end = request
+    return LockTarget(ino, flock), RangeLock(start, end, kind, (sid, owner))
+
+
+def check(requests: Sequence[Any], *, whole: bool) -> None:
+    """Raise `InvalidArgument` for malformed requests; `whole` means a session's complete list."""
+    if not whole and len(requests) > MAX_REQUESTS:
+        raise InvalidArgument(
+            f"{len(requests)} lock requests exceed the limit of {MAX_REQUESTS}: send them in parts"
+        )
+    for request in requests:
+        if (
+            type(request) is not tuple
+            or list(map(type, request)) != [int, int, int, bool, int, int, int, int]
+            or not (request[0] == HAVE if whole else HAVE < request[0] <= LEAVE)
+            or not 0 <= request[5] <= EXCLUSIVE
+            or not 0 <= request[6] <= request[7] <= END
+        ):
+            raise InvalidArgument(f"malformed lock request: {request!r:.100}")
+    if whole:
+        for one, two in pairwise(sorted((*request[2:5], *request[6:]) for request in requests)):
+            if one[:3] == two[:3] and one[4] >= two[3]:
+                raise InvalidArgument(f"an owner has a lock twice: {one} and {two}")
+
+
+def apply_request(table: LockTable, sid: SessionId, request: LockRequestTuple) -> LockResult:
+    """Execute a session's request on the table and return the result."""
+    what, ticket = request[:2]
+    place, lock = parts(sid, request)
+    try:
+        if what == TAKE:
+            return DONE if table.take(place, lock) is None else errno.EAGAIN
+        if what == WAIT:
+            return DONE if table.wait((sid, ticket), place, lock) else QUEUED
+    except LockDeadlock:
+        return errno.EDEADLK
+    except TooManyLocks:
+        return errno.ENOLCK
+    if what == LEAVE:
+        return DONE if table.withdraw((sid, ticket)) else errno.ENOENT
+    if what == TEST:
+        found = next(table.conflicts(place, lock), None)
+        if found is None:
+            return DONE
+        mine, owner = found.owner[0] == sid, found.owner[1]
+        return found.start, found.end, found.kind, owner if mine else OTHER_SESSION
+    table.free(place, lock)
+    return DONE

@@ -1,0 +1,1 @@
+"""Keeps the file contents and sizes in the kernel's page cache current."""

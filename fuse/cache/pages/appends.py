@@ -1,0 +1,135 @@
+"""O_APPEND writes on a volume that other clients may also write to.
+
+The kernel turns an append into a write at the end of file that it knows, which may be stale. So the
+commit assigns the real offset (`FileSystem.append`). If that differs, the kernel has cached the
+data at the wrong offset, and those pages are dropped before `fsync` or `close` returns.
+`dfs.fuse.cache.pages.appended_pages` protects the programs that read the file until then.
+
+fcntl(2) can set and clear O_APPEND at any time. The kernel flags each write, but pyfuse3 does not
+pass that on, so there the flags of `open` count. The tracker also follows the sizes that the kernel
+may have for each file: a write at any other offset is not an append.
+"""
+
+import os
+
+from dfs.base.codec import Buffer
+from dfs.client.filesystem import FileSystem
+from dfs.fuse.cache.invalidator import Invalidator
+from dfs.fuse.cache.pages.appended_pages import AppendedPages
+from dfs.fuse.cache.pages.stale_sizes import StaleSizes
+from dfs.fuse.handles import OpenInodes
+
+# The kernel splits one write(2) into several requests only at a page boundary: after a page that it
+# has filled in part, or when the request is long.
+PAGE = 4096
+LONG_WRITE = 64 << 10  # bytes; kernels take 128 KiB at least
+MAX_SIZES = 100  # sizes that the kernel may have for a file; beyond that it may have any
+ANY = 1 << 63  # stands for an unknown size, until the next append reveals it
+
+
+class AppendTracker:
+    """The handles that are in append mode; it is true while there are any."""
+
+    __slots__ = (
+        "_ends", "_fs", "_handles", "_inodes", "_invalidator", "_moved", "_sizes", "known_sizes",
+        "pages",
+    )  # fmt: skip
+
+    def __init__(
+        self, fs: FileSystem, inodes: OpenInodes, sizes: StaleSizes, invalidator: Invalidator
+    ) -> None:
+        self._fs = fs
+        self._inodes = inodes
+        self._sizes = sizes
+        self._invalidator = invalidator
+        self._handles: dict[int, int] = {}  # handle -> inode
+        self._ends: dict[int, set[int]] = {}  # inode -> the sizes that the kernel may have for it
+        # inode -> the size that the kernel had after its last append, or was raised to since
+        self.known_sizes: dict[int, int] = {}
+        self._moved: set[int] = set()  # inodes with pages at wrong offsets
+        self.pages = AppendedPages(fs.session, inodes, invalidator)
+
+    def set_flags(self, handle: int, flags: int) -> None:
+        """Update a handle's append mode from the open flags that come with a WRITE."""
+        appends = bool(flags & os.O_APPEND) and not self._fs.session.exclusive
+        if appends:
+            self.opened(handle, self._inodes.inode(handle))
+        elif handle in self._handles:
+            self.released(handle)
+
+    def __bool__(self) -> bool:
+        """Return whether writes and reported sizes must pass through this tracker."""
+        return bool(self._handles)
+
+    def opened(self, handle: int, ino: int) -> None:
+        """A file was opened for appending."""
+        self._handles[handle] = ino
+        self._ends.setdefault(ino, set()).add(ANY)
+
+    def released(self, handle: int) -> None:
+        """A handle was closed."""
+        ino = self._handles.pop(handle, None)
+        if ino is not None and ino not in self._handles.values():
+            del self._ends[ino]
+            self.known_sizes.pop(ino, None)
+            self._moved.discard(ino)
+
+    def contested(self, ino: int) -> bool:
+        """Return whether this mount appends to a file while other clients may do so too.
+
+        The kernel ignores new sizes while an append is in flight, so a reader that used the page
+        cache would miss the appends of other clients.
+        """
+        return ino in self._ends and self._fs.session.has_peers
+
+    def size_reported(self, ino: int, size: int) -> None:
+        """Note a size that is being sent to the kernel."""
+        ends = self._ends.get(ino)
+        if ends is not None:
+            ends.add(size)
+            if len(ends) > MAX_SIZES:
+                self._ends[ino] = {ANY, *sorted(ends)[-MAX_SIZES // 2 :]}
+
+    def size_raised(self, ino: int, size: int) -> None:
+        """Note a size that a notification is about to set, unless the kernel's is larger."""
+        self.size_reported(ino, size)
+        if ino in self._ends:
+            self.known_sizes[ino] = max(size, self.known_sizes.get(ino, 0))
+
+    def moved(self, ino: int) -> None:
+        """Invalidate a file whose appended data was committed at another offset."""
+        if ino in self._ends:
+            self._moved.add(ino)
+        self._invalidator.queue_inode(ino)
+        self._sizes.changed(ino)
+
+    async def write(self, handle: int, offset: int, data: Buffer, *, cached: bool = False) -> int:
+        """Append if `offset` may be the kernel's end of file; otherwise write at `offset`."""
+        ino = self._inodes.inode(handle)
+        ends, end = self._ends.get(ino), offset + len(data)
+        if ends is None or handle not in self._handles or not (offset in ends or ANY in ends):
+            if ends:
+                self._ends[ino] = {max(size, end) for size in ends}
+            return await self._fs.write(handle, offset, data, cached=cached)
+        # The kernel may have taken in a larger size after it chose this offset.  It keeps that
+        # size, so the next append starts there.
+        self._ends[ino] = {end, *(size for size in ends if end < size < ANY)}
+        self.known_sizes[ino] = end
+        right = not (self._fs.session.has_peers or self._sizes.may_be_stale(ino))
+        at = offset if right else -1
+        more = not end % PAGE and (offset % PAGE > 0 or len(data) >= LONG_WRITE)
+        if await self._fs.append(handle, data, at=at, more=more) != offset:
+            self.moved(ino)
+        await self.pages.hide(ino, offset, end)
+        return len(data)
+
+    def has_misplaced_pages(self, handle: int) -> bool:
+        """Return whether `drop_misplaced_pages` has work to do."""
+        return handle in self._handles and self._handles[handle] in self._moved
+
+    async def drop_misplaced_pages(self, handle: int) -> None:
+        """After a commit, wait until the kernel has dropped pages that it has at wrong offsets."""
+        ino = self._inodes.inode(handle)
+        if ino in self._moved:
+            self._moved.discard(ino)
+            await self._invalidator.wait_inode(ino)

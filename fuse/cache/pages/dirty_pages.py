@@ -1,0 +1,89 @@
+"""Keeping a rename or link behind the writes that the kernel still holds as dirty pages.
+
+Programs publish a file by renaming it, and may close it afterwards. The kernel may still hold
+what was written through a mapping or into the writeback cache. A crash would leave the new name
+without that data. Like ext4, the mount therefore has the pages written first.
+
+During the request, the kernel holds the locks of the directories and of the inodes that it names.
+Writing pages back takes none of them, unlike `fsync` or `close` in a helper process. It needs only
+a worker for the WRITE requests, so RENAME and LINK are exempt from the limit of workers.
+"""
+
+from collections.abc import Callable, Collection
+
+import trio
+
+from dfs.base.ids import HISTORY_INO
+from dfs.client.data.writing.earlier_writes import may_be_below
+from dfs.client.filesystem import FileSystem
+from dfs.errors import FsError
+from dfs.fuse.cache.invalidator import Invalidator
+from dfs.volume.grants.coverage import is_directory
+from dfs.volume.view import Txn
+
+# Seconds. A program can dirty the pages of a file below a renamed directory as fast as they are
+# written. By then, the kernel's own write-back has passed all pages from before the call.
+WRITE_WAIT = 60.0
+
+
+class DirtyPages:
+    """Collects the kernel's dirty pages of the files that are about to get a new name."""
+
+    def __init__(
+        self, fs: FileSystem, invalidator: Invalidator, possibly_dirty: Callable[[], set[int]]
+    ) -> None:
+        """`possibly_dirty` returns the inodes that can have dirty pages."""
+        self._fs = fs
+        self._invalidator = invalidator
+        self._possibly_dirty = possibly_dirty
+        self._refused: dict[int, FsError] = {}  # the files of which the kernel has discarded pages
+
+    async def before_link(self, ino: int) -> None:
+        """Collect the pages of a file. Raises the error of a page that could not be written."""
+        if self._fs.files.is_open(ino) and ino in self._possibly_dirty():
+            await self._collect([ino])
+        self._raise_if_refused([ino])
+
+    async def before_rename(self, parent: int, name: bytes) -> None:
+        """The same for the file that has this name, or for all files below that directory."""
+        if not (self._fs.handles or self._refused) or parent >= HISTORY_INO:
+            return
+
+        def affected(txn: Txn) -> Collection[int]:
+            entry = self._fs.namespace.find(txn, parent, name)
+            return () if entry is None else self._dirty_files(txn, entry[1])
+
+        if files := await self._fs.session.peek(affected):
+            await self._collect(files)
+
+    def _dirty_files(self, txn: Txn, moved: int) -> Collection[int]:
+        is_open = self._fs.files.is_open(moved)
+        if not (is_open or is_directory(txn.view, moved)):
+            return self._refused.keys() & {moved}
+        files = self._possibly_dirty() | self._refused.keys()
+        if is_open:
+            return files & {moved}
+        return [ino for ino in files if may_be_below(txn.view, ino, moved)]
+
+    async def _collect(self, files: Collection[int]) -> None:
+        with trio.move_on_after(WRITE_WAIT):
+            for ino in files:
+                await self._invalidator.write_back(ino, WRITE_WAIT)
+        self._raise_if_refused(files)
+
+    def _raise_if_refused(self, files: Collection[int]) -> None:
+        """Fail once. The kernel reports that to one `close`, which may be a child process's."""
+        errors = [self._refused.pop(ino) for ino in files if ino in self._refused]
+        if errors:
+            raise errors[0]
+
+    def write_failed(self, ino: int, error: FsError) -> None:
+        """Note that a WRITE of dirty pages was refused, so that the kernel discards them."""
+        self._refused[ino] = error
+
+    def forget(self, ino: int) -> None:
+        """Forget the refused pages of a file that is rewritten, evicted or synced.
+
+        The kernel sends FSYNC only after an earlier `fsync` has reported them.
+        """
+        self._refused.pop(ino, None)

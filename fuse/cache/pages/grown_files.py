@@ -1,0 +1,98 @@
+"""Raising the kernel's size of open files that another client has extended.
+
+An invalidation leaves the old size in place. `read` and `stat` then ask for the new one, but
+copy_file_range(2), splice(2) and mappings do not, and would end at the old size for ever.
+"""
+
+import logging
+
+import trio
+
+from dfs.client.filesystem import FileSystem
+from dfs.client.posix.attributes import get_attr
+from dfs.errors import FsError
+from dfs.fuse.cache.invalidator import Invalidator
+from dfs.fuse.cache.pages.appends import AppendTracker
+from dfs.fuse.cache.pages.stale_sizes import StaleSizes
+
+log = logging.getLogger(__name__)
+
+DELAY = 0.5  # seconds in which the changes of a file are collected
+EXTEND_WAIT = 1.0  # seconds to wait for the kernel to accept a larger size
+
+
+class GrownFiles:
+    """The open files whose size in the kernel may be too small."""
+
+    def __init__(
+        self, fs: FileSystem, invalidator: Invalidator, sizes: StaleSizes, appends: AppendTracker
+    ) -> None:
+        self._fs = fs
+        self._invalidator = invalidator
+        self._sizes = sizes
+        self._appends = appends
+        self._changed: set[int] = set()
+        self._has_work = trio.Event()
+        self._extending: dict[trio.Event, int] = {}  # the end of a notification -> its inode
+
+    def changed(self, ino: int) -> None:
+        """Note that another client has changed a cached inode."""
+        if self._fs.files.is_open(ino):
+            self._changed.add(ino)
+            self._has_work.set()
+
+    async def run(self) -> None:
+        """Pass on the new sizes until cancelled."""
+        while True:
+            await self._has_work.wait()
+            await trio.sleep(DELAY)
+            changed = self._changed
+            self._changed = set()
+            self._has_work = trio.Event()
+            for ino in filter(self._fs.files.is_open, changed):
+                try:
+                    await self.deliver(ino, await self._size(ino))
+                except FsError as e:  # The file's next use reports it.
+                    log.debug("size of inode %x: %s", ino, e)
+
+    async def _size(self, ino: int) -> int:
+        """The size in the view. An idle descriptor must not make a lease holder commit."""
+        attr = await self._fs.session.read_committed(lambda txn: get_attr(txn, ino))
+        return self._fs.files.overlay(attr).size
+
+    async def deliver(self, ino: int, size: int) -> None:
+        """Raise the kernel's size of a file to one that the view has just had."""
+        if not await self.drop_old_pages(ino):
+            self.changed(ino)
+            return
+        await self.extend(ino, min(size, await self._size(ino)))
+        if await self._size(ino) < size:  # Another client has truncated it in between.
+            self._invalidator.queue_inode(ino)
+            self._sizes.changed(ino)
+
+    async def drop_old_pages(self, ino: int) -> bool:
+        """Return whether the kernel has no old last page, which would be extended with zeros."""
+        invalidator = self._invalidator
+        # The queue can be stuck behind a name whose directory is locked by a waiting request.
+        return await invalidator.wait_current(ino) or await invalidator.write_back(ino, EXTEND_WAIT)
+
+    async def extend(self, ino: int, size: int) -> None:
+        """Raise the kernel's size of a file whose pages are current."""
+        if not size:
+            return
+        self._appends.size_raised(ino, size)
+        done = trio.Event()
+        self._extending[done] = ino
+        try:
+            # The kernel sets the size, then waits for the last page. The READ of that page may get
+            # no worker while all workers are waiting here.
+            with trio.move_on_after(EXTEND_WAIT):
+                await self._invalidator.extend(ino, size)
+        finally:
+            del self._extending[done]
+            done.set()
+
+    async def truncated(self, ino: int) -> None:
+        """Delay the reply to a truncation, which a size from before it must not follow."""
+        for done in [done for done, each in self._extending.items() if each == ino]:
+            await done.wait()

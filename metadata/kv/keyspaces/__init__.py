@@ -1,0 +1,1 @@
+"""The catalog of keyspaces, and their types, expiry and ranges."""

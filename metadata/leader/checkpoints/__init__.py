@@ -1,0 +1,1 @@
+"""Turns a volume's journal into trees, and trims the journal afterwards."""

@@ -1,0 +1,1 @@
+"""Identifies, admits, lists and evicts the sessions of a volume's clients."""

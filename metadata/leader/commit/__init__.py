@@ -1,0 +1,1 @@
+"""The requests, checks and batches from which the leader forms journal entries."""

@@ -1,0 +1,47 @@
+"""The batches of requests that `LeaderCore` forms, and the answers that go with them."""
+
+from dataclasses import dataclass
+from typing import Any
+
+from dfs.metadata.leader.commit.requests import Commit, Request
+from dfs.volume.effects import Effect
+
+CommitResults = tuple[bool, ...]
+Answer = Any  # Commit: (seq, results); Open: sid; LeaseChange: epoch; otherwise (); or a DfsError
+Answers = list[tuple[Request, Answer]]
+
+
+@dataclass(slots=True, eq=False)
+class FormedBatch:
+    """The result of `LeaderCore.form_batch`.
+
+    `payload` is the journal entry to propose, if any. `answers` are already final. The requests in
+    `confirm` go to `LeaderCore.answer_confirmed` after a new confirmation of leadership.
+    """
+
+    payload: bytes | None
+    answers: Answers
+    confirm: list[Request]
+
+
+class InFlightBatch:
+    """A batch that has been proposed and is not yet chosen."""
+
+    __slots__ = ("answers", "control", "parts", "payload")
+
+    def __init__(
+        self, payload: bytes, answers: Answers, parts: tuple[tuple[Any, ...], ...] | None
+    ) -> None:
+        """`parts` is the body of a DATA entry, or None. `answers` are valid once it is chosen."""
+        self.payload = payload
+        self.answers = answers
+        self.parts = parts
+        self.control = answers[0][0] if parts is None else None
+
+
+def accepted_effects(request: Commit, results: CommitResults) -> tuple[Effect, ...]:
+    """Effects of the accepted transactions, in order."""
+    txns = request.txns
+    if len(txns) == 1:
+        return txns[0][2] if results[0] else ()
+    return tuple(effect for txn, ok in zip(txns, results, strict=True) if ok for effect in txn[2])

@@ -1,0 +1,1 @@
+"""Grants, recalls and revokes the leases of a volume."""

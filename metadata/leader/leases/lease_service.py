@@ -1,0 +1,131 @@
+"""The leader's implementation of the requests that grant and return leases."""
+
+from typing import Any
+
+from dfs.base.clock import Clock
+from dfs.base.ids import ROOT_INO, Ino, SessionId
+from dfs.errors import Busy, InvalidArgument
+from dfs.metadata.leader.commit.requests import (
+    GrantLease,
+    GrantSubtree,
+    ReturnLease,
+    ReturnSubtrees,
+)
+from dfs.metadata.leader.deletion import session_ended
+from dfs.metadata.leader.leases.recall import RECALL_WAIT, Access
+from dfs.metadata.leader.leases.support import SHARED_LEASES
+from dfs.metadata.leader.leases.write_lease import BACKOFF_MIN, all_know_oplocks
+from dfs.metadata.leader.replica import VolumeReplica
+from dfs.metadata.leader.term import LeaderTerm
+from dfs.volume.grants.leases import LeaseStep
+
+UNSUPPORTED = 10.0  # seconds until a client asks again, if a replica runs an older release
+
+
+class LeaseService:
+    """The lease requests of one volume at its leader. It raises the errors of `VolumeService`."""
+
+    def __init__(self, replica: VolumeReplica, clock: Clock) -> None:
+        self._replica = replica
+        self._clock = clock
+
+    async def grant_volume(self, sid: SessionId) -> tuple[Any, ...]:
+        """Serve `vol.delegate`: grant the write lease on `/` if no other session is active."""
+        replica, term = self._replica, self._replica.current_term()
+        core, recall = term.core, term.recall
+        recall.touch(sid)
+        _require_writer(term, sid)
+        if sid not in core.sessions or core.lessee == sid:
+            await term.confirm_leadership()
+        else:
+            wait = recall.grant_delay(sid)
+            if wait > 0:
+                return 0, 0, wait, replica.number
+            await term.execute(GrantLease(sid), sid)
+        await term.wait_may_answer(sid, self._clock.monotonic() + RECALL_WAIT, Access.CHECKED)
+        _require_open(term, sid)
+        if core.holder != sid:
+            raise Busy(
+                f"the write lease of volume {replica.volume.hex()} is changing hands: try again"
+            )
+        recall.touch(sid)
+        return core.epoch, core.seq, 0.0, replica.number
+
+    async def return_volume(self, sid: SessionId, epoch: int) -> tuple[Any, ...]:
+        """Serve `vol.return`: end the write lease on `/`, if that epoch is still current.
+
+        A holder that is too late gets `Fenced`. It would otherwise overwrite newer changes.
+        """
+        term = self._replica.current_term()
+        await term.execute(ReturnLease(sid, epoch), sid)
+        _require_open(term, sid)
+        return term.core.seq, self._replica.number
+
+    async def change_subtrees(
+        self, sid: SessionId, have: int, step: int, roots: tuple[Ino, ...], proof: tuple[Any, ...]
+    ) -> tuple[Any, ...]:
+        """Serve `vol.lease`: grant one subtree lease, or return several.
+
+        The reply only carries entries. The client learns the outcome from them.
+        """
+        replica, term = self._replica, self._replica.current_term()
+        term.recall.heartbeat(sid)
+        _check(step, roots, proof)
+        wait = 0.0
+        if step == LeaseStep.RETURN:
+            await term.execute(ReturnSubtrees(sid, dict(zip(roots, proof, strict=True))), sid)
+            _require_open(term, sid)
+        else:
+            write, shared = step != LeaseStep.READ, step == LeaseStep.SHARED
+            wait = await self._grant(term, GrantSubtree(sid, roots[0], write, have, proof, shared))
+        seq = term.core.seq
+        # COMPAT(0.3): a return of no leases replaces a `vol.parts` that a node cannot forward.
+        found = replica.entries_for(sid, have, seq) if roots else replica.entries_after(have, seq)
+        return wait, seq, found or (), replica.number
+
+    async def _grant(self, term: LeaderTerm, request: GrantSubtree) -> float:
+        """Try to grant the lease; returns the seconds for which the client should not ask again."""
+        if request.write:
+            _require_writer(term, request.sid)
+        members, support = self._replica.journal.members, self._replica.support
+        if not (term.core.leases.supported or await support.know_subtree_leases(members)):
+            return UNSUPPORTED
+        if request.shared and not await self._may_share(term):
+            return UNSUPPORTED
+        if term.ended or not term.recall.may_grant_subtree(
+            request.sid, request.root, write=request.write, shared=request.shared
+        ):
+            return BACKOFF_MIN
+        await term.execute(request, request.sid)
+        return 0.0
+
+    async def _may_share(self, term: LeaderTerm) -> bool:
+        """COMPAT(0.3): whether all sessions and replicas know shared leases."""
+        replica = self._replica
+        return bool(term.core.leases.shared) or (
+            all_know_oplocks(term.core)
+            and await replica.support.know(SHARED_LEASES, replica.journal.members)
+        )
+
+
+def _check(step: int, roots: tuple[Ino, ...], proof: tuple[Any, ...]) -> None:
+    if step == LeaseStep.RETURN:
+        if len(proof) != len(roots) or any(type(epoch) is not int for epoch in proof):
+            raise InvalidArgument("a return names the epoch of each lease")
+    elif step not in (LeaseStep.READ, LeaseStep.WRITE, LeaseStep.SHARED) or len(roots) != 1:
+        raise InvalidArgument("a request for a lease names one root, and mode 1, 2 or 4")
+    elif any(type(key) is not bytes for key in proof):
+        raise InvalidArgument("a request for a lease names the keys that it depends on as bytes")
+    elif (step, roots[0]) == (LeaseStep.WRITE, ROOT_INO):
+        raise InvalidArgument("the write lease on the root directory is requested by vol.delegate")
+
+
+def _require_writer(term: LeaderTerm, sid: SessionId) -> None:
+    session = term.core.sessions.get(sid)
+    if session is not None and not session.writes:
+        raise InvalidArgument(f"session {sid} is read-only: only writers can get the write lease")
+
+
+def _require_open(term: LeaderTerm, sid: SessionId) -> None:
+    if sid not in term.core.sessions:
+        raise session_ended(sid, term.core.params, term.core.deletion)

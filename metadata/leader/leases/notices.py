@@ -1,0 +1,75 @@
+"""What the leader asks of lease holders in its replies to `vol.tail`, and what they have answered.
+
+Each new request to a holder gets a *ticket*, and the holder's watch returns at once until it
+echoes the newest ticket. With the echo it names its last acknowledged operation. When the journal
+has that operation, it has everything that was acknowledged before the ticket was issued.
+
+This module does no I/O and reads no clock.
+"""
+
+from collections.abc import Container, Mapping
+from dataclasses import dataclass, field
+
+from dfs.base.ids import Ino, SessionId
+from dfs.volume.grants.leases import LeaseNeed
+
+# (ticket, ((root, wanted inode or 0, `LeaseNeed`), ...)). The ticket is 0 if nothing was asked.
+Notice = tuple[int, tuple[tuple[Ino, Ino, int], ...]]
+
+
+@dataclass(slots=True)
+class _Exchange:
+    posted: int = 0  # the newest ticket
+    answered: int = 0  # the newest ticket that the holder has echoed
+    op: int = 0  # the holder's last operation at that time; 0 if the journal had them all
+    shares: dict[Ino, Ino] = field(default_factory=dict)  # root -> an inode that a reader needs
+
+
+class HolderNotices:
+    """The tickets of one term."""
+
+    __slots__ = ("_exchanges", "_first", "_last")
+
+    def __init__(self, first: int) -> None:
+        """Tickets follow `first`, which must keep them apart from those of earlier terms."""
+        self._first = self._last = first
+        self._exchanges: dict[SessionId, _Exchange] = {}
+
+    def post(self, holder: SessionId, share: tuple[Ino, Ino] | None = None) -> int:
+        """Issue a ticket. `share` is the (root, wanted inode) of a `LeaseNeed.SHARE`."""
+        exchange = self._exchanges.setdefault(holder, _Exchange())
+        exchange.posted = self._last = self._last + 1
+        if share is not None:
+            exchange.shares[share[0]] = share[1]
+        return self._last
+
+    def for_holder(self, holder: SessionId, recalled: Mapping[Ino, Ino]) -> Notice:
+        """The notice for a reply; `recalled` maps the recalled roots to the wanted inodes."""
+        exchange = self._exchanges.get(holder) or _Exchange()
+        asked = [(root, want, int(LeaseNeed.SHARE)) for root, want in exchange.shares.items()]
+        asked += [(root, want, int(LeaseNeed.RECALL)) for root, want in recalled.items()]
+        return exchange.posted, tuple(asked)
+
+    def is_unanswered(self, holder: SessionId) -> bool:
+        """Whether the holder has not echoed its newest ticket."""
+        exchange = self._exchanges.get(holder)
+        return exchange is not None and exchange.answered < exchange.posted
+
+    def acknowledge(self, holder: SessionId, ticket: int, op: int) -> bool:
+        """Record an echo that is neither outdated nor from another term; False if it is."""
+        exchange = self._exchanges.get(holder)
+        if exchange is None or not max(self._first, exchange.answered) < ticket <= exchange.posted:
+            return False
+        exchange.answered, exchange.op = ticket, op
+        if ticket == exchange.posted:
+            exchange.shares.clear()
+        return True
+
+    def answer(self, holder: SessionId, ticket: int) -> dict[SessionId, int]:
+        """`{holder: operation}` if the holder has echoed this ticket or a later one, else `{}`."""
+        exchange = self._exchanges.get(holder)
+        return {holder: exchange.op} if exchange and exchange.answered >= ticket else {}
+
+    def retain(self, holders: Container[SessionId]) -> None:
+        """Forget the sessions that hold no lease any more."""
+        self._exchanges = {sid: e for sid, e in self._exchanges.items() if sid in holders}

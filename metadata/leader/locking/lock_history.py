@@ -1,0 +1,104 @@
+"""What the leader remembers of past lock grants, for clients that return after losing a session.
+
+Such a client may continue only if no other session has had one of its locks in between. The lock
+table cannot tell, because the other session may have unlocked again. This history is in memory,
+like the table. Where it has a gap, the answer is that the locks may have been contested.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from dfs.base.ids import SessionId
+from dfs.volume.grants.locks import LockTable, LockTarget, RangeLock
+
+MAX_GRANTS = 10_000  # different locks whose last grant is remembered
+MAX_ENDED = 1000  # sessions whose end is remembered
+RETURN_TIMEOUT = 300.0  # seconds for which the leader expects a client back
+
+_NOBODY = (0, -1)  # an owner that differs from all owners in a query
+
+
+class _SessionEnd(NamedTuple):
+    event: int
+    awaited_until: float  # a monotonic time
+
+
+class LockHistory:
+    """The last grant of each lock and the ends of sessions, numbered in the order of events."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._events = 0
+        self._complete_after = 0  # The history lacks no grant after this event.
+        self._grants: dict[tuple[LockTarget, RangeLock], int] = {}  # the oldest first
+        self._ends: dict[SessionId, _SessionEnd] = {}  # the oldest first
+        self._forget_at: dict[SessionId, float] = {}  # ends that nobody awaits, the oldest first
+
+    def note_grant(self, target: LockTarget, lock: RangeLock) -> None:
+        """Record that a session has received a lock."""
+        self._forget_settled()
+        if not self._ends:
+            return
+        self._events += 1
+        key = (target, lock._replace(owner=_NOBODY))
+        self._grants.pop(key, None)
+        self._grants[key] = self._events
+        if len(self._grants) > MAX_GRANTS:
+            forgotten = self._grants.pop(next(iter(self._grants)))
+            self._complete_after = max(self._complete_after, forgotten)
+
+    def note_gap(self) -> None:
+        """Record that a session may take locks of which the leader does not learn."""
+        self._events += 1
+        self._complete_after = self._events
+
+    def note_end(self, sid: SessionId) -> None:
+        """Record the end of a session that may have had locks, before they are granted again."""
+        self._forget_settled()
+        self._events += 1
+        self._ends[sid] = _SessionEnd(self._events, self._now() + RETURN_TIMEOUT)
+        if len(self._ends) > MAX_ENDED:
+            del self._ends[next(iter(self._ends))]
+
+    def stop_awaiting(self, sid: SessionId) -> None:
+        """Record that the client of an ended session has returned, or never will."""
+        if (end := self._ends.get(sid)) is not None:
+            self._ends[sid] = end._replace(awaited_until=float("-inf"))
+            # A client whose reply is lost asks again, so the end stays for a while.
+            self._forget_at.setdefault(sid, self._now() + RETURN_TIMEOUT)
+
+    def _forget_settled(self) -> None:
+        """Drop the ends that nobody will ask about, and with the last of them all grants."""
+        while self._forget_at:
+            sid, due = next(iter(self._forget_at.items()))
+            if due > self._now():
+                break
+            del self._forget_at[sid]
+            self._ends.pop(sid, None)
+        if not self._ends:
+            self._grants.clear()
+
+    @property
+    def is_awaiting(self) -> bool:
+        """Whether a client may still return and ask. The leader then avoids gaps.
+
+        A borrower of the lock table decides locks by itself, and a new leader has no history. Both
+        would force the returning client to assume a conflict, so both wait for it.
+        """
+        now = self._now()
+        ends = (end for end in self._ends.values() if end.event > self._complete_after)
+        return any(end.awaited_until > now for end in ends)
+
+    def is_uncontested(self, sid: SessionId, locks: Iterable[tuple[LockTarget, RangeLock]]) -> bool:
+        """Whether it is certain that no grant since the end of `sid` conflicts with these locks."""
+        end = self._ends.get(sid)
+        if end is None or end.event <= self._complete_after:
+            return False
+        wanted = LockTable()
+        wanted.replace(sid, locks)
+        for (target, lock), event in reversed(self._grants.items()):
+            if event < end.event:
+                break
+            if any(wanted.conflicts(target, lock)):
+                return False
+        return True

@@ -1,0 +1,211 @@
+"""The leader's implementation of `vol.lock`, `vol.granted`, `vol.reclaim` and `vol.awaited`.
+
+`LeaderLockTable` makes the decisions, and this module does the waiting. A grant is returned when:
+
+- no other session holds a write lease on the file, which a passive session ensures itself;
+- all other sessions have reported their locks;
+- blocking sessions that have timed out are closed, so that their late commits are fenced and cannot
+  follow those of the next lock owner;
+- a majority has confirmed that this node was the leader at the time of the grant.
+
+The reply carries the entries that the session lacks, so it sees the previous owner's writes. Only
+the closing of a session reaches the disk; the locks themselves stay in memory.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+import trio
+
+from dfs.base.clock import Clock
+from dfs.base.ids import SessionId
+from dfs.errors import Busy
+from dfs.metadata.leader.deletion import session_ended
+from dfs.metadata.leader.leases.recall import RECALL_WAIT, Access
+from dfs.metadata.leader.leases.write_lease import SESSION_TIMEOUT
+from dfs.metadata.leader.replica import VolumeReplica
+from dfs.metadata.leader.sessions import SessionRecord
+from dfs.metadata.leader.term import LeaderTerm
+from dfs.volume.grants.lock_requests import GRANTING, LockRequestTuple, check
+
+CloseSessions = Callable[[LeaderTerm, tuple[SessionRecord, ...], str], Awaitable[None]]
+
+
+class LockService:
+    """The lock requests of one volume at its leader. It raises the errors of `VolumeService`."""
+
+    def __init__(self, replica: VolumeReplica, clock: Clock, close: CloseSessions) -> None:
+        """`close` is `VolumeService._close_for`."""
+        self._replica = replica
+        self._clock = clock
+        self._close = close
+        self._changed = trio.Event()  # set when a session reports or changes its locks
+
+    async def lock(
+        self, sid: SessionId, no: int, have: int, whole: int, asks: Sequence[LockRequestTuple]
+    ) -> tuple[Any, ...]:
+        """Serve `vol.lock`: apply the lock requests `asks` of session `sid`.
+
+        `no` numbers the request, and `have` is the last entry that the session has. If `whole` is a
+        table's number instead of 0, `asks` is a report of all the session's locks. The outcomes in
+        the reply are None if the session must first report to the current table.
+        """
+        check(asks, whole=whole > 0)
+        replica, term = self._replica, self._replica.current_term()
+        core, recall, table = term.core, term.recall, term.locks
+        recall.touch(sid)
+        deadline = self._clock.monotonic() + RECALL_WAIT
+        granting = any(asked[0] in GRANTING for asked in asks)
+        while True:
+            await self._wait_may_answer(term, sid, deadline)
+            if whole != table.number if whole else not table.has_reported(sid):
+                return None, table.number, core.seq, (), replica.number
+            mark = core.batches_proposed
+            outcomes = table.known_outcomes(sid, no)
+            if outcomes is None:
+                if granting:
+                    _require_current_leases(term, sid, have)
+                if granting and await self._resolve_blockers(term, sid, asks, deadline):
+                    continue
+                outcomes = (table.report if whole else table.apply)(sid, no, asks)
+                self._notify_change()
+            break
+        if whole:
+            recall.locks_reported(sid)
+        await self._confirm_decision(term, sid, mark)  # or a new leader could miss an unlock
+        if not granting:
+            return outcomes, 0, core.seq, (), replica.number
+        missed = replica.entries_for(sid, have, core.seq) or ()
+        return outcomes, _lend(term, sid), core.seq, missed, replica.number
+
+    async def granted(
+        self, sid: SessionId, have: int, tickets: Sequence[int], wait: float
+    ) -> tuple[Any, ...]:
+        """Serve `vol.granted`: wait until one of the session's queued requests is decided."""
+        replica, term = self._replica, self._replica.current_term()
+        core, table = term.core, term.locks
+        term.recall.touch(sid)
+        until = self._clock.monotonic() + wait
+        while True:
+            await self._wait_may_answer(term, sid, self._clock.monotonic() + RECALL_WAIT)
+            if not table.has_reported(sid):
+                return None, core.seq, (), replica.number
+            found = table.decided(sid, tickets)
+            left = until - self._clock.monotonic()
+            if found:
+                break
+            if left <= 0:
+                return (), core.seq, (), replica.number
+            blockers = table.blockers(sid)
+            if dead := self._unresponsive(term, blockers):
+                await self._close_dead(term, dead)
+                continue
+            # A successor keeps its predecessor's locks until it reports its own.
+            term.recall.request_lock_reports(
+                other for other in blockers if not table.has_reported(other)
+            )
+            await self._wait_for_change(left)
+        await self._confirm_decision(term, sid, core.batches_proposed)
+        return found, core.seq, replica.entries_for(sid, have, core.seq) or (), replica.number
+
+    async def reclaim(
+        self, sid: SessionId, lost: SessionId, asks: Sequence[LockRequestTuple]
+    ) -> tuple[Any, ...]:
+        """Serve `vol.reclaim`: give `sid` the locks of `lost`, if they were uncontested."""
+        check(asks, whole=True)
+        term = self._replica.current_term()
+        await self._confirm_decision(term, sid, term.core.batches_proposed)
+        return term.locks.reclaim(sid, lost, asks), self._replica.number
+
+    async def awaited(self) -> tuple[Any, ...]:
+        """Serve `vol.awaited`: whether a client may still return and ask `vol.reclaim`."""
+        term = self._replica.current_term()
+        term.locks.retain(term.core.sessions)
+        return term.locks.history.is_awaiting, self._replica.number
+
+    async def _wait_may_answer(self, term: LeaderTerm, sid: SessionId, deadline: float) -> None:
+        """Wait until `sid` may see the current state, and drop the locks of closed sessions."""
+        if sid not in term.core.sessions:
+            await term.confirm_leadership()
+        passive = term.recall.timers.is_passive(sid)
+        await term.wait_may_answer(sid, deadline, Access.CHECKED if passive else Access.READ)
+        if sid not in term.core.sessions:
+            raise session_ended(sid, term.core.params, term.core.deletion)
+        term.locks.retain(term.core.sessions)
+
+    async def _confirm_decision(self, term: LeaderTerm, sid: SessionId, mark: int) -> None:
+        """Prove leadership for a decision that was made when `mark` batches were proposed."""
+        if term.core.batches_chosen <= mark:
+            await term.confirm_leadership()
+        await self._wait_may_answer(term, sid, self._clock.monotonic() + RECALL_WAIT)
+        term.recall.touch(sid)
+
+    async def _resolve_blockers(
+        self, term: LeaderTerm, sid: SessionId, asks: Sequence[LockRequestTuple], deadline: float
+    ) -> bool:
+        """Close dead blockers, or wait for missing reports. Return whether to check again."""
+        table, sessions = term.locks, term.core.sessions
+        unreported = table.unreported(sid)
+        others = dict.fromkeys(unreported) | table.blockers(sid, asks)
+        if dead := self._unresponsive(term, others):
+            await self._close_dead(term, dead)
+            return True
+        if not unreported:
+            return False
+        left = deadline - self._clock.monotonic()
+        if left <= 0:
+            names = ", ".join(sessions[other].name or str(other) for other in unreported)
+            raise Busy(f"{names} did not report their locks yet: try again")
+        term.recall.request_lock_reports(unreported)
+        await self._wait_for_change(left)
+        return True
+
+    def _unresponsive(
+        self, term: LeaderTerm, sids: dict[SessionId, None]
+    ) -> tuple[SessionRecord, ...]:
+        """Those of `sids` that have timed out, and so no longer rely on any reply."""
+        timers, now, sessions = term.recall.timers, self._clock.monotonic(), term.core.sessions
+        return tuple(sessions[sid] for sid in sids if timers.idle_time(sid, now) > SESSION_TIMEOUT)
+
+    async def _close_dead(self, term: LeaderTerm, dead: tuple[SessionRecord, ...]) -> None:
+        """Close unresponsive sessions, which fences their later requests."""
+        for session in dead:
+            term.recall.expect_return(session.sid)
+        await self._close(term, dead, "a conflicting lock request")
+
+    def _notify_change(self) -> None:
+        changed, self._changed = self._changed, trio.Event()
+        changed.set()
+
+    async def _wait_for_change(self, timeout: float) -> None:
+        """Wait until the table changes, for at most `timeout` seconds."""
+        with trio.move_on_after(timeout):
+            await self._changed.wait()
+
+
+def _require_current_leases(term: LeaderTerm, sid: SessionId, have: int) -> None:
+    """Raise `Busy` if the client has checked its request against an outdated table of leases."""
+    leases = term.core.leases
+    if have < leases.write_granted_at and any(other != sid for other in leases.writers):
+        raise Busy("a write lease was granted that may cover the file: try again")
+
+
+def _lend(term: LeaderTerm, sid: SessionId) -> int | tuple[int, ...]:
+    """Let a lease holder decide lock requests itself; returns the `loan` of `vol.lock`.
+
+    The holder of `/` borrows the whole table. A holder of subtrees borrows the locks of the files
+    in them, except those that other sessions use, and reports before it returns a lease.
+    """
+    leases, table = term.core.leases, term.locks
+    if sid not in leases.writers or not table.has_reported(sid) or table.history.is_awaiting:
+        return 0
+    if leases.holder:
+        if term.recall.recalled or not table.lend(sid):
+            return 0
+        table.history.note_gap()
+        return leases.epoch
+    excluded = table.locked_by_others(sid)
+    if excluded is None:
+        return 0
+    table.history.note_gap()
+    return excluded

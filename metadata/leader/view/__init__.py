@@ -1,0 +1,1 @@
+"""Serves the journal entries with which clients keep their views current."""
