@@ -20,9 +20,9 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.admin.mounting.mounts import fence_at, fenced_processes
 from dfs.errors import ConfigError
 from dfs.fuse.kernel.mounting import unmount
+from dfs.mounts.serving import fence_at, fenced_processes
 from dfs.mountservice import mountcalls
 from dfs.system.vfs.mountinfo import mounts_at
 

@@ -4,12 +4,12 @@ from pathlib import Path
 
 import trio
 
-from dfs.admin.mounting.mounts import servers_of, serving
 from dfs.admin.node_queries import named_nodes
 from dfs.admin.nodes import reach
 from dfs.base.clock import SystemClock
 from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import ConfigError, DfsError, UnknownMethod
+from dfs.mounts.serving import servers_of, serving
 from dfs.system.log_level import change_log_level
 from dfs.system.vfs.mountinfo import canonical
 

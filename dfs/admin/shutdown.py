@@ -19,8 +19,8 @@ from collections.abc import Callable, Iterable
 from functools import cache
 from pathlib import Path
 
-from dfs.admin.mounting.mounts import mount_point
 from dfs.mounts.mount_users import describe_process, loop_devices, pids, using_processes
+from dfs.mounts.serving import mount_point
 from dfs.system.command_line import command_line
 from dfs.system.shutdown_phase import (
     LINK,

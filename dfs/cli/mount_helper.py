@@ -17,12 +17,12 @@ from pathlib import Path
 import click
 
 from dfs.admin.mounting.mount_points import BY_USERS, fstab_mount_points, try_to_protect
-from dfs.admin.mounting.mounts import fence_at
 from dfs.base.formatting import printable
 from dfs.cli.runner import run
 from dfs.cli.volumes.mount_cmd import mount
 from dfs.errors import InvalidArgument
 from dfs.mounts.fstab import to_flags
+from dfs.mounts.serving import fence_at
 from dfs.system.interrupt import QuietInterrupt
 from dfs.system.shutdown_phase import (
     POLL,

@@ -11,11 +11,12 @@ from typing import Any
 
 import trio
 
-from dfs.admin.mounting.mounts import is_dead, mount_point
+from dfs.admin.mounting.mounts import is_dead
 from dfs.base.formatting import count
 from dfs.errors import ConfigError
 from dfs.monitor.report import Severity
 from dfs.mounts.mount_users import is_stopped, pids
+from dfs.mounts.serving import mount_point
 from dfs.system.vfs.fuse_support import check_system
 from dfs.system.vfs.mountinfo import KIND, mounts
 

@@ -18,10 +18,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from dfs.admin.local import ClusterDir
-from dfs.admin.mounting.mounts import mount_point, servers_of
 from dfs.errors import DfsError
 from dfs.mounts.fence_note import read_fence
 from dfs.mounts.mount_users import pids
+from dfs.mounts.serving import mount_point, servers_of
 from dfs.mountservice.pod_weight import POD_UID, PodCpuWeight
 from dfs.system import linux
 from dfs.system.forks import fork, is_descendant

@@ -11,10 +11,10 @@ import threading
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from dfs.admin.mounting.mounts import serving
 from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError
 from dfs.mounts.mount_users import MountCopy, copies, other_namespaces
+from dfs.mounts.serving import serving
 from dfs.mountservice import nesting
 from dfs.system.progress import ProgressDeadline, SoftTimeout, communicate, with_descendants
 from dfs.system.vfs.mountinfo import MountEntry, mounts, mounts_at

@@ -24,13 +24,7 @@ import trio
 
 from dfs.admin.local import ClusterDir, ManagedProcess
 from dfs.admin.mounting.mount_points import release, try_to_protect
-from dfs.admin.mounting.mounts import (
-    check_mount_point,
-    fenced_processes,
-    forget_dead,
-    serving,
-    start_mount,
-)
+from dfs.admin.mounting.mounts import check_mount_point, forget_dead, start_mount
 from dfs.admin.mounting.unmount import is_hard, unmount
 from dfs.daemon.metrics_socket import SOCKET_VARIABLE
 from dfs.disk.sharedfile import replace_file
@@ -40,6 +34,7 @@ from dfs.mounts.eviction_note import NOTE_VARIABLE, read_eviction
 from dfs.mounts.fstab import program_arguments
 from dfs.mounts.local_daemons import LocalDaemons
 from dfs.mounts.mount_users import describe_process, other_namespaces, summarize
+from dfs.mounts.serving import fenced_processes, serving
 from dfs.mountservice.containers import ContainerMounts
 from dfs.mountservice.forking import ForkServerClient
 from dfs.mountservice.holders import containers_with

@@ -19,8 +19,8 @@ import time
 from dataclasses import astuple
 from pathlib import Path
 
-from dfs.admin.mounting.mounts import servers_of
 from dfs.client.registry import create_volume
+from dfs.mounts.serving import servers_of
 from tests.contest import program
 from tests.contest.judge import Call, Fault, Judge, parse
 from tests.support.clusters.localcluster import LocalCluster, free_ports, wait_gone

@@ -3,7 +3,7 @@
 import os
 import signal
 
-from dfs.admin.mounting.mounts import servers_of
+from dfs.mounts.serving import servers_of
 from tests.support.clusters.localcluster import wait_gone
 
 

@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from dfs.admin.mounting.mounts import servers_of
+from dfs.mounts.serving import servers_of
 from tests.support.waiting import wait_until
 
 pytestmark = [

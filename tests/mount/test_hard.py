@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from dfs.admin.mounting.mounts import servers_of
 from dfs.csi import binds
 from dfs.errors import DfsError
+from dfs.mounts.serving import servers_of
 from dfs.mountservice.client import MountRequest
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.services.mountservice import Service

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
-from dfs.admin.mounting.mounts import fence_at
+from dfs.mounts.serving import fence_at
 from tests.mount.differential import errno_of
 from tests.support.waiting import wait_until
 

@@ -13,7 +13,7 @@ from functools import partial
 
 import pytest
 
-from dfs.admin.mounting.mounts import fence_at, servers_of, serving
+from dfs.mounts.serving import fence_at, servers_of, serving
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import free_ports, wait_gone
 from tests.support.waiting import wait_until

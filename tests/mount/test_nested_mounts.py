@@ -15,8 +15,8 @@ import time
 
 import pytest
 
-from dfs.admin.mounting.mounts import servers_of
 from dfs.fuse.cache.validity import SHORT
+from dfs.mounts.serving import servers_of
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import ROOT, wait_gone
 from tests.support.waiting import wait_until

@@ -12,7 +12,7 @@ import time
 
 import pytest
 
-from dfs.admin.mounting.mounts import servers_of
+from dfs.mounts.serving import servers_of
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.mount.survivingmount import Mount
 from tests.support.clusters.localcluster import wait_gone

@@ -9,9 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from dfs.admin.mounting import unmount as unmounting
-from dfs.admin.mounting.mounts import servers_of
 from dfs.admin.processes import stop_nodes
 from dfs.errors import DfsError
+from dfs.mounts.serving import servers_of
 from dfs.system.progress import with_descendants
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.waiting import wait_until

@@ -10,7 +10,8 @@ from unittest import mock
 import httpx
 import pytest
 
-from dfs.admin.mounting.mounts import KEPT_LOGS, servers_of, serving
+from dfs.admin.mounting.mounts import KEPT_LOGS
+from dfs.mounts.serving import servers_of, serving
 from tests.soak import readings
 from tests.soak.levels import MIB, WINDOWS, Reading, leaks, levels
 from tests.soak.workload import HOME, TIMEOUT, SoakWorkload

@@ -10,8 +10,8 @@ from random import Random
 from urllib.parse import urlsplit
 
 from dfs.admin import garbage_collection
-from dfs.admin.mounting.mounts import serving
 from dfs.metadata.collector import URGENT_CYCLES
+from dfs.mounts.serving import serving
 from tests.soak.levels import MIB
 from tests.soak.readings import cpu_seconds
 from tests.support.clusters.localcluster import wait_gone

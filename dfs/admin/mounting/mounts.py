@@ -1,4 +1,4 @@
-"""Starts and upgrades mount processes, and finds them by their mount points."""
+"""Starts and upgrades mount processes, and keeps their pid files and logs."""
 
 import contextlib
 import errno
@@ -16,9 +16,9 @@ from typing import Protocol
 
 from dfs.admin.local import STOP_TIMEOUT, ClusterDir, ManagedProcess, locked, spawn, stop
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, from_wire
-from dfs.mounts.fence_note import MountFence, read_fence
 from dfs.mounts.local_daemons import LocalDaemons
 from dfs.mounts.mount_users import pids
+from dfs.mounts.serving import fence_at, fenced_processes, mount_point, servers_of, serving
 from dfs.system.command_line import command_line
 from dfs.system.progress import ProgressDeadline, SoftTimeout, with_descendants
 from dfs.system.vfs.mountinfo import KIND, canonical, mounts_at
@@ -186,17 +186,6 @@ def upgrade_mount(where: Path) -> None:
     )
 
 
-def servers_of(supervisor: int) -> list[int]:
-    """Return the mount process of a supervisor, if one is running."""
-    found = []
-    with contextlib.suppress(OSError):
-        for child in Path(f"/proc/{supervisor}/task/{supervisor}/children").read_text().split():
-            name, _, rest = Path(f"/proc/{child}/stat").read_text().rpartition(")")
-            if name.endswith("(dfs-serves") and rest.split()[0] != "Z":
-                found.append(int(child))
-    return found
-
-
 def check_mount_point(where: Path) -> Path:
     """The absolute mount point; raises `ConfigError` if nothing can be mounted there.
 
@@ -226,26 +215,6 @@ def check_mount_point(where: Path) -> Path:
             "choose an empty directory"
         )
     return path
-
-
-def serving(path: Path) -> list[int]:
-    """Return the mount processes for a canonical path, including those of detached mounts."""
-    return [pid for pid in pids() if mount_point(pid) == str(path)]
-
-
-def fenced_processes(path: Path) -> dict[int, MountFence]:
-    """Return those of `serving` whose mounts are fenced, even if they have been replaced."""
-    fences = {pid: read_fence([pid, *servers_of(pid)]) for pid in serving(path)}
-    return {pid: fence for pid, fence in fences.items() if fence is not None}
-
-
-def fence_at(path: Path) -> MountFence | None:
-    """Return the fence of the visible mount at a canonical path, if it has one."""
-    mounted = mounts_at(path)
-    if not mounted or mounted[-1].kind != KIND:
-        return None
-    fences = fenced_processes(path).values()
-    return next((fence for fence in fences if fence.device == mounted[-1].device), None)
 
 
 def _forget_fenced(directory: ClusterDir, where: Path, pid_file: Path | None) -> None:
@@ -370,12 +339,3 @@ def forget(process: ManagedProcess) -> None:
     process.pid_file.unlink(missing_ok=True)
     for suffix in (".mountpoint", ".sock"):
         process.pid_file.with_suffix(suffix).unlink(missing_ok=True)
-
-
-def mount_point(pid: int) -> str | None:
-    """The mount point of a mount process of ours, from its command line; None for any other."""
-    arguments = command_line(pid)
-    for i in range(len(arguments) - 2):
-        if arguments[i : i + 2] == [b"-m", b"fuse"]:
-            return os.fsdecode(arguments[-1])
-    return None

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from dfs.admin.local import ClusterDir, stop
-from dfs.admin.mounting.mounts import fence_at, fenced_processes, forget, mount_point, servers_of
+from dfs.admin.mounting.mounts import forget
 from dfs.base.formatting import printable
 from dfs.errors import ConfigError, DfsError, InUse
 from dfs.mounts.local_daemons import LocalDaemons
@@ -32,6 +32,7 @@ from dfs.mounts.mount_users import (
     summarize,
     users,
 )
+from dfs.mounts.serving import fence_at, fenced_processes, mount_point, servers_of
 from dfs.system.command_line import command_line
 from dfs.system.progress import ProgressDeadline, SoftTimeout, communicate, with_descendants
 from dfs.system.vfs.mountinfo import KIND, MountEntry, canonical, mounts_at

@@ -140,7 +140,6 @@ def mount(
     from dfs.admin.local import LAUNCH, environment
     from dfs.admin.mounting.mounts import (
         check_mount_point,
-        fence_at,
         forget_dead,
         runtime_dir_of,
         sessions_dir,
@@ -148,6 +147,7 @@ def mount(
         upgrade_mount,
     )
     from dfs.mounts.mount_users import summarize, users
+    from dfs.mounts.serving import fence_at
     from dfs.system.vfs.mountinfo import mounts_at
 
     if upgrade:

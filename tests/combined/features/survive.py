@@ -4,7 +4,7 @@ import os
 import signal
 import threading
 
-from dfs.admin.mounting.mounts import servers_of
+from dfs.mounts.serving import servers_of
 from tests.combined.actions import MOUNT_OPTIONS, Action, Pick
 from tests.combined.compare import eventually, expect
 from tests.combined.features.files import write

@@ -10,7 +10,7 @@ import subprocess
 import grpc
 import pytest
 
-from dfs.admin.mounting.mounts import fenced_processes, serving
+from dfs.mounts.serving import fenced_processes, serving
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import wait_gone
 from tests.support.hosts.namespaces import forgets

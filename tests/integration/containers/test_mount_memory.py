@@ -9,8 +9,8 @@ from random import Random
 
 import pytest
 
-from dfs.admin.mounting.mounts import servers_of
 from dfs.mounts.memory_ledger import MemoryLedger, cache_budget
+from dfs.mounts.serving import servers_of
 from dfs.mountservice.client import MountRequest
 from dfs.mountservice.memory import ledger_path
 from tests.support.services.mountservice import Service

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from dfs.admin.mounting.mounts import servers_of
 from dfs.errors import (
     AlreadyExists,
     ConfigError,
@@ -21,6 +20,7 @@ from dfs.errors import (
     Unreachable,
     VolumeNotFound,
 )
+from dfs.mounts.serving import servers_of
 from dfs.mountservice.client import MountRequest
 from dfs.system.vfs.mountinfo import mounts, mounts_at
 from tests.support.clusters.localcluster import wait_gone

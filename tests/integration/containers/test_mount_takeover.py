@@ -14,10 +14,11 @@ import pytest
 import trio
 from prometheus_client.parser import text_string_to_metric_families
 
-from dfs.admin.mounting.mounts import servers_of, serving, upgrade_mount
+from dfs.admin.mounting.mounts import upgrade_mount
 from dfs.client.diagnosis import reached
 from dfs.errors import RemoteProtocolError
 from dfs.fuse.survive import takeover
+from dfs.mounts.serving import servers_of, serving
 from dfs.mountservice.client import MountRequest
 from dfs.system.command_line import command_line
 from dfs.system.forks import is_descendant

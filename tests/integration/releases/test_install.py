@@ -18,7 +18,7 @@ from random import Random
 
 import pytest
 
-from dfs.admin.mounting.mounts import servers_of
+from dfs.mounts.serving import servers_of
 from tests.support.clusters.localcluster import LocalCluster
 
 ROOT = Path(__file__).resolve().parents[3]

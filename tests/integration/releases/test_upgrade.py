@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.admin.mounting.mounts import servers_of
+from dfs.mounts.serving import servers_of
 from tests.integration.releases.sample_tree import fill, look
 from tests.support.clusters.localcluster import wait_gone
 from tests.support.clusters.mixedversions import ROOT, Versions

@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from dfs.admin.mounting.mounts import fence_at
+from dfs.mounts.serving import fence_at
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from dfs.admin.mounting.mounts import servers_of
+from dfs.mounts.serving import servers_of
 from tests.support.clusters.localcluster import LocalCluster
 
 pytestmark = pytest.mark.mount

@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from dfs.admin.mounting.mounts import servers_of
+from dfs.mounts.serving import servers_of
 from tests.support.clusters.localcluster import wait_gone
 from tests.support.services.postgresserver import BIN, Postgres, directory
 from tests.support.waiting import wait_until

@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from dfs.admin.mounting.mounts import servers_of
+from dfs.mounts.serving import servers_of
 from tests.support.clusters.localcluster import wait_gone
 from tests.support.clusters.meteredmount import (
     MeteredMount,

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import trio
 
-from dfs.admin.mounting.mounts import serving
 from dfs.errors import Unreachable
+from dfs.mounts.serving import serving
 from dfs.mountservice.client import MountService
 from dfs.mountservice.http_client import request_json
 from tests.support.clusters.localcluster import wait_gone

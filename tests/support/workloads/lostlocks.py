@@ -6,7 +6,7 @@ import os
 import signal
 import subprocess
 
-from dfs.admin.mounting.mounts import fenced_processes, servers_of, serving
+from dfs.mounts.serving import fenced_processes, servers_of, serving
 
 
 @contextlib.contextmanager

@@ -1,0 +1,50 @@
+"""Finds the processes that serve a mount point, and their fences."""
+
+import contextlib
+import os
+from pathlib import Path
+
+from dfs.mounts.fence_note import MountFence, read_fence
+from dfs.mounts.mount_users import pids
+from dfs.system.command_line import command_line
+from dfs.system.vfs.mountinfo import KIND, mounts_at
+
+
+def mount_point(pid: int) -> str | None:
+    """The mount point of a mount process of ours, from its command line; None for any other."""
+    arguments = command_line(pid)
+    for i in range(len(arguments) - 2):
+        if arguments[i : i + 2] == [b"-m", b"fuse"]:
+            return os.fsdecode(arguments[-1])
+    return None
+
+
+def serving(path: Path) -> list[int]:
+    """Return the mount processes for a canonical path, including those of detached mounts."""
+    return [pid for pid in pids() if mount_point(pid) == str(path)]
+
+
+def servers_of(supervisor: int) -> list[int]:
+    """Return the mount process of a supervisor, if one is running."""
+    found = []
+    with contextlib.suppress(OSError):
+        for child in Path(f"/proc/{supervisor}/task/{supervisor}/children").read_text().split():
+            name, _, rest = Path(f"/proc/{child}/stat").read_text().rpartition(")")
+            if name.endswith("(dfs-serves") and rest.split()[0] != "Z":
+                found.append(int(child))
+    return found
+
+
+def fenced_processes(path: Path) -> dict[int, MountFence]:
+    """Return those of `serving` whose mounts are fenced, even if they have been replaced."""
+    fences = {pid: read_fence([pid, *servers_of(pid)]) for pid in serving(path)}
+    return {pid: fence for pid, fence in fences.items() if fence is not None}
+
+
+def fence_at(path: Path) -> MountFence | None:
+    """Return the fence of the visible mount at a canonical path, if it has one."""
+    mounted = mounts_at(path)
+    if not mounted or mounted[-1].kind != KIND:
+        return None
+    fences = fenced_processes(path).values()
+    return next((fence for fence in fences if fence.device == mounted[-1].device), None)
