@@ -4,7 +4,8 @@ import ast
 import functools
 import graphlib
 import re
-from collections import defaultdict
+import tomllib
+from collections import Counter, defaultdict
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ pytestmark = pytest.mark.full
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = ("metadata", "chunkserver", "fuse")
+MAX_MODULES = 25  # in one folder; group the modules of a larger one by their purpose
 
 
 @functools.cache
@@ -45,6 +47,30 @@ def imports(tree):
             for alias in node.names:
                 submodule = f"{node.module}.{alias.name}"
                 yield submodule if submodule in modules() else node.module
+
+
+def test_no_folder_has_too_many_modules():
+    files = [file for top in ("dfs", *PROGRAMS) for file in (ROOT / top).rglob("*.py")]
+    sizes = Counter(file.parent for file in files if file.name != "__init__.py")
+    assert {folder: size for folder, size in sizes.items() if size > MAX_MODULES} == {}
+
+
+def test_the_folders_of_unit_tests_mirror_the_packages():
+    top = ROOT / "tests/unit"
+    folders = {file.parent.relative_to(top) for file in top.rglob("test_*.py")}
+    without_package = {str(folder) for folder in folders if not (ROOT / "dfs" / folder).is_dir()}
+    assert without_package == {"deploy", "tiers"}
+
+
+def test_each_module_of_a_package_that_spans_layers_has_a_layer():
+    settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    for contract in settings["tool"]["importlinter"]["contracts"]:
+        for package in contract.get("exhaustive_ignores", ()):
+            (container,) = contract["containers"]
+            layers = " | ".join(contract["layers"]).split(" | ")
+            listed = {f"{container}.{layer}" for layer in layers}
+            present = {name for name in modules() if name.startswith(f"{container}.{package}.")}
+            assert present - listed == set()
 
 
 def test_class_names_are_unique():
