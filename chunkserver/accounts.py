@@ -72,12 +72,14 @@ class UserAccounts:
             size = 0
         elif self._held(chunk_id) and chunk_id not in self._spared:
             return
-        taken, limit = self._sums.get(owner, 0) + size, self._limit()
+        taken = self._sums.get(owner, 0) + size
+        limit = self._limit()
         if taken * URGENT_DIVISOR > limit:
             self._request_gc()
         if taken > limit and self._now() - self._listed_at < ENFORCE_FOR:
             self.refused += 1
-            name, has = user.user or owner.hex(), human_size(self._sums.get(owner, 0))
+            name = user.user or owner.hex()
+            has = human_size(self._sums.get(owner, 0))
             raise DiskFull(
                 f"user {name} has {has} of unreferenced chunks on this chunkserver (limit"
                 f" {human_size(limit)}); retry after the next GC cycle",
@@ -126,7 +128,8 @@ class UserAccounts:
             self._spared = {i for i in self._spared if self._held(i)}
             self._listing = list(self._charges)
         page = self._listing[at : at + count]
-        limit, get = self._limit(), self._charges.get
+        limit = self._limit()
+        get = self._charges.get
         found = [(i, self._sums[c.owner] * URGENT_DIVISOR > limit) for i in page if (c := get(i))]
         return at + len(page), found
 

@@ -106,7 +106,8 @@ class ChunkHandlers:
         self._check_write(ctx, chunk_id)
         self._check_storable(chunk_id, ctx.epoch)
         store = self.store
-        copy, cycle = bool(more and more[0]), self.cycles.now
+        copy = bool(more and more[0])
+        cycle = self.cycles.now
         # A client's stamp is ignored: a wrong clock could make the chunk seem old enough for GC.
         stamp = self._stamp(stamp if copy else 0)
         if copy and store.condemned(chunk_id, stamp):
@@ -191,7 +192,8 @@ class ChunkHandlers:
 
     async def _touch_for(self, user: Grants, ids: Sequence[bytes]) -> tuple[bool, ...]:
         """Touch chunks for a restricted user. A chunk that exceeds the account counts as absent."""
-        get, renewed = self.store.index.get, []
+        get = self.store.index.get
+        renewed = []
         for chunk_id in ids:
             if (entry := get(chunk_id)) is None:
                 continue
@@ -337,7 +339,8 @@ class ChunkHandlers:
 
     def _stamp(self, stamp: Any) -> int:
         """Return the stamp of another server's copy if it is plausible, or else the current one."""
-        now, cycle = self.env.clock.time_ns(), self.cycles.now
+        now = self.env.clock.time_ns()
+        cycle = self.cycles.now
         if isinstance(stamp, int) and (0 < stamp < now + MAX_CLOCK_SKEW or stamp >= CYCLE_BASE):
             return stamp
         return gc_epoch_of(cycle) if cycle else now

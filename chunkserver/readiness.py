@@ -40,7 +40,9 @@ class ChunkReadiness:
 
     def obstacle(self) -> str:
         """Say why the server is not ready, or return ""."""
-        m, catch_up, left = self._peers.map(), self._catch_up, self._unvisited()
+        m = self._peers.map()
+        catch_up = self._catch_up
+        left = self._unvisited()
         awaited = left if self._refilling else set(filter(catch_up.completeness.is_up, left))
         if left and not awaited and catch_up.waiting:
             # To a server that is cut off before it has caught up, all others seem to be down.

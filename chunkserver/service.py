@@ -82,7 +82,9 @@ class ChunkNode:
 
     async def recover(self) -> None:
         """Load the GC cycle and the store from the disk, and create the parts that use them."""
-        env, peers, started = self._env, self.peers, self._env.clock.monotonic()
+        env = self._env
+        peers = self.peers
+        started = self._env.clock.monotonic()
         await self.cycles.load()
         arrivals = ArrivalLog(self.run_id, lambda: self.cycles.now, self._gc_candidates)
         self.store: SegmentStore = await self.store_class.open(
@@ -220,7 +222,8 @@ class ChunkNode:
 
     async def _join_gossip(self) -> ChunkBoot:
         """Register a boot number that no earlier process has used, and prepare the gossip."""
-        env, keeper = self._env, self._keeper
+        env = self._env
+        keeper = self._keeper
         number = await env.disk.run(next_boot, env.disk)
         boot = ChunkBoot(env, keeper().node(self._number), keeper, number)
         while await boot.register():
@@ -237,7 +240,8 @@ class ChunkNode:
         return boot
 
     def _watch_health(self) -> None:
-        store, health = self.store, self.health
+        store = self.store
+        health = self.health
         health.add(
             lambda: store.failed and f"writes are refused: {store.failed}", code="DISK_FAILED"
         )
@@ -303,7 +307,8 @@ class ChunkNode:
 
         The next start then recovers the store. Until then, the server keeps serving reads.
         """
-        disk, pause = self._env.disk, MIN_TRIAL_PAUSE
+        disk = self._env.disk
+        pause = MIN_TRIAL_PAUSE
         reason = await self.store.wait_failed()
         log.error("writes are refused, reads continue: %s", reason)
         while True:

@@ -68,7 +68,8 @@ def credentials_of(ctx: Requester) -> CallerCredentials:
 
 def _namespace_of(pid: int) -> KernelIdMaps | None:
     """Return the IDs of a caller's user namespace, or None if the caller has exited."""
-    uids, gids = read_proc(pid, "uid_map"), read_proc(pid, "gid_map")
+    uids = read_proc(pid, "uid_map")
+    gids = read_proc(pid, "gid_map")
     if uids is None or gids is None:
         return None
     if uids == Path("/proc/self/uid_map").read_bytes():

@@ -238,7 +238,8 @@ def describe_losses(fs: FileSystem) -> str:
     """Say what the mount has lost in its life, and what the user should do; "" if nothing."""
     if fs.session.fence_reason:
         return fs.session.fence_reason
-    conflict, lost = fs.crashes.message, fs.files.errors.report.summary()
+    conflict = fs.crashes.message
+    lost = fs.files.errors.report.summary()
     return conflict if lost in conflict else "; ".join(filter(None, (conflict, lost)))
 
 

@@ -389,7 +389,8 @@ async def serve(
             mounted(fs, options, recovery) as mount,
             trio.open_nursery() as nursery,
         ):
-            transport, cache = mount.transport, mount.cache
+            transport = mount.transport
+            cache = mount.cache
             nursery.start_soon(
                 ending.until_signal, signals, fs, options.mountpoint, transport, cache, daemons
             )

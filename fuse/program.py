@@ -128,7 +128,8 @@ class ReadyNotifier:
     def report(self, line: str) -> None:
         """Send a status line.  The parent process receives only the first one."""
         notify(*([READY] if line == "ready" else []), status(line))
-        fd, self._fd = self._fd, None
+        fd = self._fd
+        self._fd = None
         if fd is not None:
             with contextlib.suppress(OSError):  # the parent has stopped waiting
                 os.write(fd, os.fsencode(line.replace("\n", " ")) + b"\n")
@@ -136,7 +137,8 @@ class ReadyNotifier:
 
     def close(self) -> None:
         """Close the pipe without a report, which another process will send."""
-        fd, self._fd = self._fd, None
+        fd = self._fd
+        self._fd = None
         if fd is not None:
             os.close(fd)
 

@@ -85,7 +85,8 @@ class Admission:
                 "this invitation was used, has expired, or was issued by a node that has restarted"
                 " since: create another with `dfs cluster invite NODE`"
             )
-        node, authority = self._node(node_id), self._read()
+        node = self._node(node_id)
+        authority = self._read()
         uri = PeerIdentity(NODE, node_id.hex()).uri()
         certificates = await trio.to_thread.run_sync(_certify, authority, public_key, uri)
         log.info("%s has joined with an invitation", node.name)
@@ -105,12 +106,14 @@ class Admission:
 
         async def certify(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
             name, public_key = args
-            uri, authority = PeerIdentity(USER, name).uri(), self._read_or_refuse()
+            uri = PeerIdentity(USER, name).uri()
+            authority = self._read_or_refuse()
             return (await trio.to_thread.run_sync(_certify, authority, public_key, uri),), b""
 
         async def operator(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
             id_, public_key = args
-            uri, authority = PeerIdentity(OPERATOR, id_.hex()).uri(), self._read_or_refuse()
+            uri = PeerIdentity(OPERATOR, id_.hex()).uri()
+            authority = self._read_or_refuse()
             return (await trio.to_thread.run_sync(_certify, authority, public_key, uri),), b""
 
         def volumes(ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:

@@ -105,7 +105,8 @@ class BlobService:
             size += len(data)
             if size >= BATCH:
                 await self._write(missing)
-                missing, size = [], 0
+                missing = []
+                size = 0
                 await trio.lowlevel.checkpoint()
         if missing:
             await self._write(missing)

@@ -88,7 +88,8 @@ class Collector(Worker):
     def run_urgently(self, *, dry: bool = False) -> None:
         """Delete all garbage now, or only measure it (`dry`). A paused worker ignores this."""
         if self.state != PAUSED:
-            self._urgent_left, self._dry = 1 if dry else URGENT_CYCLES, dry
+            self._urgent_left = 1 if dry else URGENT_CYCLES
+            self._dry = dry
             self._retry = URGENT_RETRY
             self.wake()
 
@@ -108,11 +109,13 @@ class Collector(Worker):
                 problem = f"garbage collection is not running: {e}"
         if not self._volumes.leads(SYSTEM_VOLUME):
             self.progress = problem or "garbage collection runs on the leader of the system volume"
-            self.report, self._held_since = {}, inf
+            self.report = {}
+            self._held_since = inf
             self._interval = min(self._usual, FOLLOW)
             return 0
         urgent = self._urgent_left > 0
-        dry, self._dry = self._dry, False
+        dry = self._dry
+        self._dry = False
         self._begun += 1
         holds = self._holds()
         try:

@@ -94,7 +94,8 @@ def row_prefix(table: int, partition: int) -> tuple[bytes, bytes, bytes]:
         prefix = b"r" + partition.to_bytes(2, "big")
         return prefix, b"", prefix + b"\xff" * 1026
     # the top 12 bits of the hash: the upper half of the partition is a byte, the rest half a byte
-    first, end = partition << PARTITION_SHIFT, ((partition + 1) << PARTITION_SHIFT) - 1
+    first = partition << PARTITION_SHIFT
+    end = ((partition + 1) << PARTITION_SHIFT) - 1
     prefix = b"b" + first.to_bytes(2, "big")[:1]
     return prefix, b"b" + first.to_bytes(2, "big"), b"b" + end.to_bytes(2, "big") + b"\xff" * 31
 
@@ -239,9 +240,11 @@ class PartitionDigests:
         result: list[Op] = []
         cache = self._cache
         for slot, delta in deltas.items():
-            table, partition = slot >> 20, slot >> 8 & 0xFFF
+            table = slot >> 20
+            partition = slot >> 8 & 0xFFF
             present = self._present[table]
-            byte, bit = slot >> 3 & _BITMAP - 1, 1 << (slot & 7)
+            byte = slot >> 3 & _BITMAP - 1
+            bit = 1 << (slot & 7)
             known = cache.pop(slot, None)
             if known is not None:
                 self.hits += 1
@@ -267,7 +270,9 @@ class PartitionDigests:
         for key, value in ops:
             if key[:1] != PREFIX:
                 continue
-            table, partition, bucket = key[1], int.from_bytes(key[2:4], "big"), key[4]
+            table = key[1]
+            partition = int.from_bytes(key[2:4], "big")
+            bucket = key[4]
             believed = int.from_bytes(value, "big") if value is not None else 0
             known = self._cache.pop(table << 20 | partition << 8 | bucket, believed)
             totals = self._totals[table]

@@ -65,7 +65,8 @@ class GeoHost(JobHost):
             self.progress = f"waiting for a quorum: {e}"
             return False
         if not in_use:
-            self.progress, self._interval = "no volume has mirrors or sites", CHECK_UNUSED
+            self.progress = "no volume has mirrors or sites"
+            self._interval = CHECK_UNUSED
             return False
         if not self._volumes.leads(SYSTEM_VOLUME):
             self.progress = "geo-replication runs on the leader of the system volume"

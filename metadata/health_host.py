@@ -38,7 +38,8 @@ class HealthHost(JobHost):
         try:
             await self._host(JOB, CHECK)
         finally:
-            self.since, self.audits = {}, b""
+            self.since = {}
+            self.audits = b""
         return 0
 
     async def _is_responsible(self) -> bool:

@@ -280,7 +280,9 @@ class MetadataNode:
 
         Until a majority has recorded this start (`maps/boot.py`), only `EARLY` methods are served.
         """
-        env, number, store = self._env, self._number, self.store
+        env = self._env
+        number = self._number
+        store = self.store
         self.boot = boot = self.boot_class(env, number, keeper().node(number), keeper, store)
         sync = self.sync
         self.life = life = self.life_class(
@@ -448,7 +450,10 @@ class MetadataNode:
         return self.redundancy.report() if self.redundancy is not None else {}
 
     def _watch_health(self) -> None:
-        store, journals, keeper, health = self.store, self.journals, self._get_map, self.health
+        store = self.store
+        journals = self.journals
+        keeper = self._get_map
+        health = self.health
 
         def quarantined() -> str:
             names = ", ".join(store.quarantined)
@@ -508,7 +513,8 @@ class MetadataNode:
 
     def _limits(self, store: dict[str, Any]) -> tuple[tuple[str, int, int], ...]:
         """Return (what, used, limit) of each limit that `LIMIT_NEAR` watches on this node."""
-        needed, budget = store["index_needed"] >> 20, max(1, store["index_budget"] >> 20)
+        needed = store["index_needed"] >> 20
+        budget = max(1, store["index_budget"] >> 20)
         return (
             *self.homes.limits(),
             ("MiB of index memory (option index-memory)", needed, budget),
@@ -516,7 +522,8 @@ class MetadataNode:
         )
 
     def _status(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
-        node_map, rpc = self._get_map(), self._env.rpc
+        node_map = self._get_map()
+        rpc = self._env.rpc
         errors = [(self.health.exit_reason, 1)] if self.health.exit_reason else []
         errors += [(f"table {name} is quarantined", 1) for name in self.store.quarantined]
         errors += [(text, 1) for text in (*self.store.errors, *self.blobs.errors)]

@@ -29,12 +29,15 @@ class MetadataReadiness:
         self, rpc: Rpc, sync: Synchroniser, journals: JournalHost, worker: AntiEntropyWorker
     ) -> None:
         self._worker = worker  # shows the fetched rows to the operator
-        self._rpc, self._sync, self._journals = rpc, sync, journals
+        self._rpc = rpc
+        self._sync = sync
+        self._journals = journals
         self._unvisited: dict[int, str] = {}  # peer -> the last error
 
     def obstacle(self) -> str:
         """Say why the node is not ready, or return ""."""
-        sync, m = self._sync, self._sync.get_map()
+        sync = self._sync
+        m = self._sync.get_map()
         if sync.pull_first.partitions():
             return "catching up: has yet to compare some partitions with their other replicas"
         peers = ", ".join(m.name_of(peer) + self._unvisited[peer] for peer in self._awaited())
@@ -51,12 +54,14 @@ class MetadataReadiness:
     def _awaited(self) -> list[int]:
         if not self._unvisited:
             return []
-        sync, m = self._sync, self._sync.get_map()
+        sync = self._sync
+        m = self._sync.get_map()
         peers = (peer for peer in sync.antientropy.peers(m) if peer not in m.leaving)
         return [peer for peer in peers if peer in self._unvisited and sync.alive(peer)]
 
     async def _run(self) -> None:
-        sync, failures = self._sync, 0
+        sync = self._sync
+        failures = 0
         while self._unvisited:
             if not joining_obstacle(sync.get_map(), METADATA, sync.me):
                 for peer in self._awaited():
@@ -76,7 +81,8 @@ class MetadataReadiness:
             raise Busy("it is starting")
         # A journal with only its first entry may be left from a failed creation.
         wanted = {volume: seq for volume, seq, _ in status["volumes"] if seq > 1}
-        journals, end = self._journals, trio.current_time() + TIMEOUT
+        journals = self._journals
+        end = trio.current_time() + TIMEOUT
         while behind := [volume for volume, seq in wanted.items() if journals.lacks(volume, seq)]:
             if trio.current_time() > end:
                 raise Busy(f"the journal of volume {behind[0].hex()} is behind")

@@ -37,7 +37,9 @@ class ClusterRecoder:
 
     async def step(self) -> bool:
         """Do one step for each volume, and return whether any has more to do."""
-        cluster, scans, more = self._cluster, {}, False
+        cluster = self._cluster
+        scans = {}
+        more = False
         for info in await list_volumes(cluster):
             scheme = scheme_in(info.params.get("copies", 0))
             if not scheme or info.state != CREATED or is_mirror(info.volume_id, info.params):

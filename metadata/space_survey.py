@@ -66,7 +66,9 @@ class SpaceSurvey:
         self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Reply:
         """Reply with a survey that began at most `max_age_ms` before this request."""
-        survey, known, now = self._newest, self._get_map(), trio.current_time()
+        survey = self._newest
+        known = self._get_map()
+        now = trio.current_time()
         if survey.epoch == known.epoch and survey.begins > now - args[0] / 1000:
             await survey.done.wait()
         else:

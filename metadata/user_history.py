@@ -58,7 +58,8 @@ class UserHistoryService:
     async def _pin(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, token, root, by = args
         user = "" if ctx.grants is None else ctx.grants.user
-        owner, now = digest(user.encode())[:8].hex(), self._env.clock.time_ns()
+        owner = digest(user.encode())[:8].hex()
+        now = self._env.clock.time_ns()
 
         def op(txn: Txn) -> None:
             others = 0

@@ -108,7 +108,8 @@ class CatchUp(TransferWorker):
         parts = [self._pull_replicas]
         if self._peers.map().schemes or self._stripe_passes:  # an empty pass resets the counts
             parts.append(self._pull_fragments)
-        numbers, self._unfinished = set(self._peers.numbers()), set()
+        numbers = set(self._peers.numbers())
+        self._unfinished = set()
         await for_each(parts, lambda part: part(problems))
         self.visited |= numbers - self._unfinished
         if problems or self.last_error:
@@ -162,7 +163,8 @@ class CatchUp(TransferWorker):
         self._copies = {p: n for p, n in self._copies.items() if endangered.get(p) != n}
 
     async def _pull_from(self, number: int, only: frozenset[int] | None) -> None:
-        peers, store = self._peers, self._store
+        peers = self._peers
+        store = self._store
         m = peers.map()
         wanted = self.completeness.wanted_from(m, number)
         fenced = 0
@@ -203,7 +205,8 @@ class CatchUp(TransferWorker):
 
         Only chunks that belong here count. In the partitions `taken`, all chunks do.
         """
-        index, found = self._store.index, dict[int, int]()
+        index = self._store.index
+        found = dict[int, int]()
         classes, theirs = await self._peers.summary(number, 0)
         self.completeness.factors.update(classes)
         for copies in classes:
@@ -211,7 +214,8 @@ class CatchUp(TransferWorker):
                 continue
             if copies:
                 _, theirs = await self._peers.summary(number, copies)
-            ours, mine = index.summary(copies), self._peers.own_partitions(copies)
+            ours = index.summary(copies)
+            mine = self._peers.own_partitions(copies)
             for p in different_partitions(ours, theirs):
                 if (mine[p] or p in taken) and (count := count_of(theirs, p)):
                     found[p] = found.get(p, 0) + count - count_of(ours, p)
@@ -219,7 +223,8 @@ class CatchUp(TransferWorker):
 
     async def _pull_missing(self, number: int, listed: Iterable[ListedChunk]) -> bool:
         """Pull those of a peer's chunks that are missing here. Return whether all have arrived."""
-        store, whole = self._store, True
+        store = self._store
+        whole = True
         typical = (
             store.index.stored_bytes // len(store.index) if len(store.index) else TYPICAL_CHUNK_SIZE
         )
@@ -240,7 +245,8 @@ class CatchUp(TransferWorker):
 
     async def _pull(self, number: int, chunk_id: bytes) -> int:
         """Fetch and store one chunk. Return its size, or 0 if no good replica is available."""
-        peers, store = self._peers, self._store
+        peers = self._peers
+        store = self._store
         try:
             try:
                 copy = await peers.fetch(chunk_id, [number])

@@ -93,7 +93,8 @@ class ReplicaCompleteness:
             return []
         found = []
         for p in m.changed(CHUNK):
-            old, new = m.old_replicas(CHUNK, p), m.replicas(CHUNK, p)
+            old = m.old_replicas(CHUNK, p)
+            new = m.replicas(CHUNK, p)
             stays = self._peers.number in old and self._peers.number in new
             if stays and draining.intersection(old) and down.intersection(new).difference(old):
                 found.append(p)

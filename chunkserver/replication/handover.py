@@ -91,7 +91,8 @@ class HandOver(TransferWorker):
 
         No transition would save these chunks if this server were removed now.
         """
-        index, numbers = self._store.index, {1} if self._peers.map().copies(CHUNK) > 1 else {0, 1}
+        index = self._store.index
+        numbers = {1} if self._peers.map().copies(CHUNK) > 1 else {0, 1}
         mine = self._peers.own_partitions()
         return sum(
             index.count(p, redundancy)

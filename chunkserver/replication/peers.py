@@ -33,7 +33,8 @@ def id_ranges(partition: int, least: int = 1) -> list[range]:
     Their number is a power of two, so the fragments of a stripe are in the same range.
     """
     width = (1 << 8 * DIGEST_SIZE) // PARTITIONS
-    first, size = partition * width, width >> (least - 1).bit_length()
+    first = partition * width
+    size = width >> (least - 1).bit_length()
     return [range(at, at + size) for at in range(first, first + width, size)]
 
 
@@ -73,7 +74,9 @@ class ChunkPeers:
         m = self._get_map()
         epoch, flags = self._flags.get(redundancy, (0, b""))
         if epoch != m.epoch:
-            me, scheme, every = self.number, scheme_in(redundancy), range(PARTITIONS)
+            me = self.number
+            scheme = scheme_in(redundancy)
+            every = range(PARTITIONS)
             if scheme is not None and scheme in m.schemes:  # much faster, and needed k+m times
                 index = index_in(redundancy)
                 flags = bytes(m.fragment_homes(scheme, p)[index] == me for p in every)
@@ -171,7 +174,8 @@ class ChunkPeers:
 
     async def list_partition(self, number: int, partition: int) -> list[ListedChunk]:
         """COMPAT(0.3): all chunks that a peer stores in a partition."""
-        found, (ids,) = [], id_ranges(partition)
+        found = []
+        (ids,) = id_ranges(partition)
         while ids:
             page, ids = await self.list_page(number, ids)
             found += page

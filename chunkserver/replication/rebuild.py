@@ -77,7 +77,9 @@ class FragmentRebuilder:
 
     async def survey(self, chunk_id: bytes, scheme: Scheme) -> StripeSurvey:
         """Ask the homes of a fragment's stripe, and all other servers if they have too little."""
-        peers, stripe_id, stripe = self._peers, whole_id(chunk_id), StripeSurvey(scheme)
+        peers = self._peers
+        stripe_id = whole_id(chunk_id)
+        stripe = StripeSurvey(scheme)
 
         async def ask(number: int) -> None:
             try:

@@ -104,7 +104,8 @@ class Repair(TransferWorker):
 
     def pending(self) -> set[bytes]:
         """Return the queued chunks that a membership change must wait for."""
-        m, now = self._peers.map(), self._env.clock.monotonic()
+        m = self._peers.map()
+        now = self._env.clock.monotonic()
         leaving = set(m.transition.leaving) if m.transition is not None else set()
         leaving -= self._silence.lost(m, CHUNK, now)
         return {

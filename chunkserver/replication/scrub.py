@@ -87,7 +87,8 @@ class Scrub(Worker):
         """See `Worker`."""
         if not (period := self.period()):
             return math.inf
-        state, now = self._pass, self._env.clock.time_ns()
+        state = self._pass
+        now = self._env.clock.time_ns()
         if state.cursor or not state.passes or not state.began <= state.finished <= now:
             return 0.0  # a pass was interrupted, or the clock was set back
         return max(0.0, period - (now - state.began) / 1e9)

@@ -143,7 +143,8 @@ class StripePass:
         silent = set(self.unresponsive)
 
         async def list_server(number: int) -> None:
-            listed, rest = [], ids
+            listed = []
+            rest = ids
             try:
                 with self._peers.backoff(number):
                     while rest:

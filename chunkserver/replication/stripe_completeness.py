@@ -46,7 +46,8 @@ class StripeCompleteness:
         return self._incoming[1]
 
     def _is_needed(self, m: ClusterMap, scheme: Scheme, partition: int) -> bool:
-        old, new = m.old_fragment_homes(scheme, partition), m.fragment_homes(scheme, partition)
+        old = m.old_fragment_homes(scheme, partition)
+        new = m.fragment_homes(scheme, partition)
         return self._number in new and any(
             a != b == self._number or is_draining(m, a) for a, b in zip(old, new, strict=True)
         )
@@ -55,7 +56,8 @@ class StripeCompleteness:
         """Return the incoming partitions that are not complete in every scheme."""
         if not (incoming := self.incoming(m)):
             return set()
-        awaited, found = self.awaited(m), set()
+        awaited = self.awaited(m)
+        found = set()
         for scheme, p in incoming:
             change, needed = self._settled.get((scheme, p), (0, ()))
             if change != m.last_change(CHUNK, p) or not awaited.isdisjoint(needed):
@@ -80,7 +82,8 @@ class StripeCompleteness:
         self, m: ClusterMap, scheme: Scheme, partition: int, needed: Collection[int]
     ) -> None:
         """Record a pass with the map `m`, after which only the servers `needed` could help."""
-        key, change = (scheme, partition), m.last_change(CHUNK, partition)
+        key = (scheme, partition)
+        change = m.last_change(CHUNK, partition)
         if self._settled.get(key) != (change, ()):  # a later failure does not undo a proof
             self._settled[key] = change, tuple(needed)
 

@@ -82,7 +82,8 @@ class RepairRate:
         self.charge(size)
 
     def _delay(self, backlog: float) -> float:
-        rate, now = self._setting() or self._auto.current(backlog), self._clock.monotonic()
+        rate = self._setting() or self._auto.current(backlog)
+        now = self._clock.monotonic()
         self._debt = max(self._debt - (now - self._updated) * rate, -BURST * rate)
         self._updated = now
         delay = self._debt / rate
@@ -105,7 +106,8 @@ class TransferWorker(Worker):
         A slow transfer halves the window. On a slow link, chunks that share the bandwidth would
         otherwise all time out, although each of them could arrive alone.
         """
-        window, clock = self._window, self._env.clock
+        window = self._window
+        clock = self._env.clock
         async with window:
             await self._rate.admit(size, backlog)
             await self.rest()

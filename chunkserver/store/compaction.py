@@ -155,7 +155,8 @@ class Compaction(Worker):
             holes += self._holes(number, part)
             if moved >= self._part:
                 await self._free(number, holes, moved)
-                holes, moved = [], 0
+                holes = []
+                moved = 0
         self.did(0, moved)
         return await store.retire(number)
 
@@ -201,6 +202,7 @@ def _batches(written: Iterable[SegmentRecord], size: int) -> Iterator[list[Segme
         total += record.size
         if total >= size:
             yield batch
-            batch, total = [], 0
+            batch = []
+            total = 0
     if batch:
         yield batch

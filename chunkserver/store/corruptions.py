@@ -50,7 +50,8 @@ class CorruptionLog:
 
     async def add(self, passes: int) -> None:
         """Record a corrupt replica that was found after this many scrub passes."""
-        incidents, now = self.recent(), self._env.clock.time_ns()
+        incidents = self.recent()
+        now = self._env.clock.time_ns()
         earlier = 0
         if incidents and incidents[-1].passes == passes and now - incidents[-1].time < DAY:
             earlier = incidents.pop().replicas

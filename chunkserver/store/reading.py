@@ -26,7 +26,8 @@ def read_chunk(file: DiskFile, entry: ChunkEntry, first: int, count: int) -> lis
         )
     if not 0 <= first < last:
         return [head]
-    start, end = header.offsets[first], header.offsets[last]
+    start = header.offsets[first]
+    end = header.offsets[last]
     return [head, file.pread(end - start, entry.offset + header.size + start)]
 
 
@@ -34,7 +35,8 @@ def read_verified(
     file: DiskFile, live: Sequence[SegmentRecord]
 ) -> tuple[list[tuple[SegmentRecord, bytes]], list[tuple[bytes, str]]]:
     """Read and verify chunks. Return the good ones, and (ID, reason) for the bad ones."""
-    good, bad = [], []
+    good = []
+    bad = []
     for record in live:
         try:
             data = file.pread(record.size, record.payload)

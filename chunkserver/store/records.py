@@ -114,7 +114,8 @@ def holes(written: Iterable[SegmentRecord], needed: Callable[[SegmentRecord], bo
 
 
 def _add_hole(out: list[Hole], start: int, end: int) -> None:
-    first, last = aligned(start), end // ALIGN * ALIGN
+    first = aligned(start)
+    last = end // ALIGN * ALIGN
     if first < last:
         out.append(Hole(first, last))
 

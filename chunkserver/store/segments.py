@@ -161,7 +161,8 @@ class SegmentStore:
 
     async def _recover_punched(self) -> None:
         """Keep the marked chunks that are intact, and drop the others."""
-        marks, found = self._punched, self.recovery
+        marks = self._punched
+        found = self.recovery
         for chunk_id in sorted(marks.ids):
             with suppress(Corrupt, NotFound):
                 await self.check(chunk_id)
@@ -314,7 +315,8 @@ class SegmentStore:
         """Return when everything put, touched or deleted so far is durable."""
         self._check_failed()
         segment = self._active
-        mark, entries = segment.size, len(segment.log)
+        mark = segment.size
+        entries = len(segment.log)
         try:
             with segment:  # It may be sealed while a thread syncs it.
                 await self._group.sync()

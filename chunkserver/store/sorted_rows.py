@@ -36,9 +36,11 @@ class SortedRows:
     def put(self, key: bytes, row: bytes) -> bytes:
         """Store a row that begins with `key`. Return the row that it replaces, or `b""`."""
         number = bisect_right(self._bounds, key)
-        block, tags = self._blocks[number], self._tags[number]
+        block = self._blocks[number]
+        tags = self._tags[number]
         if key[_TAG] in tags and (at := self._find(number, key)) >= 0:
-            old, block[at : at + ROW_SIZE] = block[at : at + ROW_SIZE], row
+            old = block[at : at + ROW_SIZE]
+            block[at : at + ROW_SIZE] = row
             return bytes(old)
         block += row
         tags.append(key[_TAG])
@@ -52,7 +54,8 @@ class SortedRows:
     def pop(self, key: bytes) -> bytes:
         """Remove the row with this key and return it, or `b""`."""
         number = bisect_right(self._bounds, key)
-        block, at = bytes(self._blocks[number]), self._find(number, key)
+        block = bytes(self._blocks[number])
+        at = self._find(number, key)
         if at < 0:
             return b""
         self._replace(number, 1, block[:at] + block[at + ROW_SIZE :])
@@ -73,7 +76,9 @@ class SortedRows:
 
     def _find(self, number: int, key: bytes) -> int:
         """Return the offset of a key's row in a block, or -1."""
-        block, tags, row = self._blocks[number], self._tags[number], -1
+        block = self._blocks[number]
+        tags = self._tags[number]
+        row = -1
         while (row := tags.find(key[_TAG], row + 1)) >= 0:
             if block.startswith(key, row * ROW_SIZE):
                 return row * ROW_SIZE

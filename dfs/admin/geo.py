@@ -19,7 +19,9 @@ def peer_user(info: VolumeInfo, peer: str) -> str:
 
 
 async def _issue(cluster: Cluster, info: VolumeInfo, peer: str) -> bytes:
-    users, name, grant = UserAdmin(cluster, TIMEOUT), peer_user(info, peer), {info.name: False}
+    users = UserAdmin(cluster, TIMEOUT)
+    name = peer_user(info, peer)
+    grant = {info.name: False}
     try:
         return await users.add(name, grant, keys=(), admin=False, until=0)
     except AlreadyExists:

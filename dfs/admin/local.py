@@ -231,7 +231,8 @@ class ClusterDir:
         A dfs mount is never searched, because it may be waiting for the nodes that are to start.
         """
         ours = {mount.point for mount in mounts() if mount.kind == KIND}
-        level, found = [canonical(self.path)], [self.path / "map"]
+        level = [canonical(self.path)]
+        found = [self.path / "map"]
         for _ in range(2):
             level = [path for place in level for path in _directories(place, ours)]
             found += [path / "map" for path in level]

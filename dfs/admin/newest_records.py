@@ -42,7 +42,8 @@ class NewestRecords:
         """Like `KV.get_or_stale`, with the newest known values. The context is not for writes."""
         before = self._seen.get(key)
         entry = await self._kv.get_or_stale(key)
-        seen, context = self._seen.get(key), unseal(key, entry.context)
+        seen = self._seen.get(key)
+        context = unseal(key, entry.context)
         if seen is None and not context:
             return entry
         read = _SeenRecord(entry.values, (context,))

@@ -90,7 +90,8 @@ def _from_map(
 ) -> contextlib.AbstractAsyncContextManager[Cluster]:
     """Connect with a known map, and adopt newer ones when its members answer."""
     seeds = tuple(node.metadata_addr for node in known.nodes if node.metadata_addr)
-    owner, credential = directory.path.stat().st_uid, Credential.beside(directory.file)
+    owner = directory.path.stat().st_uid
+    credential = Credential.beside(directory.file)
     return connect(ClusterRef(seeds, known.cluster_id, owner, credential), name="dfs", known=known)
 
 

@@ -81,7 +81,8 @@ def wait_for_units() -> None:
         jobs = _stop_jobs()
         # No job runs between the end of one and the start of the next. A list without this unit
         # means that systemd has not answered.
-        settled, previous = jobs == previous and UNIT in jobs, jobs
+        settled = jobs == previous and UNIT in jobs
+        previous = jobs
         running = [unit for unit, state in jobs.items() if state == "running" and is_awaited(unit)]
         return running or ([] if settled else ["systemd"])
 
@@ -171,7 +172,8 @@ def _terminate(processes: Iterable[int], timeout: float) -> None:
 
 
 def _wait(pending: Callable[[], list[str]], timeout: float) -> None:
-    end, reported = time.monotonic() + timeout, ""
+    end = time.monotonic() + timeout
+    reported = ""
     while names := ", ".join(pending()):
         if time.monotonic() > end:
             log.error("gave up waiting for %s after %g s: writes may be lost", names, timeout)

@@ -115,7 +115,8 @@ async def name_volumes(
 
 def availability(cluster: ClusterMap, answers: Answers) -> Availability:
     """The model of a cluster with these answers. A full disk works, since deletions cure it."""
-    working, journals = set(), {}
+    working = set()
+    journals = {}
     for (number, role), answer in answers.items():
         if isinstance(answer, dict):
             problems = dict(answer.get("problems", ()))
@@ -140,7 +141,8 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
         model.can_change_map() and all(map(model.can_commit, journals))
     )
     servers = {n: x for n in model.nodes(CHUNK) if isinstance(x := answers[n, CHUNK], dict)}
-    nodes, errors = [], []
+    nodes = []
+    errors = []
     volumes: dict[str, dict[str, Any]] = {}
     quarantined = 0
     for node in cluster.nodes:

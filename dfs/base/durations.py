@@ -54,7 +54,8 @@ def parse(text: str) -> Duration:
     rest = text.strip()
     if re.fullmatch(_NUMBER, rest):
         rest += "s"
-    found, at = Duration(), 0
+    found = Duration()
+    at = 0
     while (match := _TERM.match(rest, at)) and (unit := _UNITS.get(match[2].lower())):
         if match[2] == "M":
             raise AmbiguousDuration(

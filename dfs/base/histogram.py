@@ -39,5 +39,6 @@ def quantile(share: float, buckets: Sequence[tuple[float, float]]) -> float:
     for upper, count in buckets[:-1]:
         if count >= rank:
             return lower + (upper - lower) * (rank - below) / (count - below)
-        lower, below = upper, count
+        lower = upper
+        below = count
     return lower

@@ -135,7 +135,8 @@ def scheme_in(redundancy: Redundancy) -> Scheme | None:
     """The scheme of a redundancy class, or None if it is no class of stripes or fragments."""
     if redundancy <= MAX_COPIES:
         return None
-    scheme, index = Scheme(redundancy >> 16, redundancy >> 8 & 0xFF), index_in(redundancy)
+    scheme = Scheme(redundancy >> 16, redundancy >> 8 & 0xFF)
+    index = index_in(redundancy)
     return scheme if scheme.valid and (index < scheme.width or index == WHOLE) else None
 
 

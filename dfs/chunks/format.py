@@ -97,7 +97,8 @@ def _blocks(pieces: Sequence[Buffer]) -> Iterator[list[memoryview]]:
     remaining = BLOCK
     for piece in pieces:
         view = memoryview(piece).cast("B")
-        at, size = 0, len(view)
+        at = 0
+        size = len(view)
         while at < size:
             part = view[at : at + remaining]
             block.append(part)
@@ -105,7 +106,8 @@ def _blocks(pieces: Sequence[Buffer]) -> Iterator[list[memoryview]]:
             remaining -= len(part)
             if not remaining:
                 yield block
-                block, remaining = [], BLOCK
+                block = []
+                remaining = BLOCK
     if block:
         yield block
 
@@ -176,7 +178,8 @@ def _encode_sealed(
     compressor: ZstdCompressor | None,
     sealer: "Sealer",
 ) -> tuple[bytes, list[Buffer]]:
-    stored, digests = bytearray(), bytearray()
+    stored = bytearray()
+    digests = bytearray()
     out: list[Buffer] = [b""]
     failures = 0
     for i, parts in enumerate(_blocks(pieces)):
@@ -185,7 +188,8 @@ def _encode_sealed(
         if compressor is not None:
             packed = compressor.compress(block)
             if _pays(len(packed), len(block)):
-                block, flag = packed, COMPRESSED
+                block = packed
+                flag = COMPRESSED
             else:
                 failures += 1
                 if failures >= MAX_INCOMPRESSIBLE:
@@ -221,7 +225,8 @@ def verify(encoded: Buffer, chunk_id: bytes, into: memoryview | None = None) -> 
     decompressor = ZstdDecompressor() if max(header.stored) & COMPRESSED else None
     offsets = header.offsets
     for i in header.held:
-        start, end = size + offsets[i], size + offsets[i + 1]
+        start = size + offsets[i]
+        end = size + offsets[i + 1]
         if into is not None:
             into[start:end] = view[start:end]
         header.verify_block(i, (view if into is None else into)[start:end], decompressor)

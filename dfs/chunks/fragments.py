@@ -90,7 +90,8 @@ class FragmentRows:
         header.verify_id(chunk_id)
         self.header = header
         self.blocks: dict[int, Buffer] = {}  # by row; empty beyond the end of a short fragment
-        view, at = memoryview(answer), header.size
+        view = memoryview(answer)
+        at = header.size
         for row in range(header.rows) if rows is None else rows:
             self.blocks[row] = b""
             if row < len(header.held):

@@ -138,7 +138,8 @@ def _parse(argv: list[str], count: int) -> tuple[list[str], set[str], list[str]]
             continue
         letters = word[1:]
         while letters:
-            letter, letters = letters[0], letters[1:]
+            letter = letters[0]
+            letters = letters[1:]
             flags.add(letter)
             if letter == "N":
                 raise InvalidArgument("-N is not supported: call mount in that namespace")

@@ -241,7 +241,8 @@ class ClusterWatch:
         full_of_data = self._why_full(known, CHUNK, servers, min(least, len(servers)))
         state = full, full_of_data, self._space_coming(full_now=bool(full or full_of_data))
         if state != self._reported:
-            before, self._reported = self._reported, state
+            before = self._reported
+            self._reported = state
             for why in state[:2]:
                 if why and why not in before:
                     log.warning("%s", why)
@@ -342,7 +343,8 @@ async def stalled_by_disks(cluster: Cluster, volume: bytes) -> str:
     Only replies count, so the result is "" if the replicas are unresponsive.
     """
     known = cluster.get_map()
-    replicas, latencies = known.volume_replicas(volume), latencies_of(cluster.rpc, cluster.clock)
+    replicas = known.volume_replicas(volume)
+    latencies = latencies_of(cluster.rpc, cluster.clock)
     found: Statuses = {}
     async with trio.open_nursery() as nursery:
         for number in replicas:

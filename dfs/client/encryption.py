@@ -51,7 +51,8 @@ os.register_at_fork(after_in_child=_reset_derivations)
 
 def wrap(key: bytes, secret: bytes) -> bytes:
     """A volume's key, sealed with a secret: the SECRET item.  Blocking, as is `unwrap`."""
-    salt, nonce = secrets.token_bytes(_SALT), secrets.token_bytes(_NONCE)
+    salt = secrets.token_bytes(_SALT)
+    nonce = secrets.token_bytes(_NONCE)
     sealed = AESGCM(_stretch(canonical(secret) or secret, salt, _COST)).encrypt(nonce, key, None)
     return items.encode_secret(salt, _COST, nonce + sealed)
 
@@ -59,7 +60,8 @@ def wrap(key: bytes, secret: bytes) -> bytes:
 def unwrap(value: bytes, secret: bytes) -> bytes:
     """Return the key in a SECRET item. Raises `Forbidden` if the secret is wrong."""
     salt, cost, sealed = items.decode_secret(value)
-    nonce, wrapped = sealed[:_NONCE], sealed[_NONCE:]
+    nonce = sealed[:_NONCE]
+    wrapped = sealed[_NONCE:]
     for spelling in spellings(secret):
         with contextlib.suppress(InvalidTag):
             return AESGCM(_stretch(spelling, salt, cost)).decrypt(nonce, wrapped, None)

@@ -94,7 +94,8 @@ class VolumeIO(io.BufferedIOBase):
 
     def readline(self, size: int | None = -1) -> bytes:
         """Read one line, but not more than `size` bytes."""
-        line, size = bytearray(), -1 if size is None else operator.index(size)
+        line = bytearray()
+        size = -1 if size is None else operator.index(size)
         with self._exclusive():
             while len(line) != size and not line.endswith(b"\n"):
                 start = self._read_ahead(1, LINE_BLOCK)

@@ -358,7 +358,8 @@ class FileSystem:
         `groups` are the groups of an unprivileged caller, or None for a privileged one.
         """
         self._require_writable(ino)
-        now, value = self._time_ns(), bytes(immutable(value))
+        now = self._time_ns()
+        value = bytes(immutable(value))
         if self._clear_privileges and name == privileges.CAPABILITY:
             await self._commits.commit_inode(ino)  # otherwise an earlier write would remove it
 
@@ -483,7 +484,8 @@ class FileSystem:
     async def link(self, ino: int, parent: int, name: bytes) -> Attr:
         """Create a hard link, or give a file from `create_unnamed` its first name."""
         self._require_writable(ino, parent)
-        now, unnamed = self._time_ns(), self.files.is_unnamed(ino)
+        now = self._time_ns()
+        unnamed = self.files.is_unnamed(ino)
         await self._commits.commit_inode(ino)  # see `dfs.client.data.writing.earlier_writes`
         self._errors.check_new_name(ino)
         attr = await self.session.transact(
@@ -545,7 +547,8 @@ class FileSystem:
         earlier = EarlierWrites(self.files.dirty, self._commits, self._errors)
 
         def op(txn: Txn) -> tuple[int, int]:
-            is_open, rename = partial(removal.may_be_open, txn), self.namespace.rename
+            is_open = partial(removal.may_be_open, txn)
+            rename = self.namespace.rename
             found = rename(txn, parent, name, new_parent, new_name, now, is_open, flags, known)
             exchanged = flags & namespace.RENAME_EXCHANGE and found[1]
             earlier.require_committed(txn, found if exchanged else found[:1])
@@ -641,7 +644,8 @@ class FileSystem:
         The file inherits its group and ACL from `parent`, and counts towards the quota.
         """
         self._require_data_writable(parent)
-        ino, now = await self.session.allocate_ino(), self._time_ns()
+        ino = await self.session.allocate_ino()
+        now = self._time_ns()
         file = self.files.open_orphan(ino, unnamed=True)
 
         def op(txn: Txn) -> Attr:
@@ -990,7 +994,8 @@ class FileSystem:
     ) -> builtins.list[Name]:
         """Like `readdir`, but without attributes, so that no inodes are read."""
         h = self.handles.directory(handle)
-        ino, taken = h.ino, h.taken(cookie)
+        ino = h.ino
+        taken = h.taken(cookie)
 
         def op(txn: Txn) -> list[Name]:
             self.namespace.directory(txn, ino)

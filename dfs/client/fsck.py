@@ -296,7 +296,8 @@ class _FsckJob:
         )
 
     async def _run_intact(self) -> Report:
-        report, mode = Report(self.info.name), "rwx" if self.repair else "ro"
+        report = Report(self.info.name)
+        mode = "rwx" if self.repair else "ro"
         async with (
             open_session(
                 self.cluster,
@@ -353,7 +354,9 @@ class _FsckJob:
 
     async def _pinned(self, stack: contextlib.AsyncExitStack) -> Session | None:
         """Retain the current state until `stack` closes, and return its reader, if possible."""
-        cluster, info, by = self.cluster, self.info, "dfs fsck"
+        cluster = self.cluster
+        info = self.info
+        by = "dfs fsck"
         try:
             async with open_registry(cluster, deadline=self.deadline) as volumes:
                 state = (await pins.pin(volumes, info, None, by=by, use=READING)).state
@@ -367,7 +370,8 @@ class _FsckJob:
     async def _check_state(self, session: Session) -> _CheckedState:
         view = session.view
         scan = TreeScan(partial(take_nodes, session), view.root, view.copy_changes(), self.progress)
-        checker, shape = VolumeChecker(view.salt, Scratch(), LISTED), ShapeCheck(view.salt)
+        checker = VolumeChecker(view.salt, Scratch(), LISTED)
+        shape = ShapeCheck(view.salt)
         walk = TreeWalk(self.cluster, session.nodes, self.deadline)
         await scan.check(checker, shape, walk.skip)
         return _CheckedState(scan, checker, walk, shape.defect)
@@ -475,8 +479,11 @@ class _ChunkAudit:
         self._past: dict[bytes, CheckedChunk] = {}  # damaged chunks of restore points only
 
     async def run(self, session: Session, walk: TreeWalk) -> None:
-        job, report, uses = self._job, self._report, self._checker.uses
-        points, done = await list_restore_points(job.cluster, session.volume), 0
+        job = self._job
+        report = self._report
+        uses = self._checker.uses
+        points = await list_restore_points(job.cluster, session.volume)
+        done = 0
         async for _, page in walk.leaves(state.root for state in points):
             for chunk_id in {chunk_id for chunk_id, _ in decodable_uses(page)}:
                 uses.add((chunk_id, _PAST, 0, 0, 0))
@@ -498,8 +505,11 @@ class _ChunkAudit:
 
     async def _verify(self, poor: ScratchSorter[tuple[bytes, bool, int]]) -> None:
         """Check each chunk once. `poor` gets those for which a repair has to wait."""
-        report, uses, setting = self._report, self._checker.uses, self._checker.found.redundancy
-        last, done = b"", 0
+        report = self._report
+        uses = self._checker.uses
+        setting = self._checker.found.redundancy
+        last = b""
+        done = 0
 
         def show(_what: str, checked: int, _total: int) -> None:
             self._show("chunks", done + checked, len(uses))
@@ -509,7 +519,8 @@ class _ChunkAudit:
             for chunk_id, ino, _, _, length in batch:
                 if chunk_id == last:
                     continue
-                last, current[chunk_id] = chunk_id, ino != _PAST
+                last = chunk_id
+                current[chunk_id] = ino != _PAST
                 if ino != _PAST:
                     report.chunks += 1
                     differs = redundancy_of(chunk_id) != redundancy_for(setting, length)
@@ -529,7 +540,8 @@ class _ChunkAudit:
             self._show("chunks to repair", number * BATCH, len(poor))
             found = await wait_repaired(self._job.cluster, [chunk_id for chunk_id, *_ in batch])
             for chunk_id, current, before in batch:
-                now, unit = found[chunk_id].good, found[chunk_id].unit
+                now = found[chunk_id].good
+                unit = found[chunk_id].unit
                 if now > before and len(report.repaired) >= LISTED:
                     report.unlisted_repairs += 1
                 elif now > before:
@@ -538,11 +550,9 @@ class _ChunkAudit:
                 self._judge(chunk_id, found[chunk_id], current=current)
 
     def _judge(self, chunk_id: bytes, copies: CheckedChunk, *, current: bool) -> None:
-        report, all_copies, node_map = (
-            self._report,
-            self._job.all_copies,
-            self._job.cluster.get_map(),
-        )
+        report = self._report
+        all_copies = self._job.all_copies
+        node_map = self._job.cluster.get_map()
         if current:
             report.copies += copies.good
             if copies.lost:
@@ -557,7 +567,8 @@ class _ChunkAudit:
             self._past[chunk_id] = copies
 
     async def _add_losses(self) -> None:
-        checker, advice = self._checker, "restore it from a backup, or write it again"
+        checker = self._checker
+        advice = "restore it from a backup, or write it again"
         ranges: list[tuple[Range, str, str]] = [(*each, advice) for each in checker.found.damaged]
         for batch in _batches(checker.uses if self._lost else ()):
             await trio.lowlevel.checkpoint()

@@ -289,7 +289,8 @@ class KV:
 
         A key that exists during the whole scan is returned exactly once.
         """
-        prefix, cursor = as_bytes(prefix, "prefix"), b""
+        prefix = as_bytes(prefix, "prefix")
+        cursor = b""
         while True:
             entries, cursor = await self._page(prefix, cursor, PAGE, options)
             for entry in entries:
@@ -330,7 +331,8 @@ class KV:
     async def _write(
         self, key: bytes, value: bytes | None, context: bytes | None, options: Options
     ) -> Entry:
-        key, deadline = checked_key(key, options), self._deadline()
+        key = checked_key(key, options)
+        deadline = self._deadline()
         call = await self._prepare(key, value, context, options, deadline)
         refusals = 0
         while True:

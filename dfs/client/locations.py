@@ -79,14 +79,17 @@ async def locate_ranges(
     attr = await session.read(lambda txn: get_attr(txn, ino))
     if attr.is_dir:
         raise FsError("Is a directory: name its files, or use a pattern", errno.EISDIR)
-    survey, end, state = _ChunkSurvey(session.cluster), 0, STATES[0]
+    survey = _ChunkSurvey(session.cluster)
+    end = 0
+    state = STATES[0]
     while page := await session.read(partial(_page, ino, end, attr.size)):
         await survey.run(sorted({extent.chunk_id for extent in page if extent.data is None}))
         for extent in page:
             if extent.offset > end:
                 emit(RangeLocation(end, extent.offset - end, "hole"))
             emit(part := survey.describe(extent))
-            end, state = extent.end, max(state, part.state, key=STATES.index)
+            end = extent.end
+            state = max(state, part.state, key=STATES.index)
     if end < attr.size:
         emit(RangeLocation(end, attr.size - end, "hole"))
     silent = tuple(map(session.cluster.get_map().name_of, sorted(survey.unreachable)))
@@ -148,7 +151,8 @@ class _ChunkSurvey:
     def describe(self, extent: extents.Extent) -> RangeLocation:
         if extent.data is not None:
             return RangeLocation(extent.offset, extent.length, "inline")
-        scheme, parts = scheme_of(extent.chunk_id), stored_ids(extent.chunk_id)
+        scheme = scheme_of(extent.chunk_id)
+        parts = stored_ids(extent.chunk_id)
         copies = tuple(
             copy
             for index, part in enumerate(parts)
@@ -169,8 +173,10 @@ class _ChunkSurvey:
         )
 
     def _copies(self, part: bytes, fragment: int | None) -> Iterator[CopyLocation]:
-        node_map, holders = self._cluster.get_map(), self._holders[part]
-        assigned, previous = replicas_of(node_map, part), old_replicas_of(node_map, part)
+        node_map = self._cluster.get_map()
+        holders = self._holders[part]
+        assigned = replicas_of(node_map, part)
+        previous = old_replicas_of(node_map, part)
         for node in node_map.nodes:
             copy = partial(CopyLocation, node.name, node.host, node.zone, fragment)
             if node.number in holders and node.number in assigned:

@@ -87,13 +87,16 @@ class CurrentNames:
 
     async def find(self, parent: int, name: bytes) -> Attr | None:
         """Return the committed attributes of a name, or None. Raises ENOENT or ENOTDIR."""
-        session, lookup = self._session, self._namespace.lookup
+        session = self._session
+        lookup = self._namespace.lookup
         if session.rights().current:
             return await session.read(lambda txn: lookup(txn, parent, name))
         walk = _walk.get() or PathWalk()
-        counted, looks = False, 0
+        counted = False
+        looks = 0
         while True:
-            attr, removed = None, None
+            attr = None
+            removed = None
             try:
                 attr = await session.peek(lambda txn: lookup(txn, parent, name))
             except FsError as e:
@@ -112,7 +115,8 @@ class CurrentNames:
                 if session.oplocks.is_shared(decisive):
                     walk.passed.add(decisive)
             elif not directory and session.oplocks.is_shared(parent):
-                key, ino = entry_key(parent, self._namespace.cookie(name)), attr.ino if attr else 0
+                key = entry_key(parent, self._namespace.cookie(name))
+                ino = attr.ino if attr else 0
                 if session.oplocks.holds_name(parent, key, ino):
                     break
                 if (looks := looks + 1) == 1:
@@ -136,7 +140,8 @@ class CurrentNames:
 
     async def open_directory(self, ino: int) -> tuple[set[int], Inode]:
         """Start a listing; returns the confirmed inodes and the directory. Raises like `find`."""
-        session, walk = self._session, _walk.get()
+        session = self._session
+        walk = _walk.get()
         confirmed = set() if walk is None else set(walk.confirmed)
         if not session.rights(ino).current:
             session.note_unleased_read(ino)

@@ -197,7 +197,8 @@ class Membership:
                 "no change is under way; `dfs cluster node reset` discards staged changes"
             )
         while stable.transition is not None:
-            first, stable = stable, await self._predecessor(stable)
+            first = stable
+            stable = await self._predecessor(stable)
         new = cancelled(present, stable, first)
         await self._check_releases(present, new)
         await self.propose(new, f"cancel the change of epoch {stable.epoch + 1}")
@@ -264,7 +265,8 @@ class Membership:
         daemons = {x.address(r): (x, r) for x in present.nodes for r in filter(x.address, ROLES)}
         answers = await all_answers(daemons, self._status)
         for address, (node, role) in daemons.items():
-            daemon, status = f"the {role} daemon of {node.name}", answers[address]
+            daemon = f"the {role} daemon of {node.name}"
+            status = answers[address]
             if isinstance(status, DfsError):
                 if node.number in gone:
                     continue

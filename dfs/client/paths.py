@@ -62,7 +62,8 @@ async def resolve(
     """
     with (walk := PathWalk(passing=True)):
         attr, names = await _resolve(fs, path, follow=follow, start=start)
-        current, walk.passed = names and attr.ino not in (walk.passed or ()), None
+        current = names and attr.ino not in (walk.passed or ())
+        walk.passed = None
         return attr if current or not attr.is_dir else await fs.lookup(attr.ino, b".")
 
 
@@ -95,7 +96,8 @@ async def _resolve(fs: Tree, path: bytes, *, follow: bool, start: int) -> tuple[
             left += split(target)[::-1]
             attr = parent
             if target.startswith(b"/"):
-                attr, names = await fs.getattr(ROOT_INO), []
+                attr = await fs.getattr(ROOT_INO)
+                names = []
         elif name == b"..":
             del names[-1:]
         else:
@@ -152,8 +154,10 @@ async def visit_directory(
             async for entry in entries:
                 visit(entry)
         return
-    names, error = ScratchSorter[tuple[int, bytes]](Scratch()), None
-    handle, cookie = await fs.opendir(ino), 0
+    names = ScratchSorter[tuple[int, bytes]](Scratch())
+    error = None
+    handle = await fs.opendir(ino)
+    cookie = 0
     try:
         while page := await fs.readdir_names(handle, cookie, PAGE):
             async for name, _, child, _ in Paced(page):
@@ -204,13 +208,15 @@ async def walk(
     `max_depth` limits the number of levels below the path.
     """
     # Each directory on the way has the length of its part of `prefix`, and its remaining entries.
-    prefix, levels = b"", [(0, Paced([(path, attr)]))]
+    prefix = b""
+    levels = [(0, Paced([(path, attr)]))]
     while levels:
         length, entries = levels[-1]
         if (entry := await anext(entries, None)) is None:
             levels.pop()
             continue
-        place, found = prefix[:length] + entry[0], entry[1]
+        place = prefix[:length] + entry[0]
+        found = entry[1]
         yield place, found
         if found.is_dir and len(levels) - 1 != max_depth:
             below = ScratchSorter[tuple[bytes, Attr]](Scratch())

@@ -64,7 +64,8 @@ class IdlePool(Generic[T]):
 
         The resource retires `idle` seconds after its last release.
         """
-        entry, user = self._find_or_open(key, opener), trio.CancelScope()
+        entry = self._find_or_open(key, opener)
+        user = trio.CancelScope()
         entry.users.add(user)
         entry.lifetime.deadline = inf
 

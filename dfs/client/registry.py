@@ -412,7 +412,8 @@ def begin(txn: Txn, new: VolumeInfo, *, any_root: bool = False) -> VolumeInfo:
         return new
     if there.state != CREATING:
         raise _exists(there)
-    started, starts = _chosen(there.params), _chosen(new.params)
+    started = _chosen(there.params)
+    starts = _chosen(new.params)
     if any_root and ROOT in started:
         started[ROOT] = starts[ROOT]
     if started != starts or (ROOT in starts and there.params["salt"] != new.params["salt"]):

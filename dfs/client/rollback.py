@@ -50,7 +50,8 @@ async def roll_back(
     `NotFound`, or `InUse` if other sessions are open and `force` is not set. After `FsError` EIO
     the rollback may still happen, and repeating it is safe.
     """
-    info, target = await volumes.find(volume), await find_snapshot(volumes, volume, name)
+    info = await volumes.find(volume)
+    target = await find_snapshot(volumes, volume, name)
     check_mode(volume, info.volume_id, info.params, "rwx")
     deadline = volumes.session.deadline
     there = FixedSession(

@@ -68,7 +68,9 @@ class _TreeRemoval:
             if cookie is not None:
                 files, directories, cookie = await self._list(ino, cookie, BATCH - len(pending))
                 if (files or directories) and not await self._is_named(ino, parent, name):
-                    files, directories, cookie = [], [], None
+                    files = []
+                    directories = []
+                    cookie = None
                 pending.append((parent, name, ino, cookie))
                 pending += [(ino, child, below, 0) for below, child in reversed(directories)]
                 await self._unlink(ino, files)

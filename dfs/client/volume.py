@@ -410,7 +410,8 @@ class Volume:
         The listing has everything that was committed before it began, and is read page by page.
         """
         with os_errors(path):
-            directory, prefix = await self._resolve(path), os.fsdecode(path)
+            directory = await self._resolve(path)
+            prefix = os.fsdecode(path)
             async with contextlib.aclosing(list_directory(self.fs, directory.ino)) as entries:
                 async for encoded, attr in entries:
                     name = os.fsdecode(encoded)
@@ -536,7 +537,8 @@ class Volume:
         self, source: Path, target: Path, rule: RestoreRule | None, *, replace: bool, follow: bool
     ) -> None:
         with os_errors(source, target):
-            fs, place = self.fs, os.fsencode(target)
+            fs = self.fs
+            place = os.fsencode(target)
             attr = await self._resolve(source, follow=follow)
             there = await fs.find(*await resolve_parent(fs, place))
             if replace and there is not None and (there.is_dir or attr.is_dir):

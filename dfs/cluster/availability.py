@@ -38,7 +38,8 @@ class Availability:
 
         Any server can stand in for a replica, and a stripe that lacks homes is replicated instead.
         """
-        m, copies = self.map, replicas_in(setting)
+        m = self.map
+        copies = replicas_in(setting)
         if copies not in self._unwritable:
             servers = self.nodes(CHUNK)
             hosts = len(set(map(m.host_of, servers)))
@@ -53,7 +54,8 @@ class Availability:
 
     def partitions_without_majority(self) -> list[int]:
         """The metadata partitions that can accept neither a strict write of a key nor a volume."""
-        m, up = self.map, self.nodes(METADATA)
+        m = self.map
+        up = self.nodes(METADATA)
         if all(node.number in up for node in m.nodes if node.metadata_addr):
             return []
         return [

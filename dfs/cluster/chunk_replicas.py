@@ -23,7 +23,8 @@ def replicas_of(m: ClusterMap, chunk_id: bytes) -> Row:
 
 def old_replicas_of(m: ClusterMap, chunk_id: bytes) -> Row:
     """The chunkservers that a chunk is moving from in the current transition; otherwise ()."""
-    partition, redundancy = partition_of(chunk_id), redundancy_of(chunk_id)
+    partition = partition_of(chunk_id)
+    redundancy = redundancy_of(chunk_id)
     if scheme := scheme_in(redundancy):
         old = _homes(m.old_fragment_homes(scheme, partition), redundancy)
         return () if old == replicas_of(m, chunk_id) else old

@@ -33,7 +33,8 @@ class Fork(NamedTuple):
 
     def describe(self, m: ClusterMap) -> str:
         """What happened, its consequences and the next step."""
-        first, second = m.name_of(self.first), m.name_of(self.second)
+        first = m.name_of(self.first)
+        second = m.name_of(self.second)
         if self.volume == ANY_JOURNAL:
             return (
                 f"{first} was reverted to an older state and has voted since, so acknowledged"

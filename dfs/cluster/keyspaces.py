@@ -267,7 +267,8 @@ class KeyspaceCatalog:
     def decode(cls, data: bytes) -> "KeyspaceCatalog":
         """Raises `Corrupt` or `WrongVersion`."""
         start = len(MAGIC) + 1
-        checksum, body = data[start : start + DIGEST_SIZE], data[start + DIGEST_SIZE :]
+        checksum = data[start : start + DIGEST_SIZE]
+        body = data[start + DIGEST_SIZE :]
         if not data.startswith(MAGIC) or digest(body) != checksum:
             raise Corrupt("the catalog of keyspaces is damaged: its checksum does not match")
         if (version := data[len(MAGIC)]) not in (VERSION, ORDERED_VERSION):

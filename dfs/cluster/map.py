@@ -257,7 +257,8 @@ class ClusterMap(MapContent):
         if self.transition is not None and self._keeps_metadata(members, out[0]):
             # Recalibration alone must not restart the move of the metadata.
             weights = kept_weights(self.nodes, self.calibrated, members)[0]
-            tables, calibrated = (self.tables[0], tables[1]), (weights, calibrated[1])
+            tables = (self.tables[0], tables[1])
+            calibrated = (weights, calibrated[1])
         stripes = self._next_stripes(members, tables[1], origin)
         if voters is None:
             voters = next_voters(members, self.voters, going, out[0])
@@ -319,11 +320,13 @@ class ClusterMap(MapContent):
         self, members: Sequence[ClusterNode], rows: Table, origin: "ClusterMap | None" = None
     ) -> tuple[StripeTable, ...]:
         """The stripe tables for the servers of the next chunk table, `rows`."""
-        servers, tables = named_in(rows, members), []
+        servers = named_in(rows, members)
+        tables = []
         out = [x for x in members if x.weight(CHUNK) > 0 and x not in servers]
         for scheme in self.schemes:
             start = origin if origin and scheme in origin.schemes else self
-            table, before = start.stripes[start.schemes.index(scheme)], start.stripe_servers(scheme)
+            table = start.stripes[start.schemes.index(scheme)]
+            before = start.stripe_servers(scheme)
             kept = irreplaceable(table, servers, out)
             after = in_order([*servers, *(x for x in out if x.number in kept)])
             if reason := refusal_of_change(before, after, scheme):

@@ -320,7 +320,8 @@ def _validate_transition(m: MapContent) -> None:
 
 
 def _validate_stripes(m: MapContent, table: StripeTable) -> None:
-    what, width = f"the {table.scheme} stripe table", table.scheme.width
+    what = f"the {table.scheme} stripe table"
+    width = table.scheme.width
     _require(table.scheme.valid, f"{what} has an invalid scheme")
     usable = {node.number for node in m.nodes if node.chunk_addr}
     for rows in (table.rows,) if table.old is None else (table.rows, table.old):

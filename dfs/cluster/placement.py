@@ -76,7 +76,9 @@ class Placer:
         inside.  A choice changes the least entry of one heap at each level and nothing else.
         """
         rest = self._rest(self._drawn(partition), first)
-        zone, rack, host = self._zone, self._rack, self._host
+        zone = self._zone
+        rack = self._rack
+        host = self._host
         zones, racks, hosts = self._used(first)
         queues: dict[int, list[int]] = {}  # host -> places in `rest`, the first one last
         for place in reversed(range(len(rest))):
@@ -96,7 +98,9 @@ class Placer:
         chosen = list(first)
         while everywhere:
             i = rest[everywhere[0][-1]]
-            z, r, h = zone[i], rack[i], host[i]
+            z = zone[i]
+            r = rack[i]
+            h = host[i]
             chosen.append(i)
             zones[z] += 1
             racks[r] += 1
@@ -147,7 +151,8 @@ class Placer:
 
     def _rest(self, drawn: dict[int, float], first: Sequence[int]) -> list[int]:
         """Candidates that are not in `first`, by their draws and weights."""
-        taken, candidates = set(first), self.candidates
+        taken = set(first)
+        candidates = self.candidates
         return sorted(
             (i for i in self._live if i not in taken),
             key=lambda i: (drawn[i] / candidates[i].weight, candidates[i].node_id),
@@ -156,7 +161,9 @@ class Placer:
     def _used(self, first: Sequence[int]) -> tuple[list[int], list[int], list[int]]:
         """Replicas in each zone, rack and host."""
         size = len(self.candidates)
-        zones, racks, hosts = [0] * size, [0] * size, [0] * size
+        zones = [0] * size
+        racks = [0] * size
+        hosts = [0] * size
         for i in first:
             zones[self._zone[i]] += 1
             racks[self._rack[i]] += 1
@@ -165,17 +172,21 @@ class Placer:
 
     def _choose(self, rest: list[int], count: int, first: Sequence[int]) -> tuple[int, ...]:
         """`first` and then up to `count` in all of `rest`, which is in order and is used up."""
-        zone, rack, host = self._zone, self._rack, self._host
+        zone = self._zone
+        rack = self._rack
+        host = self._host
         size = len(self.candidates)
         chosen = list(first)
         zones, racks, hosts = self._used(first)
         while rest and len(chosen) < count:
             # the first in order of draws whose domains are the least used is the minimum asked for
-            best, least = -1, (size, size, size)
+            best = -1
+            least = (size, size, size)
             for i in rest:
                 used = (zones[zone[i]], racks[rack[i]], hosts[host[i]])
                 if used < least:
-                    best, least = i, used
+                    best = i
+                    least = used
                     if used == (0, 0, 0):
                         break
             rest.remove(best)
@@ -222,7 +233,9 @@ def calibrate(
     first, first_table, actual = attempt(weights)
     if first <= TOLERANCE:
         return first_table, list(weights)
-    best, best_table, best_weights = first, first_table, list(weights)
+    best = first
+    best_table = first_table
+    best_weights = list(weights)
     total = sum(c.weight for c in candidates)
     now = list(weights)
     for _ in range(_ROUNDS):
@@ -230,7 +243,9 @@ def calibrate(
         now = [w * total / sum(now) for w in now]
         worst, table, actual = attempt(now)
         if worst < best:
-            best, best_table, best_weights = worst, table, now
+            best = worst
+            best_table = table
+            best_weights = now
         if best <= _GOAL:
             break
     if first - best < _GOAL:  # not worth bending: whatever keeps shares uneven, weights do not
@@ -275,7 +290,8 @@ def _fill(weights: Sequence[float], sizes: Sequence[int], copies: float) -> list
     def at(level: float) -> list[float]:
         return [min(max(w * level, a), b) for w, a, b in zip(weights, low, high, strict=True)]
 
-    below, above = 0.0, turn / min(weights)
+    below = 0.0
+    above = turn / min(weights)
     for _ in range(100):
         middle = (below + above) / 2
         if sum(at(middle)) < copies:

@@ -89,7 +89,8 @@ def _as_durable(m: ClusterMap, partition: int, nodes: Collection[int]) -> bool:
 def _spread(m: ClusterMap, numbers: Iterable[int]) -> tuple[int, int, int, int]:
     """The numbers of distinct zones, racks, hosts and nodes."""
     nodes = [m.node(number) for number in numbers]
-    zones, racks = {x.zone for x in nodes}, {(x.zone, x.rack) for x in nodes}
+    zones = {x.zone for x in nodes}
+    racks = {(x.zone, x.rack) for x in nodes}
     return len(zones), len(racks), len({x.host for x in nodes}), len(nodes)
 
 

@@ -20,7 +20,8 @@ def inherited(mode: int, default: bytes) -> tuple[int, dict[bytes, bytes]]:
     Unless every user may read the original, the default ACL can only take permissions away.
     """
     entries = acl.apply_mode(acl.decode(default), mode, keep=True)
-    limited, access = mode & ~0o777 | acl.mode_bits(entries), acl.encode(entries)
+    limited = mode & ~0o777 | acl.mode_bits(entries)
+    access = acl.encode(entries)
     if mode & 0o044 == 0o044 and any(tag == acl.MASK for tag, _, _ in entries):
         return limited, {acl.ACCESS: access}
     return acl.mode_without(limited, access), {}
@@ -76,7 +77,8 @@ def restrict_download(path: Path, limit: int) -> None:
 
 async def create_upload(volume: Volume, path: str, mode: int, *, is_dir: bool) -> int:
     """Like `create_download`, in a volume. Returns the inode number, or raises EEXIST."""
-    fs, default = volume.fs, None
+    fs = volume.fs
+    default = None
     parent, name = await resolve_parent(fs, os.fsencode(path))
     if mode & 0o044 != 0o044 and acl.DEFAULT in await fs.listxattr(parent):
         default = await fs.getxattr(parent, acl.DEFAULT)
@@ -91,7 +93,8 @@ async def create_upload(volume: Volume, path: str, mode: int, *, is_dir: bool) -
 
 async def restrict_upload(volume: Volume, path: str, limit: int) -> None:
     """Like `restrict_download`, in a volume."""
-    attr, session = await volume.stat(path), volume.fs.session
+    attr = await volume.stat(path)
+    session = volume.fs.session
 
     def op(txn: Txn) -> None:
         wanted = get_permissions(txn, attr.ino).limited(limit)

@@ -44,7 +44,8 @@ class Salvage:
 
     def complete(self, salt: bytes, now: int, mint: Callable[[], int]) -> SalvagedVolume:
         """Return the current volume, made consistent. See `repair.plan` for the parameters."""
-        job, state = self._job, self._state
+        job = self._job
+        state = self._state
         job.gaps = self.gaps
         job.catch_up(state)
         job.read(self.checkpoint())

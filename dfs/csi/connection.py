@@ -77,6 +77,7 @@ async def registry_of_peer(peer: str, secrets: Mapping[str, str]) -> AsyncIterat
             cluster = await stack.enter_async_context(reached(path, name=NAME))
             volumes = await stack.enter_async_context(registry(cluster))
         except DfsError as e:
-            refusal, why = as_refusal(e), str(e).replace(str(path), entry)
+            refusal = as_refusal(e)
+            why = str(e).replace(str(path), entry)
             raise Refused(refusal.code if refusal else "INTERNAL", f"cluster {peer}: {why}") from e
         yield volumes

@@ -14,7 +14,8 @@ from dfs.mountservice.client import MountService
 
 async def run(endpoint: str, file: Path, mounts: Path, location: NodeLocation) -> None:
     """Serve until cancelled.  `file` is the cluster file, and `mounts` the service's socket."""
-    locks, socket = NamedLocks(), socket_of(endpoint)
+    locks = NamedLocks()
+    socket = socket_of(endpoint)
     # The socket's directory is the driver's own under kubelet's, and lives as long as the node.
     location = replace(location, zone_file=location.zone_file or Path(f"{socket}.zone"))
     services = (

@@ -44,7 +44,9 @@ class ClaimLinker:
             await self._check_mirror(own)
 
     async def _check_site(self, own: VolumeInfo | None) -> None:
-        name, site, peer = self._here.volume, self._wanted.site, self._wanted.join
+        name = self._here.volume
+        site = self._wanted.site
+        peer = self._wanted.join
         theirs = await lookup(self._peers[peer], name)
         links = _links_of(theirs)
         if theirs is None or links is None or not links.group:
@@ -64,7 +66,8 @@ class ClaimLinker:
             raise AlreadyExists(f"volume {name} exists, and is not linked to {peer}")
 
     async def _check_mirror(self, own: VolumeInfo | None) -> None:
-        name, peer = self._here.volume, self._wanted.mirror
+        name = self._here.volume
+        peer = self._wanted.mirror
         theirs = await lookup(self._peers[peer], name)
         if theirs is not None and not (own and _is_copy(theirs, own)):
             raise AlreadyExists(

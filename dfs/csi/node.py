@@ -189,7 +189,8 @@ class NodeService:
         """Bind-mount a staged volume for a pod, and return when it responds there."""
         require_fields(request, "volume_id", "target_path", "volume_capability")
         access = VolumeAccess.of(request.volume_capability)
-        name, staging = VolumeId.parse(request.volume_id).name, request.staging_target_path
+        name = VolumeId.parse(request.volume_id).name
+        staging = request.staging_target_path
         if not staging:
             raise Refused("FAILED_PRECONDITION", "staging_target_path is missing: stage it first")
         async with self._locks.hold(f"mount of {name}"):

@@ -72,7 +72,8 @@ class VolumeAccess:
         except InvalidArgument as e:
             raise invalid(f"mount_flags: {e}") from None
         if read_only or "--read-only" in arguments:  # a read-only mount is never exclusive
-            exclusive, options = False, [one for one in options if one != "exclusive"]
+            exclusive = False
+            options = [one for one in options if one != "exclusive"]
         return cls(
             exclusive,
             read_only,
@@ -205,7 +206,8 @@ PAGE_PREFIX = "after:"  # distinguishes the driver's page tokens from arbitrary 
 
 def page(items: list[tuple[str, Any]], request: Any) -> tuple[list[Any], str]:
     """Return the requested page of a sorted list of (key, value), and the next token."""
-    token, most = request.starting_token, request.max_entries
+    token = request.starting_token
+    most = request.max_entries
     if most < 0:
         raise invalid("max_entries is negative")
     if token and not token.startswith(PAGE_PREFIX):

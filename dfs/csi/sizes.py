@@ -34,7 +34,8 @@ async def record_size(volumes: Registry, info: VolumeInfo) -> VolumeInfo:
     since = max([volumes.cluster.clock.time_ns(), *taken])
 
     def change(params: dict[str, Any]) -> dict[str, Any]:
-        record, size = params.get(RECORD, {}), stored_limit(params.get("quota_bytes"))
+        record = params.get(RECORD, {})
+        size = stored_limit(params.get("quota_bytes"))
         sizes = record.get(SIZES, ())
         if size == (sizes[-1][1] if sizes else 0):
             return params

@@ -86,7 +86,8 @@ class CsiVolumeSpec:
         if request.HasField("volume_content_source"):
             content = request.volume_content_source
             source = f"{content.WhichOneof('type')} {_source_of(content)}"
-        links, claimed = RequestedLinks.of(request.parameters), claim(request.parameters)
+        links = RequestedLinks.of(request.parameters)
+        claimed = claim(request.parameters)
         if links.site:
             check_site_access(request.volume_capabilities)
         if links.join and source:
@@ -113,7 +114,8 @@ class CsiVolumeSpec:
 
     def check(self, there: VolumeInfo) -> None:
         """Raise `AlreadyExists` unless the existing volume matches this request."""
-        record, params = there.params.get(RECORD, {}), there.params
+        record = there.params.get(RECORD, {})
+        params = there.params
         why = ""
         if record.get("name") != self.given:
             why = "it was not created for this request"
@@ -283,7 +285,8 @@ class VolumeController:
             await linker.check(there)
             if wanted.links.join:
                 await linker.join()
-                size, files = wanted.room.size or None, wanted.params.get("quota_inodes")
+                size = wanted.room.size or None
+                files = wanted.params.get("quota_inodes")
                 await change_limits(volumes, wanted.name, size, files)
                 there = await volumes.update_params(wanted.name, wanted.registered())
             else:

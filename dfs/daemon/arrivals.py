@@ -38,7 +38,8 @@ class ArrivalLog:
             self._last[name] = number
             self._cycles.setdefault(number, []).append(name)
             if len(self._last) > MAX_ARRIVALS:
-                self._run, self._since = self._run + 1, number
+                self._run = self._run + 1
+                self._since = number
                 self._last.clear()
                 self._cycles.clear()
 
@@ -53,7 +54,8 @@ class ArrivalLog:
         """
         run, last, number, at = _parse(cursor) if cursor else (None, b"", 0, 0)
         if run != self._run:
-            last, number = b"", self._known()
+            last = b""
+            number = self._known()
             at = len(self._cycles.get(number, ()))
         if last is not None:
             names = self._stored(last, limit)

@@ -54,7 +54,9 @@ class GcCycleKeeper:
         try:
             version, number, announced = unpack(data)
         except (DfsError, TypeError, ValueError) as e:
-            version, number, announced = e, None, None
+            version = e
+            number = None
+            announced = None
         if version != VERSION or not isinstance(number, int) or not isinstance(announced, int):
             raise Corrupt(
                 f"{self._disk.path(FILE)} does not contain a valid GC cycle number ({version}):"
@@ -113,7 +115,8 @@ class GcCycleKeeper:
     async def _save(self, number: int, announced: int) -> None:
         data = pack((VERSION, number, announced))
         await self._disk.run(self._disk.write_atomic, FILE, data)
-        self.now, self._announced = number, announced
+        self.now = number
+        self._announced = announced
 
     def handlers(self) -> dict[str, Handler]:
         """The handler for `gc.round`, with which the collector announces a cycle."""

@@ -154,7 +154,8 @@ class _Child:
         )
         self.idle_since = 0.0
         self._share = CpuShare(self._process.pid)
-        stdin, stdout = self._process.stdin, self._process.stdout
+        stdin = self._process.stdin
+        stdout = self._process.stdout
         if stdin is None or stdout is None:
             raise ValueError("a child has both pipes")
         self._stdin = trio.lowlevel.FdStream(os.dup(stdin.fileno()))

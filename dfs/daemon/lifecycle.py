@@ -201,7 +201,8 @@ class _Daemon:
 
     async def run(self, disk: ReservingDisk, cluster: ClusterMap) -> None:
         await current_poller().enable()
-        clock, random = SystemClock(), SystemRandom()
+        clock = SystemClock()
+        random = SystemRandom()
         make_endpoint: Callable[..., RpcEndpoint] = partial(
             RpcEndpoint,
             cluster_id=cluster.cluster_id,
@@ -264,7 +265,8 @@ class _Daemon:
 
     async def _watch_files(self, data: Path) -> None:
         """Raise `RestartRequired` when the credential changes or a recovery is ordered."""
-        credential, lenient = data / CREDENTIAL_FILE, data / LENIENT
+        credential = data / CREDENTIAL_FILE
+        lenient = data / LENIENT
         recovered_map = data / RECOVERED_MAP
         before = _signature(credential, lenient)
         while True:

@@ -185,7 +185,9 @@ def render(families: Mapping[str, MetricFamily]) -> tuple[bytes, str]:
 
 def metrics_handler(fill: Callable[[MetricsPage], None], clock: Clock) -> Handler:
     """Return the handler of `node.metrics`. `fill` adds the current metrics to a page."""
-    run, started, cpu_before = os.urandom(8), clock.monotonic(), time.process_time()
+    run = os.urandom(8)
+    started = clock.monotonic()
+    cpu_before = time.process_time()
 
     def handle(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         page = MetricsPage()

@@ -43,7 +43,9 @@ class Trends:
         self._syncs: deque[tuple[int, float]] = deque(maxlen=int(LATENCY_WINDOW / INTERVAL) + 1)
         self._free: deque[tuple[float, int]] = deque(maxlen=int(GROWTH_WINDOW / GROWTH_STEP) + 1)
         self._backlogs: dict[str, Backlog] = {}
-        self._epoch, self._epoch_at, self._now = 0, 0.0, -inf
+        self._epoch = 0
+        self._epoch_at = 0.0
+        self._now = -inf
         self._awake_since = 0.0
 
     def awake(self, now: float) -> float:
@@ -61,7 +63,8 @@ class Trends:
         self._awake_since = now - self.awake(now)
         self._now = now
         if epoch != self._epoch:
-            self._epoch, self._epoch_at = epoch, now
+            self._epoch = epoch
+            self._epoch_at = now
         for name, left in backlogs.items():
             if not left:
                 self._backlogs.pop(name, None)
@@ -74,7 +77,8 @@ class Trends:
         """The fields of `node.status`; empty before the first sample."""
         if not self._syncs:
             return {}
-        first, last = self._syncs[0], self._syncs[-1]
+        first = self._syncs[0]
+        last = self._syncs[-1]
         return {
             "recent_syncs": (last[0] - first[0], last[1] - first[1]),
             "disk_growth": self._growth(),
@@ -88,7 +92,8 @@ class Trends:
         Windows of several lengths are tried, so that recent fast growth is not diluted by a quiet
         past. A window's rate is that of its slowest third, so that one large copy is no trend.
         """
-        samples, found = list(self._free), [(0.0, 0.0)]
+        samples = list(self._free)
+        found = [(0.0, 0.0)]
         while len(samples) > 3 and (span := samples[-1][0] - samples[0][0]) >= MIN_GROWTH_WINDOW:
             points = [samples[(len(samples) - 1) * third // 3] for third in range(4)]
             rate = min((a[1] - b[1]) / (b[0] - a[0]) for a, b in pairwise(points))

@@ -233,7 +233,8 @@ class ObservedLoop:
         found = self._look()
         now = self._clock.monotonic()
         meter = self._meter
-        items, size = found.get("items", 0), found.get("bytes", 0)
+        items = found.get("items", 0)
+        size = found.get("bytes", 0)
         old_items, old_size = self._seen or (items, size)  # the first look only begins the window
         self._seen = (items, size)
         meter.add(now, max(0, items - old_items), max(0, size - old_size))

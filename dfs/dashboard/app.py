@@ -129,7 +129,8 @@ class DashboardApp:
 
     def _refusal(self, request: Request, route: DashboardRoute) -> Response | None:
         """The response to a request that another site has caused, or that lacks the token."""
-        settings, headers = self._settings, request.headers
+        settings = self._settings
+        headers = request.headers
         if route.access is _TOKEN:  # any host name will do: Prometheus scrapes pods by address
             scheme, _, token = headers.get("authorization", "").partition(" ")
             equal = hmac.compare_digest(token.encode(), settings.metrics_token.encode())

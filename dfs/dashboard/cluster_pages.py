@@ -50,7 +50,8 @@ async def overview(visit: PageVisit) -> Response:
     """The verdict, the checks, capacity and load. A restricted user starts at the volumes."""
     if not visit.user().is_operator:
         return RedirectResponse("/volumes", 303)
-    feed, span = visit.feed, visit.choice("span", charts.SPANS)
+    feed = visit.feed
+    span = visit.choice("span", charts.SPANS)
     members = feed.report.status["nodes"]
     disks = [m["roles"]["chunkserver"]["up"] for m in members if "chunkserver" in m["roles"]]
     up = [_is_up(group) for group in by_owner(members).values()]
@@ -94,7 +95,9 @@ async def events(visit: PageVisit) -> Response:
 
 async def mute(visit: PageVisit) -> Response:
     """Mute a check for the whole cluster."""
-    user, code, length = visit.user(), _code(visit), (await visit.form()).get("for", "")
+    user = visit.user()
+    code = _code(visit)
+    length = (await visit.form()).get("for", "")
     if length not in MUTE_DURATIONS:
         raise InvalidArgument(f"the duration must be one of {', '.join(MUTE_DURATIONS)}")
     await mutes.mute(visit.cluster, code, durations.parse(length).total())
@@ -105,7 +108,8 @@ async def mute(visit: PageVisit) -> Response:
 
 async def unmute(visit: PageVisit) -> Response:
     """Let a check count towards the verdict again."""
-    user, code = visit.user(), _code(visit)
+    user = visit.user()
+    code = _code(visit)
     await mutes.unmute(visit.cluster, code)
     visit.record(user, "unmuted %s", code)
     await visit.feed.refresh()

@@ -102,8 +102,10 @@ async def restore(visit: PageVisit) -> Response:
 
 
 async def _locate(visit: PageVisit, *, history: bool = False) -> tuple[BrowsedVolume, bytes]:
-    name, path = visit.request.path_params["volume"], decode_path(visit.text("path"))
-    user, at = visit.user(), visit.text("at")
+    name = visit.request.path_params["volume"]
+    path = decode_path(visit.text("path"))
+    user = visit.user()
+    at = visit.text("at")
     return await BrowsedVolume.find(visit.cluster, user, name, at, history=history), path
 
 

@@ -123,7 +123,8 @@ class BrowsedVolume:
     @contextlib.asynccontextmanager
     async def open(self) -> AsyncIterator[FileSystem]:
         """Open the volume read-only and without a key, which names and attributes do not need."""
-        cluster, info = self.cluster, self.info
+        cluster = self.cluster
+        info = self.info
         name = make_session_name(self._label, cluster.clock.time_ns())
         async with contextlib.AsyncExitStack() as stack:
             if self.state is None:
@@ -188,7 +189,8 @@ class BrowsedVolume:
         Returns the totals, and whether the volume's replication factor has changed since.
         """
         self.require_restore_right()
-        done, name = RestoreProgress(), self.info.name
+        done = RestoreProgress()
+        name = self.info.name
 
         def unreadable(below: bytes, error: FsError) -> None:
             raise FsError(
@@ -234,7 +236,8 @@ async def read_part(fs: FileSystem, ino: int, cookie: int, search: str) -> Direc
     memory, a huge directory is divided into parts that are sorted separately.
     """
     found: list[tuple[bool, str, bytes]] = []
-    search, seen = search.casefold(), 0
+    search = search.casefold()
+    seen = 0
 
     def next_batch(txn: Txn) -> list[listing.Name]:
         return [*listing.names(txn, ino, cookie, BATCH, ())]

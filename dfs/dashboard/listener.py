@@ -32,7 +32,8 @@ async def serve(
     app: ASGIApp, listeners: list[trio.SocketListener], tls: ssl.SSLContext | None
 ) -> None:
     """Serve an ASGI application until cancelled."""
-    config, context = Config(), WorkerContext(None)
+    config = Config()
+    context = WorkerContext(None)
     config.errorlog = log
     config.include_server_header = False
 
@@ -57,7 +58,8 @@ async def _with_whole_body(
     app: ASGIApp, connection: trio.CancelScope, scope: Scope, receive: Receive, send: Send
 ) -> None:
     """Read an HTTP request completely and pass it to `app`, or close the connection."""
-    body, more = b"", True
+    body = b""
+    more = True
     with trio.move_on_after(BODY_TIMEOUT):
         while more and len(body) <= MAX_BODY:
             message = await receive()

@@ -40,7 +40,8 @@ async def log_out(visit: PageVisit) -> Response:
 
 
 def _replace_cookie(visit: PageVisit, next_page: str, cookie: str, seconds: int) -> Response:
-    name, secure = visit.cookie_name, visit.settings.secure
+    name = visit.cookie_name
+    secure = visit.settings.secure
     visit.logins.log_out(visit.request.cookies.get(name, ""))
     response = RedirectResponse(next_page, 303)
     response.set_cookie(name, cookie, seconds, secure=secure, httponly=True, samesite="strict")

@@ -40,7 +40,8 @@ _ORDERS: dict[str, Callable[[VolumeSummary], Any]] = {
 
 def _visible(visit: PageVisit) -> list[VolumeSummary]:
     """The user's volumes, without the details that only operators can get from the cluster."""
-    user, volumes = visit.user(), visit.feed.report.volumes
+    user = visit.user()
+    volumes = visit.feed.report.volumes
     if user.is_operator:
         return volumes
     granted = (volume for volume in volumes if user.may_read(bytes.fromhex(volume.id)))

@@ -79,7 +79,9 @@ def check_room(members: ClusterMap, answers: Answers, size: BenchSize) -> None:
     for (number, role), status in sorted(answers.items()):
         if isinstance(status, DfsError) or "disk_total" not in status:
             continue  # a daemon that is down or starting receives no data
-        node, total, free = members.node(number), status["disk_total"], status["disk_free"]
+        node = members.node(number)
+        total = status["disk_total"]
+        free = status["disk_free"]
         table = members.tables[ROLES.index(role)]
         if not (share := sum(number in row for row in table) / len(table)):
             continue

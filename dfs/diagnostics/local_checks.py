@@ -86,7 +86,8 @@ def check_config(path: Path | None, problems: list[str]) -> LocalCheck:
 
 def check_permissions(secret_files: Iterable[Path]) -> LocalCheck:
     """Check that credentials and key files exist, and are closed to other users."""
-    problems, seen = [], 0
+    problems = []
+    seen = 0
     for path in dict.fromkeys(secret_files):
         try:
             mode = path.stat().st_mode

@@ -148,8 +148,10 @@ class RealFile:
         A cached write is not enough: ext4 considers the blocks of a failed write to be written, and
         shows zeros there after a restart.
         """
-        size, end = self.size(), offset + len(data)
-        first, last = offset // PAGE * PAGE, -(-end // PAGE) * PAGE
+        size = self.size()
+        end = offset + len(data)
+        first = offset // PAGE * PAGE
+        last = -(-end // PAGE) * PAGE
         pages = allocate_aligned(last - first)
         whole = self.pread(offset - first, first), data, self.pread(last - end, end)
         filled = 0
@@ -358,7 +360,8 @@ class RealDisk:
         """See `Disk.mkdir`; durable on return."""
         at = ""
         for part in name.split("/"):
-            parent, at = at, f"{at}/{part}" if at else part
+            parent = at
+            at = f"{at}/{part}" if at else part
             try:
                 os.mkdir(self.path(at), 0o700)
             except FileExistsError:

@@ -425,7 +425,8 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
     ) -> None:
         """Download files, trees or the matches of a pattern."""
         if isinstance(lpath, os.PathLike):  # fsspec would take it for a list
-            rpath, lpath = stringify_path(rpath), os.fspath(lpath)
+            rpath = stringify_path(rpath)
+            lpath = os.fspath(lpath)
         options["entered"] = self._operands(rpath, lpath) if recursive else None
         options["gates"] = self._gates_for(rpath)
         if self._only_looks_like_pattern(rpath) and not isinstance(lpath, list):
@@ -473,7 +474,8 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         **_: Any,
     ) -> None:
         """Copy a file with its attributes. Within a volume, no data is transferred."""
-        gates, target = gates or TreeGates(), self._strip_protocol(path2)
+        gates = gates or TreeGates()
+        target = self._strip_protocol(path2)
         original = self.info(path1)
         follow = not _stays_link(original, entered)
         is_dir = follow and original["type"] == "directory"
@@ -539,9 +541,11 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         **options: Any,
     ) -> None:
         """Download a file. A new one is readable by no more users than the original."""
-        entered, gates = options.pop("entered", None), options.pop("gates", None) or TreeGates()
+        entered = options.pop("entered", None)
+        gates = options.pop("gates", None) or TreeGates()
         if outfile is None and not isfilelike(lpath):
-            original, local = self.info(rpath), Path(lpath)
+            original = self.info(rpath)
+            local = Path(lpath)
             local.parent.mkdir(parents=True, exist_ok=True)
             if _stays_link(original, entered):
                 log.warning(
@@ -557,7 +561,8 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
 
     def put_file(self, lpath: str, rpath: str, *args: Any, **options: Any) -> None:
         """Upload a file. A new one is readable by no more users than the original."""
-        gates, target = options.pop("gates", None) or TreeGates(), self._strip_protocol(rpath)
+        gates = options.pop("gates", None) or TreeGates()
+        target = self._strip_protocol(rpath)
         is_dir = Path(lpath).is_dir()
         present = self._call(permissions_of, rpath) if is_dir and self.exists(rpath) else None
         source = local_permissions(lpath)
@@ -595,7 +600,8 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
             if "w" not in mode:
                 raise ValueError(f"a transaction can only write whole files, not use mode {mode!r}")
             staged = self._temporary(path)
-        thread, (volume, inside) = pool_thread(), self._split(staged or path)
+        thread = pool_thread()
+        (volume, inside) = self._split(staged or path)
 
         async def open_file() -> tuple[VolumeLoan, File]:
             loan = await thread.value.borrow(self._choose(volume, write=mode != "rb"))

@@ -107,7 +107,8 @@ async def prepare_file(volume: Volume, path: str, final: str, content: StreamedC
 
 async def publish_file(volume: Volume, staged: str, final: str) -> None:
     """Give a staged file its name, and the permissions that the file of this name has by now."""
-    fs, last = volume.fs, await _last_name(volume, final)
+    fs = volume.fs
+    last = await _last_name(volume, final)
     file, replaced = await volume.stat(staged, follow=False), await fs.find(*last)
     if file.is_file and replaced is not None and replaced.is_file:
         content = StreamedContent(original=await permissions_of(volume, staged))
@@ -117,7 +118,8 @@ async def publish_file(volume: Volume, staged: str, final: str) -> None:
 
 async def _last_name(volume: Volume, path: str) -> tuple[int, bytes]:
     """Return the directory and the name to which a path leads, also through a dangling link."""
-    fs, place = volume.fs, os.fsencode(path)
+    fs = volume.fs
+    place = os.fsencode(path)
     for _ in range(MAX_LINKS + 1):
         parent, name = await resolve_parent(fs, place)
         link = await fs.find(parent, name)

@@ -51,7 +51,8 @@ class VolumeLoan:
 
     def __init__(self, volume: Volume, entry: Callable[[], None]) -> None:
         """`entry` is the pool's handle for this loan; calling it ends the loan."""
-        self.volume, self.release = volume, entry
+        self.volume = volume
+        self.release = entry
 
 
 class VolumePool(IdlePool[Volume]):

@@ -39,7 +39,8 @@ class RequestMetrics:
             page.histogram(f"{prefix}_request_seconds", text, latency, operation=operation)
         page.counter(f"{prefix}_received_bytes", "Bytes of request bodies", self._received)
         page.counter(f"{prefix}_sent_bytes", "Bytes of response bodies", self._sent)
-        active, waiting = len(self._connections.admitted), len(self._connections.waiting)
+        active = len(self._connections.admitted)
+        waiting = len(self._connections.waiting)
         page.gauge(f"{prefix}_active_requests", "Authenticated requests in progress", active)
         page.gauge(f"{prefix}_connections", "Open HTTP connections", active + waiting)
 

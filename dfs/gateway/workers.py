@@ -72,7 +72,8 @@ class WorkerGroup:
 
     def become(self, number: int, listeners: Sequence[int] = ()) -> None:
         """Take one place in the group after the forks, with the descriptors to accept from."""
-        self._number, self._inherited = number, listeners
+        self._number = number
+        self._inherited = listeners
         for other, inbox in enumerate(self._inboxes):
             if other != number:
                 inbox.close()

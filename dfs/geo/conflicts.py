@@ -78,11 +78,14 @@ async def find_conflicts(
         raise Busy(f"the geo-replication worker has not seen the latest changes ({why}): try again")
     state = SharedState(reader_of(cluster, NodeCache()).open(report.shared))
     seen = await state.vector()
-    scratch, done = Scratch(), 0
-    found, listed = ScratchSorter[FileConflict](scratch), ScratchSet[bytes](scratch)
+    scratch = Scratch()
+    done = 0
+    found = ScratchSorter[FileConflict](scratch)
+    listed = ScratchSet[bytes](scratch)
     async for location, _ in state.each_conflict():
         await trio.lowlevel.checkpoint()
-        parent, stem = location[0], stem_of(location[1])
+        parent = location[0]
+        stem = stem_of(location[1])
         if (tag := scratch.tag(parent + stem)) in listed:
             continue
         listed.add(tag)
@@ -113,7 +116,8 @@ async def resolve_conflict(
 
     Raises `Busy` if a version has changed since it was listed. No directory is ever deleted.
     """
-    shown, kept = printable(conflict.path()), conflict.versions
+    shown = printable(conflict.path())
+    kept = conflict.versions
     if keep != BOTH:
         candidates = [version for version in kept if keep in (NEWEST, version.site)]
         if not candidates:
@@ -131,7 +135,8 @@ async def resolve_conflict(
 def _resolve(
     conflict: FileConflict, kept: list[ConflictVersion], now: int, txn: Txn
 ) -> list[ConflictVersion]:
-    names, parent = Namespace(txn.view.salt), ROOT_INO
+    names = Namespace(txn.view.salt)
+    parent = ROOT_INO
     changed = Busy(f"{printable(conflict.path())} has changed meanwhile: list the conflicts again")
     for part in conflict.directory:
         if (entry := names.find(txn, parent, part)) is None:

@@ -29,7 +29,8 @@ def require_site(info: VolumeInfo) -> VolumeLinks:
 async def current_report(volumes: Registry, volume: str) -> GeoReport:
     """The worker's report for the volume's current settings."""
     info = await volumes.find(volume)
-    links, reports = require_links(info), ReportReader(volumes.cluster, info.volume_id)
+    links = require_links(info)
+    reports = ReportReader(volumes.cluster, info.volume_id)
     await reports.wait_for(lambda r: r.revision >= links.revision, volumes.session.deadline)
     return await reports.wait_for(
         lambda r: r.paused or r.own.links.keys() <= {*r.progress, *r.errors}, FIRST_CONTACT
@@ -43,11 +44,9 @@ async def set_paused(volumes: Registry, volume: str, *, paused: bool) -> None:
 
 async def set_policy(volumes: Registry, volume: str, texts: Iterable[str]) -> VolumeLinks:
     """Replace the conflict policy by rules of the form PATTERN=ACTION. All sites adopt it."""
-    rules, info, now = (
-        parse_rules(texts),
-        await volumes.find(volume),
-        volumes.cluster.clock.time_ns(),
-    )
+    rules = parse_rules(texts)
+    info = await volumes.find(volume)
+    now = volumes.cluster.clock.time_ns()
     require_site(info)
     if SEALED_KEY in info.params and any(action == UNION for _, action in rules):
         raise InvalidArgument(

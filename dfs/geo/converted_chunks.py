@@ -35,7 +35,8 @@ async def read_converted(
 
 
 def _chunk_at(txn: Txn, path: list[bytes], offset: int) -> bytes:
-    ino, namespace = ROOT_INO, Namespace(txn.view.salt)
+    ino = ROOT_INO
+    namespace = Namespace(txn.view.salt)
     for name in path:
         if (entry := namespace.find(txn, ino, name)) is None:
             return b""

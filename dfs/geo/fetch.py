@@ -102,8 +102,10 @@ class TreeFetcher:
 
     async def _batch(self, peer: PeerStorage, root: bytes, wanted: ItemFilter | None) -> bytes:
         """Copy the next differences. Returns the last key, or b"" at the end of the tree."""
-        store, have = self._store, self._store.root(self.name)
-        copy, last = store.open(have), b""
+        store = self._store
+        have = self._store.root(self.name)
+        copy = store.open(have)
+        last = b""
         needed: dict[bytes, int] = {}  # chunk ID -> length
         keys: dict[bytes, bytes] = {}  # chunk ID -> the key of an extent
         count = size = chunk_bytes = 0
@@ -113,7 +115,8 @@ class TreeFetcher:
             if value is not None and wanted is not None and not await wanted(copy, key):
                 continue
             await copy.put(key, value)
-            count, size = count + 1, size + len(key) + len(value or b"")
+            count = count + 1
+            size = size + len(key) + len(value or b"")
             if value is not None and key[8] == items.EXTENT:
                 if chunk := chunk_of(value):
                     await admit_class(store.volumes.cluster, redundancy_of(chunk[0]))

@@ -40,7 +40,8 @@ class LineWindow:
         self.size = MIN_REQUEST
         # A transfer holds `turn` while it sends its requests, so that an interruption leaves few
         # chunks incomplete. `entrance` keeps new transfers from queueing before the begun ones.
-        self.turn, self.entrance = trio.Lock(), trio.Lock()
+        self.turn = trio.Lock()
+        self.entrance = trio.Lock()
         self._in_flight = 0
         self._fastest = inf
         self._freed = trio.lowlevel.ParkingLot()
@@ -120,7 +121,8 @@ class PeerLine:
 
     async def _call(self, address: str, method: str, args: tuple[Any, ...]) -> tuple[Any, Buffer]:
         if address not in self._silent:
-            sent, epoch = trio.current_time(), self.peer.get_map().epoch
+            sent = trio.current_time()
+            epoch = self.peer.get_map().epoch
             with trio.move_on_at(sent + STALL_TIMEOUT) as scope:
                 self._running[scope] = address
                 try:
@@ -145,7 +147,8 @@ class PeerLine:
 
     def _note_progress(self, answered: trio.CancelScope) -> None:
         """Give more time to the requests that may have been waiting behind this reply."""
-        deadline, is_later = trio.current_time() + STALL_TIMEOUT, False
+        deadline = trio.current_time() + STALL_TIMEOUT
+        is_later = False
         for scope, address in self._running.items():
             is_later |= scope is answered
             if is_later or address == self._running[answered]:

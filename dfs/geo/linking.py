@@ -90,14 +90,17 @@ async def become_site(volumes: Registry, info: VolumeInfo, name: str) -> VolumeL
 
 async def link_sites(here: LinkEnd, there: LinkEnd, issue: IssueCredential) -> str:
     """Link two sites of one volume, or renew their link. Returns the other site's name."""
-    ours, theirs = await here.volumes.find(here.volume), await there.volumes.find(there.volume)
-    our_links, their_links = require_site(ours), VolumeLinks.of(theirs.volume_id, theirs.params)
+    ours = await here.volumes.find(here.volume)
+    theirs = await there.volumes.find(there.volume)
+    our_links = require_site(ours)
+    their_links = VolumeLinks.of(theirs.volume_id, theirs.params)
     if their_links is None or their_links.group != our_links.group:
         raise InvalidArgument(
             f"volume {there.volume} of the other cluster is not a site of volume {here.volume}:"
             " create a site with `dfs site add`"
         )
-    here, there = here._replace(site=our_links.site), there._replace(site=their_links.site)
+    here = here._replace(site=our_links.site)
+    there = there._replace(site=their_links.site)
     await _check_ends(here, there)
     await _connect((here, ours), (there, theirs), SITE, our_links.group, issue)
     return there.site
@@ -172,7 +175,8 @@ async def _create_copy(volumes: Registry, info: VolumeInfo, there: LinkEnd) -> V
     state = FixedSession(volumes.cluster, info.volume_id, info.params, now.root, now.seq)
     params = {"salt": info.params["salt"], "acls": False, **sent_params(info.params)}
     params |= {FOREIGN: True, COPY_OF: info.volume_id.hex()}
-    settings, cluster = await read_settings(state), there.volumes.cluster
+    settings = await read_settings(state)
+    cluster = there.volumes.cluster
     await admit_class(cluster, settings.copies)
     if (scheme := scheme_in(settings.copies)) and refusal(
         cluster.get_map().stripe_servers(scheme), scheme
@@ -238,7 +242,8 @@ async def _taken_from_worker(volumes: Registry, info: VolumeInfo) -> AsyncIterat
 
     The checkpoint also lets the leader see which inode numbers the source has used.
     """
-    name, deadline = "dfs mirror", volumes.session.deadline
+    name = "dfs mirror"
+    deadline = volumes.session.deadline
     async with open_session(
         volumes.cluster, info.volume_id, mode="rwx", name=name, deadline=deadline, force=True
     ):
@@ -276,7 +281,8 @@ async def demote(volumes: Registry, volume: str, source: str = "") -> str:
             f" with `dfs site remove {volume} {links.site}`"
         )
     source = choose_peer(volume, source, links.named(SOURCE) or links.named(MIRROR), MIRROR)
-    name, deadline = "dfs mirror", volumes.session.deadline
+    name = "dfs mirror"
+    deadline = volumes.session.deadline
     async with open_session(
         volumes.cluster,
         info.volume_id,

@@ -115,7 +115,8 @@ class MirrorRole(VolumeRole):
 
     async def _switch(self) -> None:
         """Give the volume the state `MIRRORED`, also after a crash or a stray local change."""
-        store, target = self._store, self._store.root(MIRRORED)
+        store = self._store
+        target = self._store.root(MIRRORED)
         if target not in (EMPTY, current := await self._mark()):
             if current != store.root(REPLACED) and await has_files(store.open(current)):
                 await self._save_local_state()
@@ -133,7 +134,8 @@ class MirrorRole(VolumeRole):
         await store.commit({}, {REPLACED: EMPTY})
 
     async def _save_local_state(self) -> None:
-        store, now = self._store, self._clock.time_ns()
+        store = self._store
+        now = self._clock.time_ns()
         find_name = partial(free_name, volume_id=store.info.volume_id, now=now, prefix=SAVED)
         saved = store.rows[MARKED]._replace(
             name=await store.volumes.read(find_name), made_by=(SESSION_NAME,)
@@ -143,7 +145,8 @@ class MirrorRole(VolumeRole):
 
     async def _effects(self, old: bytes, new: bytes) -> list[Effect]:
         """The difference of two trees; empty if one commit cannot hold it."""
-        effects, size = [], 0
+        effects = []
+        size = 0
         async for key, _, value in self._store.differences(old, new):
             effects.append(effect(key, value))
             size += commitsize.size_of(effects[-1:])

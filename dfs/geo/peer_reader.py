@@ -90,7 +90,8 @@ class _PiecewiseReader(ChunkReader):
 
     async def _read_from(self, node: int, chunk_id: bytes, first: int) -> bytes:
         """All pieces come from one server, because replicas may be compressed differently."""
-        line, address = self._line, self._get_map().address(CHUNK, node)
+        line = self._line
+        address = self._get_map().address(CHUNK, node)
         pieces: dict[int, Buffer] = {}  # by first block; each begins with the header
         next_block = first
 
@@ -133,7 +134,8 @@ class _NodeSearch:
                 self._failures = {name: {} for name in missing}
 
     def _next_server(self, name: bytes) -> int:
-        cluster, failures = self._line.peer.get_map(), self._failures[name]
+        cluster = self._line.peer.get_map()
+        failures = self._failures[name]
         for server in cluster.preference(METADATA, partition_of(name)):
             if server not in failures:
                 return server

@@ -58,8 +58,10 @@ def unite_lines(older: bytes, newer: bytes) -> bytes:
     If one text has all lines of the other, it is the result. Sites therefore stop making new
     versions once they have the same lines, in whatever order.
     """
-    first, second = _lines(older, newer), _lines(newer, older)
-    unmatched, added = Counter(first), []
+    first = _lines(older, newer)
+    second = _lines(newer, older)
+    unmatched = Counter(first)
+    added = []
     for line in second:
         if unmatched[line]:
             unmatched[line] -= 1

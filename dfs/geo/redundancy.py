@@ -45,7 +45,8 @@ class SiteChunks:
 
     async def choose(self, extent: Extent, held: Iterable[bytes], setting: Redundancy) -> bytes:
         """See `ArrivingChunks.choose`."""
-        chunk_id, wanted = extent.chunk_id, redundancy_for(setting, extent.chunk_length)
+        chunk_id = extent.chunk_id
+        wanted = redundancy_for(setting, extent.chunk_length)
         arriving = redundancy_of(chunk_id)
         if arriving == wanted or chunk_id == LOST_CHUNK:
             return chunk_id

@@ -93,7 +93,9 @@ class VolumeReplicator:
                 await self._cycle(role)
 
     def _role(self, nursery: trio.Nursery) -> VolumeRole:
-        store, report, actor = self._store, self._report, self._actor
+        store = self._store
+        report = self._report
+        actor = self._actor
         if source := self._links.source:
             return MirrorRole(store, report, actor.id, source, nursery)
         if self._links.group:
@@ -104,8 +106,11 @@ class VolumeReplicator:
         self._why_full = full
 
     async def _cycle(self, role: VolumeRole) -> None:
-        offers, self._offers, self._wake = self._offers, [], trio.Event()
-        began, self._applying = self._cluster.clock.elapsed_ns(), True
+        offers = self._offers
+        self._offers = []
+        self._wake = trio.Event()
+        began = self._cluster.clock.elapsed_ns()
+        self._applying = True
         await role.cycle(offers)
         self._applying = bool(role.problems)
         self._report.own.has[self._report.site] = began
@@ -160,7 +165,8 @@ class VolumeReplicator:
         )
 
     async def _poll(self, role: VolumeRole, name: str, peer: Cluster, fetcher: TreeFetcher) -> None:
-        store, (its_role, volume) = self._store, self._links.peers[name]
+        store = self._store
+        (its_role, volume) = self._links.peers[name]
         reports = ReportReader(peer, bytes.fromhex(volume))
         window = self._windows[peer.get_map().cluster_id]
         line = PeerLine(peer, window, partial(self._count, name))
@@ -214,8 +220,10 @@ class VolumeReplicator:
 
     def _check(self, name: str, offer: GeoReport) -> None:
         """Raise an error unless both ends agree about the link."""
-        links, volume = self._links, self._store.info.name
-        its_role, our_role = links.peers[name][0], offer.own.links.get(links.site)
+        links = self._links
+        volume = self._store.info.name
+        its_role = links.peers[name][0]
+        our_role = offer.own.links.get(links.site)
         if its_role == our_role == MIRROR:
             raise InvalidArgument(
                 "both sides are writable since a failover, so nothing is copied: run `dfs mirror"

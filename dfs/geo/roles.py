@@ -57,7 +57,8 @@ class VolumeRole:
         await self._mark()
 
     async def _checkpoint(self) -> ForcedCheckpoint:
-        cluster, volume = self._store.volumes.cluster, self._store.info.volume_id
+        cluster = self._store.volumes.cluster
+        volume = self._store.info.volume_id
         return await force_checkpoint(
             cluster, volume, JOURNALED, deadline=CHECKPOINT_TIMEOUT, patience=REPLY_TIMEOUT
         )
@@ -67,8 +68,10 @@ class VolumeRole:
         store = self._store
 
         async def find() -> list[State]:
-            found, old = await self._checkpoint(), store.rows.get(MARKED)
-            era, rows = era_of(store.volumes.cluster.get_map().epoch), []
+            found = await self._checkpoint()
+            old = store.rows.get(MARKED)
+            era = era_of(store.volumes.cluster.get_map().epoch)
+            rows = []
             old_era, history = json.loads(old.made_by[0]) if old else (era, [])
             lineage = dict(history)
             if found.root == store.root(MARKED):

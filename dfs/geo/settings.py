@@ -43,7 +43,8 @@ async def change_links(
     A volume without links starts under `first_name`. With `resync`, a mirror forgets which state of
     its source it has. The settings are removed when the volume has neither peers nor a group.
     """
-    volume, now = info.volume_id, volumes.cluster.clock.time_ns()
+    volume = info.volume_id
+    now = volumes.cluster.clock.time_ns()
 
     def op(txn: Txn) -> VolumeLinks:
         check_there(txn, info)

@@ -67,7 +67,8 @@ class SiteRole(VolumeRole):
         await self._volume.chunks.fetch_lost(peer.chunks.read_encoded)
         if offer.shared in (EMPTY, self._store.root(SHARED), self._merged.get(offer.site)):
             return False
-        ours, theirs = self._vector, await SharedState(peer.trees.open(offer.shared)).vector()
+        ours = self._vector
+        theirs = await SharedState(peer.trees.open(offer.shared)).vector()
         # Equal vectors do not prove equal states, because a merge drops things without a new dot.
         if ours != theirs and ours.includes(theirs):
             return False
@@ -78,7 +79,8 @@ class SiteRole(VolumeRole):
 
     async def cycle(self, offers: Sequence[FetchedOffer]) -> None:
         """See `VolumeRole.cycle`."""
-        replica, report = self._replica, self._report
+        replica = self._replica
+        report = self._report
         await self._capture()
         for offer in offers:
             await replica.merge(offer.tree, await self._time.now())
@@ -101,7 +103,8 @@ class SiteRole(VolumeRole):
             await self._report_state()
 
     async def _report_state(self) -> None:
-        report, state = self._report, self._replica.state
+        report = self._report
+        state = self._replica.state
         self._vector, report.conflicts = await state.vector(), await state.tree.count(CONFLICT_KEYS)
         report.shared, report.newest = self._store.root(SHARED), self._vector.by_site()
         report.actors = len(self._vector)
@@ -157,7 +160,8 @@ class _SessionVolume:
     async def rest(self) -> None:
         """After a turn, purge orphans like any other writer, or close the idle session."""
         self._held.clear()
-        session, orphans = self._session.current, self._orphans
+        session = self._session.current
+        orphans = self._orphans
         if session is None or orphans is None:
             return
         if trio.current_time() > self._used_at + LINGER:

@@ -175,7 +175,8 @@ class ClusterTrees(TreeStore):
 
     async def save_found(self, find: Callable[[], Awaitable[list[State]]]) -> None:
         """Write the rows that `find` returns, within the GC cycle in which it began."""
-        volume, sent = self.info.volume_id, False
+        volume = self.info.volume_id
+        sent = False
 
         def write(txn: Txn, rows: list[State]) -> list[State]:
             nonlocal sent

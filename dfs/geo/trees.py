@@ -138,7 +138,8 @@ class TreeStore(TreeReader, ABC):
 
     async def commit(self, drafts: Mapping[str, "TreeDraft"], roots: Mapping[str, bytes]) -> None:
         """Save the drafts from `edit` and further roots, atomically."""
-        changed, nodes = dict(roots), {}
+        changed = dict(roots)
+        nodes = {}
         for name, draft in drafts.items():
             changed[name], new = await draft.build()
             changed[_draft_name(name)] = tree.EMPTY
@@ -182,7 +183,10 @@ class TreeDraft:
         if self._spill and (len(self._keys) >= SPILL_ITEMS or self._bytes >= SPILL_BYTES):
             root, nodes = await self.build()
             await self._spill(root, nodes)
-            self._root, self._edits, self._keys, self._bytes = root, {}, [], 0
+            self._root = root
+            self._edits = {}
+            self._keys = []
+            self._bytes = 0
 
     def scan(self, prefix: bytes, after: bytes = b"") -> PagedRows[Item]:
         """The items whose keys are longer than `prefix` and begin with it."""
@@ -197,7 +201,8 @@ class TreeDraft:
 
     async def _page(self, end: bytes, after: bytes) -> list[Item]:
         found: list[Item] = []
-        start, keys = after + b"\0", self._keys
+        start = after + b"\0"
+        keys = self._keys
         while len(found) < PAGE and start < end:
             stored = await self.reader.run(partial(self._stored, start, end))
             stop = stored[-1][0] + b"\0" if len(stored) == PAGE else end
@@ -213,7 +218,8 @@ class TreeDraft:
 
     async def build(self) -> tuple[bytes, Nodes]:
         """The root of the edited tree, and its nodes that are not stored yet."""
-        reader, root = self.reader, self._root
+        reader = self.reader
+        root = self._root
         built: Nodes = {}
         for first in range(0, len(self._keys), PAGE):
             edits = [(key, self._edits[key]) for key in self._keys[first : first + PAGE]]
@@ -222,7 +228,8 @@ class TreeDraft:
             built.update(new)
             if self._spill and sum(map(len, built.values())) >= BUILT_BYTES:
                 await self._spill(root, await self._used(root, built))
-                self._root, built = root, {}
+                self._root = root
+                built = {}
         return root, await self._used(root, built)
 
     async def _used(self, root: bytes, built: Nodes) -> Nodes:

@@ -64,7 +64,8 @@ class GeoWorker:
 
     async def run(self) -> None:
         """Work until no volume has links. Raises `DfsError` if the registry is unavailable."""
-        session, kv = self._volumes.session, KV(self._cluster, space=CLUSTER_SPACE)
+        session = self._volumes.session
+        kv = KV(self._cluster, space=CLUSTER_SPACE)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._publish)
             while True:
@@ -79,7 +80,8 @@ class GeoWorker:
             nursery.cancel_scope.cancel()
 
     def _update(self, volumes: list[VolumeInfo], nursery: trio.Nursery) -> None:
-        before, self._served = self._served, {}
+        before = self._served
+        self._served = {}
         for info in volumes:
             links = VolumeLinks.of(info.volume_id, info.params)
             if links is None or info.state != CREATED:
@@ -89,7 +91,8 @@ class GeoWorker:
                 del before[info.volume_id]
                 if (served.info.name, served.links) != (info.name, links):
                     served.attempt.cancel()
-                served.info, served.links = info, links
+                served.info = info
+                served.links = links
             else:
                 actor = SiteActor(self._cluster.random.randbytes(ACTOR_SIZE), links.site)
                 served = _Served(info, links, GeoReport(links.site), actor)
@@ -102,7 +105,9 @@ class GeoWorker:
     async def _serve(self, served: _Served) -> None:
         pause = RESTART
         while not served.removed:
-            info, links, began = served.info, served.links, trio.current_time()
+            info = served.info
+            links = served.links
+            began = trio.current_time()
             if served.report.revision != links.revision:
                 served.report = _first_report(links, served.report)
             chunks = self._access.chunks(self._cluster, info.params)

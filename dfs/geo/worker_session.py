@@ -52,8 +52,10 @@ class WorkerSession:
         return session
 
     async def _run(self, task_status: trio.TaskStatus[Session]) -> None:
-        self._closing, self._closed = trio.Event(), trio.Event()
-        cluster, volume = self._store.volumes.cluster, self._store.info.volume_id
+        self._closing = trio.Event()
+        self._closed = trio.Event()
+        cluster = self._store.volumes.cluster
+        volume = self._store.info.volume_id
         async with open_session(cluster, volume, mode=self._mode, name=SESSION_NAME) as session:
             task_status.started(session)
             await self._closing.wait()

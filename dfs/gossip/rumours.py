@@ -37,7 +37,8 @@ class Rumours:
 
         Updates about `avoid`, the message's recipient, are skipped.
         """
-        by_sends, where = self._by_sends, self._where
+        by_sends = self._by_sends
+        where = self._where
         if not where:
             return []
         while len(by_sends) < limit:

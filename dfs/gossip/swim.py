@@ -509,7 +509,8 @@ class Swim(Disseminator):
 
     def _finish_probe(self, now: float) -> None:
         """End the current probe, and suspect its target if no ACK arrived."""
-        probe, self._probe = self._probe, None
+        probe = self._probe
+        self._probe = None
         if probe is None or probe.acked:
             return
         self.counts["failed"] += 1
@@ -568,7 +569,8 @@ class Swim(Disseminator):
     def _sync(self, now: float) -> None:
         count = FANOUT
         if self.joined:  # the first peer to reply may be new too, and know few members
-            count, self._sync_pause = 1, min(2 * self._sync_pause, SYNC_EVERY)
+            count = 1
+            self._sync_pause = min(2 * self._sync_pause, SYNC_EVERY)
         self._sync_at = now + self._sync_pause * (0.8 + 0.4 * self._chance.random())
         for member in self.table.sample(count):
             self._send_sync(member)

@@ -57,7 +57,9 @@ class ApiServerClient:
     """A `KubernetesApi` over HTTPS that authenticates with the files of a service account."""
 
     def __init__(self, host: str, port: int, account: Path) -> None:
-        self._host, self._port, self._account = host, port, account
+        self._host = host
+        self._port = port
+        self._account = account
 
     @classmethod
     def in_pod(cls) -> "ApiServerClient":

@@ -31,7 +31,9 @@ class DisruptionBudgets:
         nodes: Sequence[KubernetesNode],
         directory_hosts: Collection[str],
     ) -> None:
-        self._api, self._namespace, self._nodes = api, namespace, nodes
+        self._api = api
+        self._namespace = namespace
+        self._nodes = nodes
         self._path = collection(namespace, "poddisruptionbudgets")
         self._budgets = {budget["metadata"]["name"]: budget for budget in api.items(self._path)}
         self._pods = [

@@ -74,7 +74,9 @@ class SetupController:
         clock: Clock | None = None,
     ) -> None:
         self._clock = clock or SystemClock()
-        self._api, self._options, self._bootstrap = api, options, bootstrap
+        self._api = api
+        self._options = options
+        self._bootstrap = bootstrap
         self._store = IdentityStore(api, options.namespace, options.existing_secret)
         self._configmaps = collection(options.namespace, "configmaps")
 
@@ -103,7 +105,8 @@ class SetupController:
 
     def reconcile(self) -> SetupProgress:
         """Take every step that is possible now. Raises `DfsError` or `WriteConflict`."""
-        api, options = self._api, self._options
+        api = self._api
+        options = self._options
         nodes = [KubernetesNode.parse(n, options.zone_label) for n in api.items("/api/v1/nodes")]
         in_use = self._publish_zones(nodes).get(IN_USE, "")
         groups = [DaemonGroup(api, options.namespace, name, nodes, PORTS) for name in PORTS]

@@ -39,7 +39,10 @@ class DaemonGroup:
     ) -> None:
         """Read the objects. All `roles` must fit on a node together. Raises `ConfigError`."""
         sets = {role: _read_stateful_set(api, namespace, role) for role in sorted({name, *roles})}
-        self._api, self._namespace, self._nodes, self.name = api, namespace, nodes, name
+        self._api = api
+        self._namespace = namespace
+        self._nodes = nodes
+        self.name = name
         self._path = f"{collection(namespace, 'statefulsets')}/{name}"
         self._set = sets[name]
         self.replicas: int = self._set["spec"]["replicas"]
@@ -73,7 +76,8 @@ class DaemonGroup:
         """
         annotations = self._set["metadata"].get("annotations", {})
         wanted = int(annotations.get(WANTED, 0))
-        taken, warnings = self._taken(), []
+        taken = self._taken()
+        warnings = []
         usable = [] if self._class in self._classes.own else self.eligible
         if now is not None and self.replicas < min(wanted, COPIES):
             # The step to three copies cannot be undone, so a brief scale-up must not cause it.

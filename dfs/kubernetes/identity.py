@@ -38,7 +38,9 @@ class IdentityStore:
     """Reads and creates the objects that hold the identity. It never changes or deletes one."""
 
     def __init__(self, api: KubernetesApi, namespace: str, existing_secret: str = "") -> None:
-        self._api, self._namespace, self._existing = api, namespace, existing_secret
+        self._api = api
+        self._namespace = namespace
+        self._existing = existing_secret
 
     def load(self) -> Files | None:
         """Return the files, or None if they are still to be created. Raises `ConfigError`."""

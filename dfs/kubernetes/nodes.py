@@ -54,7 +54,8 @@ class KubernetesNode:
     @classmethod
     def parse(cls, node: Resource, zone_label: str) -> "KubernetesNode":
         """Extract the fields from a Node object."""
-        labels, spec = node["metadata"].get("labels", {}), node.get("spec", {})
+        labels = node["metadata"].get("labels", {})
+        spec = node.get("spec", {})
         conditions = node.get("status", {}).get("conditions", ())
         ready = any(c["type"] == "Ready" and c["status"] == "True" for c in conditions)
         created = node["metadata"].get("creationTimestamp")

@@ -33,7 +33,8 @@ def workload_pods(
     """Yield the pods of all namespaces, except the `ignored` components in dfs's `namespace`."""
     claims = claim_volumes(api)
     for pod in api.items("/api/v1/pods"):
-        metadata, node = pod["metadata"], pod["spec"].get("nodeName")
+        metadata = pod["metadata"]
+        node = pod["spec"].get("nodeName")
         component = metadata["namespace"] == namespace and metadata.get("labels", {}).get(APP)
         terminating = "deletionTimestamp" in metadata
         finished = pod.get("status", {}).get("phase") in ("Succeeded", "Failed")
@@ -53,7 +54,8 @@ def claim_volumes(api: KubernetesApi) -> ClaimVolumes:
     """Return the name of the dfs volume of each claim that has one."""
     found: ClaimVolumes = {}
     for volume in api.items(VOLUMES):
-        source, claim = volume["spec"].get("csi", {}), volume["spec"].get("claimRef")
+        source = volume["spec"].get("csi", {})
+        claim = volume["spec"].get("claimRef")
         # A retained volume still names its deleted claim, whose name may be in use again.
         is_stale = volume.get("status", {}).get("phase", "Bound") != "Bound"
         if source.get("driver") == DRIVER and claim and not is_stale:

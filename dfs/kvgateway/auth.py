@@ -49,7 +49,8 @@ class KvCaller:
 
     def refuse(self, action: str, key: bytes, why: str) -> NoReturn:
         """Audit a refusal, and raise it."""
-        user, name = self.access_key.user, key.decode(errors="backslashreplace")
+        user = self.access_key.user
+        name = key.decode(errors="backslashreplace")
         if self.audit is not None:
             what = {"refused": f"kv-http.{action}", "name": name, "access_key": self.access_key.id}
             self.audit.write(f"user {user}", self.peer, what)
@@ -110,7 +111,8 @@ def refuse_cross_site(headers: Mapping[str, str]) -> None:
     if (site := headers.get("sec-fetch-site")) is not None:
         allowed = site in ("same-origin", "none")
     else:  # Browsers omit that header over plain HTTP.
-        origin, host = headers.get("origin"), headers.get("host", "")
+        origin = headers.get("origin")
+        host = headers.get("host", "")
         allowed = origin in (None, f"http://{host}", f"https://{host}")
     if not allowed:
         raise KvHttpError("cross_site_request", "A web page of another origin may not write keys.")

@@ -56,7 +56,8 @@ class KvGateway:
 
     async def handle(self, connection: KvConnection, http: h11.Request) -> None:
         """Answer one request."""
-        began, path = trio.current_time(), http.target.partition(b"?")[0]
+        began = trio.current_time()
+        path = http.target.partition(b"?")[0]
         outcome = _Outcome()
         try:
             with self._memory.account() as reserve:
@@ -77,7 +78,8 @@ class KvGateway:
         reserve: Callable[[int], None],
     ) -> KvResponse:
         try:
-            route, headers = find_route(http.method.decode(), path), header_fields(http)
+            route = find_route(http.method.decode(), path)
+            headers = header_fields(http)
             outcome.operation = route.name
             if route is DESCRIBE:
                 route.check(KvRequest.parse(http.target, headers))

@@ -108,7 +108,8 @@ class KnownAccessKeys:
         if known.reading is not None:
             await known.reading.wait()
             return
-        known.reading, known.is_used = trio.Event(), False
+        known.reading = trio.Event()
+        known.is_used = False
         try:
             await self._read_records(known)
         finally:
@@ -117,7 +118,9 @@ class KnownAccessKeys:
 
     async def _read_records(self, known: _KnownKey) -> None:
         """Read both records at once. Either can revoke the key while the other is out of reach."""
-        began, key, failures = self._clock.monotonic(), known.key, list[DfsError]()
+        began = self._clock.monotonic()
+        key = known.key
+        failures = list[DfsError]()
 
         async def read(*, of_user: bool) -> None:
             try:

@@ -79,8 +79,12 @@ class KvOperations:
 
     async def _put(self, call: KvHttpCall) -> KvResponse:
         request = call.request
-        key, context, ttl = request.key, request.context(), request.ttl()
-        version, absent, options = request.if_version(), request.if_absent(), request.options()
+        key = request.key
+        context = request.context()
+        ttl = request.ttl()
+        version = request.if_version()
+        absent = request.if_absent()
+        options = request.options()
         value = await call.read_body()
         async with self._explaining(key, keyspaces.PUT, conditional=bool(version or absent)):
             entry = await self._store.put(
@@ -96,7 +100,9 @@ class KvOperations:
 
     async def _delete(self, call: KvHttpCall) -> KvResponse:
         request = call.request
-        key, context, version = request.key, request.context(), request.if_version()
+        key = request.key
+        context = request.context()
+        version = request.if_version()
         async with self._explaining(key, keyspaces.DELETE, conditional=bool(version)):
             entry = await self._store.delete(
                 key, context=context, if_version=version, **request.options()
@@ -105,12 +111,10 @@ class KvOperations:
 
     async def _update(self, call: KvHttpCall) -> KvResponse:
         request = call.request
-        key, context, ttl, options = (
-            request.key,
-            request.context(),
-            request.ttl(),
-            request.options(),
-        )
+        key = request.key
+        context = request.context()
+        ttl = request.ttl()
+        options = request.options()
         operation, operand = parse_update(await call.read_body())
         if operation == REMOVE and ttl is not None:
             raise KvHttpError("invalid_parameter", "The operation remove takes no ttl.")
@@ -152,7 +156,9 @@ class KvOperations:
     async def _scan(self, call: KvHttpCall) -> KvResponse:
         request = call.request
         prefix, start, end, reverse = request.key_range()
-        cursor, limit, options = request.cursor(), request.limit(), request.options()
+        cursor = request.cursor()
+        limit = request.limit()
+        options = request.options()
         in_group = self._store.is_known_group(prefix)
         await self._require_strict_grant(call.caller, prefix)
         async with self._slot(self._ranges if in_group else self._scans):

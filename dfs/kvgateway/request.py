@@ -168,7 +168,8 @@ def header_fields(http: h11.Request) -> dict[str, str]:
     """The headers, by lower-case name. Repeated ones are joined, which makes them invalid."""
     headers: dict[str, str] = {}
     for raw_name, raw_value in http.headers:
-        name, value = raw_name.decode(), raw_value.decode("latin-1")
+        name = raw_name.decode()
+        value = raw_value.decode("latin-1")
         headers[name] = f"{headers[name]}, {value}" if name in headers else value
     return headers
 

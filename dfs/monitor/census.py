@@ -55,7 +55,8 @@ class VolumeCensus:
 
     def points_with(self, uses: Iterable[MissingUse]) -> list[states.State]:
         """The restore points that contain any of these missing objects."""
-        nodes, roots = (use.node for use in uses if not use.current), set[bytes]()
+        nodes = (use.node for use in uses if not use.current)
+        roots = set[bytes]()
         while self.walk and (batch := set(islice(nodes, USES))):
             roots.update(point.root for point in self.walk.containing(batch, self.points))
         return [point for point in self.points if point.root in roots]
@@ -101,7 +102,8 @@ class CensusTaker:
             return found
         for _ in range(REPEATS):
             self._registry = None
-            earlier, found = found, await self._pass(volume)
+            earlier = found
+            found = await self._pass(volume)
             if not found.missing or found.missing.has_same_nodes(earlier.missing):
                 found.missing.confirm(earlier.missing)
                 return found
@@ -167,7 +169,8 @@ class CensusTaker:
         for _ in range(REPEATS):
             if not lacks():
                 break
-            former, trees = trees, await newest()
+            former = trees
+            trees = await newest()
             await self._walk(found, walk, trees, current)
             if {tree.root for tree in former} <= {tree.root for tree in trees}:
                 break
@@ -223,7 +226,9 @@ class CensusTaker:
             for part, number in last:
                 if _copy_key(part, number) not in found.verified:
                     holders[part].discard(number)
-        working, leaving, missing = self._working[role], self._leaving[role], set()
+        working = self._working[role]
+        leaving = self._leaving[role]
+        missing = set()
         for name, ids in parts.items():
             needed = parts_needed(name) if role == CHUNK else 1
             held = [holders[part] for part in ids]
@@ -323,7 +328,8 @@ class CensusTaker:
         return holders
 
     async def _held_by(self, number: int, role: str, names: tuple[bytes, ...]) -> list[bytes]:
-        call, address = self._cluster.rpc.call, self._map.address(role, number)
+        call = self._cluster.rpc.call
+        address = self._map.address(role, number)
         failed = number not in self._working[role]
         timeout = TIMEOUT / 8 if failed else TIMEOUT  # A hung disk must not use up a poll's time.
         if role == METADATA:

@@ -61,7 +61,8 @@ class ClientMeter:
 
         `names` maps the hex IDs of volumes to their names.
         """
-        previous, self._previous = self._previous, await self._ask_all()
+        previous = self._previous
+        self._previous = await self._ask_all()
         nodes = self._cluster.get_map().nodes
         daemons = {f"{node.name}/{role}" for node in nodes for role in ROLES}
         loads: dict[str, ClientLoad] = {}
@@ -82,7 +83,8 @@ class ClientMeter:
         return sorted(loads.values(), key=_busiest_first)
 
     async def _ask_all(self) -> dict[str, tuple[float, _Totals]]:
-        found, refusals = {}, []
+        found = {}
+        refusals = []
 
         async def ask(address: str) -> None:
             try:

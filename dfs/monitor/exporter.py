@@ -101,7 +101,8 @@ def scrape_targets(
 
 
 def _reachable_ports(daemon: dict[str, Any]) -> list[str]:
-    listen, address = daemon.get("metrics"), daemon["address"]
+    listen = daemon.get("metrics")
+    address = daemon["address"]
     if not listen or (is_local(listen) and not is_local(address)):
         return []  # a loopback port of another machine would lead Prometheus to the wrong daemon
     host, _, port = listen.rpartition(":")

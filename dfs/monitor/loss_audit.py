@@ -101,7 +101,8 @@ class LossAudit:
 
     def _due(self, seen: ClusterObservation) -> list[str]:
         """The volumes to audit: first those without a valid result, and small ones before large."""
-        basis, now = _basis(seen), self._now()
+        basis = _basis(seen)
+        now = self._now()
         rest = REST_FACTOR * sum(r.seconds for r in self._results.values() if not r.clean)
         max_age = MAX_AGE
         if _has_outage(seen):
@@ -139,12 +140,14 @@ class LossAudit:
     ) -> None:
         if not due:
             return
-        taker, basis = CensusTaker(self._cluster, seen), _basis(seen)
+        taker = CensusTaker(self._cluster, seen)
+        basis = _basis(seen)
         deadline = trio.current_effective_deadline()
 
         async def work(keys: Iterator[str]) -> None:
             for key in keys:
-                began, time = trio.current_time(), self._now()
+                began = trio.current_time()
+                time = self._now()
                 try:
                     found = await taker.take(bytes.fromhex(key))
                 except DfsError as e:
@@ -190,7 +193,8 @@ def _judge(
     result: AuditResult, found: VolumeCensus, taker: CensusTaker, previous: AuditResult
 ) -> AuditResult:
     """Tell lost objects from those that a silent daemon may have, and fill in `result`."""
-    silent, known = {role: taker.silent(role) for role in (CHUNK, METADATA)}, set(previous.lost)
+    silent = {role: taker.silent(role) for role in (CHUNK, METADATA)}
+    known = set(previous.lost)
 
     def is_lost(use: MissingUse) -> bool:
         return use.id in known or not silent[use.role]
@@ -198,7 +202,9 @@ def _judge(
     in_files: list[bytes] = []
     others: list[bytes] = []
     away: set[str] = set()  # roles
-    lost_chunks, lost_tree, files_away = 0, False, False
+    lost_chunks = 0
+    lost_tree = False
+    files_away = False
     for _, uses in groupby(found.missing, key=lambda use: use.id):
         use = max(uses)  # a current one, if there is any
         if not is_lost(use):

@@ -48,7 +48,8 @@ class _VolumeScan:
     async def run(self) -> _ScanResult:
         await self._scan.visit_chunks(self._add)
         names = await self._scan.find_names(self._lost)
-        now, complete = trio.current_time(), len(self._lost) < MAX_FILES
+        now = trio.current_time()
+        complete = len(self._lost) < MAX_FILES
         files = {names.path(ino): size for ino, size in self._lost.items() if ino in names}
         rest = max(RESCAN_FACTOR * (now - self._began), 0 if files else REST_IF_INTACT)
         return _ScanResult(self._session.view.seq, self._chunks, now + rest, files, complete)

@@ -60,7 +60,8 @@ class MissingObjects:
 
     async def retain(self, needed: Callable[[bytes], bool], *, current: bool) -> None:
         """Drop the uses, of the current state or of restore points, whose node is not needed."""
-        node, sql = b"", "SELECT min(node) FROM missing WHERE current = ? AND node > ?"
+        node = b""
+        sql = "SELECT min(node) FROM missing WHERE current = ? AND node > ?"
         while node := self._scratch.row(sql, current, node)[0]:
             await trio.lowlevel.checkpoint()
             if not needed(node):

@@ -56,8 +56,10 @@ async def mute(
     timeout: float = TIMEOUT,
 ) -> float:
     """Mute a code, or only its `subjects`, and return the Unix time at which that ends."""
-    code, kv = find_code(code).code, KV(cluster, space=CLUSTER_SPACE, timeout=timeout)
-    entry, now = await kv.get(KEY), cluster.clock.time_ns() / 1e9
+    code = find_code(code).code
+    kv = KV(cluster, space=CLUSTER_SPACE, timeout=timeout)
+    entry = await kv.get(KEY)
+    now = cluster.clock.time_ns() / 1e9
     new = {(code, subject): now + seconds for subject in subjects or (ALL,)}
     await kv.put(KEY, encode(decode(entry.values, now) | new), context=entry.context)
     return now + seconds
@@ -65,7 +67,8 @@ async def mute(
 
 async def unmute(cluster: Cluster, code: str, *, timeout: float = TIMEOUT) -> bool:
     """End all mutes of a code, and return whether there were any."""
-    code, kv = find_code(code).code, KV(cluster, space=CLUSTER_SPACE, timeout=timeout)
+    code = find_code(code).code
+    kv = KV(cluster, space=CLUSTER_SPACE, timeout=timeout)
     entry = await kv.get(KEY)
     before = decode(entry.values, cluster.clock.time_ns() / 1e9)
     after = {key: until for key, until in before.items() if key[0] != code}

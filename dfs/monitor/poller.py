@@ -64,7 +64,8 @@ class ClusterMonitor:
         Failures become checks instead of exceptions. What cannot be read keeps its last value.
         """
         seen = await self._observe()
-        now, status = seen.time, seen.status
+        now = seen.time
+        status = seen.status
         has_quorum = status["registry_available"]
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._assess, seen, FIRST_SEARCH if self._raised is None else SEARCH)
@@ -161,7 +162,8 @@ class ClusterMonitor:
 
     def _track(self, checks: list[Check], now: float) -> list[Check]:
         """Record which subjects of each check are new or gone, and fill in `since`."""
-        before, after = self._raised or {}, {}
+        before = self._raised or {}
+        after = {}
         for check in checks:
             if check.code in before:
                 since = before[check.code].since or check.since

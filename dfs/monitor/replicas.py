@@ -34,7 +34,8 @@ def best_replicas(seen: ClusterObservation) -> dict[bytes, ReplicaPosition]:
             newest[volume] = max(reported, newest.get(volume, reported))
     best: dict[bytes, ReplicaPosition] = {}
     for daemon in daemons:
-        address, current = seen.map.node(daemon.number).metadata_addr, "problems" in daemon.status
+        address = seen.map.node(daemon.number).metadata_addr
+        current = "problems" in daemon.status
         for volume, seq, _ in daemon.status.get("volumes", ()):
             leads = newest[volume][2] == daemon.number
             position = ReplicaPosition(current, leads, seq, daemon.node, address)
@@ -50,7 +51,8 @@ async def peek(
     The view can be scanned, but lacks the salt for looking up file names. Raises `DfsError`.
     """
     session = known or FixedSession(cluster, volume, {"salt": b""}, b"", 0, deadline=TIMEOUT)
-    view, wanted = session.view, replica.seq
+    view = session.view
+    wanted = replica.seq
     while view.seq < wanted:
         (newest, covered, root, entries), _ = await cluster.rpc.call(
             replica.address, "vol.peek", (volume, view.seq), timeout=TIMEOUT

@@ -35,7 +35,8 @@ class StopObjection(NamedTuple):
 
 def daemons_named(m: ClusterMap, names: Sequence[str], role: str | None = None) -> set[DaemonKey]:
     """The daemons of these disks, nodes (with their disks) or hosts. Raises `ConfigError`."""
-    found, roles = set(), [role] if role else ROLES
+    found = set()
+    roles = [role] if role else ROLES
     for name in names:
         members = [x for x in m.nodes if name in (x.name, owner_of(x))] or machine_of(m.nodes, name)
         daemons = {(x.number, its) for x in members for its in roles if x.address(its)}
@@ -54,7 +55,8 @@ async def objections(
     unknown name, and `Forbidden` without operator access.
     """
     seen = ClusterObservation(0.0, 0.0, *await ask_daemons(cluster))
-    gone, now = daemons_named(seen.map, names, role), seen.availability()
+    gone = daemons_named(seen.map, names, role)
+    now = seen.availability()
     if not now.can_commit(SYSTEM_VOLUME):
         return [
             StopObjection(UNKNOWN, "cluster", "too few metadata nodes answer to check anything")
@@ -109,9 +111,11 @@ async def _undelivered_keys(
     cluster: Cluster, now: Availability, gone: set[DaemonKey]
 ) -> list[StopObjection]:
     """A node that knows of writes which a replica has missed may have their only copy."""
-    found, m = [], now.map
+    found = []
+    m = now.map
     for number in sorted(n for n, role in gone & now.working if role == METADATA):
-        name, address = m.name_of(number), m.address(METADATA, number)
+        name = m.name_of(number)
+        address = m.address(METADATA, number)
         try:
             (targets,), _ = await cluster.rpc.call(address, "hints.list", timeout=TIMEOUT)
         except DfsError as e:

@@ -25,7 +25,8 @@ def assign_states(seen: ClusterObservation) -> None:
 
 def write_obstacle(model: Availability, volume: VolumeSummary) -> str:
     """Say why the volume cannot be written, or return ""."""
-    key, m = bytes.fromhex(volume.id), model.map
+    key = bytes.fromhex(volume.id)
+    m = model.map
     if not model.can_commit(key):
         return f"its journal has no majority without {names(m, model.absent_journals(key))}"
     is_default = not volume.erasure and volume.copies == m.copies(CHUNK)
@@ -51,7 +52,8 @@ def names(m: ClusterMap, numbers: Iterable[int]) -> str:
 def _health(
     volume: VolumeSummary, audit: AuditResult | None, model: Availability, with_room: Availability
 ) -> VolumeHealth:
-    key, m = bytes.fromhex(volume.id), model.map
+    key = bytes.fromhex(volume.id)
+    m = model.map
     found = audit or AuditResult()
     opens = model.can_commit(SYSTEM_VOLUME)
     obstacle = write_obstacle(model, volume)

@@ -63,7 +63,8 @@ class VolumeTracker:
             raise VolumeNotFound("the cluster has no system volume: run `dfs cluster bootstrap`")
         await self._list(replicas[SYSTEM_VOLUME])
         if (copies := self._cluster.get_map().copies(CHUNK)) != self._copies:
-            self._copies, self._idle = copies, {}
+            self._copies = copies
+            self._idle = {}
         wanted: dict[str, list[bytes]] = defaultdict(list)
         for key, volume in self._volumes.items():
             if volume.state == CREATED and key in replicas and self._idle.get(key) != replicas[key]:
@@ -84,7 +85,9 @@ class VolumeTracker:
         # A forced recovery may have replaced the end of the journal.
         known = self._registry if era == self._listed[0] else None
         self._registry = session = await peek(self._cluster, SYSTEM_VOLUME, replica, known)
-        volumes, links, expired = {}, {}, {}
+        volumes = {}
+        links = {}
+        expired = {}
         for info in await Registry(self._cluster, session).list():
             key = info.volume_id
             volume = volumes[key] = self._volumes.get(key) or VolumeSummary(info.name, key.hex())
@@ -98,7 +101,10 @@ class VolumeTracker:
             if info.state == CREATED and (settings := VolumeLinks.of(key, info.params)):
                 links[key] = settings, ReportReader(self._cluster, key)
             else:
-                volume.peers, volume.paused, volume.conflicts, volume.site_actors = [], False, 0, 0
+                volume.peers = []
+                volume.paused = False
+                volume.conflicts = 0
+                volume.site_actors = 0
         self._volumes, self._links, self._listed = volumes, links, (era, replica.seq)
         self.expired_early = expired
         self.directory_quotas = {k: v for k, v in self.directory_quotas.items() if k in volumes}
@@ -122,7 +128,8 @@ class VolumeTracker:
                 failures[replicas[batch[0]].node] = e
                 return
             for key, (values, sessions, error) in zip(batch, rows, strict=True):
-                volume, position = self._volumes[key], replicas[key]
+                volume = self._volumes[key]
+                position = replicas[key]
                 usage = from_wire(*error) if error else decode_usage(*values)
                 if isinstance(usage, VolumeUsage):
                     volume.bytes, volume.inodes, volume.quota_bytes, volume.quota_inodes, _ = usage
@@ -141,7 +148,8 @@ class VolumeTracker:
                     failures[volume.name] = usage
 
     async def _read_links(self, key: bytes, limit: trio.CapacityLimiter) -> None:
-        volume, (links, reader) = self._volumes[key], self._links[key]
+        volume = self._volumes[key]
+        (links, reader) = self._links[key]
         try:
             async with limit:
                 report = await reader.read()

@@ -79,7 +79,8 @@ class MemoryLedger:
         Mounts above their share learn of the demand at their next call. The `in_use` bytes remain
         unavailable to others even if the result is lower.
         """
-        limit, spare = self.limit(), self._cgroup.spare()
+        limit = self.limit()
+        spare = self._cgroup.spare()
         granted = self._available(limit, spare, wanted)
         if granted < wanted and self._clear_dead():
             granted = self._available(limit, spare, wanted)

@@ -218,7 +218,8 @@ class DockerPlugin:
 
     async def create(self, value: Any) -> Any:
         """Create the volume in the cluster if necessary, and store its options."""
-        name, options = _name(value), value.get("Opts") or {}
+        name = _name(value)
+        options = value.get("Opts") or {}
         wanted = parse(name, options)
         async with self._locked(name):
             known = self._volumes.get(name)
@@ -248,7 +249,8 @@ class DockerPlugin:
                 await self._manager.detach(self._target(name), WAIT)
                 known.ids.clear()
                 self._released.discard(name)
-            wanted, receipts = parse(name, known.options), self._volumes.receipts
+            wanted = parse(name, known.options)
+            receipts = self._volumes.receipts
             if name not in receipts:
                 log.info(
                     "removed the Docker volume %s; volume %s stays in the cluster",
@@ -304,7 +306,8 @@ class DockerPlugin:
 
     async def mount(self, value: Any) -> Any:
         """Mount a volume for a container that is about to start."""
-        name, mount_id = _name(value), str(value.get("ID", ""))
+        name = _name(value)
+        mount_id = str(value.get("ID", ""))
         end = trio.current_time() + WAIT  # containers that queue for the lock wait together
         async with self._locked(name):
             known = self._record(name)
@@ -350,7 +353,8 @@ class DockerPlugin:
 
     async def unmount(self, value: Any) -> Any:
         """Release a container's mount.  The engine does not retry, even after an error."""
-        name, mount_id = _name(value), str(value.get("ID", ""))
+        name = _name(value)
+        mount_id = str(value.get("ID", ""))
         async with self._locked(name):
             known = self._record(name)
             try:

@@ -56,7 +56,8 @@ def parse(name: str, options: Mapping[str, str]) -> DockerVolumeSpec:
     usual = name
     if len(name) > MAX_NAME_LENGTH:
         usual = f"docker-{hashlib.sha256(name.encode()).hexdigest()[:32]}"
-    volume, mode = left.pop("volume", usual), left.pop("mode", MODES[0])
+    volume = left.pop("volume", usual)
+    mode = left.pop("mode", MODES[0])
     if mode not in MODES:
         raise InvalidArgument(f"unknown mode {mode!r}; the modes are {', '.join(MODES)}")
     settings = [row.docker for row in PARAMETERS.values() if row.docker]

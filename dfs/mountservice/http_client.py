@@ -34,7 +34,8 @@ async def request_json(socket: Path, method: str, path: str, value: Any = None) 
 
 
 async def _answer(http: h11.Connection, stream: trio.SocketStream) -> tuple[int, bytes]:
-    status, body = 0, bytearray()
+    status = 0
+    body = bytearray()
     while True:
         event = http.next_event()
         if event is h11.NEED_DATA:

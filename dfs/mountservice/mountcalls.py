@@ -54,7 +54,8 @@ def configure(mount: int, propagation: int, options: str = "", *, recursive: boo
     """Set a mount's propagation, and add the restrictions among `options` (as in mountinfo)."""
     attributes = sum(_ATTRIBUTES.get(option, 0) for option in options.split(","))
     asked = pack("4Q", attributes, 0, propagation, 0)
-    flags, size = _AT_EMPTY_PATH | _AT_RECURSIVE * recursive, ctypes.c_size_t(len(asked))
+    flags = _AT_EMPTY_PATH | _AT_RECURSIVE * recursive
+    size = ctypes.c_size_t(len(asked))
     _checked(_libc.syscall(_MOUNT_SETATTR, mount, b"", flags, asked, size), "mount_setattr")
 
 

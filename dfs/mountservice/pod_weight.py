@@ -22,7 +22,8 @@ class PodCpuWeight:
 
     def __init__(self, uid: str, proc: Path = Path("/proc")) -> None:
         """An empty `uid` means that there is no pod."""
-        self._uid, self._proc = uid, proc
+        self._uid = uid
+        self._proc = proc
         self._setting: Path | None = None
 
     def keep_raised(self) -> None:

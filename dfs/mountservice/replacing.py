@@ -41,7 +41,8 @@ class MountReplacer:
         self._fenced = fenced
         self._device = device
         self._target = target
-        self._table, self._our_table = mounts(pid), mounts()
+        self._table = mounts(pid)
+        self._our_table = mounts()
         self._name = str(Path(f"/proc/{pid}/ns/mnt").readlink())
         self._record = nesting.updated(
             record, {self._name: self._table}, self._our_table, lambda _: False

@@ -142,7 +142,8 @@ def run(
     state.mkdir(parents=True, exist_ok=True)
     secrets.mkdir(mode=0o700, parents=True, exist_ok=True)
     with locked(state, math.inf if container else LOCK_TIMEOUT, "mount service"):
-        machine, clock = LocalMountBackend(state, secrets, cluster, flags), SystemClock()
+        machine = LocalMountBackend(state, secrets, cluster, flags)
+        clock = SystemClock()
         take_over = partial(machine.take_over, container) if container else None
         manager = MountManager(machine, MountList(state / "mounts.json"), clock, take_over)
         volumes = DockerVolumeList(state / "docker.json")

@@ -268,8 +268,10 @@ class _Put(_Batch):
 
     def holders(self, name: bytes) -> Sequence[int]:
         """The nodes that should hold the blob; none while its replicas can form a quorum."""
-        cluster, partition = self.client.get_map(), partition_of(name)
-        stored, held = self.stored[_PUT, name], self.stored[_HOLD, name]
+        cluster = self.client.get_map()
+        partition = partition_of(name)
+        stored = self.stored[_PUT, name]
+        held = self.stored[_HOLD, name]
         good = [node for node in self.replicas(name) if node in stored or not self.troubled(node)]
         if stand_ins.replicas_suffice(cluster, partition, good):
             return ()
@@ -285,7 +287,8 @@ class _Put(_Batch):
         wanted: dict[tuple[str, int], list[bytes]] = {}
         for name in self.todo:
             for method, nodes in ((_PUT, self.replicas(name)), (_HOLD, self.holders(name))):
-                done, asked = self.stored[method, name], self.asked[method, name]
+                done = self.stored[method, name]
+                asked = self.asked[method, name]
                 for node in nodes:
                     if node not in done and node not in asked and self.retry_at.get(node, 0) <= now:
                         wanted.setdefault((method, node), []).append(name)
@@ -296,7 +299,8 @@ class _Put(_Batch):
                 length = len(self.todo[name])
                 if group and (size + length > PUT_BYTES or len(group) == PUT_COUNT):
                     yield method, node, group
-                    group, size = [], 0
+                    group = []
+                    size = 0
                 group.append(name)
                 size += length
             yield method, node, group
@@ -343,7 +347,8 @@ class _Put(_Batch):
 
     def hopeless(self, name: bytes) -> bool:
         """Whether so many nodes failed permanently that every quorum is out of reach."""
-        cluster, partition = self.client.get_map(), partition_of(name)
+        cluster = self.client.get_map()
+        partition = partition_of(name)
         stored = self.stored[_PUT, name]
         able = [x for x in self.replicas(name) if x in stored or self.retry_at.get(x, 0) < inf]
         return not (
@@ -436,7 +441,9 @@ class _Get(_Batch):
 
     def next_node(self, name: bytes, now: float) -> int | None:
         """The best node that may be asked now; those that failed lately come last."""
-        asked, absent, avoids = self.asked[name], self.absent[name], self.client.avoids
+        asked = self.asked[name]
+        absent = self.absent[name]
+        avoids = self.client.avoids
         # The replicas also lead the full preference list, which is slower to compute.
         for node in self.client.get_map().replicas(METADATA, partition_of(name)):
             if node in asked or node in absent or self.retry_at.get(node, 0) > now:

@@ -235,5 +235,6 @@ class WriteCharge:
 
     def _finish(self) -> None:
         if self._closed and not self._copies and self._size >= 0:
-            size, self._size = self._size, -1
+            size = self._size
+            self._size = -1
             self._budget._release(size)

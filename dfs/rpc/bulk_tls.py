@@ -93,7 +93,8 @@ class BulkTlsChannel(TlsChannel):
 
     def _send_until_full(self, batch: list[Buffer]) -> int:
         """A thread's job. Return how many bytes of `batch` have been sent or are in `_rest`."""
-        pieces, taken = _pieces(batch), 0
+        pieces = _pieces(batch)
+        taken = 0
         while self._offer_rest() and (piece := next(pieces, None)):
             # For many short buffers, a copy costs less than taking the GIL for each.
             taken += sum(map(self._write, piece if len(piece) <= 3 else [b"".join(piece)]))
@@ -120,6 +121,7 @@ def _pieces(buffers: list[Buffer]) -> Iterator[list[memoryview]]:
             size += len(piece[-1])
             if size >= _PIECE:
                 yield piece
-                piece, size = [], 0
+                piece = []
+                size = 0
     if piece:
         yield piece

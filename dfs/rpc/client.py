@@ -115,7 +115,8 @@ class PendingRequest:
             self.task = None
             reschedule(task, Error(answer) if isinstance(answer, DfsError) else Value(answer))
         elif self.on_reply is not None:
-            on_reply, self.on_reply = self.on_reply, None
+            on_reply = self.on_reply
+            self.on_reply = None
             try:
                 on_reply(answer)
             except Exception:  # one bad callback must not break the connection of the others
@@ -243,7 +244,8 @@ class Link:
 
     def _send(self, channel: Channel, pending: PendingRequest, now: float, at_once: bool) -> None:
         """With `at_once`, write to the socket now instead of leaving that to the sender task."""
-        connection, priority = channel.connection, pending.priority
+        connection = channel.connection
+        priority = pending.priority
         milliseconds = int((pending.deadline - now) * 1000)
         if not 0 < milliseconds < _MAX_DEADLINE:
             milliseconds = _MAX_DEADLINE if milliseconds > 0 else 1
@@ -270,7 +272,8 @@ class Link:
         channel = self._channel
         if channel is None:
             return
-        backlog, queue = self._backlog, channel.connection.queue
+        backlog = self._backlog
+        queue = channel.connection.queue
         now = self._now()
         while backlog and queue.size < QUEUE_LIMIT:
             pending = backlog.popleft()
@@ -498,15 +501,19 @@ class Link:
         return True
 
     def _reconnect_if_renewed(self) -> None:
-        credential, channel = self._credential, self._channel
+        credential = self._credential
+        channel = self._channel
         if credential is not None and isinstance(channel, TlsChannel):
             credential.refresh()
             if credential.stamp != self._credential_stamp:
                 channel.abort()
 
     def _fail_all(self) -> None:
-        streams, backlog = self._streams, self._backlog
-        self._streams, self._backlog, self._backlog_bytes = {}, deque(), 0
+        streams = self._streams
+        backlog = self._backlog
+        self._streams = {}
+        self._backlog = deque()
+        self._backlog_bytes = 0
         for pending in streams.values():
             text = f"{pending.method}: {self._last_error} (the outcome of the request is unknown)"
             self._fail(pending, Unreachable(text, INTERRUPTED))

@@ -122,7 +122,8 @@ class MapKeeper:
         while len(self._digests) > MAX_DIGESTS:
             del self._digests[min(self._digests)]
         log.info("cluster map of epoch %d (was %d)", new.epoch, old.epoch)
-        switched, self._switched = self._switched, trio.Event()
+        switched = self._switched
+        self._switched = trio.Event()
         switched.set()
         for subscriber in tuple(self._subscribers):
             subscriber(old, new)
@@ -196,7 +197,8 @@ class MapKeeper:
         )
         if not self.forked:
             log.error("%s", text)
-            self.forked, self.alarm = True, text
+            self.forked = True
+            self.alarm = text
             if self._note is not None:
                 try:
                     self._note(text)

@@ -254,7 +254,9 @@ class _ServerConnection:
 
         A peer that is not admitted gets `connection.refusal` in reply to its greeting.
         """
-        server, sock, connection = self._server, self._channel.sock, self._channel.connection
+        server = self._server
+        sock = self._channel.sock
+        connection = self._channel.connection
         credential = server.credential
         if credential is not None and await peek(sock) == HANDSHAKE:
             channel = TlsChannel(
@@ -314,8 +316,10 @@ class _ServerConnection:
 
     def authorize(self, peer: PeerIdentity) -> None:
         """Set the peer's permissions from its certificate; a revoked peer keeps almost none."""
-        users, senders = self._server.users, peer.senders
-        self._revoked, self._grants = self._server.welcome(peer), None
+        users = self._server.users
+        senders = peer.senders
+        self._revoked = self._server.welcome(peer)
+        self._grants = None
         if peer.kind == USER:
             try:
                 if users is None:
@@ -353,7 +357,8 @@ class _ServerConnection:
 
     def _handle_batch(self, events: list[Event]) -> bool:
         """Handle a batch of messages; return whether the reply queue has space for more."""
-        channel, turn = self._channel, self._server.turn
+        channel = self._channel
+        turn = self._server.turn
         queue = channel.connection.queue
         if events:
             turn.begin()
@@ -380,7 +385,8 @@ class _ServerConnection:
 
     async def _admit(self, connection: Connection) -> None:
         """Reserve memory for a large request, or discard the request."""
-        budget, size = self._server.budget, connection.waiting
+        budget = self._server.budget
+        size = connection.waiting
         if not budget.acquire_nowait(self._share, size):
             timeout = ADMIT_WAIT
             if connection.waiting_deadline:
@@ -400,9 +406,12 @@ class _ServerConnection:
 
     def _handle(self, events: list[Event]) -> None:
         server = self._server
-        handlers, counts, methods = server.handlers, server.counts, server.methods
+        handlers = server.handlers
+        counts = server.counts
+        methods = server.methods
         audit = server.audit
-        now, traffic = server.clock.monotonic(), self._traffic
+        now = server.clock.monotonic()
+        traffic = self._traffic
         charge, self._charge = self._charge, 0  # a large frame is the only one in its batch
         for kind, stream, priority, epoch, milliseconds, value, data in events:
             counts["requests"] += 1
@@ -457,7 +466,8 @@ class _ServerConnection:
                 self._refuse(wants_reply, stream, priority, method, busy)
             else:
                 self._tasks += 1
-                taken, charge = charge, 0
+                taken = charge
+                charge = 0
                 request = wants_reply, stream, priority, method, taken, now
                 if isinstance(outcome, Deferred):
                     outcome.bind(partial(self._answered, *request))
@@ -529,7 +539,8 @@ class _ServerConnection:
             return
         try:
             result, data = reply
-            channel, meta = self._channel, encode_value(result)
+            channel = self._channel
+            meta = encode_value(result)
             if at_once and not data:
                 frame = channel.connection.head(REPLY, stream, meta, 0, priority, 0, 0)
                 channel.send_now(priority, frame)

@@ -97,7 +97,8 @@ class Timers:
         self._now = current_clock()
         while True:
             # Only what was ready before this turn: one that calls `soon` cannot starve others.
-            ready, self._ready = self._ready, []
+            ready = self._ready
+            self._ready = []
             for fn, args in ready:
                 fn(*args)
             now = self._now()

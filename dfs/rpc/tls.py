@@ -45,11 +45,13 @@ class TlsChannel(Channel):
     ) -> None:
         """Take over a connected, non-blocking socket."""
         super().__init__(sock, connection, on_progress, send_timeout)
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self.tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server)
         # What `SSLObject` wraps: a call through it costs a message one more microsecond.
         wrapped: ssl.SSLObject = getattr(self.tls, "_sslobj", self.tls)
-        self._read, self._write = wrapped.read, wrapped.write
+        self._read = wrapped.read
+        self._write = wrapped.write
         self._rest: bytes | memoryview = b""  # encrypted, and not with the kernel yet
         self._more = False  # the last record that was decrypted may not have been read to its end
 
@@ -75,9 +77,12 @@ class TlsChannel(Channel):
                 await self._wait(0)
 
     def _receive_nowait(self) -> int:
-        connection, read, incoming = self.connection, self._read, self._incoming
+        connection = self.connection
+        read = self._read
+        incoming = self._incoming
         buffer = connection.decoder.vacant or connection.next_buffer()
-        size, n = len(buffer), 0
+        size = len(buffer)
+        n = 0
         try:
             while n < size:
                 if not (self._more or incoming.pending):

@@ -342,7 +342,8 @@ class Channel:
 
         Raises `DeadlineExceeded` if the peer accepts no data for `send_timeout` seconds.
         """
-        queue, sock = self.connection.queue, self.sock
+        queue = self.connection.queue
+        sock = self.sock
         sends = 0
         while True:
             batch = queue.batch()

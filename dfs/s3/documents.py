@@ -79,7 +79,8 @@ def _render(value: Any) -> str:
 
 def parse(data: bytes, root: str, *children: str) -> Element:
     """Parse a request with this root and these possible children, and drop the namespaces."""
-    builder, parser = TreeBuilder(), expat.ParserCreate(namespace_separator=" ")
+    builder = TreeBuilder()
+    parser = expat.ParserCreate(namespace_separator=" ")
     count = 0
 
     def start(name: str, _attributes: object) -> None:

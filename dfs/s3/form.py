@@ -58,7 +58,8 @@ async def read_form(request: S3Request, body: AsyncIterator[bytes]) -> UploadFor
     boundary = _parameter(_headers(f"content-type: {request.headers['content-type']}"), "boundary")
     if not _BOUNDARY.fullmatch(boundary):
         raise _malformed("its Content-Type has no valid boundary")
-    reader, delimiter = _FormReader(body), f"\r\n--{boundary}".encode()
+    reader = _FormReader(body)
+    delimiter = f"\r\n--{boundary}".encode()
     fields: dict[str, str] = {}
     await reader.text_before(delimiter)
     while True:
@@ -108,7 +109,8 @@ class _FormReader:
 
     async def text_before(self, delimiter: bytes) -> str:
         """Return everything before a delimiter, which counts towards `MAX_FIELDS`."""
-        text, ended = bytearray(), False
+        text = bytearray()
+        ended = False
         while not ended:
             block, ended = await self.block_before(delimiter)
             text += block

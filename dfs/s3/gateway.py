@@ -42,12 +42,15 @@ class S3Gateway:
 
     async def handle(self, connection: S3Connection, http: h11.Request) -> None:
         """Answer one request. A failure after the status was sent truncates the response."""
-        method, fields = http.method.decode(), list(http.headers)
-        began, record = trio.current_time(), RequestRecord(secrets.token_hex(8), method)
+        method = http.method.decode()
+        fields = list(http.headers)
+        began = trio.current_time()
+        record = RequestRecord(secrets.token_hex(8), method)
         headers = {"x-amz-request-id": record.id, "X-Content-Type-Options": "nosniff"}
         origin = {k.decode(): v.decode("latin-1") for k, v in fields if k == b"origin"}
         headers |= cors.response_headers(self.settings.cors_origins, origin)  # also for a bad URL
-        problem, level = "", logging.DEBUG
+        problem = ""
+        level = logging.DEBUG
         record.error = "Interrupted"  # remains if the gateway stops before the request has ended
         try:
             request = S3Request.parse(method, http.target, fields, self.settings)
@@ -96,9 +99,11 @@ class S3Gateway:
         if is_form(request):
             form = await read_form(request, received)
             caller = await self.gate.authenticate_form(form.fields, connection.peer)
-            request, body = form.as_request(request), form.file
+            request = form.as_request(request)
+            body = form.file
         else:
-            caller, body = await self.gate.authenticate(head), received
+            caller = await self.gate.authenticate(head)
+            body = received
         record.user, record.key = caller.user, request.key
         operation = route(request)
         record.operation = operation.name

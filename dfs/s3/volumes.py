@@ -85,7 +85,8 @@ class GatewayVolumes:
         workers: WorkerGroup | None = None,
     ) -> None:
         """`nursery` runs the sessions. `timeout` is the seconds to wait for a quorum."""
-        self._owner, self._umask = owner, umask
+        self._owner = owner
+        self._umask = umask
         # All sessions of all workers have one name, so an eviction covers the whole gateway.
         started = workers.origin if workers else (cluster.clock.time_ns(), 0)
         self._session_name = make_session_name(CLIENT_NAME, *started)
@@ -162,7 +163,8 @@ class GatewayVolumes:
                 raise S3Error("OperationAborted", str(e)) from e
             return
         if self._umask != UMASK:  # The root directory of a new volume has mode 0755.
-            mode, now = 0o777 & ~self._umask, self._cluster.clock.time_ns()
+            mode = 0o777 & ~self._umask
+            now = self._cluster.clock.time_ns()
             async with open_session(
                 self._cluster, info.volume_id, name=CLIENT_NAME, deadline=self._timeout
             ) as session:
@@ -171,7 +173,8 @@ class GatewayVolumes:
     async def delete(self, info: VolumeInfo) -> None:
         """Delete a volume that has no files, snapshots, links or other writers."""
         await self._require_empty(info)
-        name, volume_id = info.name, info.volume_id
+        name = info.name
+        volume_id = info.volume_id
         async with registry(self._cluster, timeout=self._timeout) as volumes:
             await volumes.check_deletable(info)
             with trio.move_on_after(UPLOAD_WAIT):  # after that, the session counts as a writer

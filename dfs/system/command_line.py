@@ -24,7 +24,8 @@ def set_command_line(arguments: Sequence[str]) -> None:
     """Show these arguments in `ps`.  If they do not fit, those before the last one are left out."""
     fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
     start, end = map(int, fields[_ARGUMENT_AREA])
-    size, words = end - start, [os.fsencode(argument) for argument in arguments]
+    size = end - start
+    words = [os.fsencode(argument) for argument in arguments]
     while len(text := b"\0".join(words)) >= size and len(words) > 1:
         del words[-2]
     ctypes.memmove(start, text[: size - 1].ljust(size, b"\0"), size)

@@ -79,7 +79,8 @@ def replacing(
 
 def _copy_permissions(source: Path, target: int, *, shared: bool) -> None:
     """`target` is a descriptor, because another user may have replaced its name with a link."""
-    old, new = source.stat(), os.fstat(target)
+    old = source.stat()
+    new = os.fstat(target)
     if not shared and old.st_uid != new.st_uid and source.parent.stat().st_mode & stat.S_ISVTX:
         return  # in a directory such as /tmp, anybody can create the name to obtain the data
     if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):

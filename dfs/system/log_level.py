@@ -29,7 +29,8 @@ class TemporaryLevel(logging.Filter):
         super().__init__()
         self._file = file
         self._configured: dict[logging.Logger, int] = {logging.root: logging.root.level}
-        self._level, self._until = logging.CRITICAL, 0.0
+        self._level = logging.CRITICAL
+        self._until = 0.0
         self._lowered = False
 
     def configure(self, logger: logging.Logger, level: int) -> None:

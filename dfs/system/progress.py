@@ -135,7 +135,9 @@ class ProgressDeadline:
                 waits.append(interval - (sample.cpu - before.cpu))
         # The processes wait for each other, so the most starved one delays them all.
         self._starved += min(interval, max(waits))
-        self._sampled, self._own_delay, self._samples = now, own_delay, samples
+        self._sampled = now
+        self._own_delay = own_delay
+        self._samples = samples
 
 
 def _read_sample(pid: int) -> _ProcessSample | None:
@@ -145,7 +147,8 @@ def _read_sample(pid: int) -> _ProcessSample | None:
         threads = list((PROC / str(pid) / "task").iterdir())
     except OSError:
         return None
-    states, blocked = set(), {}
+    states = set()
+    blocked = {}
     for thread in threads:
         with contextlib.suppress(OSError):  # the thread has ended
             states.add(state := _stat(thread)[0])

@@ -175,7 +175,8 @@ class ScratchSorter(Generic[T]):
         self._recent.append(value)
         if len(self._recent) >= IN_MEMORY:
             self._recent.sort()
-            run, values = self._reserve(-(-len(self._recent) // PAGE)), iter(self._recent)
+            run = self._reserve(-(-len(self._recent) // PAGE))
+            values = iter(self._recent)
             for number in run:
                 self._write(number, values)
             self._runs[0].append(run)

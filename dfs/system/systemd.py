@@ -32,7 +32,8 @@ def status(text: str) -> str:
 
 def watchdog() -> float:
     """The interval in seconds within which systemd expects each `ALIVE`; 0.0 if it expects none."""
-    pid, microseconds = os.environ.get("WATCHDOG_PID", ""), os.environ.get(WATCHDOG, "")
+    pid = os.environ.get("WATCHDOG_PID", "")
+    microseconds = os.environ.get(WATCHDOG, "")
     if pid not in ("", str(os.getpid())) or not microseconds.isdecimal():
         return 0.0
     return int(microseconds) / 1e6

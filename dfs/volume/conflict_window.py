@@ -86,7 +86,8 @@ class ConflictWindow:
         ranges: dict[bytes, int] = {}
         for seq, effects in reversed(self._entries):  # the last writer counts
             for effect in effects:
-                op, key = effect[0], effect[1]
+                op = effect[0]
+                key = effect[1]
                 if op == PATCH and commutes(effect):
                     continue
                 name = key[:GROUP_SIZE]
@@ -119,7 +120,8 @@ class ConflictWindow:
             return False
         if self._entries:
             self._index()
-        written, ranges = self._keys, self._ranges
+        written = self._keys
+        ranges = self._ranges
         for key in keys:
             if written.get(key, 0) > base:
                 return True
@@ -132,7 +134,8 @@ class ConflictWindow:
         """Forget writers up to `floor`; transactions that read before it conflict from now on."""
         if floor <= self.floor:
             return
-        before, self.floor = self.floor, floor
+        before = self.floor
+        self.floor = floor
         known = self._entries
         if known and known[0][0] <= floor:
             self._entries = [entry for entry in known if entry[0] > floor]

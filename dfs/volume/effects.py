@@ -124,7 +124,8 @@ def writes(effects: Iterable[Effect]) -> tuple[list[bytes], list[bytes]]:
     keys: dict[bytes, None] = {}
     groups: dict[bytes, None] = {}
     for effect in effects:
-        op, key = effect[0], effect[1]
+        op = effect[0]
+        key = effect[1]
         if op == PATCH and commutes(effect):
             continue
         groups[key[:GROUP_SIZE]] = None

@@ -110,7 +110,8 @@ def shared(some: Sequence[Extent], others: Sequence[Extent]) -> int:
     """The number of bytes that two sorted lists of non-overlapping extents both cover."""
     total = at = 0
     for extent in some:
-        start, end = extent.offset, extent.end
+        start = extent.offset
+        end = extent.end
         while at < len(others) and others[at].end <= start:
             at += 1
         for index in range(at, len(others)):
@@ -222,7 +223,8 @@ def _cut_out(
 ) -> list[Effect]:
     """Return the effects that cut sorted `holes` out. The caller rewrites the keys `replaced`."""
     effects: list[Effect] = []
-    first, count = 0, len(holes)
+    first = 0
+    count = len(holes)
     for extent in sorted(extents):
         begin = at = extent.offset
         stop = begin + extent.length
@@ -276,7 +278,8 @@ def plan_pack(
                     used = -(-used // BLOCK) * BLOCK
                 if used + take > chunk_size:
                     chunks.append(shared)
-                    shared, used = [], 0
+                    shared = []
+                    used = 0
                 shared.append((offset, take, used))
                 used += take
             offset += take
@@ -309,12 +312,15 @@ def plan_compact(
     for pieces in parts.values():
         if len(pieces) <= limit:
             continue
-        start, end, count = pieces[0][0], pieces[0][1], 1
+        start = pieces[0][0]
+        end = pieces[0][1]
+        count = 1
         for low, high in pieces[1:]:
             if low - end > gap:
                 if count > 1:
                     runs.append((start, end - start))
-                start, count = low, 0
+                start = low
+                count = 0
             end = high
             count += 1
         if count > 1:
@@ -345,7 +351,8 @@ def still_valid(
     """
     valid: list[Extent] = []
     for extent in current:
-        original, copy = _around(seen, extent), _around(copies, extent)
+        original = _around(seen, extent)
+        copy = _around(copies, extent)
         if original and copy and original.part(extent.offset, extent.end) == extent:
             continues = valid and copy.offset < valid[-1].end == extent.offset
             valid.append(copy.part(valid.pop().offset if continues else extent.offset, extent.end))

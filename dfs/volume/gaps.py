@@ -75,7 +75,8 @@ class Gaps(dict[bytes, list[Step]]):
         """Queue effects of entry `seq`, and return the keys and groups that they change."""
         changed: list[bytes] = []
         for effect in effects:
-            op, key = effect[0], effect[1]
+            op = effect[0]
+            key = effect[1]
             if op == OMITTED:
                 step = seq, OmittedPart(seq, effect[2], effect[3])
                 self._parts.append(step[1])
@@ -101,7 +102,8 @@ class Gaps(dict[bytes, list[Step]]):
 
     def absent_near(self, parts: Collection[PartId], limit: int) -> dict[PartId, OmittedPart]:
         """Further absent parts of the same authors: first the later ones, then the earlier ones."""
-        known, authors = self._parts, {sid for _, sid in parts}
+        known = self._parts
+        authors = {sid for _, sid in parts}
         at = bisect_left(known, min(parts)[0], key=attrgetter("seq"))
         found = (
             ((part.seq, part.sid), part)

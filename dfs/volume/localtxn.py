@@ -155,5 +155,6 @@ class TrackedTxn(LocalTxn):
             return 0, 0
         before = self.view.get(items.USAGE_KEY)
         del changes[items.USAGE_KEY]
-        new, old = items.decode_usage(after), items.decode_usage(before) if before else (0, 0)
+        new = items.decode_usage(after)
+        old = items.decode_usage(before) if before else (0, 0)
         return new[0] - old[0], new[1] - old[1]

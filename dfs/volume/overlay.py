@@ -76,7 +76,8 @@ class Overlay:
         high = bisect_left(ranges, (end,), low)
         middle = [(start, end, self.seq)]
         if low < high:
-            first, last = ranges[low], ranges[high - 1]
+            first = ranges[low]
+            last = ranges[high - 1]
             if first[0] < start:
                 middle.insert(0, (first[0], start, first[2]))
             if last[1] > end:
@@ -192,11 +193,13 @@ class Overlay:
         if self.gaps and group in self.gaps:
             self.close_gaps((group,))
         if group in self._unsorted:
-            keys, in_order = self._index[group], self._unsorted.pop(group)
+            keys = self._index[group]
+            in_order = self._unsorted.pop(group)
             if len(keys) - in_order > FEW_UNSORTED:
                 keys.sort()
             else:
-                new, keys[in_order:] = keys[in_order:], ()
+                new = keys[in_order:]
+                keys[in_order:] = ()
                 for key in new:
                     insort(keys, key)
         return self._index.get(group) or []
@@ -226,7 +229,8 @@ class Overlay:
             yield from base
             return
         items = self.items
-        at, count = 0, len(keys)
+        at = 0
+        count = len(keys)
         for pair in base:
             key = pair[0]
             while at < count and keys[at] < key:

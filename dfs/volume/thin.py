@@ -69,7 +69,8 @@ def _puts_directory(effect: Effect) -> bool:
 def _omit(sid: SessionId, effects: Sequence[Effect], groups: dict[bytes, None]) -> Sequence[Effect]:
     if not groups:
         return effects
-    kept, names = [], []
+    kept = []
+    names = []
     for effect in effects:
         key = effect[1]
         if key[:GROUP_SIZE] not in groups:

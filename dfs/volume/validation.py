@@ -113,7 +113,9 @@ def check_key(key: bytes, system: bool = False) -> int:
     """Type of a well-formed key; raises `InvalidArgument` for others."""
     if not GROUP_SIZE <= len(key) <= items.MAX_KEY:
         raise InvalidArgument(f"key of {len(key)} bytes")
-    kind, size, admin = key[8], len(key) - GROUP_SIZE, key.startswith(_ADMIN)
+    kind = key[8]
+    size = len(key) - GROUP_SIZE
+    admin = key.startswith(_ADMIN)
     if kind in (items.INODE, items.SYMLINK):
         good = size == 0 and not admin
     elif kind == items.EXTENT:

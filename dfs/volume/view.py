@@ -287,8 +287,10 @@ class View:
         Leaves that many separate changes have emptied are read only once. A scan that starts again
         after `Missing` thus advances, even if those leaves do not fit into the cache.
         """
-        overlay, root = self._overlay, self.root
-        shadowed, since = overlay.shadowed, b""
+        overlay = self._overlay
+        root = self.root
+        shadowed = overlay.shadowed
+        since = b""
         while end is None or start < end:
             for keys, values in tree.leaves(self.nodes.get, root, start, end, ahead):
                 yield from zip(keys, values, strict=True)

@@ -120,7 +120,8 @@ class FrameDecoder:
     def limit(self, max_meta: int, max_data: int) -> None:
         """Set other limits for the frames that did not come out yet; `received(0)` gives them."""
         self._single = False
-        self._max_meta, self._max_data = max_meta, max_data
+        self._max_meta = max_meta
+        self._max_data = max_data
 
     @property
     def waiting(self) -> int:
@@ -154,7 +155,8 @@ class FrameDecoder:
             return body[self._filled :]
         if self._skip:
             return self._view[: min(self._skip, SCRATCH)]
-        start, end = self._start, self._end
+        start = self._start
+        end = self._end
         if self._head is not None:
             self._body = body = memoryview(allocate(self.waiting))
             have = self._view[start + HEADER_SIZE : end]
@@ -176,7 +178,9 @@ class FrameDecoder:
         if self._head is not None:
             return self._received_large(self._head, n)
         frames: list[Frame] = []
-        view, start, end = self._view, self._start, self._end + n
+        view = self._view
+        start = self._start
+        end = self._end + n
         while end - start >= HEADER_SIZE:
             (
                 magic, version, kind, crc, priority, flags, reserved,

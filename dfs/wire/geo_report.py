@@ -67,7 +67,8 @@ class GeoReport:
 
     def roles(self) -> dict[str, str]:
         """All sites and mirrors that links lead to, directly or through others."""
-        found, names = {}, [self.site]
+        found = {}
+        names = [self.site]
         for name in names:
             for other, role in self.progress[name].links.items() if name in self.progress else ():
                 if other not in names:

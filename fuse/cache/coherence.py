@@ -139,7 +139,8 @@ class KernelCache:
 
     def _changed_elsewhere(self, keys: Sequence[bytes] | None) -> None:
         """Invalidate the items that another session has changed; None stands for all items."""
-        inodes, invalidator = self.inodes, self.invalidator
+        inodes = self.inodes
+        invalidator = self.invalidator
         if keys is None:
             invalidator.queue_all_entries(inodes.all_names())
             if not invalidator.can_expire():  # Otherwise the root's names expire its attributes.

@@ -66,7 +66,8 @@ class FailedLookups:
 
         Raises `error` if the kernel has no such name to keep, and ENOMEM if the view cannot tell.
         """
-        fs, number = self._fs, errno_of(error)
+        fs = self._fs
+        number = errno_of(error)
         if number in _ABOUT_THE_NAME or parent >= HISTORY_INO or fs.session.has_ended:
             raise error
         try:

@@ -174,7 +174,8 @@ class InodeTable:
         if self.used <= size:
             if self._shrunk_at:  # a dict does not shrink when its items are deleted
                 self._places, self._by_key = dict(self._places), dict(self._by_key)
-                self._counts, self._shrunk_at = dict(self._counts), 0
+                self._counts = dict(self._counts)
+                self._shrunk_at = 0
         elif self._prune and self.used != self._shrunk_at:
             self._shrunk_at = self.used
             self._prune(self._rotate(min(SHRINK_STEP, (self.used - size // 2) // PER_INODE)))
@@ -205,7 +206,8 @@ class InodeTable:
 
     def find(self, key: bytes, name: bytes) -> int:
         """The inode that the kernel knows by a name, 0 if none."""
-        place, first = key + name, self._by_key.get(key, 0)
+        place = key + name
+        first = self._by_key.get(key, 0)
         if not first or self._places[first] == place:
             return first
         return next((ino for ino in self._with_key(key) if self._places[ino] == place), 0)

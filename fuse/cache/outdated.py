@@ -100,7 +100,8 @@ class OutdatedInodes:
 
     async def before_retry(self, thread: int, ino: int) -> bool:
         """Return whether a GETATTR may begin the retry of such a lookup, and let that succeed."""
-        moved, prober = self._finders.pop(thread, 0), self._prober
+        moved = self._finders.pop(thread, 0)
+        prober = self._prober
         if moved == ino:  # The thread has reached the directory.
             self._old_names.pop(moved, None)
         if moved in (0, ino) or prober is None:
@@ -121,7 +122,8 @@ class OutdatedInodes:
 
     async def correct(self, ino: int, ctx: Any) -> None:
         """Return when the kernel has the permissions and the parent that the view has."""
-        prober, peek = self._prober, self._fs.session.peek
+        prober = self._prober
+        peek = self._fs.session.peek
         unknown = self._is_inherited(ino) and ino not in self._reported and ino != self._probing
         if unknown and await peek(lambda txn: is_directory(txn.view, ino)):
             self._changed.add(ino)  # It may have moved before this process started.
@@ -158,7 +160,8 @@ class OutdatedInodes:
     def _check(self, ino: int, txn: Txn) -> bool:
         """Return whether the kernel may be wrong about an inode, and stop suspecting it if not."""
         if ino in self._changed and (value := txn.get(items.inode_key(ino))):
-            inode, place = items.Inode.decode(value), self._inodes.name_of(ino)
+            inode = items.Inode.decode(value)
+            place = self._inodes.name_of(ino)
             displaced = place[0] != inode.parent if place else self._is_inherited(ino)
             moved = inode.kind == items.DIR and displaced
             if moved or self._reported.get(ino) != (inode.mode, inode.uid, inode.gid):
@@ -189,5 +192,6 @@ class OutdatedInodes:
                     place = InodePaths().place(ino, txn)
                 except NotFound:
                     return b""
-            ino, path = place[0], b"/" + place[1] + path
+            ino = place[0]
+            path = b"/" + place[1] + path
         return path

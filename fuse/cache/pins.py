@@ -98,7 +98,8 @@ class OpenRetryPins:
         No OPEN is served while this process is stopped or starved of CPU, so after such a pause all
         pins get their full time again.
         """
-        pins, least = self._pins, 0.0
+        pins = self._pins
+        least = 0.0
         while True:
             while len(pins) <= MAX_PINS:
                 self._wake = trio.Event()

@@ -52,7 +52,8 @@ class ReplacedDirectories:
         That can happen during a path walk, whose steps are round trips. A retry that arrives here
         again has come through a descriptor or a working directory, and the name is absent for it.
         """
-        session, find = self._fs.session, self._fs.namespace.find
+        session = self._fs.session
+        find = self._fs.namespace.find
         if (place := self._inodes.name_of(directory)) is None:
             return
 

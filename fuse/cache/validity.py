@@ -92,7 +92,8 @@ class CacheValidity:
         self._only_writer = session.exclusive or session.rights().protected_until == inf
         self._can_expire = can_expire
         self._lasting = False  # `can_expire()`, sampled once per lease period
-        self._current, self._previous = _CachedNames(), _CachedNames()
+        self._current = _CachedNames()
+        self._previous = _CachedNames()
         self._valid_until = -inf  # when all of these time out
         self._untracked_until = -inf  # the same for names that are not remembered
         self._expiries: list[NameExpiry] = []

@@ -43,7 +43,8 @@ class KernelWalks:
         `thread` is the caller, if the request may serve a permission check. Returns whether it is
         such a check of a shared directory, which needs neither its size nor its times.
         """
-        session, validity = self._session, self._validity
+        session = self._session
+        validity = self._validity
         if ino >= HISTORY_INO:
             return False
         period = session.lease_period

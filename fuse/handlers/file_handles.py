@@ -28,7 +28,8 @@ async def find_by_handle(fs: FileSystem, root: int, ino: int, name: bytes) -> tu
         raise fs_error(errno.ESTALE, f"inode {ino:x} of a restore point")
     parent = await _current_parent(fs, root, ino)
     if name == b".." and ino != root:
-        ino, parent = parent, await _current_parent(fs, root, parent)
+        ino = parent
+        parent = await _current_parent(fs, root, parent)
     return parent, await fs.getattr(ino)
 
 

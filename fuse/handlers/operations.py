@@ -438,7 +438,9 @@ class Operations(binding.Operations):
         changed. The first attempt then gets ESTALE. A retry is always carried out, and the names
         are invalidated afterwards.
         """
-        fs, inodes, cookie = self._fs, self.cache.inodes, self._fs.namespace.cookie
+        fs = self._fs
+        inodes = self.cache.inodes
+        cookie = self._fs.namespace.cookie
         await self.cache.dirty_pages.before_rename(parent, name)
         if flags & RENAME_EXCHANGE:
             await self.cache.dirty_pages.before_rename(new_parent, new_name)
@@ -448,7 +450,8 @@ class Operations(binding.Operations):
         replaces = not flags & (RENAME_NOREPLACE | RENAME_EXCHANGE)
         old_key = items.entry_key(parent, cookie(name))
         new_key = items.entry_key(new_parent, cookie(new_name))
-        moved, other = inodes.find(old_key, name), inodes.find(new_key, new_name)
+        moved = inodes.find(old_key, name)
+        other = inodes.find(new_key, new_name)
         if self._on_target:
             self._on_target(moved)
         replaced = None
@@ -855,7 +858,8 @@ class Operations(binding.Operations):
         if mode & PUNCH_HOLE:
             await self._fs.clear(fh, start, end)
             return
-        keep_size, zero = bool(mode & KEEP_SIZE), bool(mode & ZERO_RANGE)
+        keep_size = bool(mode & KEEP_SIZE)
+        zero = bool(mode & ZERO_RANGE)
         await self._fs.allocate(fh, end, start=start, keep_size=keep_size, zero=zero)
 
     @fuse_handler
@@ -866,7 +870,8 @@ class Operations(binding.Operations):
         takes too long, the whole file counts as data. With the writeback cache there is no limit,
         because until then only the kernel knows the file's size.
         """
-        fs, ino = self._fs, self.cache.open_inodes.inode(fh)
+        fs = self._fs
+        ino = self.cache.open_inodes.inode(fh)
         timeout = inf if self.enable_writeback_cache else SEEK_WAIT
         if await self.cache.invalidator.write_back(ino, timeout):
             find = fs.find_data if whence == os.SEEK_DATA else fs.find_hole

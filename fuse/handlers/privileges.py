@@ -34,7 +34,8 @@ def has_capability(ctx: Requester, capability: int) -> bool:
 
     A caller in a PID namespace that is not visible from here has it if it is known to be root.
     """
-    status, users = read_proc(ctx.pid, "status"), read_proc(ctx.pid, "uid_map")
+    status = read_proc(ctx.pid, "status")
+    users = read_proc(ctx.pid, "uid_map")
     if status is None or users is None:
         return not ctx.uid
     effective = int(status_field(status, b"CapEff")[0], 16)

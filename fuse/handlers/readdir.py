@@ -95,9 +95,15 @@ class DirectoryReader:
         cacheable: bool = True,
     ) -> bytes:
         """Add entries with attributes; with `add_first`, add a probe first and return its name."""
-        fs, looked_up, fill, blank = self._fs, self._inodes.looked_up, self._fill, self._blank
-        add_entry, entry_key = self._add_entry, items.entry_key
-        limit, total, probe = self._page, 0, b""
+        fs = self._fs
+        looked_up = self._inodes.looked_up
+        fill = self._fill
+        blank = self._blank
+        add_entry = self._add_entry
+        entry_key = items.entry_key
+        limit = self._page
+        total = 0
+        probe = b""
         while True:
             entries = await fs.readdir(fh, start, min(limit, WITH_ATTRIBUTES))
             taken = len(entries)
@@ -112,7 +118,8 @@ class DirectoryReader:
                     if not add_first(token, name, attr.ino, attr.kind, cookie):
                         taken = n
                         break
-                    probe, add_first = name, None
+                    probe = name
+                    add_first = None
                 else:
                     if not add_entry(token, name, fill(blank, attr), cookie):
                         taken = n
@@ -126,7 +133,8 @@ class DirectoryReader:
 
     async def _names(self, fh: int, start: int, token: Any, add_name: AddName) -> int:
         """Entries without attributes; returns how many."""
-        limit, total = self._page, 0
+        limit = self._page
+        total = 0
         while True:
             names = await self._fs.readdir_names(fh, start, limit)
             taken = len(names)

@@ -38,7 +38,8 @@ class MappedOperations(Operations):
     ) -> None:
         """Translate with `uids` and `gids`; the other arguments are those of `Operations`."""
         super().__init__(*args, **more)
-        self.uids, self.gids = uids, gids
+        self.uids = uids
+        self.gids = gids
 
     def _map_caller(self, ctx: Any) -> Requester:
         return Requester(self.uids.inward(ctx.uid), self.gids.inward(ctx.gid), ctx.pid, ctx.umask)

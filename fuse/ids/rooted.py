@@ -57,7 +57,8 @@ def rooted(kind: type[Operations], folder: int) -> Callable[..., Operations]:
         return entry
 
     def translated(name: str) -> Callable[..., Coroutine[Any, Any, Any]]:
-        handler, places = getattr(kind, name), _INODES[name]
+        handler = getattr(kind, name)
+        places = _INODES[name]
 
         def handle(self: Operations, *args: Any) -> Coroutine[Any, Any, Any]:
             inside = list(args)

@@ -282,7 +282,9 @@ class RequestLoop:
         """Run one worker: become the listener, read a request, dispatch it, and repeat."""
         me = trio.lowlevel.current_task()
         view = memoryview(self._buffer)
-        unpack, handlers, start = wire.HEAD.unpack_from, self._handlers, wire.HEAD.size
+        unpack = wire.HEAD.unpack_from
+        handlers = self._handlers
+        start = wire.HEAD.size
         streak = 0
         while True:
             if self._listener is not me:
@@ -363,7 +365,9 @@ class RequestLoop:
         self, begin: CallbackHandler, handler: Handler, head: Head, body: memoryview
     ) -> bool:
         """Try to have a request answered from a callback; return False if it needs its handler."""
-        deferred, unique, copy = self._deferred, head[2], bytes(body)
+        deferred = self._deferred
+        unique = head[2]
+        copy = bytes(body)
         began = perf_counter()
 
         def on_outcome(done: bool) -> None:

@@ -108,8 +108,13 @@ def add_entry(page: DirectoryPage, name: bytes, of: Any, cookie: int) -> bool:
         return False
     page.room = remaining
     # This repeats `entry` with a single `pack`, because large directories spend their time here.
-    ino, mode, valid, whole = of.st_ino, of.st_mode, of.entry_timeout, int(of.entry_timeout)
-    atime, mtime, ctime = of.st_atime_ns, of.st_mtime_ns, of.st_ctime_ns
+    ino = of.st_ino
+    mode = of.st_mode
+    valid = of.entry_timeout
+    whole = int(of.entry_timeout)
+    atime = of.st_atime_ns
+    mtime = of.st_mtime_ns
+    ctime = of.st_ctime_ns
     fraction = int((valid - whole) * NS) if valid != whole else 0
     head = _ENTRY_DIRENT(
         ino, of.generation, whole, whole, fraction, fraction,

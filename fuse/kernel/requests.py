@@ -161,13 +161,15 @@ class RequestDecoder:
     async def mknod(self, head: Head, body: memoryview) -> Buffer:
         """Create a file, device, FIFO or socket."""
         mode, rdev, umask = wire.MKNOD_IN.unpack_from(body)
-        name, caller = _name(body, wire.MKNOD_IN.size), _caller(head, umask)
+        name = _name(body, wire.MKNOD_IN.size)
+        caller = _caller(head, umask)
         return replies.entry(await self._operations.mknod(head[3], name, mode, rdev, caller))
 
     async def mkdir(self, head: Head, body: memoryview) -> Buffer:
         """Create a directory."""
         mode, umask = wire.MKDIR_IN.unpack_from(body)
-        name, caller = _name(body, wire.MKDIR_IN.size), _caller(head, umask)
+        name = _name(body, wire.MKDIR_IN.size)
+        caller = _caller(head, umask)
         return replies.entry(await self._operations.mkdir(head[3], name, mode, caller))
 
     async def symlink(self, head: Head, body: memoryview) -> Buffer:
@@ -232,7 +234,10 @@ class RequestDecoder:
         """Change attributes; the kernel has already replaced "now" with its own time."""
         valid, handle, size, *times, mode, uid, gid = wire.SETATTR_IN.unpack_from(body)
         new: Any = replies.ReplyAttributes()
-        new.st_mode, new.st_uid, new.st_gid, new.st_size = mode, uid, gid, size
+        new.st_mode = mode
+        new.st_uid = uid
+        new.st_gid = gid
+        new.st_size = size
         atime, mtime, ctime, atime_ns, mtime_ns, ctime_ns = times
         new.st_atime_ns = atime * replies.NS + atime_ns
         new.st_mtime_ns = mtime * replies.NS + mtime_ns
@@ -270,12 +275,15 @@ class RequestDecoder:
     async def setxattr(self, head: Head, body: memoryview) -> Buffer:
         """Set an extended attribute."""
         size, flags = wire.SETXATTR_IN.unpack_from(body)
-        start, end = wire.SETXATTR_IN.size, len(body) - size
+        start = wire.SETXATTR_IN.size
+        end = len(body) - size
         if self._agreed() & InitFeature.SETXATTR_EXT:
             start = wire.SETXATTR_EXT_IN.size
             if not wire.SETXATTR_EXT_IN.unpack_from(body)[2] & wire.ACL_KILL_SET_GID:
                 flags |= KEEP_SET_GID
-        name, value, caller = bytes(body[start : end - 1]), bytes(body[end:]), _caller(head)
+        name = bytes(body[start : end - 1])
+        value = bytes(body[end:])
+        caller = _caller(head)
         await self._operations.setxattr(head[3], name, value, caller, flags)
         return _EMPTY
 
@@ -294,7 +302,8 @@ class RequestDecoder:
     async def create(self, head: Head, body: memoryview) -> Buffer:
         """Create and open a file; return its entry and handle."""
         flags, mode, umask, _ = wire.CREATE_IN.unpack_from(body)
-        name, caller = _name(body, wire.CREATE_IN.size), _caller(head, umask)
+        name = _name(body, wire.CREATE_IN.size)
+        caller = _caller(head, umask)
         info, made = await self._operations.create(head[3], name, mode, flags, caller)
         return replies.entry(made) + replies.opened(info)
 

@@ -40,7 +40,8 @@ class KernelTransport(FuseTransport):
     def adopt(self, operations: Operations, mountpoint: str, device: int) -> None:
         """Prepare to serve a device that is already mounted."""
         requests = RequestDecoder(operations, self._agreed)
-        self.device, self._mountpoint = device, mountpoint
+        self.device = device
+        self._mountpoint = mountpoint
         table = requests.table()
         if (callers := operations.killed_callers) is not None:
             table = [each and partial(self._serve_killable, callers, each) for each in table]
@@ -102,7 +103,8 @@ class KernelTransport(FuseTransport):
 
     def close(self, *, unmount: bool) -> None:
         """Close the device, then unmount; in the other order the unmount would wait for replies."""
-        device, self.device = self.device, -1
+        device = self.device
+        self.device = -1
         if device >= 0:
             os.close(device)
         if unmount:

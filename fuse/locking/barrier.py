@@ -54,7 +54,8 @@ class LockBarrier:
         """Wait until the kernel is up to date for a lock of process `pid`; raise EIO on timeout."""
         with trio.move_on_after(TIMEOUT):
             async with self._busy:  # an earlier lock may be working on sizes that this one needs
-                behind, self._sizes.behind = self._sizes.behind, set()
+                behind = self._sizes.behind
+                self._sizes.behind = set()
                 try:
                     await self._invalidator.drain(ino)
                     for changed in filter(self._fs.files.is_open, behind):

@@ -85,8 +85,11 @@ def _write_queue(handoff: HandoffLog) -> KernelWriteQueue | None:
 
 
 def _add_pools(share: MemoryShare, volume: Volume, handoff: HandoffLog, cache: KernelCache) -> None:
-    fs, inodes = volume.fs, cache.inodes
-    dirty, data, nodes = fs.files.dirty, fs.files.cache, fs.session.nodes
+    fs = volume.fs
+    inodes = cache.inodes
+    dirty = fs.files.dirty
+    data = fs.files.cache
+    nodes = fs.session.nodes
     writes = share.add(MemoryPool(WRITE_WEIGHT, lambda: dirty.size, handoff.shrink))
     dirty.allowance = volume.chunks.allowance = handoff.allowance = writes
     data.allowance = share.add(MemoryPool(READ_WEIGHT, lambda: data.used, data.shrink))

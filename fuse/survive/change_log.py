@@ -259,7 +259,8 @@ class LoggedChanges(ChangeRecorder):
 
         One commit record per inode suffices: a commit is sent only after the previous result.
         """
-        committed, unknown = {}, set()
+        committed = {}
+        unknown = set()
         for kind in (_APPEND_COMMIT, _DATA_COMMIT):
             for _, data in self._handoff.records(kind):
                 ino, upto, no, index = _COMMIT.unpack(data)

@@ -56,7 +56,8 @@ class ForkedSupervisor(MountSupervisor):
     def _start(self, spare: SpareProcess, *, serves: bool) -> int:
         if self._upgraded or not serves:  # `dfs mount --upgrade` asks for the installed release
             return super()._start(spare, serves=serves)
-        ready, self._ready = self._ready, -1
+        ready = self._ready
+        self._ready = -1
         held = self._handoff_log, self._child_socket.fileno(), self._device, self._session_file
         predecessor = self._predecessor.fileno() if self._predecessor else -1
         handoff = SupervisorHandoff(*held, os.getpid(), predecessor)
@@ -122,7 +123,8 @@ class ForkedSupervisor(MountSupervisor):
     def _drop_successor(self) -> None:
         if self._successor is not None:
             self._successor.close()
-        self._successor, self._releasing = None, False
+        self._successor = None
+        self._releasing = False
 
     def _run_child(self) -> int:
         """Run one mount process, and exit if another supervisor has the mount afterwards."""

@@ -66,7 +66,8 @@ class InheritedHandle(NamedTuple):
 
 def _decode_handle(number: int, record: bytes, lap: int) -> InheritedHandle:
     ino, tagged = _RECORD.unpack_from(record)
-    flags, history = tagged & (1 << FLAG_BITS) - 1, record[_RECORD.size :]
+    flags = tagged & (1 << FLAG_BITS) - 1
+    history = record[_RECORD.size :]
     unnamed = flags & os.O_TMPFILE == os.O_TMPFILE  # which includes the bit of O_DIRECTORY
     if unnamed:
         flags &= ~os.O_TMPFILE
@@ -87,7 +88,8 @@ class LoggedHandles(OpenInodes):
     ) -> None:
         """`starts` is the number of earlier processes."""
         super().__init__()
-        self._handoff, self._current_request = handoff, current_request
+        self._handoff = handoff
+        self._current_request = current_request
         self._starts = starts
         self._laps = {n: _LAP.unpack(lap)[0] for n, lap in handoff.records(RecordKind.HANDLE_LAP)}
         self._fs: FileSystem

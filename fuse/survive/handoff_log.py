@@ -59,7 +59,8 @@ class HandoffLog:
             os.ftruncate(file, SPACES + 2 * space_size)
         self._memory = mmap.mmap(file, 0)
         self._view = memoryview(self._memory)
-        self._space_size, self._file = space_size, file
+        self._space_size = space_size
+        self._file = file
         self._words = self._view[:24].cast("Q")
         if new:
             self._words[1] = VERSION
@@ -85,7 +86,8 @@ class HandoffLog:
         self._words[1] = OWN_INIT_VERSION
 
     def _load(self) -> None:
-        at, stop = self._base(), self._base() + self._end
+        at = self._base()
+        stop = self._base() + self._end
         while at < stop:
             size, key = _HEAD.unpack_from(self._view, at)
             if key >> 56:
@@ -120,7 +122,8 @@ class HandoffLog:
         keys = [key for number in numbers if self._unindex(key := kind << 56 | number)]
         if keys:
             self._append(0, [_KEY.pack(key) for key in keys])
-            end, live = self._end, self._live
+            end = self._end
+            live = self._live
             if (end > COMPACT_AFTER and live < end >> 2) or (
                 end > self.allowance.limit and live < end >> 1
             ):
@@ -167,7 +170,8 @@ class HandoffLog:
             if self._live + size > limit:
                 raise HandoffLogFull(f"{self._live} bytes are waiting to be committed")
             self._compact()
-        view, start = self._view, self._base() + self._end
+        view = self._view
+        start = self._base() + self._end
         _HEAD.pack_into(view, start, size, key)
         at = start + _HEAD.size
         for part in parts:
@@ -204,7 +208,9 @@ class HandoffLog:
     def _free(self, space: int, keep: int) -> None:
         """Return the pages of a space to the kernel, except for its first `keep` bytes."""
         base = SPACES + space * self._space_size
-        start, stop = base + keep, base + self._space_size
-        start, stop = start + -start % mmap.PAGESIZE, stop - stop % mmap.PAGESIZE
+        start = base + keep
+        stop = base + self._space_size
+        start = start + -start % mmap.PAGESIZE
+        stop = stop - stop % mmap.PAGESIZE
         if start < stop:
             self._memory.madvise(mmap.MADV_REMOVE, start, stop - start)

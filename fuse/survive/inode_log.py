@@ -41,7 +41,8 @@ class InodeRecords:
     __slots__ = ("_handoff", "_kind", "_last", "_numbers")
 
     def __init__(self, handoff: HandoffLog, kind: RecordKind) -> None:
-        self._handoff, self._kind = handoff, kind
+        self._handoff = handoff
+        self._kind = kind
         self._numbers = {_INO.unpack_from(data)[0]: n for n, data in handoff.records(kind)}
         self._last = max(self._numbers.values(), default=0)
 
@@ -101,7 +102,9 @@ class LoggedInodes:
         for ino, data in self._removed.items():
             cache.removed.add(Attr(ino, Inode(*unpack(data))), 0)
         if isinstance(self._fs, BrowsingFileSystem):
-            numbers, inodes, history = self._fs.numbers, cache.inodes, self._history
+            numbers = self._fs.numbers
+            inodes = cache.inodes
+            history = self._history
             for ino, data in history.items():
                 numbers.resume(ino, decode_history_inode(data))
             numbers.held = lambda ino: ino in history or inodes.name_of(ino) is not None
@@ -144,7 +147,8 @@ class LoggedInodes:
 
     def note_history_inode(self, ino: int, cached: bool) -> None:
         """Record that the kernel has received or forgotten an inode of `.snapshots`."""
-        history, fs = self._history, self._fs
+        history = self._history
+        fs = self._fs
         if not cached:
             history.drop(ino)
         elif ino not in history and len(history) < MAX_HISTORY_INODES:

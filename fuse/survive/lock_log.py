@@ -48,7 +48,8 @@ class LoggedLocks(MountLocks):
         `inodes` maps each inherited handle to its inode. `inherited` says whether the leader has
         passed the locks of the dead process's session on to this one.
         """
-        handoff, open_owners = self._handoff, set()
+        handoff = self._handoff
+        open_owners = set()
         handles = {handle & ~HISTORY_INO: handle for handle in inodes}
         for number, owners in handoff.records(_HANDLE_LOCKS):
             if number not in handles:  # it was being closed, which ends its locks
@@ -91,7 +92,8 @@ class LoggedLocks(MountLocks):
         if ino in self._files:
             session, session_ino = self._files[ino]
             held = tuple(_encode(*entry) for entry in session.locks.locks_on(session_ino))
-        handoff, number = self._handoff, self._numbers.get(ino)
+        handoff = self._handoff
+        number = self._numbers.get(ino)
         if not held:
             self._files.pop(ino, None)
             if number is not None:

@@ -149,7 +149,8 @@ class MountRecovery:
 
     async def restore(self, fs: FileSystem, operations: Operations) -> None:
         """Continue where the previous process stopped; raises `FsError` if that is impossible."""
-        cache, last_commit = operations.cache, self._sessions.last_commit
+        cache = operations.cache
+        last_commit = self._sessions.last_commit
         self.requests.restore(operations)
         if self.device >= 0 and fs.session.exclusive and not last_commit:
             self._socket.send(END)

@@ -63,7 +63,8 @@ class LoggedRequestBuffer(RequestBuffer):
         self.buffer = inbox = handoff.inbox
         for at in range(0, len(inbox), 4096):  # a kill during a page fault would abort the read
             inbox[at] = inbox[at]
-        self._handoff, self._handles = handoff, handles
+        self._handoff = handoff
+        self._handles = handles
         self._header = inbox[: wire.HEAD.size // 8 * 8].cast("Q")  # word 1 is `unique`
         self._recorded = {*handoff.numbers(_REQUEST), *handoff.numbers(_INODE)}
         self._parked: dict[trio.lowlevel.Task, int] = {}  # requests that have left the inbox
@@ -202,7 +203,8 @@ class LoggedRequestBuffer(RequestBuffer):
     def inherited(self) -> Iterable[bytes]:
         """The requests that the previous process had parked, and the one that it read last."""
         found = dict(self._handoff.records(_REQUEST))
-        size, last = wire.HEAD.unpack_from(self.buffer)[0], self._header[1]
+        size = wire.HEAD.unpack_from(self.buffer)[0]
+        last = self._header[1]
         if wire.HEAD.size <= size <= len(self.buffer):
             found.setdefault(last, bytes(self._handoff.inbox[:size]))
             self._handoff.put(_REQUEST, last, found[last])
@@ -211,7 +213,9 @@ class LoggedRequestBuffer(RequestBuffer):
 
     async def replay(self, handler: Handler, head: Head, body: memoryview) -> Buffer | None:
         """Handle an inherited request, then close any handle that its first attempt had opened."""
-        opcode, unique, operations = head[1], head[2], self.operations
+        opcode = head[1]
+        unique = head[2]
+        operations = self.operations
         self._parked[trio.lowlevel.current_task()] = unique
         ino = self._inodes.get(unique, 0)
         # The kernel does not know this handle, and will never release it.

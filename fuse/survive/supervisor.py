@@ -97,7 +97,8 @@ class SpareProcess:
         """Note that this process waits on the socket."""
         if self._pidfd >= 0:
             os.close(self._pidfd)
-        self.pid, self._pidfd = pid, -1
+        self.pid = pid
+        self._pidfd = -1
         with contextlib.suppress(OSError):  # it is dead already
             self._pidfd = linux.pidfd_open(pid)
 
@@ -199,7 +200,8 @@ class MountSupervisor:
 
     def _run_child(self) -> int:
         """Run one mount process; returns its exit status, which is negative for a signal."""
-        self._serving_since, self._stop_sent = None, False
+        self._serving_since = None
+        self._stop_sent = False
         self._exited.clear()
         self._child = self._call_spare() or self._start(self._spare, serves=True)
         while self._child and (status := self._status(self._child)) is None:
@@ -232,7 +234,8 @@ class MountSupervisor:
         """Tell the spare to serve; returns its process ID, or 0 if there is none."""
         spare = self._spare
         if spare.is_alive():
-            called, spare.pid = spare.pid, 0
+            called = spare.pid
+            spare.pid = 0
             with contextlib.suppress(OSError):
                 socket.send_fds(spare.calls, [b"s"], [self._device, self._session_file])
                 return called
@@ -244,7 +247,8 @@ class MountSupervisor:
         """Start a process that serves at once or waits as `spare`; returns its ID, or 0."""
         passed = [self._handoff_log, self._child_socket.fileno(), self._device, self._session_file]
         passed += [spare.child_end.fileno()]
-        ready, self._ready = self._ready, -1
+        ready = self._ready
+        self._ready = -1
         options = ["--ready-fd", str(ready)] if ready >= 0 else []
         options.append(f"--held={':'.join(map(str, passed))}:{'serve' if serves else 'wait'}")
         try:
@@ -278,7 +282,9 @@ class MountSupervisor:
         if self._upgrade is not None:
             if self._upgrade.pid:
                 self._spare.close()
-                self._spare, self._upgrade, self._upgraded = self._upgrade, None, True
+                self._spare = self._upgrade
+                self._upgrade = None
+                self._upgraded = True
                 self._signal(signal.SIGUSR1)
             elif not self._upgrade_pid or self._status(self._upgrade_pid) is not None:
                 self._upgrade.close()

@@ -25,7 +25,8 @@ async def settle(
     """
     failed: dict[int, DfsError] = {}
     for number in servers:
-        at, named = 0, tuple[bytes, ...]()
+        at = 0
+        named = tuple[bytes, ...]()
         try:
             while True:
                 after, page = await ask(number, (at, PAGE, named))

@@ -142,7 +142,8 @@ class GcCycle:
 
     async def run(self) -> GcReport:
         """Run the cycle. Raises `DfsError` if it cannot begin with a unique number."""
-        report, clock = self.report, self._clock
+        report = self.report
+        clock = self._clock
         report.began, started = clock.time_ns(), clock.monotonic()
         own = await force_checkpoint(
             self._cluster, SYSTEM_VOLUME, NEXT, deadline=CHECKPOINT_TIMEOUT
@@ -335,7 +336,8 @@ class GcCycle:
         histories: dict[bytes, list[State]] = {}
         changed: list[bytes] = []
         for info in volumes:
-            volume, found = info.volume_id, marks.get(info.volume_id)
+            volume = info.volume_id
+            found = marks.get(info.volume_id)
             kept = histories[volume] = await session.read(partial(states.history, volume_id=volume))
             last = kept[-1].root if kept else b""
             if found is not None and info.state == CREATED and found.root not in (b"", last):
@@ -344,7 +346,8 @@ class GcCycle:
 
         changes: list[HistoryChange] = []
         for info in volumes:
-            volume, stored = info.volume_id, histories[info.volume_id]
+            volume = info.volume_id
+            stored = histories[info.volume_id]
             snapshots = await session.read(partial(states.snapshots, volume_id=volume))
             latest, trusted = self._dates()
             kept, redated = with_lowered_dates(stored, snapshots, latest, trusted)
@@ -470,7 +473,8 @@ class GcCycle:
         async def fetch(names: Sequence[bytes]) -> dict[bytes, bytes]:
             return await self._cluster.blobs.get_many(names, timeout=REQUEST)
 
-        counts, report = self._counts, self.report
+        counts = self._counts
+        report = self.report
         tally = RootCounter(counts, fetch)
         with counts.transaction():
             if await self._add_roots(tally, roots):
@@ -493,7 +497,8 @@ class GcCycle:
 
         Deletion needs a cycle that counts all its new roots, so repeated failures raise the limit.
         """
-        counts, budget = self._counts, self._budget()
+        counts = self._counts
+        budget = self._budget()
         obsolete = counts.queued_roots(table.COUNT).keys() - roots.named.keys()
         # These come from an earlier cycle on this node, so another collector may have deleted them.
         obsolete |= {previous for _, previous in roots.heads.values()}
@@ -562,7 +567,8 @@ class GcCycle:
 
     async def _check_page(self, server: GcServer, number: int) -> bool:
         """Check about `PAGE` of a server's new objects, and return whether it may have more."""
-        method, checked = f"{_METHODS[server.kind]}.arrived", 0
+        method = f"{_METHODS[server.kind]}.arrived"
+        checked = 0
         while checked < PAGE:
             args = (self._counts.cursor(*server), max(0, number - self.JUDGED), PAGE)
             try:
@@ -594,7 +600,8 @@ class GcCycle:
                 return Garbage(kind, name, number, b"", now, size)
             # A stripe is one row, because servers would rebuild fragments that go one by one.
             if scheme := scheme_of(name):
-                name, size = whole_id(name), size * scheme.k
+                name = whole_id(name)
+                size = size * scheme.k
             return Garbage(kind, name, AT_REPLICAS, b"", now, size)
 
         self._counts.add_garbage(garbage(name, n) for name, n in found if name not in named)
@@ -608,7 +615,8 @@ class GcCycle:
         rate = 0.0 if self._urgent or report.need else report.rate
         most = min(PAGE, max(1, int(rate))) if rate else PAGE
         until = self._clock.monotonic() + SPREAD
-        budget, kinds = self._budget(), (table.CHUNK, table.NODE)
+        budget = self._budget()
+        kinds = (table.CHUNK, table.NODE)
         first, name, place = self._counts.sweep_position()
         for kind in kinds[kinds.index(first) :]:
             after = (name, place) if kind == first else (b"", AT_REPLICAS)
@@ -701,7 +709,8 @@ class GcCycle:
 
     def _stand_ins(self, name: bytes, ready: set[GcServer]) -> list[int]:
         """The other nodes that may hold a tree node, while too many of its replicas are down."""
-        cluster, partition = self._cluster.get_map(), partition_of(name)
+        cluster = self._cluster.get_map()
+        partition = partition_of(name)
         known = self._locations(table.NODE, name)
         up = [node for node in known if GcServer(table.NODE, node) in ready]
         if stand_ins.replicas_suffice(cluster, partition, up):
@@ -710,7 +719,9 @@ class GcCycle:
 
     def _locations(self, kind: int, name: bytes) -> tuple[int, ...]:
         """The nodes that may store an object: current and old replicas, and out nodes."""
-        cluster, role, partition = self._cluster.get_map(), _ROLES[kind], partition_of(name)
+        cluster = self._cluster.get_map()
+        role = _ROLES[kind]
+        partition = partition_of(name)
         nodes = *cluster.replicas(role, partition), *cluster.old_replicas(role, partition)
         if scheme_of(name):
             nodes = chunk_replicas.old_replicas_of(cluster, name)

@@ -35,7 +35,8 @@ def candidates(
     """Select the volumes. `heads` and `families` are as in `RefCounts`."""
     found = []
     for info in volumes:
-        volume, params = info.volume_id, info.params
+        volume = info.volume_id
+        params = info.params
         if info.state != CREATED or SEALED_KEY in params or is_mirror(volume, params):
             continue
         root, _ = heads.get(volume, (b"", b""))
@@ -49,7 +50,8 @@ def candidates(
 
 async def request_cleaning(cluster: Cluster, volumes: Sequence[bytes]) -> None:
     """Send `sums.clean` for each volume to its first replica that answers."""
-    current, limit = cluster.get_map(), trio.CapacityLimiter(PARALLEL)
+    current = cluster.get_map()
+    limit = trio.CapacityLimiter(PARALLEL)
     failed: set[int] = set()
 
     async def request(volume: bytes) -> None:

@@ -70,7 +70,8 @@ class DiskShortage(NamedTuple):
     def of(cls, role: str, space: Mapping[str, Any]) -> "DiskShortage | None":
         """Judge the reply to `node.space`."""
         limits = DiskLimits(*space.get("disk_limits", ()))  # COMPAT(0.4): the defaults
-        total, free = space["disk_total"], space["disk_free"]
+        total = space["disk_total"]
+        free = space["disk_free"]
         level = DiskLevel[space["disk_level"].upper()]
         if level is DiskLevel.OK:
             return None
@@ -113,7 +114,8 @@ class EarlyExpiry:
         `lasting` has the roots that something else retains. `order` has the families whose history
         may expire, beginning with those that probably hold most.
         """
-        counts, report = self.counts, self.report
+        counts = self.counts
+        report = self.report
         shortages = await self._shortages(disks)
         waiting = any(shortage.level is DiskLevel.FULL for shortage in shortages.values())
         if counts.note(EXPIRED_IN) and report.round - counts.note(EXPIRED_IN) < SETTLE_CYCLES:
@@ -126,7 +128,8 @@ class EarlyExpiry:
         async with open_session(
             self.cluster, SYSTEM_VOLUME, name=COLLECTOR_SESSION, deadline=TIMEOUT
         ) as session:
-            volumes, began = Registry(self.cluster, session), self.cluster.clock.elapsed_ns()
+            volumes = Registry(self.cluster, session)
+            began = self.cluster.clock.elapsed_ns()
             histories = [
                 (info, await session.read(partial(states.history, volume_id=info.volume_id)))
                 for info in await volumes.list()
@@ -172,7 +175,8 @@ class EarlyExpiry:
     def _candidates(
         self, histories: Sequence[tuple[VolumeInfo, list[State]]], lasting: Collection[bytes]
     ) -> dict[bytes, _Family]:
-        stays, counted = set(lasting), self.counts.roots()
+        stays = set(lasting)
+        counted = self.counts.roots()
         for info, history in histories:
             stays.update(state.root for state in protected_states(info, history, self.now))
         families: dict[bytes, _Family] = defaultdict(_Family)
@@ -190,7 +194,8 @@ class EarlyExpiry:
         scales = Scales(
             partial(self._weigh_chunks, shortages), partial(self._weigh_node, shortages)
         )
-        held, measured = Counter[GcDisk](), []
+        held = Counter[GcDisk]()
+        measured = []
         for family in families:
             family.space = await measure(self.counts, fetch, family.roots, scales)
             held += total_of(family.space)
@@ -288,5 +293,6 @@ def _choose(
 
 
 def _describe_points(gone: Sequence[State]) -> str:
-    first, last = local_time(gone[0].time), local_time(gone[-1].time)
+    first = local_time(gone[0].time)
+    last = local_time(gone[-1].time)
     return f"{count(len(gone), 'restore point')} from {first} to {last}"

@@ -35,11 +35,14 @@ class HistoryChange(NamedTuple):
         """
         info, new, gone, pins = self
         while new or gone or pins:
-            first_new, new = new[:MAX_ROWS], new[MAX_ROWS:]
+            first_new = new[:MAX_ROWS]
+            new = new[MAX_ROWS:]
             room = MAX_ROWS - len(first_new)
-            first_gone, gone = gone[:room], gone[room:]
+            first_gone = gone[:room]
+            gone = gone[room:]
             room -= len(first_gone)
-            first_pins, pins = pins[:room], pins[room:]
+            first_pins = pins[:room]
+            pins = pins[room:]
             yield HistoryChange(info, first_new, first_gone, first_pins)
 
 
@@ -112,7 +115,8 @@ def batches(changes: Iterable[HistoryChange]) -> Iterator[list[HistoryChange]]:
         for part in change.parts():
             if rows + part.rows > MAX_ROWS:
                 yield batch
-                batch, rows = [], 0
+                batch = []
+                rows = 0
             batch.append(part)
             rows += part.rows
     if batch:

@@ -97,7 +97,8 @@ def spare(space: HeldSpace, bits: Sequence[int], slack: dict[GcDisk, int]) -> se
     `slack` is what each disk would gain beyond its need if all roots that are left expired. No root
     that this function passes over could be kept as well.
     """
-    kept, left = set(), dict(space)
+    kept = set()
+    left = dict(space)
     for bit in bits:
         own = {held_by: sizes for held_by, sizes in left.items() if held_by >> bit & 1}
         cost = total_of(own)

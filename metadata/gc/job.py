@@ -36,7 +36,8 @@ async def collect(map_bytes: bytes, path: str, urgent: bool, dry: bool) -> dict[
     Replicas may move meanwhile, so the process follows the cluster map like any client.
     """
     first = ClusterMap.decode(map_bytes)
-    clock, random = SystemClock(), SystemRandom()
+    clock = SystemClock()
+    random = SystemRandom()
     endpoint = RpcEndpoint(
         cluster_id=first.cluster_id,
         name="collector",
@@ -61,7 +62,8 @@ async def run_cycle(cluster: Cluster, counts: RefCounts, *, urgent: bool, dry: b
     entry = await KV(cluster, space=CLUSTER_SPACE).get_or_stale(settings.KEY)
     rate = settings.decode(entry.values).gc_rate
     time = await retentionclock.advance(cluster)
-    reading, now = time.reading, time.reading.now
+    reading = time.reading
+    now = time.reading.now
     report = await GcCycle(
         cluster, counts, urgent=urgent, dry=dry, rate=rate, retention_time=now, time=time
     ).run()

@@ -60,7 +60,8 @@ async def _free(session: Session, inos: list[int]) -> list[int]:
     if not session.has_peers:
         # An older program may have them open, or a client that is about to return.
         return inos if session.is_only_writer and await session.is_last_client() else []
-    seq, give_up = session.view.seq, trio.current_time() + TIMEOUT
+    seq = session.view.seq
+    give_up = trio.current_time() + TIMEOUT
     while trio.current_time() < give_up:
         held = await session.query_open_orphans(seq)
         if held is None or (held.caught_up and not held.all_writers_report):

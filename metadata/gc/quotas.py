@@ -103,8 +103,10 @@ class QuotaEnforcer:
         return closed
 
     async def _check_volume(self, info: VolumeInfo, root: bytes, budget: PhaseBudget) -> None:
-        counts, name = self._counts, f"{OVER}{info.volume_id.hex()}"
-        looked, tree_now = f"{name} looked", int.from_bytes(root[:7])
+        counts = self._counts
+        name = f"{OVER}{info.volume_id.hex()}"
+        looked = f"{name} looked"
+        tree_now = int.from_bytes(root[:7])
         if counts.note(looked) == tree_now:
             return
         quota, usage, asked = await self._read(
@@ -144,7 +146,8 @@ class QuotaEnforcer:
         return any(self._counts.note(f"{name} {what}") < 0 for what in _LIMITS)
 
     def _update_note(self, name: str, taken: int, limit: int, margin: int) -> None:
-        counts, before = self._counts, self._counts.note(name)
+        counts = self._counts
+        before = self._counts.note(name)
         if not limit or taken <= limit:
             if before:
                 counts.put_note(name, 0)

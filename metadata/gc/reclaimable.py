@@ -26,7 +26,8 @@ async def reclaimable_by_family(
     cluster: Cluster, counts: RefCounts, stays: Mapping[bytes, bytes]
 ) -> dict[bytes, int]:
     """Like `reclaimable`, for each family."""
-    known, needed = counts.sizes(), dict[bytes, int]()
+    known = counts.sizes()
+    needed = dict[bytes, int]()
     left = counts.families()
     for root, family in stays.items():
         if left.get(family, 0) <= 0:

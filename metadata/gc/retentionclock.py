@@ -33,8 +33,10 @@ async def advance(cluster: Cluster) -> CycleTime:
     """Advance the retention clock for a new GC cycle. Raises `DfsError` if it is unreadable."""
     registers = KV(cluster, space=CLUSTER_SPACE)
     entry = await registers.get_or_stale(KEY)  # An older reading only delays expiry.
-    median, local = await median_offsets(cluster), cluster.clock.time_ns()
-    wall, earlier = local + median.low, stored_reading(entry.values)
+    median = await median_offsets(cluster)
+    local = cluster.clock.time_ns()
+    wall = local + median.low
+    earlier = stored_reading(entry.values)
     reading = Reading(wall, wall) if earlier is None else median.advance(earlier, local)
     if reading.may_catch_up:
         reading = reading.caught_up()

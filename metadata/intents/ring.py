@@ -54,7 +54,10 @@ class IntentRing:
         self.intents: dict[tuple[bytes, int], deque[StoredIntent]] = {}
         self.bytes = 0  # of those, with their `OVERHEAD`
         self.frames = 0  # written since the start
-        self._disk, self._file, self._size, self._salt = disk, file, size, salt
+        self._disk = disk
+        self._file = file
+        self._size = size
+        self._salt = salt
         self._order: deque[StoredIntent] = (
             deque()
         )  # of all volumes; the forgotten leave from the left
@@ -140,7 +143,8 @@ class IntentRing:
         kept = StoredIntent(volume, intent, _NOWHERE)
         self._keep(kept)
         self._fresh.append(kept)
-        previous, self._holder = self._holder, (volume, intent.epoch)
+        previous = self._holder
+        self._holder = (volume, intent.epoch)
         if self._idle and previous != self._holder and len(self.intents[self._holder]) > 1:
             self._wake()  # Holders take turns, so more intents may have arrived.
         elif self._idle:
@@ -196,7 +200,9 @@ class IntentRing:
     # ---------------------------------------------------------------------------------- writing
 
     def _form(self) -> None:
-        order, fresh, at = self._order, self._fresh, self._next
+        order = self._order
+        fresh = self._fresh
+        at = self._next
         self._fresh = []
         while order and (not order[0].volume or at - order[0].at > self._quarter):
             kept = order.popleft()
@@ -243,7 +249,8 @@ class IntentRing:
             if self._frame:  # `append` found the disk too slow for this frame; its caller is first
                 waiting = [self._waiting.pop(0)]
             else:
-                waiting, self._waiting = self._waiting, []
+                waiting = self._waiting
+                self._waiting = []
                 self._form()
             await self._write_until_done()
             _answer(waiting)

@@ -157,7 +157,8 @@ class Witness:
         self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Reply | Deferred:
         volume, node, generation, after, upto, journaled, effects = args
-        permits, ring = self._permits.get(volume), self._ring
+        permits = self._permits.get(volume)
+        ring = self._ring
         permit = permits and permits.get(generation)
         if not permit or ring is None or node != self._number:
             raise Busy(f"generation {generation} of volume {volume.hex()} is not open at {node}")

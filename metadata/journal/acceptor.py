@@ -40,7 +40,8 @@ class Acceptor:
 
     def on_prepare(self, sender: int, ballot: Ballot, have: int) -> None:
         """Promise to reject lower ballots, and report the accepted entry."""
-        state, out = self.state, self.step.out
+        state = self.state
+        out = self.step.out
         if ballot < state.promised:
             out.append((SEND, sender, (NACK, ballot, state.promised)))
             return
@@ -63,7 +64,8 @@ class Acceptor:
         here: bytes | None = None,  # the chain hash, where it is known
     ) -> None:
         """Accept an entry. This also promises its ballot, and shows that the previous is chosen."""
-        state, out = self.state, self.step.out
+        state = self.state
+        out = self.step.out
         if ballot < state.promised:
             out.append((SEND, sender, (NACK, ballot, state.promised)))
             return

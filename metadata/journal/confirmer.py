@@ -56,7 +56,8 @@ class LeadershipConfirmer:
         """Begin a round if a caller is waiting and no round is running."""
         if self.waiting or not self.later:
             return
-        self.waiting, self.later = self.later, []
+        self.waiting = self.later
+        self.later = []
         self.ballot = ballot
         self.number += 1
         # To spare busy nodes, first ask only the majority that answered last time.
@@ -89,7 +90,8 @@ class LeadershipConfirmer:
     def dismiss(self) -> list[Ticket]:
         """Remove and return all callers, because leadership is lost."""
         waited = self.waiting + self.later
-        self.waiting, self.later = [], []
+        self.waiting = []
+        self.later = []
         return waited
 
     def abandon(self, ticket: Ticket) -> None:

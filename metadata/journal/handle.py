@@ -341,7 +341,8 @@ class JournalHandle:
                         host.report(f"volume {self.volume.hex()}: {effect[1]}")
                         if effect[2] is not None:
                             host.forks.add([Fork(self.volume, *sorted((host.number, effect[2])))])
-                effects, self._queue = self._queue, []
+                effects = self._queue
+                self._queue = []
         finally:
             self._busy = False
             if self not in host.active:

@@ -93,7 +93,8 @@ class Learner:
 
     def tick(self) -> None:
         """Repeat an unanswered request, to one member after the other."""
-        state, now = self.state, self.step.now
+        state = self.state
+        now = self.step.now
         if self.behind is None or now < self.need_at:
             return
         if state.chosen >= self.behind[1] or not self.need_left:

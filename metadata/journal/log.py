@@ -117,7 +117,8 @@ class JournalLog:
         )
 
     def _recover(self) -> dict[bytes, RecoveredState]:
-        disk, prefix = self._disk, self._prefix
+        disk = self._disk
+        prefix = self._prefix
         disk.mkdir(prefix)
         names = sorted(n for n in disk.listdir(prefix) if n.endswith(".log"))
         numbers = [int(n[:-4]) for n in names]
@@ -127,7 +128,8 @@ class JournalLog:
             disk.unlink(f"{prefix}/{names[-1]}")  # made just before a crash, never used
             del numbers[-1], names[-1]
         records: dict[bytes, list[Record]] = {}
-        segments, size_of_entries = self._segments, 0
+        segments = self._segments
+        size_of_entries = 0
         for number, name in zip(numbers, names, strict=True):
             path = f"{prefix}/{name}"
             last = number == numbers[-1]
@@ -225,7 +227,8 @@ class JournalLog:
         index = self._index[volume]
         at = seq - index.first
         segment = self._segments[index.segments[at]]
-        start, end = index.starts[at], index.ends[at]
+        start = index.starts[at]
+        end = index.ends[at]
         data = segment.file.pread(end - start, start)
         found = record_at(memoryview(data), 0)
         if found is None or found[:2] != (ENTRY, volume):
@@ -295,7 +298,8 @@ class JournalLog:
                 segment.cramped = True
             finally:
                 self._extending = False
-                made, self._made_room = self._made_room, trio.Event()
+                made = self._made_room
+                self._made_room = trio.Event()
                 made.set()
 
     def _lacks_room(self, segment: JournalSegment) -> bool:
@@ -356,7 +360,8 @@ class JournalLog:
                 await trio.sleep(RETRY_FULL)
                 continue
             self.full = None
-            batch, end = self.batch, self._active.end
+            batch = self.batch
+            end = self._active.end
             self.batch = batch + 1
             await self._sync.sync(turn=not woken)
             if self._failure is not None:
@@ -387,7 +392,8 @@ class JournalLog:
         except DiskFull:
             done = False  # the task meets it again
         except StoreFailed as e:
-            done, self._failure = False, e
+            done = False
+            self._failure = e
         if not done:
             self._wake()
             return
@@ -421,7 +427,9 @@ class JournalLog:
             segment.cramped = False
         else:
             segment.file.pwrite(b"".join(buffers), start)
-        gathered, self._buffer, self._gathered = self._buffer, [], 0
+        gathered = self._buffer
+        self._buffer = []
+        self._gathered = 0
         segment.end = end
         self._marked = self._synced
         for volume, record, made in gathered:
@@ -554,7 +562,8 @@ class JournalLog:
             self.append(volume, (PROMISED, index.promised))
         for at, segment in enumerate(index.segments):
             if segment == number and (volume, index.first + at) not in fresh:
-                start, end = index.starts[at], index.ends[at]
+                start = index.starts[at]
+                end = index.ends[at]
                 data = self._segments[number].file.pread(end - start, start)
                 if record_at(memoryview(data), 0) is None:
                     name = self._segments[number].name

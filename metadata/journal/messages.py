@@ -43,5 +43,7 @@ class PaxosStep:
 
     def end(self) -> list[Effect]:
         """Return the effects, and start a new list."""
-        out, self.out, self.chosen = self.out, [], 0
+        out = self.out
+        self.out = []
+        self.chosen = 0
         return out

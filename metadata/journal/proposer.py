@@ -178,7 +178,8 @@ class Proposer:
 
     def learned(self) -> None:
         """This replica learned from another one what is chosen."""
-        state, current = self.state, self.current
+        state = self.state
+        current = self.current
         if current and state.chosen >= current[0]:
             mine = state.head if state.chosen == current[0] else None
             if mine is None and current[0] >= state.base.seq:
@@ -203,7 +204,8 @@ class Proposer:
 
     def _start(self) -> None:
         """Prepare a ballot of our own at the members."""
-        me, members = self.state.me, self.quorum.rule_deciders()
+        me = self.state.me
+        members = self.quorum.rule_deciders()
         self.promises = {}
         self.current = None
         self.confirmer.interrupt()
@@ -298,8 +300,11 @@ class Proposer:
                 self._accept(payload, ticket)
 
     def _accept(self, payload: bytes, ticket: Ticket | None) -> None:
-        state, out = self.state, self.step.out
-        me, head, seq = state.me, state.head, state.chosen + 1
+        state = self.state
+        out = self.step.out
+        me = state.me
+        head = state.head
+        seq = state.chosen + 1
         entry_hash = chain(head, seq, payload)
         self.current = (seq, payload, entry_hash, ticket)
         self.acks = []
@@ -374,7 +379,8 @@ class Proposer:
             self.thrifty.tick()
 
     def _resend(self) -> None:
-        now, out = self.step.now, self.step.out
+        now = self.step.now
+        out = self.step.out
         self.send_pause = self.round_time.after(self.send_pause)
         if self.role == PREPARING:
             self.send_at = now + self.send_pause
@@ -396,18 +402,22 @@ class Proposer:
         self.step.out.append((OUTCOME, ticket, result))
 
     def _not_leader(self, reason: str) -> NotHome:
-        me, members = self.state.me, self.state.members
+        me = self.state.me
+        members = self.state.members
         text = f"node {me} cannot write the journal: {reason}; members are {members}"
         return NotHome(text, *members)
 
     def _no_quorum(self, ticket: Ticket) -> NoQuorum:
         answered: Collection[int] = ()
         if ticket in self.confirmer.waiting:
-            what, answered = f"confirm ballot {self.ballot}", self.confirmer.answered
+            what = f"confirm ballot {self.ballot}"
+            answered = self.confirmer.answered
         elif self.role == PREPARING:
-            what, answered = f"promise ballot {self.ballot}", self.promises
+            what = f"promise ballot {self.ballot}"
+            answered = self.promises
         elif self.current:
-            what, answered = f"accept entry {self.current[0]}", self.acks
+            what = f"accept entry {self.current[0]}"
+            answered = self.acks
         else:
             what = "answer"
         asked = self.quorum.asked or self.state.members

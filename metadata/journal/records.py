@@ -163,7 +163,8 @@ def replay(
             state.pending = AcceptedEntry(ballot, payload, entry_hash)
             break
         # An entry that another was accepted on top of is chosen, marked or not.
-        state.chosen, state.head = seq, entry_hash
+        state.chosen = seq
+        state.head = entry_hash
         state.log.append((prev_hash, payload))
         apply_config(state.configs, seq, payload)
         if seq == 1:

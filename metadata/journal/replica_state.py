@@ -84,7 +84,8 @@ class ReplicaState:
         if config or self.pending is None or self.pending.hash != here:
             out.append((PERSIST, (ENTRY, seq, NO_BALLOT, prev_hash, payload, True)))
         self.pending = None
-        self.chosen, self.head = seq, here
+        self.chosen = seq
+        self.head = here
         self.step.chosen += 1
         self._remember(prev_hash, payload)
         if seq == 1:

@@ -91,7 +91,9 @@ class RetryBudget:
         """Whether a message may be sent; the first of its kind and content always may."""
         if message[0] not in _REQUESTS:
             return True
-        sent, key, request = self._unanswered.setdefault(volume, {}), (to, message[0]), message[1:3]
+        sent = self._unanswered.setdefault(volume, {})
+        key = (to, message[0])
+        request = message[1:3]
         if sent.get(key) != request:
             sent[key] = request
             return True

@@ -59,7 +59,8 @@ class VolumeSchedule:
 
     def take_due(self, now: float) -> list[bytes]:
         """Return the volumes that are due, sorted, and forget the requests for them."""
-        due, self._soon = self._soon, set()
+        due = self._soon
+        self._soon = set()
         while self._heap and self._heap[0][0] <= now:
             at, volume = heappop(self._heap)
             if self._times.get(volume) == at:

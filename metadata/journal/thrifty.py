@@ -34,7 +34,8 @@ class ThriftySelector:
 
     def rule_few(self, payload: bytes, voters: tuple[int, ...]) -> bool:
         """Ask only the fastest members if they form a majority. A config goes to all members."""
-        few, me = self.quickest, self.me
+        few = self.quickest
+        me = self.me
         return (
             self.probes <= 0
             and len(few) < len(voters) - (me in voters)
@@ -44,7 +45,8 @@ class ThriftySelector:
 
     def choose(self, payload: bytes, *, owned: bool) -> tuple[int, ...]:
         """The members that get an entry first. Only an established leader may skip members."""
-        me, voters = self.me, self.quorum.rule_voters(payload)
+        me = self.me
+        voters = self.quorum.rule_voters(payload)
         if owned and self.rule_few(payload, voters):
             few = self.quickest
             self.left_out = tuple([m for m in voters if m != me and m not in few])
@@ -59,7 +61,8 @@ class ThriftySelector:
 
     def ask_all(self) -> None:
         """Send this entry and the next ones to all members, because the selected ones are slow."""
-        self.probes, self.left_out = PROBES, ()
+        self.probes = PROBES
+        self.left_out = ()
 
     def chosen(self, size: int, acks: list[int], pause: float = 0.0) -> None:
         """Record that an entry was chosen by `acks`, given in the order of their replies.

@@ -70,7 +70,8 @@ class Actors:
 
     def take_ops(self) -> list[Op]:
         """Return the store operations that the next batch must include."""
-        ops, self._ops = self._ops, []
+        ops = self._ops
+        self._ops = []
         return ops
 
     def unsaved(self) -> None:
@@ -83,7 +84,9 @@ class Actors:
 
         If maps were skipped, a partition that changed meanwhile counts as lost and regained.
         """
-        epoch, seen, number = cluster_map.epoch, self._map_epoch, self._number
+        epoch = cluster_map.epoch
+        seen = self._map_epoch
+        number = self._number
         if epoch <= seen:
             return
         since = self._since

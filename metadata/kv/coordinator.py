@@ -316,7 +316,10 @@ class KvCoordinator:
         """Nodes in the order in which to ask them: self, alive, same zone, quickest."""
         found = self._orders.get(members)
         if found is None:
-            zones, me, latency, is_up = self._zones, self.number, self.latency, self.is_up
+            zones = self._zones
+            me = self.number
+            latency = self.latency
+            is_up = self.is_up
             zone = zones.get(me)
             found = self._orders[members] = tuple(
                 sorted(
@@ -348,7 +351,8 @@ class KvCoordinator:
 
     def is_replica_since(self, operation: KvOperation) -> bool:
         """Whether this node has been a replica ever since the operation got its register."""
-        partition, epoch = operation.partition, operation.register_epoch
+        partition = operation.partition
+        epoch = operation.register_epoch
         if not epoch or self.number not in operation.plan.writers:
             return False
         is_unchanged = self.map.last_change(METADATA, partition) <= epoch
@@ -454,7 +458,8 @@ class KvCoordinator:
         operation.answers = {}
 
     def _effects(self) -> list[Effect]:
-        out, self._out = self._out, []
+        out = self._out
+        self._out = []
         return out
 
     # ------------------------------------------------------------------------------------ memory
@@ -479,7 +484,8 @@ class KvCoordinator:
             known.register = b""
 
     def _forget(self, now: float) -> None:
-        order, memory = self._memory_order, self._memory
+        order = self._memory_order
+        memory = self._memory
         while order and (
             order[0][0] <= now or len(memory) > MEMORY_COUNT or self._memory_bytes > MEMORY_BYTES
         ):

@@ -130,7 +130,8 @@ def with_unrecorded(horizon: Register, view: OrderedRows, now: int) -> Register:
 
 def doubtful(copy: Register, known: Register, horizon: Register, now: int) -> tuple[Sibling, ...]:
     """The siblings of a copy that may be ghosts, given what a read quorum of replicas has."""
-    seen, purged = dict(known[0]), dict(horizon[0])
+    seen = dict(known[0])
+    purged = dict(horizon[0])
     merged = versions.merge(copy, known)
     kept_since = _kept_since(copy, known, purged)
     # A dot's own receipt follows the one that it has added for a replaced call, and overrides it.

@@ -123,7 +123,8 @@ class KvOperation:
 
     def read(self, now: float) -> None:
         """Ask as many replicas as the requirements need, the fastest first."""
-        core, plan = self.core, self.plan
+        core = self.core
+        plan = self.plan
         self.phase = READING
         if self.is_lone:
             self._send(core.number, GET, (LONE_GET, self.row), 0)
@@ -153,7 +154,8 @@ class KvOperation:
         return len(self.answers.keys() - self.plan.readers)
 
     def _enough_read(self) -> bool:
-        answers, plan = self.answers, self.plan
+        answers = self.answers
+        plan = self.plan
         others = len(answers) and self._others()
         for members, total, primaries in plan.reads:
             held = 0
@@ -166,7 +168,9 @@ class KvOperation:
 
     def _ask_more(self, now: float, extra: int = 0) -> None:
         """Ask another node for each requirement that is still short, plus `extra` as a hedge."""
-        core, plan, asked = self.core, self.plan, self.asked
+        core = self.core
+        plan = self.plan
+        asked = self.asked
         failed = self.failures
         for members, total, primaries in plan.reads:
             alive = sum(1 for m in members if m in asked and m not in failed)
@@ -212,7 +216,8 @@ class KvOperation:
             # Writing the removal back keeps a node with a slower clock from returning the value.
             settled = datatypes.settle(self.typed[0], register, self.typed[1])
             if settled is not register:
-                data, same = versions.encode(settled), False
+                data = versions.encode(settled)
+                same = False
             found = readout.of_typed_key(self.typed[0], settled)
             info["expires"] = found.expires
         if found.calls:
@@ -277,7 +282,8 @@ class KvOperation:
 
     def write(self, now: float) -> None:
         """Send the register to each replica of each write set that is not known to have it."""
-        core, plan = self.core, self.plan
+        core = self.core
+        plan = self.plan
         self.phase = WRITING
         if self.is_lone:
             self.acked = {core.number: None}
@@ -337,7 +343,8 @@ class KvOperation:
 
     def _fallbacks(self) -> list[int]:
         """The other nodes that can store hints for the partition, in the order of preference."""
-        core, plan = self.core, self.plan
+        core = self.core
+        plan = self.plan
         excluded = {core.number, *plan.writers, *plan.readers}
         preferred = core.map.preference(METADATA, self.partition)
         return [node for node in preferred if node not in excluded]
@@ -518,12 +525,16 @@ class KvOperation:
         self._fail(self._quorum_error())
 
     def _quorum_error(self) -> DfsError:
-        core, plan = self.core, self.plan
+        core = self.core
+        plan = self.plan
         name = core.map.name_of
         if self.phase == READING:
-            quotas, nodes, have = plan.reads, plan.readers, list(self.answers)
+            quotas = plan.reads
+            nodes = plan.readers
+            have = list(self.answers)
             if self.is_lone:
-                have, self.asked = [], {}
+                have = []
+                self.asked = {}
                 self.failures = dict.fromkeys(nodes, Unreachable("known to be down"))
             what = "a read"
         else:

@@ -98,7 +98,8 @@ class Outbox:
             self._flush()
 
     def _flush(self) -> None:
-        lanes, self._lanes = self._lanes, {}
+        lanes = self._lanes
+        self._lanes = {}
         for (node, epoch, _), (requests, tickets) in lanes.items():
             self._send(node, epoch, requests, tickets)
 
@@ -112,7 +113,8 @@ class Outbox:
             self.inflight.has_room(node, BATCH_BYTES, self._clock.monotonic())  # still wanted
             self._refuse_if_slow(node)
             return
-        start, most = 0, BATCH_READS if requests[0][0] == GET else BATCH_REQUESTS
+        start = 0
+        most = BATCH_READS if requests[0][0] == GET else BATCH_REQUESTS
         while start < len(requests):
             end = start
             size = 0

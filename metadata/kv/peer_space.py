@@ -35,7 +35,8 @@ class PeerSpace:
         """Raise `DiskFull` unless a majority of a partition's replicas has room."""
         if not self._asked_at:
             return
-        cluster, now = self._get_map(), self._env.clock.monotonic()
+        cluster = self._get_map()
+        now = self._env.clock.monotonic()
         replicas = cluster.replicas(METADATA, partition)
         full = [node for node in replicas if node in self._asked_at]
         for node in full:

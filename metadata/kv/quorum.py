@@ -105,7 +105,8 @@ class QuorumPlan:
 
         def quotas(row: Row, total: int, homes: int, level: str | None) -> list[Requirement]:
             if not _by_numbers(options):  # a set has fewer than N replicas while a cluster grows
-                total, homes = min(total, len(row)), min(homes, len(row))
+                total = min(total, len(row))
+                homes = min(homes, len(row))
             return _quotas(row, level, total, homes, zones, own)
 
         # Numbers count over all replicas, so they also override a level that counts by zones.
@@ -155,7 +156,8 @@ def _read_numbers(options: QuorumOptions, copies: int, default: int, pw: int) ->
     elif level is not None:
         pr = r
     if options.r is not None:
-        r, pr = options.r, min(pr, options.r)
+        r = options.r
+        pr = min(pr, options.r)
     if options.pr is not None:
         pr = options.pr
     return _checked("r", "pr", r, pr, copies)
@@ -164,12 +166,14 @@ def _read_numbers(options: QuorumOptions, copies: int, default: int, pw: int) ->
 def _write_numbers(options: QuorumOptions, copies: int, w: int, pw: int) -> tuple[int, int]:
     level = options.level
     if level is None:
-        w, pw = min(w, copies), min(pw, copies)
+        w = min(w, copies)
+        pw = min(pw, copies)
     else:
         w = {"one": 1, "all": copies}.get(level, majority(copies))
         pw = 0 if level == "one" else w
     if options.w is not None:
-        w, pw = options.w, min(pw, options.w)
+        w = options.w
+        pw = min(pw, options.w)
     if options.pw is not None:
         pw = options.pw
     return _checked("w", "pw", w, pw, copies)

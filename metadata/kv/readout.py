@@ -30,7 +30,8 @@ class RegisterReadout(NamedTuple):
 def of_plain_key(register: Register) -> RegisterReadout:
     """The result for a key outside all keyspaces, which has no `expires`."""
     values = tuple([sibling[2] for sibling in register[1]])
-    context, calls = versions.encode_context(register[0]), []
+    context = versions.encode_context(register[0])
+    calls = []
     if len(values) > 1:
         calls = [(values.index(value), 0) for _, _, value in versions.one_per_call(register)]
     return RegisterReadout(values, context, (), tuple(calls) if len(calls) > len({*calls}) else ())
@@ -41,7 +42,8 @@ def of_typed_key(kind: str, register: Register) -> RegisterReadout:
     values, expires = datatypes.contents(kind, register)
     if kind == COUNTER:
         return RegisterReadout(values, counters.context_of(register), expires, ())
-    context, calls = versions.encode_context(register[0]), []
+    context = versions.encode_context(register[0])
+    calls = []
     if kind == SIBLINGS and len(register[1]) > len(values):
         calls = [(values.index(value), time) for value, time in datatypes.calls(register)]
     return RegisterReadout(

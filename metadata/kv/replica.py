@@ -257,7 +257,8 @@ class KvReplica:
 
     def first_occupied(self, first: int, last: int) -> int:
         """The lowest partition of `first` to `last` that may have rows, or else `last` + 1."""
-        start, end = PREFIX + pack(">H", first), PREFIX + pack(">H", last + 1)
+        start = PREFIX + pack(">H", first)
+        end = PREFIX + pack(">H", last + 1)
         try:
             found = self._table.scan(PREFIX, start, 1, end=end)
         except Corrupt:
@@ -277,7 +278,8 @@ class KvReplica:
         """A fallback leaves out the copies that may hold ghosts, which read repair would spread."""
         if self.regained.holds(partition):
             return found or b""
-        register, now_us = versions.EMPTY, self._now_us()
+        register = versions.EMPTY
+        now_us = self._now_us()
         for data in filter(None, (found, *self._hints.find(row))):
             if not horizon.has_old_value(copy := versions.decode(data), now_us):
                 register = versions.merge(register, copy)
@@ -341,7 +343,8 @@ class KvReplica:
 
         A partition that does not fit into this batch stays pending, and the next batch goes on.
         """
-        rows_left, bytes_left = CLEARED_AT_ONCE, CLEARED_BYTES
+        rows_left = CLEARED_AT_ONCE
+        bytes_left = CLEARED_BYTES
         touched = [unpack_from(">H", r[1], 1)[0] for _, r in work if _has_row(r)]
         for partition in self.regained.take(touched):
             prefix = PREFIX + pack(">H", partition)
@@ -425,7 +428,8 @@ class KvReplica:
 
     def _check_staying(self) -> None:
         """Raise `Busy` if this node is being removed, or may be gone without knowing it."""
-        current, me = self._map, self._number
+        current = self._map
+        me = self._number
         is_gone = current.host_of(me) is None
         if is_gone or me in current.leaving or current.epoch <= self.sealed_epoch:
             raise Busy(
@@ -563,7 +567,8 @@ class KvReplica:
         kind = write.keyspace.type
         if kind == COUNTER:
             totals, vector = counters.split_context(context)
-            replaces, write = b"", write._replace(totals=totals)
+            replaces = b""
+            write = write._replace(totals=totals)
         else:
             replaces, vector = versions.split_context(context)
         seen = versions.decode_context(vector)

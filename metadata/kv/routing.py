@@ -111,7 +111,8 @@ class KeyRouter:
             operands = _operands(operation, value)
         except (KeyError, TypeError, ValueError, RemoteProtocolError) as e:
             raise InvalidArgument(f"malformed write to keyspace {keyspace.name}: {e!r:.80}") from e
-        now, lifetime = self._keeper.now(), keyspace.lifetime(ttl)
+        now = self._keeper.now()
+        lifetime = keyspace.lifetime(ttl)
         if type(stamp) is not int or (keyspace.type == LWW and stamp > now + MAX_AHEAD):
             raise InvalidArgument(
                 "the client's clock is more than an hour ahead of the cluster, so its write would"

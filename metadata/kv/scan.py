@@ -91,7 +91,8 @@ class Scanner:
         _check(space, prefix, after, limit)
         if within is not None:
             keyspace = within.keyspace
-            space, prefix = ledger.SPACE, keyspace.id + prefix[len(keyspace.prefix) :]
+            space = ledger.SPACE
+            prefix = keyspace.id + prefix[len(keyspace.prefix) :]
         limit = min(limit, MAX_LIMIT)
         row = PREFIX + after if after else b""
         items: list[tuple[Any, ...]] = []
@@ -183,9 +184,12 @@ class Scanner:
                 given[name] = getattr(options, name)
         if options.eventual:
             given["eventual"] = True
-        space, key = row[3], row[HEAD:]
+        space = row[3]
+        key = row[HEAD:]
         if within is not None:
-            space, key, given["keyspace"] = USER_SPACE, within.key_of(row), within.keyspace.id
+            space = USER_SPACE
+            key = within.key_of(row)
+            given["keyspace"] = within.keyspace.id
         cluster = self._get_map()
         reply, _ = await self._rpc.call(
             cluster.address(METADATA, self._core.order(readers)[0]),

@@ -274,7 +274,8 @@ class KvService:
     async def _forward_on(
         self, ctx: RequestContext, method: str, args: tuple[Any, ...], replicas: tuple[int, ...]
     ) -> Reply:
-        clock, core = self._env.clock, self.core
+        clock = self._env.clock
+        core = self.core
         cluster = self._get_map()
         error: DfsError = Unreachable("no replica of the partition is known")
         for tried, node in enumerate(replicas):
@@ -322,9 +323,11 @@ class KvService:
         keyspace = self._router.scanned(space, prefix, given)
         within = keyspace and ScannedKeyspace(keyspace, self.keyspaces.now())
         if within is not None and within.keyspace.group_of(prefix):
-            now, given = self._env.clock.monotonic(), dict(given)
+            now = self._env.clock.monotonic()
+            given = dict(given)
             bounds = given.pop("range", None)
-            options, deadline = parse_options(given, keyspace), _answer_by(now, ctx.deadline)
+            options = parse_options(given, keyspace)
+            deadline = _answer_by(now, ctx.deadline)
             page = await self._ranges.page(within, prefix, bounds, after, limit, options, deadline)
         else:
             options = parse_options(given, keyspace)
@@ -346,7 +349,8 @@ class KvService:
 
     def _batch(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Answer:
         _from_node, requests = args
-        keeper, epoch = self._keeper, ctx.epoch
+        keeper = self._keeper
+        epoch = ctx.epoch
         reads = True
         for request in requests:
             kind = request[0]
@@ -410,7 +414,8 @@ class KvService:
 
     def _do(self, now: float, effects: list[Effect]) -> None:
         """Execute effects, and any that they cause immediately. Then adjust the alarm."""
-        core, me = self.core, self._number
+        core = self.core
+        me = self._number
         for effect in effects:  # grows while it is worked off
             kind = effect[0]
             if kind == SEND:
@@ -471,7 +476,8 @@ class KvService:
         self._alarm.deadline = trio.current_time() + due - clock.monotonic() + _ALARM_SLACK
 
     async def _tick(self) -> None:
-        clock, core = self._env.clock, self.core
+        clock = self._env.clock
+        core = self.core
         while True:
             with self._alarm:
                 await trio.sleep_forever()

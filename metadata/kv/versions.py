@@ -83,9 +83,11 @@ def merge(a: Register, b: Register) -> Register:
     if not a[0]:
         return b
     if _follows(a[0], b[0], b[1]):
-        vector, siblings = b[0], b[1]
+        vector = b[0]
+        siblings = b[1]
     elif _follows(b[0], a[0], a[1]):
-        vector, siblings = a[0], a[1]
+        vector = a[0]
+        siblings = a[1]
     else:
         vector, siblings = _merged(a[0], a[1], b[0], b[1])[:2]
     merged = _with_receipts(vector, siblings, receipts.join(logs_of(a), logs_of(b)))
@@ -158,7 +160,8 @@ def _follows(seen_a: Vector, seen_b: Vector, in_b: tuple[Sibling, ...]) -> bool:
 def _merged(
     seen_a: Vector, in_a: tuple[Sibling, ...], seen_b: Vector, in_b: tuple[Sibling, ...]
 ) -> Register:
-    by_a, by_b = dict(seen_a), dict(seen_b)
+    by_a = dict(seen_a)
+    by_b = dict(seen_b)
     dots_a = {(x[0], x[1]) for x in in_a}
     dots_b = {(x[0], x[1]) for x in in_b}
     kept = [x for x in in_a if x[1] > by_b.get(x[0], 0) or (x[0], x[1]) in dots_b]
@@ -183,7 +186,9 @@ def put(
     `TooManySiblings` when another value does not fit beside those that the write has not seen.
     `limits` replaces the usual number and bytes of siblings.
     """
-    seen, siblings, logs = register[0], register[1], logs_of(register)
+    seen = register[0]
+    siblings = register[1]
+    logs = logs_of(register)
     if origin is not None and (origin.tag or origin.replaces):
         logs = receipts.record(logs, actor, hlc, origin, siblings)
     if context:
@@ -213,7 +218,8 @@ def _without_aliases(vector: Vector) -> Vector:
 
 def check_room(siblings: Siblings, most: int, most_bytes: int) -> None:
     """Raise `TooManySiblings` if the siblings, with a new one, exceed a number or a size."""
-    others, size = len(siblings) - 1, sum(len(x[2]) for x in siblings)
+    others = len(siblings) - 1
+    size = sum(len(x[2]) for x in siblings)
     if others >= most:
         raise TooManySiblings(
             f"the key has {others} concurrent values already: get it, then put with the context"

@@ -146,11 +146,13 @@ class KvWriter:
     async def _pass(self, *, turn: bool) -> None:
         """Store the waiting requests and reply. With `turn`, other tasks run before the sync."""
         taken = self._take()
-        registers, keeper = self.registers, self._keeper
+        registers = self.registers
+        keeper = self._keeper
         with keeper.admitted() if keeper is not None else nullcontext():
             work = [(epoch, request) for epoch, requests, _ in taken for request in requests]
             ops, replies = registers.apply(self._clock.time_ns() // 1000, work)
-            stored, freed = True, registers.freed
+            stored = True
+            freed = registers.freed
             if ops:
                 ops += self._reclaimer.ops(freed)
                 try:

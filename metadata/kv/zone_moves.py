@@ -116,8 +116,10 @@ class UnsettledZones:
         old = self.map
         if new.epoch <= old.epoch:
             return
-        before, after = self._zones, zones_of(new)
-        self.map, self._zones = new, after
+        before = self._zones
+        after = zones_of(new)
+        self.map = new
+        self._zones = after
         is_relabelled = self._is_relabelled(before)
         has_gap = new.epoch > old.epoch + 1
         zones = sorted({*before.values(), *after.values()})
@@ -155,7 +157,8 @@ class UnsettledZones:
 
     def learn(self, theirs: Mapping[ZoneMove, int]) -> None:
         """Take over what a node with the same map has found settled, and the moves that it saw."""
-        unsettled, mine = _by_zone(theirs), self.moves
+        unsettled = _by_zone(theirs)
+        mine = self.moves
         self.moves = {}
         for move, mask in mine.items():
             if move.former is not None:

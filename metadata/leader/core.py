@@ -204,7 +204,9 @@ class LeaderCore:
             self.root = body[0].get("root", b"")
 
     def _apply_data(self, parts: tuple[tuple[Any, ...], ...]) -> None:
-        seq, sessions, record = self.seq, self.sessions, self._window.record
+        seq = self.seq
+        sessions = self.sessions
+        record = self._window.record
         writers = self.writers
         self.last_data = seq
         for sid, no, results, effects in parts:
@@ -510,7 +512,9 @@ class LeaderCore:
         """
         if request.epoch:
             return (True,) * len(request.txns)
-        base, changed, clashes = request.base, self.changed_since, batch.changed_since
+        base = request.base
+        changed = self.changed_since
+        clashes = batch.changed_since
         own: ConflictWindow | None = None
         results = []
         for keys, groups, effects in request.txns:
@@ -543,7 +547,9 @@ class LeaderCore:
             known = known or lease_rejection(request, self.leases)
             if known is not None:
                 return known
-            changed, base, guarded = self.changed_since, request.base, request.epoch
+            changed = self.changed_since
+            base = request.base
+            guarded = request.epoch
             results = tuple(bool(guarded) or not changed(base, t[0], t[1]) for t in request.txns)
             if accepted_effects(request, results):
                 self.submit(request)

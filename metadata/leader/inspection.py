@@ -86,7 +86,8 @@ class VolumeInspector:
         """The open sessions. Only the leader knows when it last heard from each."""
         if (term := replica.term) is None:
             return ()
-        now, core = self._clock.monotonic(), term.core
+        now = self._clock.monotonic()
+        core = term.core
         return tuple(
             (
                 session.sid,

@@ -188,7 +188,8 @@ class VolumeReplica:
         self, sid: SessionId, after: int, upto: int, *, cached: bool = False
     ) -> tuple[Numbered, ...] | None:
         """`entries_after`, thin if the session has asked for that. `cached` reads no disk."""
-        read, feed = self.tail.between if cached else self.entries_after, self._feed
+        read = self.tail.between if cached else self.entries_after
+        feed = self._feed
         return read(after, upto) if feed is None else feed.entries_for(sid, after, upto, read)
 
     def current_feed(self) -> ThinFeed:
@@ -230,7 +231,8 @@ class VolumeReplica:
 
     def _wake_watchers(self, own: SessionId = 0) -> None:
         """Wake all watches except those of session `own`, whose commit the new entry is."""
-        watchers, self._watchers = self._watchers, {}
+        watchers = self._watchers
+        self._watchers = {}
         for waiter, sid in watchers.items():
             if own and sid == own:
                 self._watchers[waiter] = sid
@@ -366,7 +368,8 @@ class VolumeReplica:
         Raises the errors of a commit. The journal then prepares at the new members, and this node
         stops leading if it is not among them. With `confirm`, unchanged members get an entry too.
         """
-        term, journal = self.current_term(), self.journal
+        term = self.current_term()
+        journal = self.journal
         if self._configuring or (set(journal.members) == set(members) and not confirm):
             return False
         self._configuring = True

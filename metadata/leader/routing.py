@@ -433,7 +433,8 @@ class VolumeDispatcher:
         service = self._services.get(volume)
         if service is None or not service.replica.is_leader():
             return None
-        user, core = user_of(ctx, volume), service.replica.current_term().core
+        user = user_of(ctx, volume)
+        core = service.replica.current_term().core
         admitted = user is None or session_owners.owns_open_session(user, core, sid)
         return service if admitted and sid not in core.evicted else None
 
@@ -493,7 +494,8 @@ class VolumeDispatcher:
         if service is None or self._number not in service.replica.journal.members:
             raise NotHome(f"node {self._number} is not a replica of volume {volume.hex()}")
         if not service.replica.is_leader():
-            now, route = self._env.clock.monotonic(), self._routes[volume]
+            now = self._env.clock.monotonic()
+            route = self._routes[volume]
             if now < route.stays_until:
                 raise Busy(
                     f"the leader of volume {volume.hex()} moved to this node less than {STAYS:g} s"
@@ -778,7 +780,8 @@ class VolumeDispatcher:
                 return None
             if self._nursery is None:
                 raise OwnershipLost(f"node {self._number} is still starting, or is stopping")
-            clock, nursery = self._env.clock, self._nursery
+            clock = self._env.clock
+            nursery = self._nursery
             tick_soon = partial(self._ticks.visit_soon, volume)
             replica = VolumeReplica(
                 volume,
@@ -813,7 +816,8 @@ class VolumeDispatcher:
         `own` holds the method's arguments, and `waits` the seconds that it may block on purpose. A
         request with an unknown outcome is retried until the deadline.
         """
-        clock, random = self._env.clock, self._env.random
+        clock = self._env.clock
+        random = self._env.random
         deadline = min(ctx.deadline, clock.monotonic() + MAX_HANDLING)
         hint: NodeNumber | None = None
         user = user_of(ctx, volume) if method in session_owners.SESSION_ARGUMENTS else None
@@ -825,7 +829,9 @@ class VolumeDispatcher:
                 return await self._serve_without_journal(
                     method, volume, own, hops, deadline, waits, user
                 )
-            replica, route, started = service.replica, self._routes[volume], clock.monotonic()
+            replica = service.replica
+            route = self._routes[volume]
+            started = clock.monotonic()
             leader = replica.journal.leader
             try:
                 if replica.is_leader():
@@ -890,7 +896,9 @@ class VolumeDispatcher:
         self, replica: VolumeReplica, hops: int, hint: NodeNumber | None, now: float
     ) -> NodeNumber | None:
         """The node to forward to, or None to take over. Raises `NotHome` on a non-member."""
-        me, journal, route = self._number, replica.journal, self._routes[replica.volume]
+        me = self._number
+        journal = replica.journal
+        route = self._routes[replica.volume]
         members = journal.members
         if me not in members:
             raise NotHome(
@@ -927,7 +935,9 @@ class VolumeDispatcher:
         self, replica: VolumeReplica, leader: NodeNumber | None, hops: int, hint: NodeNumber | None
     ) -> NodeNumber | None:
         """The node that leads the volume or should lead it; None means this node."""
-        me, members, route = self._number, replica.journal.members, self._routes[replica.volume]
+        me = self._number
+        members = replica.journal.members
+        route = self._routes[replica.volume]
         if hint is not None and hint != me:
             return hint
         if leader is not None or hops:
@@ -1020,7 +1030,8 @@ class VolumeDispatcher:
         user: RestrictedUser | None,
     ) -> Reply:
         """Serve a request for a volume that has no journal here: it is moving here, or absent."""
-        current, partition = self._get_map(), partition_of(digest(volume))
+        current = self._get_map()
+        partition = partition_of(digest(volume))
         # No volume is created while replicas move, so the replicas that are read know all volumes.
         deciding = current.read_replicas(METADATA, partition)
         replicas = tuple(dict.fromkeys(sum(current.write_sets(METADATA, partition), ())))
@@ -1035,7 +1046,9 @@ class VolumeDispatcher:
         if hops:
             raise absent
         others = [number for number in replicas if number != self._number]
-        missing, error, asked = {self._number}, None, set()
+        missing = {self._number}
+        error = None
+        asked = set()
         while others:
             target = others.pop(0)
             asked.add(target)

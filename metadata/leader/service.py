@@ -99,11 +99,9 @@ class VolumeService:
     async def recover_session(self, request: Open, *, force: bool = False) -> tuple[Any, ...]:
         """Serve `vol.succeed`: `open`, and replace the sessions in `request.before`."""
         sid = request.sid
-        replica, term, deadline = (
-            self.replica,
-            self.replica.current_term(),
-            self._clock.monotonic() + RECALL_WAIT,
-        )
+        replica = self.replica
+        term = self.replica.current_term()
+        deadline = self._clock.monotonic() + RECALL_WAIT
         term.recall.touch(sid)
         while request.nonce not in self._closed_nonces:
             try:
@@ -152,7 +150,8 @@ class VolumeService:
         There is no await between the liveness check and queueing the close, after which those
         sessions get no replies.
         """
-        found, mode = term.core.conflicting_sessions(request), request.mode
+        found = term.core.conflicting_sessions(request)
+        mode = request.mode
         if found and request.name.startswith(YIELDING_SESSION):
             raise in_use(self._name(term.core), mode, found[0], None)
         for rival, heard_ago in () if force else self._responsive(term, found):
@@ -169,7 +168,8 @@ class VolumeService:
         self, term: LeaderTerm, found: tuple[SessionRecord, ...]
     ) -> list[tuple[SessionRecord, float | None]]:
         """The sessions that have not timed out, with the seconds since each was seen, if known."""
-        timers, now = term.recall.timers, self._clock.monotonic()
+        timers = term.recall.timers
+        now = self._clock.monotonic()
         return [
             (session, timers.last_seen_ago(session.sid, now))
             for session in found
@@ -258,7 +258,9 @@ class VolumeService:
         results: CommitResults,
     ) -> tuple[Any, ...]:
         """Build the reply to a decided commit; `mark` is `batches_proposed` at its arrival."""
-        replica, core, sid = self.replica, term.core, request.sid
+        replica = self.replica
+        core = term.core
+        sid = request.sid
         if request.writing and not _proven(core, mark, sid, results):
             await term.confirm_leadership()
         if True in results or core.is_being_fenced(sid):
@@ -282,7 +284,8 @@ class VolumeService:
         """
         replica = self.replica
         term = replica.current_term()
-        core, recall = term.core, term.recall
+        core = term.core
+        recall = term.recall
         if check_commit(args) > EFFECTS_PER_YIELD or not self._checkpoints.unthrottled(core):
             return False
         for _, _, effects in args[4]:
@@ -290,7 +293,9 @@ class VolumeService:
         request, have = parse_commit(args)
         if not request.writing or self._backlog > MAX_BACKLOG:
             return False
-        sid, size, mark = request.sid, request.size, core.batches_proposed
+        sid = request.sid
+        size = request.size
+        mark = core.batches_proposed
         recall.touch(sid)
         self.watches.note_holder_has(sid, have, core)
         self._backlog += size
@@ -343,7 +348,8 @@ class VolumeService:
 
     async def sync(self) -> tuple[Any, ...]:
         """Serve `vol.sync`: return the last committed sequence number."""
-        term, deadline = self.replica.current_term(), self._clock.monotonic() + RECALL_WAIT
+        term = self.replica.current_term()
+        deadline = self._clock.monotonic() + RECALL_WAIT
         await term.confirm_leadership()
         await term.recall.flush_all(0, deadline)
         await term.wait_may_answer(0, deadline, Access.CHECKED)
@@ -369,7 +375,8 @@ class VolumeService:
     async def mark(self, number: int) -> tuple[Any, ...]:
         """Serve `vol.mark`: get a tree of the current state, and possibly begin a GC cycle."""
         term = self.replica.current_term()
-        core, until = term.core, self._clock.monotonic() + MAX_WATCH
+        core = term.core
+        until = self._clock.monotonic() + MAX_WATCH
         if number == SAME and core.leases.partitioned:
             await _flush_for_snapshot(term)
         request = Mark(SAME, with_intents=False) if number == JOURNALED else Mark(number)
@@ -403,7 +410,8 @@ class VolumeService:
 
     async def flush(self, call: int) -> tuple[Any, ...]:
         """Serve `vol.flush`: ask all sessions to commit their buffered writes, or wait for them."""
-        term, until = self.replica.current_term(), self._clock.monotonic() + MAX_WATCH
+        term = self.replica.current_term()
+        until = self._clock.monotonic() + MAX_WATCH
         call = call or await term.execute(Flush())
         while True:
             self._flushed = {s: at for s, at in self._flushed.items() if s in term.core.sessions}
@@ -424,7 +432,8 @@ class VolumeService:
         """Serve `vol.flushed`: record that a session has completed a flush."""
         self.replica.current_term().recall.touch(sid)
         self._flushed[sid] = max(call, self._flushed.get(sid, 0))
-        reported, self._reported = self._reported, trio.Event()
+        reported = self._reported
+        self._reported = trio.Event()
         reported.set()
         return ()
 
@@ -484,7 +493,8 @@ class VolumeService:
 
     def next_tick(self) -> float:
         """When `tick` may next have work, unless an entry is chosen or a term begins before."""
-        term, at = self.replica.term, self._checkpoints.next_tick()
+        term = self.replica.term
+        at = self._checkpoints.next_tick()
         return min(at, self._expiry_check_at) if term is not None and term.core.sessions else at
 
     async def _expire(self, term: LeaderTerm) -> None:
@@ -519,7 +529,8 @@ def _expired(term: LeaderTerm, now: float) -> tuple[SessionId, ...]:
 
 def _evicted(term: LeaderTerm, now: float) -> tuple[SessionRecord, ...]:
     """The open sessions of evicted clients that can no longer rely on any reply."""
-    core, timers = term.core, term.recall.timers
+    core = term.core
+    timers = term.recall.timers
     found = (core.sessions[sid] for sid in sorted(core.evicted) if sid in core.sessions)
     return tuple(s for s in found if timers.idle_time(s.sid, now) > SESSION_TIMEOUT)
 

@@ -173,8 +173,10 @@ class LeaderTerm:
         Returns the lease holder if all those requests are its commits, otherwise 0. Raises
         `Corrupt` for an entry that this version cannot read; the term must then end.
         """
-        core, table = self.core, self.core.leases
-        epoch, own = table.epoch, 0
+        core = self.core
+        table = self.core.leases
+        epoch = table.epoch
+        own = 0
         answers = core.apply_entry(seq, entry)
         if len(answers) == 1 and type(only := answers[0][0]) is Commit:
             own = only.sid if only.sid in table.writers else 0
@@ -289,10 +291,8 @@ class LeaderTerm:
             found, epoch, core.sessions[sid].no, system=self._volume == SYSTEM_VOLUME
         )
         for no, effects in group_into_commits(wanted):
-            waiter, request = (
-                ResultWaiter(),
-                Commit(sid, no, core.seq, (((), (), effects),), 0, epoch),
-            )
+            waiter = ResultWaiter()
+            request = Commit(sid, no, core.seq, (((), (), effects),), 0, epoch)
             request.token = waiter
             self._raise_if_ended()
             self.submit(request)

@@ -216,7 +216,8 @@ class MapService:
 
     def _is_settled(self) -> bool:
         """Whether `_look` has nothing to do until the journal or the map changes."""
-        journal, newest = self._journal, self.newest
+        journal = self._journal
+        newest = self.newest
         return (
             journal is not None
             and newest is not None

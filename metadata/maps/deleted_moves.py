@@ -48,7 +48,8 @@ class DeletedVolumeMoves:
 
     def complete(self) -> bool:
         """Whether a majority of the new replicas has each deletion that is known here."""
-        current, ended = self._keeper(), self._journals.deleted
+        current = self._keeper()
+        ended = self._journals.deleted
         if not ended or current.phase(METADATA) != 1:
             return True
         if self._epoch != current.epoch or self._looked < len(ended):
@@ -76,7 +77,9 @@ class DeletedVolumeMoves:
     async def _assign(self, current: ClusterMap) -> None:
         """Assign the volumes that were deleted since the last call to their new replicas."""
         if self._epoch != current.epoch:
-            self._epoch, self._looked, self._shares = current.epoch, 0, {}
+            self._epoch = current.epoch
+            self._looked = 0
+            self._shares = {}
         for volume in list(islice(self._journals.deleted, self._looked, None)):
             if current.old_replicas(METADATA, partition_of(digest(volume))):
                 replicas = current.volume_replicas(volume)

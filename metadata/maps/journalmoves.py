@@ -71,7 +71,8 @@ class JournalMoves:
 
     async def run(self) -> None:
         """Move volumes until cancelled."""
-        schedule, seen = VolumeSchedule(self._journals), self._keeper().epoch
+        schedule = VolumeSchedule(self._journals)
+        seen = self._keeper().epoch
         async with trio.open_nursery() as nursery:
             while True:
                 if self._keeper().epoch != seen:
@@ -135,7 +136,8 @@ class JournalMoves:
             replica = self._volumes.find(volume)
             if replica is None:
                 return
-            members, version = replica.journal.members, replica.journal.config_version
+            members = replica.journal.members
+            version = replica.journal.config_version
             epochs = {self._number: current.epoch}
             if unready := await self._dissent(current, target, epochs, operator.ge):
                 self._later(volume, f"new replicas {unready} do not answer with this map yet")

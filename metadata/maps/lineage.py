@@ -100,7 +100,8 @@ class DirectoryLineage:
     def begin_run(self) -> None:
         """Record that a run begins at the current end of the log; call it before any vote."""
         self.check()
-        disk, journal_log = self._env.disk, self._journals.log
+        disk = self._env.disk
+        journal_log = self._journals.log
         number = self._runs[-1].run + 1 if self._runs else 1
         start = Point(number, self._env.random.randbytes(NONCE), journal_log.position)
         self._runs = [*self._runs, start][-RUNS_KEPT:]
@@ -113,7 +114,8 @@ class DirectoryLineage:
 
     def rule_reverted_at(self, seen: Point) -> int | None:
         """The position that this directory was set back to, if `seen` proves that it was."""
-        runs, now = self._runs, self._journals.log.position
+        runs = self._runs
+        now = self._journals.log.position
         if seen == NOTHING or (runs and seen.run < runs[0].run):
             return None
         known = any(run[:2] == seen[:2] for run in runs)

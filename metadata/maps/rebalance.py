@@ -167,7 +167,8 @@ class Rebalance:
 
     async def _push_to(self, target: "_PushTarget") -> None:
         """One stream: take batches until none are left, failed ones included."""
-        clock, node = self._env.clock, target.node
+        clock = self._env.clock
+        node = target.node
 
         async def rest(size: int, _backlog: int) -> None:
             self.sent += size
@@ -230,7 +231,8 @@ class Rebalance:
     async def _save(self, *, now: bool = False) -> None:
         time = self._env.clock.monotonic()
         if self._dirty and (now or time >= self._saved_at + SAVE_INTERVAL):
-            self._dirty, self._saved_at = False, time
+            self._dirty = False
+            self._saved_at = time
             value = pack((FORMAT, self._epoch, tuple(sorted(self.pushed.items()))))
             await self._store.batch([(KEY, value)], essential=True)
 
@@ -264,7 +266,8 @@ class _PushTarget:
 
     def ended(self) -> None:
         self.under_way -= 1
-        news, self.news = self.news, trio.Event()
+        news = self.news
+        self.news = trio.Event()
         news.set()
 
 

@@ -68,7 +68,8 @@ class ForcedRecoverySteps:
 
     def rule_stranded(self, current: ClusterMap, journal: JournalHandle) -> bool:
         """Whether this replica is the last one of a journal that has lost its majority."""
-        me, members = self._number, journal.members
+        me = self._number
+        members = journal.members
         surviving = {x.number for x in current.nodes if x.metadata_addr}.intersection(members)
         if me in members:
             return surviving == {me} and len(members) > 1
@@ -84,7 +85,8 @@ class ForcedRecoverySteps:
         if pending is not None and self.rule_keeps_undecided():
             journal.force_entry(pending.payload)
         if self.rule_stranded(current, journal):  # that entry may have changed the members
-            stamp, version = self._env.clock.time_ns(), journal.config_version + 1
+            stamp = self._env.clock.time_ns()
+            version = journal.config_version + 1
             journal.force_entry(entries.encode(entries.CONFIG, stamp, version, (self._number,)))
             log.warning(
                 "recovery: volume %s continues from entry %d", journal.volume.hex(), journal.chosen

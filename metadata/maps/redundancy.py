@@ -89,7 +89,9 @@ class Redundancy(Worker):
 
     async def run_once(self) -> int:
         """Check the nodes once, and return the number of proposed maps."""
-        current, view, now = self._keeper(), self._view(), self._env.clock.monotonic()
+        current = self._keeper()
+        view = self._view()
+        now = self._env.clock.monotonic()
         self._past.see(current, view, now)
         line = self._line(current, view)
         members = {(x.number, role) for x in current.nodes for role in ROLES if x.weight(role) > 0}
@@ -231,7 +233,8 @@ class Redundancy(Worker):
                 answer = answers.get(number)
                 if answer is None:
                     continue
-                total, free = int(answer["disk_total"]), int(answer["disk_free"])
+                total = int(answer["disk_total"])
+                free = int(answer["disk_free"])
                 left = max(0, free - needed)
                 if DiskLimits().level(total, left) >= DiskLevel.BACKFILL:
                     full.append(f"{current.node(number).name} ({role})")

@@ -129,7 +129,8 @@ def _check_rows(old: ClusterMap, new: ClusterMap) -> None:
     transition = new.transition
     moving = []
     for at, role in enumerate(ROLES):
-        before, after = old.tables[at], new.tables[at]
+        before = old.tables[at]
+        after = new.tables[at]
         differ = [not same_replicas(a, b) for a, b in zip(before, after, strict=True)]
         if role == CHUNK:
             for p in _moving_stripes(old, new):

@@ -102,7 +102,8 @@ def _blocks(
             if keys[0] < begin or (end and keys[-1] >= end):
                 a = bisect_left(keys, begin)
                 b = bisect_left(keys, end) if end else len(keys)
-                keys, values = keys[a:b], values[a:b]
+                keys = keys[a:b]
+                values = values[a:b]
             if keys:
                 yield keys, values
 

@@ -76,7 +76,9 @@ class Maintenance:
         while True:
             # Keep only the error's text. Its frames may hold removed tables open, and with them the
             # space that a full disk needs.
-            failure, full, busy = "", False, False
+            failure = ""
+            full = False
+            busy = False
             self._working.add(name)
             try:
                 busy = await step()
@@ -273,7 +275,8 @@ class Maintenance:
                         raise
 
     async def _merge(self, plan: policy.MergePlan) -> None:
-        outer, self._older = self._older, len(self._s.runs) - plan.start
+        outer = self._older
+        self._older = len(self._s.runs) - plan.start
         try:
             await self._merge_runs(plan, nested=bool(outer))
         finally:
@@ -298,7 +301,8 @@ class Maintenance:
             with self._or_remove(meta):
                 await s.commit(partial(_replace, merged, left, done, join=join))
             await self._drop(inputs, left)
-            inputs, start = left, rest
+            inputs = left
+            start = rest
             if inputs:
                 del merged  # It keeps the replaced tables open, and so their disk space.
                 self._older = len(s.runs) - s.runs.index(inputs[0])
@@ -486,7 +490,8 @@ def _replace(
         joined = sorted((*done.tables, *older[0].tables), key=_first)
         apart = all(a.meta.last < b.meta.first for a, b in pairwise(joined))
         if apart and not done.lost and not older[0].lost:
-            new, older = [SortedRun(done.level, joined, ())], older[1:]
+            new = [SortedRun(done.level, joined, ())]
+            older = older[1:]
     return [*runs[:i], *left, *new, *older]
 
 

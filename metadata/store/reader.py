@@ -174,14 +174,16 @@ class StoreReader:
         self, start: bytes, end: bytes, want: int, *, skip_lost: bool
     ) -> Iterator[list[Item]]:
         runs = () if is_own(self._own, start, end) else self.runs
-        fetch, want = iterate.caching(self._cache), min(want, CHUNK)
+        fetch = iterate.caching(self._cache)
+        want = min(want, CHUNK)
         while not end or start < end:
             low = backward.window_start(self.memtables, runs, start, end, fetch=fetch, want=want)
             window = self.stretches(low, end, want, skip_lost=skip_lost, keep=True)
             yield [item for stretch in window for item in stretch][::-1]
             if low == start:
                 return
-            end, want = low, min(2 * want, CHUNK)
+            end = low
+            want = min(2 * want, CHUNK)
 
     def stretches(
         self,

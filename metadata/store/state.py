@@ -219,7 +219,8 @@ class StoreState:
     def on_damage(self, run: SortedRun, table: SSTable, block: int | None, error: Corrupt) -> None:
         """Mark the keys of a bad block as lost. A block of None means the whole table."""
         meta = table.meta
-        first, last = meta.first, meta.last + b"\0"
+        first = meta.first
+        last = meta.last + b"\0"
         if block is not None:
             try:
                 first, last = table.range_of(block)
@@ -261,7 +262,8 @@ class StoreState:
         """
         async with self._lock:
             runs = list(change(self.runs))
-            first, base = self.first_segment, self.first_base
+            first = self.first_segment
+            base = self.first_base
             if flushed is not None:
                 first, base = max(flushed.segments) + 1, flushed.end
             manifest = Manifest(
@@ -279,7 +281,8 @@ class StoreState:
             # No await from here on: readers see all of the change or nothing.
             self.runs = runs
             self._count()
-            self.first_segment, self.first_base = first, base
+            self.first_segment = first
+            self.first_base = base
             if flushed is not None:
                 self.frozen.remove(flushed)
                 self._held.add(flushed)

@@ -325,7 +325,8 @@ def replay(disk: Disk, prefix: str, first: int, base: int) -> Iterator[Recovered
             tails = [t for t in (*tails, _tail(found, data, proven)) if t.missing(proven)]
             found = replace(found, tails=tuple(tails))
         else:
-            number, later = first + i, present[i:]
+            number = first + i
+            later = present[i:]
             missing = "the segment is missing"
             found = Recovered(number, expected, expected, [], missing, 0, tuple(tails))
         if not found.bad:
@@ -347,7 +348,9 @@ def replay(disk: Disk, prefix: str, first: int, base: int) -> Iterator[Recovered
 
 def _tail(found: Recovered, data: bytes, proven: int) -> UnprovenTail:
     """Return a segment's intact but unproven bytes. With an unproven header, that is all of it."""
-    number, base, end = found.number, found.base, found.end
+    number = found.number
+    base = found.base
+    end = found.end
     if found.bad and not found.batches:
         return UnprovenTail(number, 0, b"", base, end)  # `cut` makes it anew
     start = base if proven <= base else min(proven, end)

@@ -58,7 +58,8 @@ class ChunkUse:
 
     def wasteful(self) -> list[bytes]:
         """Return the emptiest chunks that hold the `DataSpace.excess`."""
-        left, found = self.space().excess, []
+        left = self.space().excess
+        found = []
         if left > 0:
             rows = self._db.execute(
                 "SELECT id, length - used FROM chunk WHERE 3 * used < 2 * length"

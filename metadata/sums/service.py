@@ -179,7 +179,8 @@ class SumsService:
 
     async def _try_update(self, volume: bytes, kept: _KeptVolume) -> float:
         """Bring the table up to date, and return the seconds to rest."""
-        began, time = self._now(), self._env.clock.time_ns()
+        began = self._now()
+        time = self._env.clock.time_ns()
         try:
             tree = SummedTree(*await self._checkpoint(volume), time)
             while not await self._store.advance(volume, tree):
@@ -189,7 +190,8 @@ class SumsService:
                 log.info("the sums of volume %s are not updated: %s", volume.hex(), e)
             kept.error = e
         else:
-            kept.current_at, kept.error = began, None
+            kept.current_at = began
+            kept.error = None
         kept.updated.set()
         kept.updated = trio.Event()
         if kept.error is None:
@@ -204,7 +206,8 @@ class SumsService:
 
         The node asks itself, and forwards the request to the leader like that of a client.
         """
-        address, wanted = self._get_map().address(METADATA, self._number), None
+        address = self._get_map().address(METADATA, self._number)
+        wanted = None
         while True:
             (_, marked, covered, root, *_), _ = await self._env.rpc.call(
                 address, "vol.mark", (volume, JOURNALED), timeout=MARK_TIMEOUT

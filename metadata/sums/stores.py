@@ -130,7 +130,8 @@ def _confirm(path: str, tree: SummedTree) -> bool:
 async def advance_in_worker(map_bytes: bytes, path: str, root: bytes, seq: int, when: int) -> bool:
     """The job of `SumsOnDisk.advance`."""
     async with worker_blobs(map_bytes, "directory sums") as blobs:
-        fetch, until = partial(blobs.get_many, timeout=TIMEOUT), time.monotonic() + TURN
+        fetch = partial(blobs.get_many, timeout=TIMEOUT)
+        until = time.monotonic() + TURN
         with opened_table(path) as table:
             to = SummedTree(root, seq, when)
             return await table.advance(to, fetch, lambda: time.monotonic() < until)

@@ -64,7 +64,8 @@ class _Summarizer:
     def add_inode(self, ino: int, value: bytes) -> tuple[int, int]:
         """Count an INODE item, and return the first two fields of its `InodePart`."""
         inode = items.decode(value, items.INODE_FIELDS)
-        kind, parent = inode[items.F_KIND], inode[items.F_PARENT]
+        kind = inode[items.F_KIND]
+        parent = inode[items.F_PARENT]
         is_directory = kind == items.DIR
         size = min(max(0, inode[items.F_SIZE]), LARGEST) if kind == items.REG else 0
         data = max(0, size - holes.known(inode[items.F_FLAGS], inode[items.F_DATAVER]))
@@ -87,7 +88,8 @@ class _Summarizer:
 
 def summarize(leaf: TreeNode) -> LeafSummary:
     """Return the summary of a leaf. Raises `Corrupt`."""
-    found, borders = _Summarizer(), []
+    found = _Summarizer()
+    borders = []
     last = leaf.keys[-1][:8] if leaf.keys else b""
     for prefix, group in groupby(zip(leaf.keys, leaf.values, strict=True), lambda i: i[0][:8]):
         ino = int.from_bytes(prefix)

@@ -222,7 +222,8 @@ class SumsTable:
         ready = [ino for ino in new if not waiting[ino]]
         while ready:
             ino = ready.pop()
-            parent, sums = parents[ino], new.pop(ino)
+            parent = parents[ino]
+            sums = new.pop(ino)
             self._put_directory(ino, parent, sums)
             if parent:
                 new[parent] = plus(new[parent], sums)

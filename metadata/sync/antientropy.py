@@ -243,10 +243,12 @@ class AntiEntropy:
         recently written registers have an empty digest.
         """
         keys: list[Key] = []
-        rows_left, bytes_left = SCAN_ROWS, SCAN_BYTES
+        rows_left = SCAN_ROWS
+        bytes_left = SCAN_BYTES
         for partition, mask in wants:
             bits = int.from_bytes(mask, "big")
-            at, more = after, True
+            at = after
+            more = True
             while more:
                 rows, more = rows_of(self.view, table, partition, at, min(256, rows_left))
                 for row, value in rows:

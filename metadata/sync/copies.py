@@ -103,7 +103,8 @@ class CopyService:
     def _unsettled(self) -> _UnsettledCopies:
         """A partition that is moving away keeps its rows, so it counts only until it is pushed."""
         sync = self._sync
-        cluster, unpushed = sync.get_map(), self._unpushed()
+        cluster = sync.get_map()
+        unpushed = self._unpushed()
         stored = (p for p in range(PARTITIONS) if sync.digests.total(REGISTERS, p))
         return _UnsettledCopies(
             partitions=sum(

@@ -98,7 +98,8 @@ class Discard(Worker):
 
     def _has_entries(self) -> bool:
         """Whether this node has KV entries in a partition of which it is not a replica."""
-        cluster, digests = self.sync.get_map(), self.sync.digests
+        cluster = self.sync.get_map()
+        digests = self.sync.digests
         stored = (p for p in range(PARTITIONS) if digests.total(REGISTERS, p))
         return any(self.foreign_now(cluster, p) for p in stored)
 
@@ -194,7 +195,8 @@ class Discard(Worker):
         """Discard a partition's blobs; raises `DfsError` if a replica does not answer."""
         sync = self.sync
         removed = 0
-        after, more = b"", True
+        after = b""
+        more = True
         while more:
             rows, more = rows_of(sync.store, BLOBS, partition, after, ROWS)
             if not rows:
@@ -242,7 +244,8 @@ class Discard(Worker):
                 continue  # our copy is corrupt; it stays until all replicas have a good one
             if group and size + len(data) > PUSH_BYTES:
                 await self._put(cluster, replica, group)
-                group, size = [], 0
+                group = []
+                size = 0
             group.append((name, data))
             size += len(data)
         if group:

@@ -58,9 +58,11 @@ class DoubtfulService:
         key = kept.row[HEAD:]
         kind, value = ("plain", kept.value) if _is_users(kept) else ("system", b"")
         if kept.row[3] == ledger.SPACE:
-            key, kind = kept.row[ledger.ID.stop :], "dropped"
+            key = kept.row[ledger.ID.stop :]
+            kind = "dropped"
             if (keyspace := self._catalog().by_id.get(kept.row[ledger.ID])) is not None:
-                key, kind = keyspace.prefix + key, keyspace.type
+                key = keyspace.prefix + key
+                kind = keyspace.type
                 (value,), _ = datatypes.contents(kind, kept.rewritten(kept.hlc))
         return {"id": kept.id, "key": key, "type": kind, "value": value, "written": kept.hlc}
 
@@ -85,7 +87,8 @@ class DoubtfulService:
 
     def _remove(self, ids: Sequence[bytes], *, restore: bool) -> Steps[int]:
         """A restored value becomes a hint in the batch that removes it, so no crash loses it."""
-        sync, found = self._sync, 0
+        sync = self._sync
+        found = 0
         stored_counters = (yield from self._read_counters(ids)) if restore else {}
 
         def make() -> list[Op]:
@@ -95,7 +98,8 @@ class DoubtfulService:
                 if (data := sync.store.get(key)) is None:
                     continue
                 if restore:
-                    kept, now = DoubtfulValue.decode(data), sync.now()
+                    kept = DoubtfulValue.decode(data)
+                    now = sync.now()
                     if not _is_users(kept):
                         continue
                     register = kept.rewritten(now)

@@ -105,7 +105,8 @@ class Exchange:
         return self.outcome
 
     def _compare(self, partitions: Sequence[int]) -> Steps[None]:
-        node, table = self.node, self.table
+        node = self.node
+        table = self.table
         packed, _ = yield self._call("sync.buckets", tuple(partitions))
         pushed: list[Want] = []
         pulled: list[Want] = []
@@ -126,7 +127,8 @@ class Exchange:
             yield from self._walk(tuple(pulled), self.pull, False)
 
     def _walk(self, wants: tuple[Want, ...], pull: bool, push: bool) -> Steps[None]:
-        node, table = self.node, self.table
+        node = self.node
+        table = self.table
         now = None if self.forced else self.now
         after = b""
         while True:
@@ -151,7 +153,8 @@ class Exchange:
         self, mine: Sequence[Key], theirs: Sequence[Key], pull: bool, push: bool
     ) -> Steps[None]:
         """Exchange what differs between two listings of the same range."""
-        ours, others = dict(mine), dict(theirs)
+        ours = dict(mine)
+        others = dict(theirs)
         wanted: list[bytes] = []
         offered: dict[bytes, bytes] = {}  # row -> digest of the peer's value; b"" = it has none
         for row, digest in others.items():
@@ -184,7 +187,8 @@ class Exchange:
 
     def _take(self, items: Sequence[Item]) -> Steps[None]:
         """Merge pulled rows, except those that would merge into a possible ghost."""
-        node, table = self.node, self.table
+        node = self.node
+        table = self.table
         ready = []
         for row, value in items:
             own = node.view.get(row)
@@ -200,7 +204,8 @@ class Exchange:
 
     def _offer(self, offered: dict[bytes, bytes]) -> Steps[None]:
         """Push the rows that still differ from the peer's after the pull."""
-        table, view = self.table, self.node.view
+        table = self.table
+        view = self.node.view
         rows = [
             row
             for row, digest in offered.items()

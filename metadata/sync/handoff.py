@@ -47,7 +47,8 @@ class BlobHandoff(Worker):
 
     async def run_once(self) -> int:
         """Hand over what the replicas can accept now, and return the number of blobs."""
-        sync, cluster = self._sync, self._sync.get_map()
+        sync = self._sync
+        cluster = self._sync.get_map()
         up = {x.number for x in cluster.nodes if x.metadata_addr and sync.alive(x.number)}
         groups: dict[tuple[Row, ...], list[int]] = defaultdict(list)
         awaited: set[int] = set()
@@ -74,9 +75,12 @@ class BlobHandoff(Worker):
         return done
 
     async def _hand_over(self, hints: list[BlobHint]) -> int:
-        local, total = self._sync.blobs, len(hints)
+        local = self._sync.blobs
+        total = len(hints)
         while hints:
-            batch, blobs, size = [], [], 0
+            batch = []
+            blobs = []
+            size = 0
             while hints and size < BATCH_BYTES:
                 batch.append(hints.pop())
                 # A corrupt copy cannot be handed over. The other holders have their own hints.

@@ -114,7 +114,9 @@ class Handover:
 
         This node is no replica in `cluster`. A newer map ends the work, as it may be one again.
         """
-        removed, after, more = 0, b"", True
+        removed = 0
+        after = b""
+        more = True
         while more:
             rows, more = rows_of(self._view, REGISTERS, partition, after, BATCH_ITEMS)
             if not rows:
@@ -131,7 +133,8 @@ class Handover:
 
     def stored(self, row: bytes) -> Steps[Register]:
         """The register that the replicas have. Raises `NoQuorum`."""
-        cluster, partition = self._get_map(), partition_of_row(REGISTERS, row)
+        cluster = self._get_map()
+        partition = partition_of_row(REGISTERS, row)
         answers = yield from self._read(cluster, partition, [row])
         if len(answers) < majority(len(cluster.read_replicas(METADATA, partition))):
             raise NoQuorum(
@@ -193,7 +196,8 @@ class Handover:
         kept: list[Op] = []
         joined: list[tuple[bytes, bytes, bytes]] = []
         for index, (row, data) in enumerate(copies):
-            copy, is_counter = versions.decode(data), self._is_counter(row)
+            copy = versions.decode(data)
+            is_counter = self._is_counter(row)
             needs_quorum = is_counter or horizon.has_old_value(copy, self._now)
             if needs_quorum and len(answers) < majority(replicas):
                 continue

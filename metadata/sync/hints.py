@@ -257,7 +257,9 @@ class HintStore:
 
     def _drain(self, target: int, now: int, *, is_reachable: bool) -> Steps[int]:
         handover = Handover(self.me, self.get_map, self._view, now, self._alive)
-        done, left, after = 0, 0, b""
+        done = 0
+        left = 0
+        after = b""
         # The cursor avoids passing the deleted hints again. Late arrivals may lie before it.
         while batch := self._batch(target, after) or ([] if left else self._batch(target, b"")):
             after = batch[-1].key

@@ -59,7 +59,9 @@ class Pull(Exchange):
     def _reconcile(
         self, mine: Sequence[Key], theirs: Sequence[Key], pull: bool, push: bool
     ) -> Steps[None]:
-        node, others, unknown = self.node, dict(theirs), self.asked.unknown
+        node = self.node
+        others = dict(theirs)
+        unknown = self.asked.unknown
         for row, digest in mine if self.peer in self.asked.witnesses else ():
             if others.get(row) != digest:
                 own = node.view.get(row)
@@ -235,7 +237,8 @@ def _horizon(
     node: AntiEntropy, partition: int, peers: Sequence[int], now: int
 ) -> Steps[versions.Register]:
     """Read the peers' horizon after their rows, because they may have purged some meanwhile."""
-    epoch, found = node.get_map().epoch, []
+    epoch = node.get_map().epoch
+    found = []
     for peer in peers:
         found += yield ReadRows(peer, (horizon.row_for(partition),), epoch)
     return horizon.with_unrecorded(merge_all(found), node.view, now)

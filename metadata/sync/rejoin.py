@@ -46,7 +46,8 @@ class PullFirst:
         known = self._epoch
         if new.epoch <= known:
             return []
-        held, self._held = self._held, set()
+        held = self._held
+        self._held = set()
         has_seen_old = False
         if old is not None and old.epoch == known:
             held = set(old.written_to(METADATA, me))

@@ -80,7 +80,8 @@ def rebuild(
         except Corrupt:
             if fresh and not prepared:
                 raise
-            fresh, prepared = True, False
+            fresh = True
+            prepared = False
             yield CorrectDigests(table, partition, None)
     if errors or fresh:
         yield CorrectDigests(table, partition, errors)

@@ -109,14 +109,18 @@ class Tombstones:
     def prepare(self, partition: int, now: int) -> Steps[int]:
         """Send a partition's old tombstones to all replicas, and return how many all have."""
         known = {mark for b in self.batches if b.partition == partition for mark in b.known()}
-        after, more, count, room = b"", True, 0, PENDING - self._pending()
+        after = b""
+        more = True
+        count = 0
+        room = PENDING - self._pending()
         while more and count < room:
             cluster = self.get_map()
             if not self.allowed(cluster, partition):
                 return count
             rows, more = rows_of(self._view, REGISTERS, partition, after, BATCH_ITEMS)
             items: list[Item] = []
-            size, before = 0, after
+            size = 0
+            before = after
             for row, value in rows:
                 if size > BATCH_BYTES:
                     more = True
@@ -129,7 +133,8 @@ class Tombstones:
                 batch = yield from self._confirm(cluster, partition, items, now)
                 count += len(batch.rows)
                 batch.marks = b"".join(digest[:MARK] for _, digest in batch.rows)
-                batch.rows, batch.span = [], (before, after)
+                batch.rows = []
+                batch.span = (before, after)
                 self.batches.append(batch)
             yield Pause(sum(len(value) for _, value in rows))
         self.prepared += count

@@ -175,7 +175,8 @@ class AntiEntropyWorker(SyncWorker):
     async def _compare(self, peer: int, *, push: bool) -> ExchangeResult:
         sync = self.sync
         node = sync.antientropy
-        since, cluster = sync.now(), sync.get_map()
+        since = sync.now()
+        cluster = sync.get_map()
         outcome = ExchangeResult()
         for table in TABLES:
             differing = await sync.run(node.differing(peer, table))
@@ -298,7 +299,9 @@ class DigestCheck(SyncWorker):
         """A check is due after `every` seconds. Its position survives a restart."""
         super().__init__(env, sync, interval, first=0.0)
         self._every = int(every * 1e6)
-        self._finished, self._table, self._next = 0, 0, 0
+        self._finished = 0
+        self._table = 0
+        self._next = 0
         if (raw := sync.store.get(CHECK)) is not None:
             form, self._finished, self._table, self._next = codec.unpack(raw)
             if form != 1:
@@ -319,8 +322,10 @@ class DigestCheck(SyncWorker):
         if sync.now() - self._finished > self._every:
             for table in TABLES[self._table :]:
                 found += await self._check(table, self._next)
-                self._table, self._next = table + 1, 0
-            self._finished, self._table = sync.now(), 0
+                self._table = table + 1
+                self._next = 0
+            self._finished = sync.now()
+            self._table = 0
             await self._save()
         drift = sync.digests.drift
         self.progress = f"{drift} sums found wrong since the start"
@@ -345,7 +350,8 @@ class DigestCheck(SyncWorker):
             if partition % SNAPSHOT_USES == 0:
                 await trio.lowlevel.checkpoint()
                 if sync.digests.built(table):
-                    self._table, self._next = table, partition
+                    self._table = table
+                    self._next = partition
                     await self._save()
         return found
 

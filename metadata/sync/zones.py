@@ -146,8 +146,11 @@ class ZoneSettlement(Worker):
         return sum(mask.bit_count() for mask in self._zones.by_zone().values())
 
     async def _settle(self) -> None:
-        zones, me, cluster = self._zones, self._sync.me, self._zones.map
-        wanted, self._wanted = self._wanted, 0
+        zones = self._zones
+        me = self._sync.me
+        cluster = self._zones.map
+        wanted = self._wanted
+        self._wanted = 0
         alive = [node for node in zones_of(cluster) if node == me or self._sync.alive(node)]
         asked = 0
         for move, mask in zones.moves.items():
@@ -204,7 +207,8 @@ class ZoneSettlement(Worker):
         reports: dict[int, _ZoneReport],
     ) -> int:
         """Do step 2 for the partitions in `former`, and return those for which it succeeded."""
-        sync, zone = self._sync, cluster.node(self._sync.me).zone
+        sync = self._sync
+        zone = cluster.node(self._sync.me).zone
         rows = {p: frozenset(cluster.read_replicas(METADATA, p)) for p in former}
         local = {p: local_replicas(cluster, zone, p) for p in former}
         pulled = await self._transfer(rows, reports, is_pull=True)
@@ -225,7 +229,8 @@ class ZoneSettlement(Worker):
         self, nodes: dict[int, frozenset[int]], reports: dict[int, _ZoneReport], *, is_pull: bool
     ) -> dict[int, set[int]]:
         """Pull or push each partition with its `nodes`, and return those that took part."""
-        sync, entropy = self._sync, self._sync.antientropy
+        sync = self._sync
+        entropy = self._sync.antientropy
         done: dict[int, set[int]] = {p: set() for p in nodes}
         for node, report in reports.items():
             some = [p for p in nodes if node in nodes[p] and not report.unready >> p & 1]

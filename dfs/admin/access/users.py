@@ -171,7 +171,8 @@ class UserAdmin:
                 raise NotFound(f"user {name} was not granted {', '.join(missing)}")
             begun = True
             left = {v: given for v, given in old.volumes.items() if given[0] not in volumes}
-            writable, readable = _without(old.keys, gone), _without(old.read_keys, gone)
+            writable = _without(old.keys, gone)
+            readable = _without(old.read_keys, gone)
             history = old.history.difference(volumes)
             return replace(old, volumes=left, keys=writable, read_keys=readable, history=history)
 
@@ -183,7 +184,8 @@ class UserAdmin:
         Concurrent writes are merged, which may drop a change. Its writer notices and applies it
         again.
         """
-        key, attempt = _key(name), 0
+        key = _key(name)
+        attempt = 0
         while True:
             if attempt > 1:
                 await trio.sleep(self._cluster.random.uniform(0.1, 1.0))
@@ -260,7 +262,8 @@ def _without(prefixes: tuple[bytes, ...], gone: tuple[bytes, ...]) -> tuple[byte
 
 def _with_keys(old: Grants, keys: tuple[str, ...], read_keys: tuple[str, ...]) -> Grants:
     """Grant prefixes, each in place of an earlier grant of the other kind."""
-    writable, readable = _prefixes(keys), _prefixes(read_keys)
+    writable = _prefixes(keys)
+    readable = _prefixes(read_keys)
     new = replace(
         old,
         keys=_without((*old.keys, *writable), readable),

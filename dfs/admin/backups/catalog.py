@@ -216,7 +216,8 @@ async def find_catalog(store: ObjectStore) -> BackupCatalog | None:
     problems: list[DfsError] = []
     # A writer may replace the catalog between the listing and the read.
     while (copies := await _newest_copies(store)) != tried:
-        tried, problems = copies, []
+        tried = copies
+        problems = []
         for name in copies:
             try:
                 data = await store.get(name)
@@ -274,7 +275,8 @@ class CatalogWriter:
     async def commit(self, catalog: BackupCatalog) -> None:
         """Store the catalog that all later writers will build on. Raises `RunnerSuperseded`."""
         self._step += 1
-        version, data = f"{self.generation}.{self._step:08}", documents.encode(CATALOG, catalog)
+        version = f"{self.generation}.{self._step:08}"
+        data = documents.encode(CATALOG, catalog)
         for copy in "ab":
             await self.store.put(f"{CATALOG}/{version}.{copy}.json", data)
         names = [*filter(GENERATION.match, (await self.store.list(CATALOG)).objects)]

@@ -51,6 +51,7 @@ def describe_damage(verdicts: Sequence[BackupVerdict]) -> str:
     """Summarize the damaged backups, or return ""."""
     if not (damaged := [verdict for verdict in verdicts if verdict.problem]):
         return ""
-    first, total = damaged[0], count(len(verdicts), "backup")
+    first = damaged[0]
+    total = count(len(verdicts), "backup")
     text = f"damage in {len(damaged)} of {total}, first in {first.backup.name}: {first.problem}"
     return printable(text)[:MAX_ERROR]

@@ -200,7 +200,8 @@ class BackupReader:
         return fetch
 
     async def _next_part(self) -> bytes:
-        name, self._unread = self._backup.name_of_part(self._unread[0]), self._unread[1:]
+        name = self._backup.name_of_part(self._unread[0])
+        self._unread = self._unread[1:]
         try:
             part = await read_object(self._store, f"{self._backup.folder}/{name}")
         except NotFound as e:

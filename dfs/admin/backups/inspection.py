@@ -100,7 +100,8 @@ async def check_backups(
     progress.expect(sum(backup.size for backup in backups))
     verdicts = []
     for backup in backups:
-        reader, problem = BackupReader(store, backup, progress), ""
+        reader = BackupReader(store, backup, progress)
+        problem = ""
         try:
             if needs_key(backup, identities):
                 problem = await known_damage(store, backup)
@@ -147,7 +148,8 @@ async def record_verdicts(
 
 def _with_dependents(verdicts: list[BackupVerdict]) -> list[BackupVerdict]:
     """Extend the problem of a backup to the rest of its chain."""
-    found, inherited = [], ""
+    found = []
+    inherited = ""
     for backup, problem in verdicts:
         if not backup.base:
             inherited = ""

@@ -17,7 +17,8 @@ _TARGET = LockTarget(REGISTRY_INO, flock=False)
 async def locked(volumes: Registry, name: str) -> AsyncIterator[None]:
     """Lock the byte of the system volume that `name` hashes to. Raises `InUse` at once."""
     offset = int.from_bytes(digest(name.encode())[:7], "big")
-    locks, lock = volumes.session.locks, RangeLock(offset, offset, EXCLUSIVE, (0, 1))
+    locks = volumes.session.locks
+    lock = RangeLock(offset, offset, EXCLUSIVE, (0, 1))
     if await locks.request(TAKE, _TARGET, lock) != DONE:
         raise InUse(
             f"another `dfs backup` command is working on {name}: wait until it ends, or for about"

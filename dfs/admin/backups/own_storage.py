@@ -122,7 +122,8 @@ async def _first_with(
     volumes: Registry, suspects: list[VolumeInfo], has_probe: Callable[[Txn], bool]
 ) -> str:
     for info in suspects:
-        state, deadline = await mark_now(volumes, info), volumes.session.deadline
+        state = await mark_now(volumes, info)
+        deadline = volumes.session.deadline
         session = FixedSession(
             volumes.cluster, info.volume_id, info.params, state.root, state.seq, deadline=deadline
         )

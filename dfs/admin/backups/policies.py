@@ -213,7 +213,8 @@ class PolicyTable:
 
     async def restore(self, policy: BackupPolicy) -> bool:
         """Store the policy of a lost cluster, once. Return False if its name is taken."""
-        name, key = policy.name, _key(policy.name, POLICY)
+        name = policy.name
+        key = _key(policy.name, POLICY)
         if policy.target and not (await self.get(name) or await is_done(self._kv, key)):
             error = f"it is restored, and makes no backups until you run `dfs backup adopt {name}`"
             await self.record(name, RunRecord(error=error))
@@ -252,7 +253,8 @@ class PolicyWatcher:
 
     async def read(self) -> list[PolicyStatus]:
         """Return all policies by name, without opening a session. Raises the errors of `KV`."""
-        version, age = await self._table.version(), self._now() - self._scanned_at
+        version = await self._table.version()
+        age = self._now() - self._scanned_at
         if version != self._version or (version and age > RESCAN):
             self._policies = await self._table.all(stale=True)
             self._version, self._scanned_at = version, self._now()

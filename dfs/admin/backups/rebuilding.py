@@ -171,7 +171,8 @@ async def _cluster_chains(
 
     A restore prefers the list of volumes in the records, which may need the key.
     """
-    newest, time = [], 0
+    newest = []
+    time = 0
     for folder in folders:
         name, _, volume_id = folder.rpartition(".")
         try:

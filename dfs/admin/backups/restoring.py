@@ -102,7 +102,9 @@ class _ChainRestore:
 
     async def receive_all(self, begun: VolumeInfo | None) -> str:
         """Fill the staging volume from intact backups, or return what is wrong with one."""
-        volumes, staging, chain = self.volumes, self.staging, self.chain
+        volumes = self.volumes
+        staging = self.staging
+        chain = self.chain
         first = _resume_at(begun, chain)
         for backup in chain:
             if problem := await missing_data(self.store, backup):

@@ -314,7 +314,8 @@ class BackupRunner:
         return True
 
     async def _replace_damaged_catalog(self, policy: BackupPolicy, outcome: RunOutcome) -> None:
-        store, cluster = self._open_store(policy.target, policy.name), self._cluster
+        store = self._open_store(policy.target, policy.name)
+        cluster = self._cluster
         owner = BackupCatalog(cluster.get_map().cluster_id.hex(), policy.volume_id, policy.volume)
         await replace_damaged_catalog(store, owner, cluster.random, outcome.warnings.append)
 

@@ -121,7 +121,8 @@ class PolicySnapshots:
 
     async def create(self, taken: Collection[str]) -> State:
         """See `SnapshotSource`."""
-        volumes, policy = self._volumes, self._policy
+        volumes = self._volumes
+        policy = self._policy
         if stale := await catch_up(volumes, policy.volume):
             newest = (await self.existing())[-1:]
             # Repeating one old state would look like success.
@@ -154,7 +155,8 @@ class PolicySnapshots:
 
     async def send(self, backup: StoredBackup, base: str, store: StorePart) -> None:
         """See `SnapshotSource`."""
-        at, since = SNAPSHOT + backup.name, base and SNAPSHOT + base
+        at = SNAPSHOT + backup.name
+        since = base and SNAPSHOT + base
         last = False
 
         async def store_part(part: bytes) -> None:
@@ -201,7 +203,8 @@ class PolicySnapshots:
                 return False
             if (key, chunk_id) not in chunk_uses([(key, value)]):
                 return False
-        chunks, left = self._make_chunks(info.params), iter({chunk_id for _, chunk_id in extents})
+        chunks = self._make_chunks(info.params)
+        left = iter({chunk_id for _, chunk_id in extents})
         readable = False
 
         async def try_all() -> None:
@@ -219,7 +222,8 @@ class PolicySnapshots:
 
     async def name_files(self, backup: StoredBackup, lost: Collection[str]) -> list[str]:
         """See `SnapshotSource`."""
-        info, root = await self._volumes.find(self._policy.volume), bytes.fromhex(backup.root)
+        info = await self._volumes.find(self._policy.volume)
+        root = bytes.fromhex(backup.root)
         extents, groups = _parse_lost(lost)
         inodes = {items.split_key(key)[0] for key, _ in extents}
         paths = await paths_of(TreePaths(self._reader(info, root), root, {}), inodes)
@@ -228,13 +232,15 @@ class PolicySnapshots:
         return sorted(files) + [f"those in the lost tree node that ends at inode {n}" for n in ends]
 
     def _reader(self, info: VolumeInfo, root: bytes) -> FixedSession:
-        cluster, deadline = self._volumes.cluster, self._volumes.session.deadline
+        cluster = self._volumes.cluster
+        deadline = self._volumes.session.deadline
         return FixedSession(cluster, info.volume_id, info.params, root, 0, deadline=deadline)
 
 
 def _parse_lost(lost: Collection[str]) -> tuple[list[tuple[bytes, bytes]], list[bytes]]:
     """Return the key and the chunk of each extent, and the group of each tree node."""
-    extents, groups = [], []
+    extents = []
+    groups = []
     for key, _, what in (text.partition(":") for text in sorted(lost)):
         if what == LOST_NODE:
             groups.append(bytes.fromhex(key))
@@ -260,10 +266,12 @@ async def _key_of_item(found: SendSource, number: int) -> bytes:
 
     The catalog records a number because it is not encrypted, and keys can contain names.
     """
-    key, head = b"", found.head
+    key = b""
+    head = found.head
     while number > 0:
         batch = (await differences(found.there, head.base or EMPTY, head.root, key))[:number]
         if not batch:
             raise Corrupt(f"the interrupted backup has more items than snapshot {head.snapshot}")
-        key, number = batch[-1][0], number - len(batch)
+        key = batch[-1][0]
+        number = number - len(batch)
     return key

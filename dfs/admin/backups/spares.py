@@ -50,7 +50,8 @@ async def seal(content: bytes, recipients: Sequence[str]) -> bytes:
 
 def payload_of(stored: bytes, what: str) -> bytes:
     """Verify a stored spare, which needs no key. Raises `Corrupt`."""
-    checksum, payload = stored[len(MAGIC) : len(MAGIC) + 32], stored[len(MAGIC) + 32 :]
+    checksum = stored[len(MAGIC) : len(MAGIC) + 32]
+    payload = stored[len(MAGIC) + 32 :]
     if not stored.startswith(MAGIC) or blake3(payload).digest() != checksum:
         raise Corrupt(f"{what} is damaged: its checksum does not match")
     return payload
@@ -71,7 +72,8 @@ async def unseal(stored: bytes, identities: age.AgeIdentities | None, what: str)
 
 def of_stream(part: bytes) -> bytes:
     """Return the content of the spare for an intact part of a stream."""
-    bodies, rows = {}, list[tuple[Any, ...]]()
+    bodies = {}
+    rows = list[tuple[Any, ...]]()
     for frame in frames_in(part):
         if frame is None:
             raise Corrupt("a part of the backup was damaged in memory")

@@ -60,7 +60,8 @@ async def apply(
     """
     directory = ClusterDir.of_file(file)
     async with membership(file, timeout) as (cluster, members):
-        present, edits = await members.newest(), (await members.staged()).edits
+        present = await members.newest()
+        edits = (await members.staged()).edits
         _check_directories(directory, present, edits)
         # An earlier run may have ended after its nodes joined and before they started.
         if present.epoch + 1 == epoch and (empty := _gaining_weight(present, edits)):
@@ -111,7 +112,8 @@ async def _weights_by_size(cluster: Cluster, edits: Sequence[Edit]) -> dict[str,
     """The weights of the running new chunkservers whose provisional weights are wrong."""
     provisional = {e.name: e.weight for e in edits if isinstance(e, SetWeight) and e.by_size}
     new_nodes = [edit.node for edit in edits if isinstance(edit, Add | Replace)]
-    newest, found = cluster.get_map(), {}
+    newest = cluster.get_map()
+    found = {}
     joined = {node.node_id for node in newest.nodes}
     unmeasured = [node for node in new_nodes if isinstance(node, UnmeasuredNode)]
     provisional |= {x.name: x.chunk_weight for x in unmeasured if x.node_id in joined}

@@ -141,7 +141,8 @@ async def serve_here(newest: ClusterMap, node: ClusterNode, papers: NodeCredenti
 
     The cluster's files are in /etc/dfs already.  Raises `DfsError`.
     """
-    local, data = ClusterDir(machine.ETC), machine.DATA / node.name
+    local = ClusterDir(machine.ETC)
+    data = machine.DATA / node.name
     for file in (local.path / "map", local.file):
         file.chmod(file.stat().st_mode | 0o444)  # whatever the umask: the daemons read it
     machine.chown_node_directory(node.name)

@@ -73,7 +73,8 @@ def new_node(
     host = host or (metadata or chunk or "").removeprefix("tcp://").rpartition(":")[0]
     zone, rack = inherit_domains([*cluster.nodes, *coming], host, zone or "", rack)
     if not zone and like is not None:
-        zone, rack = like.zone, rack or like.rack
+        zone = like.zone
+        rack = rack or like.rack
     return (UnmeasuredNode if by_size else NewNode)(
         node_id=secrets.token_bytes(16),
         name=name,

@@ -146,7 +146,8 @@ async def request_recovery(found: RecoveryPlan, timeout: float) -> None:
 
 def _write_map(data: Path, cluster: ClusterMap) -> None:
     # The daemon may run as another user, and must be able to read the file once it appears.
-    staged, owner = data / f"{RECOVERED_MAP}.tmp", data.stat()
+    staged = data / f"{RECOVERED_MAP}.tmp"
+    owner = data.stat()
     staged.touch()
     if os.geteuid() == 0:
         os.chown(staged, owner.st_uid, owner.st_gid)

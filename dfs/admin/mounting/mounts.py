@@ -321,7 +321,8 @@ def _process(directory: ClusterDir, volume: str, pid_file: Path | None) -> Manag
 
 def _wait_ready(reader: int, child: StartedProcess, deadline: ProgressDeadline) -> str:
     """The line that the mount wrote when it was ready or failed; "" if it ended or time is up."""
-    line, poll = b"", select.poll()
+    line = b""
+    poll = select.poll()
     poll.register(reader, select.POLLIN)
     while not line.endswith(b"\n"):
         if poll.poll(100):

@@ -88,7 +88,8 @@ async def attach_before_join(
 ) -> None:
     """Let a member that is about to join keep its chunks at `path`. Raises `ConfigError`."""
     host = SystemdHost() if directory is None else DirectoryHost(ClusterDir(directory))
-    path, present = canonical(path), host.paths().get(check_name(name))
+    path = canonical(path)
+    present = host.paths().get(check_name(name))
     await host.check([path], mounted=not allow_directory)
     if present is None:
         check_contents(path)
@@ -361,7 +362,8 @@ class LocalDisks:
     async def _begin_removal(self, number: int, lost: bool) -> None:
         """Start to remove a disk, unless an earlier command has done so."""
         while (newest := await self._members.newest()).host_of(number) is not None:
-            member, edits = newest.node(number), list[Edit]()
+            member = newest.node(number)
+            edits = list[Edit]()
             if lost and not is_nowhere(member.chunk_addr) and number not in await self._statuses():
                 edits.append(declare_lost(member))
             async with self._attempt():
@@ -378,7 +380,8 @@ class LocalDisks:
         Its chunkserver may still answer and serve some reads, but cannot complete a hand-over.
         A lack of progress alone proves nothing, because the receivers may be full, slow or down.
         """
-        left, since = -1, 0.0
+        left = -1
+        since = 0.0
         while member.number in (newest := await self._members.newest()).leaving:
             if is_nowhere(newest.address(CHUNK, member.number)):
                 return
@@ -386,7 +389,8 @@ class LocalDisks:
             failed = _has_failed(answers.pop(member.number, None))
             waiting = sum(status.get("to_move", 0) for status in answers.values())
             if waiting != left or not failed:
-                left, since = waiting, trio.current_time()
+                left = waiting
+                since = trio.current_time()
             elif trio.current_time() - since >= SALVAGE_TIMEOUT:
                 sound = [number for number, status in answers.items() if not _has_failed(status)]
                 if await supplies_last_copy(self._cluster.rpc, newest, member.number, sound):

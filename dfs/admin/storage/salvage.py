@@ -17,7 +17,8 @@ READS = 8  # in parallel; the disk hangs if none of them is answered
 
 async def supplies_last_copy(rpc: Rpc, m: ClusterMap, number: int, others: Collection[int]) -> bool:
     """Whether server `number` can read a chunk or fragment that none of the `others` has."""
-    address, after = m.address(CHUNK, number), b""
+    address = m.address(CHUNK, number)
+    after = b""
     while True:
         try:
             (page,), _ = await rpc.call(address, "chunk.list", (after, PAGE), timeout=TIMEOUT)

@@ -91,7 +91,8 @@ async def disable_scheme(cluster: Cluster, scheme: Scheme, *, timeout: float = 1
 
 
 async def _require_unused(cluster: Cluster, scheme: Scheme, timeout: float) -> None:
-    refusal, m = f"erasure coding {scheme} cannot be disabled", cluster.get_map()
+    refusal = f"erasure coding {scheme} cannot be disabled"
+    m = cluster.get_map()
     if names := await _volumes_with(cluster, scheme, timeout):
         raise InUse(
             f"{refusal} while volumes use it ({', '.join(names)}): convert or delete them first"

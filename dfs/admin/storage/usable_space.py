@@ -29,7 +29,8 @@ def usable_space(m: ClusterMap, servers: _Statuses) -> dict[str, Any]:
 
 def _usable(name: str, rows: Table, k: int, disks: _Statuses) -> dict[str, Any]:
     """Each disk gets a fixed share of all data, so the disk that fills first sets the limit."""
-    total, free = [], []
+    total = []
+    free = []
     for number, partitions in Counter(chain.from_iterable(rows)).items():
         if disk := disks.get(number):
             room = max(0, disk.get("disk_room", disk["disk_free"]))

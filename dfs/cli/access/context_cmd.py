@@ -75,7 +75,8 @@ def use(name: str | None, none: bool) -> JsonObject:
 @json_option
 def list_(as_json: bool) -> None:
     """List the contexts. An asterisk marks the current one."""
-    found, current = contexts.list_contexts(), contexts.current_context()
+    found = contexts.list_contexts()
+    current = contexts.current_context()
     if as_json:
         echo_json([{"name": n, "file": str(f), "current": n == current} for n, f in found.items()])
         return

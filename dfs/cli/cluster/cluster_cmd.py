@@ -169,7 +169,8 @@ def init(
         return _found_on_machines(machines, grow)
     paths: dict[str, Path] = {}
     if spec is None:
-        members, params = local_nodes(nodes, zones or min(3, nodes), base_port, host, disks), None
+        members = local_nodes(nodes, zones or min(3, nodes), base_port, host, disks)
+        params = None
     else:
         if disks:
             raise click.UsageError("--disks cannot be used with --spec: list `disks` in the file")

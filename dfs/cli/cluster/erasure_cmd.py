@@ -44,7 +44,8 @@ def erasure(
 
     if enable and disable:
         raise click.UsageError("give either --enable or --disable")
-    file, timeout = cluster_file(cluster_path), quorum_timeout()
+    file = cluster_file(cluster_path)
+    timeout = quorum_timeout()
 
     async def run() -> list[dict[str, Any]]:
         async with membership(file, timeout) as (cluster, members):

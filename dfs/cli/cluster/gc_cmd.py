@@ -81,7 +81,8 @@ def _lines(found: dict[str, Any]) -> list[str]:
             else "no node is running garbage collection"
         )
     else:
-        totals, live = last["totals"], found["live_bytes"]
+        totals = last["totals"]
+        live = found["live_bytes"]
         if live is not None:
             more = human_size(max(0, totals["chunk_bytes"] - live))
             lines.append(

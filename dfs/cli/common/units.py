@@ -67,7 +67,8 @@ class MebibytesType(click.IntRange):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """See `click.ParamType`."""
         if str(value)[-1:].isalpha():
-            text, value = value, limit_of_bytes(value) >> 20
+            text = value
+            value = limit_of_bytes(value) >> 20
             if value < (self.min or 0):
                 self.fail(f"{text!r} is too small: write a size of at least {self.min}M")
         return super().convert(value, param, ctx)

@@ -14,7 +14,9 @@ PAGE = 256  # items that are encoded at once
 
 def echo_json_items(items: Iterable[JsonObject], depth: int = 0) -> None:
     """Print what `echo_json` would for a list, which is nested in `depth` other values."""
-    left, newline, begun = iter(items), "\n" + " " * depth, False
+    left = iter(items)
+    newline = "\n" + " " * depth
+    begun = False
     while page := [*islice(left, PAGE)]:
         text = json.dumps(page, indent=1).removeprefix("[").removesuffix("\n]")
         click.echo(("," if begun else "[") + text.replace("\n", newline), nl=False)

@@ -15,7 +15,8 @@ def table_lines(rows: Rows, right: Container[int] = (), gap: str = "  ") -> list
     columns = []
     for index, cells in enumerate(zip(*rows, strict=True)):
         lengths = {cell: len(click.unstyle(cell)) for cell in cells}
-        width, pad = max(lengths.values()), str.rjust if index in right else str.ljust
+        width = max(lengths.values())
+        pad = str.rjust if index in right else str.ljust
         columns.append([pad(cell, width + len(cell) - lengths[cell]) for cell in cells])
     return [gap.join(row).rstrip() for row in zip(*columns, strict=True)]
 

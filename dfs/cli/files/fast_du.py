@@ -43,7 +43,8 @@ async def fast_usages(
             for place, number in page:
                 size, files, directories = sums[number]
                 yield place, (size, files, directories + 1), age
-            page, wait = [], 0.0
+            page = []
+            wait = 0.0
 
 
 async def _directories(
@@ -63,7 +64,8 @@ async def _directories(
 
 async def _subdirectories(fs: FileSystem, ino: int) -> list[tuple[bytes, int]]:
     found: list[tuple[bytes, int]] = []
-    handle, cookie = await fs.opendir(ino), 0
+    handle = await fs.opendir(ino)
+    cookie = 0
     try:
         while names := await fs.readdir_names(handle, cookie):
             found += [(name, child) for name, _, child, kind in names if kind == DIR]

@@ -107,7 +107,8 @@ class PutTransfer(_Transfer):
             raise InvalidArgument(f"{target} is not a directory: copying several files needs one")
         if sources == [b"-"] and into:
             raise InvalidArgument(f"{target} is a directory: name the file")
-        job, pairs = self._job(local, volume), []
+        job = self._job(local, volume)
+        pairs = []
         with self._printer.meter:
             for source in sources:
                 with self._problems.reporting(), prefix_errors(target):
@@ -140,7 +141,8 @@ class PutTransfer(_Transfer):
 
     async def _stream(self, job: SyncJob, source: bytes, slot: TreeSlot) -> None:
         """Store a stream. If it is a file, its copy gets no readers that it lacks."""
-        present, size = await job.target.find(slot), 0
+        present = await job.target.find(slot)
+        size = 0
         if present and not self._force:
             raise target_exists()
         with job.reading(source):

@@ -58,7 +58,8 @@ def where(
 
     async def work(fs: "FileSystem", place: VolumeLocation, _: "ErrorReporter") -> None:
         nonlocal begun
-        attr, progress = await stat_location(fs, place), ProgressLine(str(place))
+        attr = await stat_location(fs, place)
+        progress = ProgressLine(str(place))
         with Scratch() as scratch:  # The ranges wait here, because their summary comes first.
             waiting = ScratchSorter[tuple[int, Any]](scratch)
 

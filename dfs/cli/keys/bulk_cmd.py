@@ -31,7 +31,8 @@ def export(cluster_path: str | None, prefix: str, **options: Any) -> None:
     Example:
       dfs kv export carts/ > carts.jsonl
     """
-    out, start = standard_stream("stdout"), os.fsencode(prefix)
+    out = standard_stream("stdout")
+    start = os.fsencode(prefix)
     with writing_stdout():
         keys = with_store(cluster_path, lambda s: s.export_keys(start, out, **chosen(options)))
         out.flush()

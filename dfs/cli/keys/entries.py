@@ -29,7 +29,8 @@ def print_write(entry: "Entry", *, as_json: bool) -> None:
     if "acked" not in entry.info:  # a strict key, or a delete that found nothing
         click.echo(f"ok: version {entry.version}" if entry.version else "ok")
         return
-    acked, hinted = entry.info.get("acked", ()), entry.info.get("hinted", ())
+    acked = entry.info.get("acked", ())
+    hinted = entry.info.get("hinted", ())
     late = f", a hint for {count(len(hinted), 'node')}" if hinted else ""
     click.echo(f"ok: durable on {count(len(acked), 'node')}{late}")
 

@@ -138,8 +138,10 @@ def doubtful(cluster_path: str | None, as_json: bool, node: str) -> None:
     rows = [["id", "kept at", "written", "type", "key", "value"]]
 
     def show(found: dict[str, Any]) -> None:
-        key, value = to_json(found["key"]), to_json(found["value"])
-        name, written = found["id"].hex(), found["written"] / 1e6
+        key = to_json(found["key"])
+        value = to_json(found["value"])
+        name = found["id"].hex()
+        written = found["written"] / 1e6
         if as_json:
             fields = {"id": name, "key": key, "value": value, "written": written}
             click.echo(json.dumps(found | fields))

@@ -327,7 +327,8 @@ def where(cluster_path: str | None, as_json: bool, as_hex: bool, key: str) -> No
     name = argument_bytes(key, "the key", as_hex=as_hex)
 
     async def work(store: "KeyStore") -> dict[str, Any]:
-        keyspace, newest = await store.keyspace_of(name), store.cluster.get_map()
+        keyspace = await store.keyspace_of(name)
+        newest = store.cluster.get_map()
         partition = partition_of_key(name if keyspace is None else keyspace.placed_by(name))
         replicas = newest.replicas(METADATA, partition)
         rest = [n for n in newest.preference(METADATA, partition) if n not in replicas]

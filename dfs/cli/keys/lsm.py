@@ -51,7 +51,9 @@ def _print(node: str, state: dict[str, Any]) -> None:
         rows.append(row)
     click.echo(node)
     print_table(rows, right=range(10))
-    memory, log, reserve = state["memory"], state["log"], state["reserve"]
+    memory = state["memory"]
+    log = state["log"]
+    reserve = state["reserve"]
     click.echo(
         f"  amplification  write {state['write_amplification']:.2f}, "
         f"space at most {state['space_amplification']:.2f}"

@@ -14,7 +14,8 @@ def local_quorum_fields(cluster: "Cluster", replicas: Sequence[int]) -> dict[str
     """The client's zone, and the replicas of which `local-quorum` needs a majority."""
     from dfs.client.cluster.zones import ClientZone
 
-    zone, current = ClientZone(cluster, chosen_zone()), cluster.get_map()
+    zone = ClientZone(cluster, chosen_zone())
+    current = cluster.get_map()
     local = [current.node(number).name for number in zone.among(replicas)]
     return {"zone": zone.name or None, "local_replicas": local}
 

@@ -139,7 +139,8 @@ def _run_seeds(
 ) -> tuple[int, list[dict[str, Any]]]:
     """Give the seeds to the scenarios in turn; returns how many have run, and the violations."""
     found: list[dict[str, Any]] = []
-    count, end = 0, perf_counter() + seconds
+    count = 0
+    end = perf_counter() + seconds
     for seed in seeds:
         name = list(runs)[seed % len(runs)]
         label = f"{name}: " if len(runs) > 1 else ""
@@ -158,7 +159,8 @@ def _nightly(known: Mapping[str, ScenarioModule], count: int, first: int, as_jso
     share = max(1, count // len(known))
     table = []
     for name, one in known.items():
-        began, found = perf_counter(), 0
+        began = perf_counter()
+        found = 0
         for seed in range(first, first + share):
             for violation in one.run(seed):
                 found += 1
@@ -180,7 +182,8 @@ def _find_mutants(chosen: ScenarioModule, seeds: range, as_json: bool) -> int:
     """
     table = []
     for name in chosen.MUTANTS:
-        began, seen = perf_counter(), None
+        began = perf_counter()
+        seen = None
         violation = ""
         for seed in seeds:
             try:
@@ -190,7 +193,8 @@ def _find_mutants(chosen: ScenarioModule, seeds: range, as_json: bool) -> int:
                 click.echo(f"dfs: mutant {name} crashed with seed {seed}: {errors}", err=True)
                 continue
             if found:
-                seen, violation = seed, found[0]
+                seen = seed
+                violation = found[0]
                 break
         seconds = round(perf_counter() - began, 1)
         table.append({"mutant": name, "seed": seen, "seconds": seconds, "violation": violation})

@@ -199,7 +199,8 @@ def _volume_lines(report: dict[str, Any]) -> Iterator[str]:
     rows = [["volume", "size", "inodes", "commits", "leader"]]
     for v in volumes:
         state = f" ({v['state']})" if v.get("state", "created") != "created" else ""
-        size, inodes = v.get("bytes"), v.get("inodes")
+        size = v.get("bytes")
+        inodes = v.get("inodes")
         rows.append(
             [
                 v.get("name", v["id"][:16]) + state,

@@ -34,12 +34,11 @@ async def show_load(
 ) -> None:
     """Print `count` reports, or go on until cancelled."""
     async with reached(file, name="dfs top") as cluster:
-        monitor, clients, daemons = (
-            ClusterMonitor(cluster),
-            ClientMeter(cluster),
-            LoadMeter(cluster),
-        )
-        before, then = await monitor.poll(), trio.current_time()
+        monitor = ClusterMonitor(cluster)
+        clients = ClientMeter(cluster)
+        daemons = LoadMeter(cluster)
+        before = await monitor.poll()
+        then = trio.current_time()
         await clients.read({})
         await daemons.read()
         with refreshed_screen() as draw:
@@ -59,7 +58,8 @@ async def show_load(
                             *_tables(load, rows),
                         ]
                     )
-                before, then = report, now
+                before = report
+                then = now
 
 
 def _tables(load: _LoadReport, rows: int) -> Iterator[str]:

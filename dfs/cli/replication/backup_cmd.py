@@ -327,7 +327,8 @@ def run(
     from dfs.client.cluster.agreed_time import read_time
     from dfs.volume.dates import TOLERANCE
 
-    force, report = now or full, partial(output.print_outcome, quiet=as_json)
+    force = now or full
+    report = partial(output.print_outcome, quiet=as_json)
 
     async def work(runner: "BackupRunner", volumes: "Registry") -> "list[RunOutcome]":
         if abs(behind := (await read_time(volumes.cluster)).estimate) > TOLERANCE:
@@ -430,7 +431,8 @@ def check(
     from dfs.base.clock import SystemClock
     from dfs.cli.display.progress import ProgressMeter
 
-    identities, lost_catalogs = AgeIdentities(identity_files), list[str]()
+    identities = AgeIdentities(identity_files)
+    lost_catalogs = list[str]()
     unverified: list[StoredBackup] = []
 
     async def work() -> "tuple[list[BackupVerdict], Chain]":

@@ -48,10 +48,13 @@ def print_outcome(outcome: "RunOutcome", *, quiet: bool) -> None:
         click.echo(f"{outcome.policy}: {verb} all backups, {human_size(outcome.bytes_stored)}")
         return
     if outcome.result == "snapshot":
-        noun, text = "snapshot", f"made snapshot {outcome.name}"
+        noun = "snapshot"
+        text = f"made snapshot {outcome.name}"
     else:
-        verb, size = "resumed" if outcome.resumed else "made", human_size(outcome.bytes_stored)
-        noun, text = "backup", f"{verb} and verified {outcome.result} backup {outcome.name}, {size}"
+        verb = "resumed" if outcome.resumed else "made"
+        size = human_size(outcome.bytes_stored)
+        noun = "backup"
+        text = f"{verb} and verified {outcome.result} backup {outcome.name}, {size}"
     expired = f"; expired {count(len(outcome.expired), noun)}" if outcome.expired else ""
     click.echo(f"{outcome.policy}: {text}{expired}", file=sys.stdout)
 
@@ -98,7 +101,8 @@ def _state(status: "PolicyStatus", now: int) -> str:
 
 
 def _status_as_dict(status: "PolicyStatus", now: int) -> dict[str, Any]:
-    policy, record = status.policy, status.record
+    policy = status.policy
+    record = status.record
     return (asdict(policy) if policy else {"name": status.name}) | {
         "state": _state(status, now),
         "last_success": record.finished or None,

@@ -151,10 +151,12 @@ def restore(
         async with connect_registry(cluster_file(cluster_path)) as volumes:
             now = await cluster_now(volumes.cluster)
             if volume is None:
-                folder, chain = store, select_chain(catalog, at, now)
+                folder = store
+                chain = select_chain(catalog, at, now)
             else:
                 folder, chain = await select_volume(store, catalog, volume, at, now, identities)
-            chunks, by = partial(chunk_client, volumes.cluster), session_name(volumes.cluster)
+            chunks = partial(chunk_client, volumes.cluster)
+            by = session_name(volumes.cluster)
             with ProgressMeter("restore") as meter:
                 progress = ByteProgress(meter.expect, meter.done)
                 try:

@@ -58,7 +58,8 @@ def conflicts(
     from dfs.system.scheduling.pacing import Paced
     from dfs.system.scratch import Scratch, ScratchSorter
 
-    problems, timeout = ErrorReporter(), quorum_timeout()
+    problems = ErrorReporter()
+    timeout = quorum_timeout()
     if ":" in volume and path == "/":
         volume, _, path = volume.partition(":")
 

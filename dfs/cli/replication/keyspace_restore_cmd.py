@@ -62,7 +62,8 @@ def restore_keyspace(
                 return await restore.run(*map(os.fsencode, prefixes)), backup
 
     report, backup = run_async(work)
-    keyspace, outcomes = report.keyspace, report.outcomes
+    keyspace = report.keyspace
+    outcomes = report.outcomes
     if as_json:
         echo_json(
             {"policy": policy, "name": backup.name, "time": backup.time}

@@ -84,13 +84,15 @@ class BackupInput:
             return await trio.to_thread.run_sync(self._read_exactly, length, abandon_on_cancel=True)
 
     def _take(self, length: int) -> memoryview:
-        found, self._ahead = self._ahead[:length], self._ahead[length:]
+        found = self._ahead[:length]
+        self._ahead = self._ahead[length:]
         return found
 
     def _read_exactly(self, length: int) -> Buffer:
         """Read `length` bytes, or fewer at the end of the input."""
         data = bytearray(length)
-        view, at = memoryview(data), 0
+        view = memoryview(data)
+        at = 0
         while at < length:
             if not self._ahead and length - at < READ_BYTES:
                 self._ahead = memoryview(self._file.read(READ_BYTES))

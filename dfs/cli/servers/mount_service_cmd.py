@@ -115,7 +115,8 @@ def mount_service(
             raise
         cluster = None  # each request names one
     limit = None if memory is None else memory << 20
-    addresses, state = [path.absolute() for path in sockets], state.absolute()
+    addresses = [path.absolute() for path in sockets]
+    state = state.absolute()
     flags = to_arguments({"cache_dir": cache_dir, "cache_size": cache_size})
     service = partial(run, addresses, state, secrets.absolute(), cluster, memory=limit, flags=flags)
     if metrics:

@@ -84,7 +84,8 @@ async def _find_clients(file: Path, name: str | None) -> tuple[list["VolumeClien
 
     found: list[VolumeClient] = []
     failures: list[str] = []
-    timeout, limit = quorum_timeout(), trio.Semaphore(PARALLEL)
+    timeout = quorum_timeout()
+    limit = trio.Semaphore(PARALLEL)
 
     async def ask(info: VolumeInfo) -> None:
         try:
@@ -162,7 +163,8 @@ def evict(client_id: str, force: bool, forget_oldest: bool, cluster_path: str | 
             f"{client_id!r} is not a client ID such as photos/3fa91c20be7749af: `dfs client list`"
             " shows the IDs"
         )
-    file, evicted = cluster_file(cluster_path), bytes.fromhex(match[2])
+    file = cluster_file(cluster_path)
+    evicted = bytes.fromhex(match[2])
     with ProgressLine("waiting until the client's leases have expired"):
         run_async(_evict, file, match[1], evicted, force, forget_oldest)
     click.echo(f"evicted {client_id}")

@@ -60,7 +60,8 @@ def _click_option(option: MountOptionSpec) -> Callable[[F], F]:
         return click.option(flags, default=default, help=text, envvar=option.variable)
     number = click.IntRange
     if option.metavar == "MIB":
-        number, text = MebibytesType, text.replace("in MiB", "in MiB or with a unit")
+        number = MebibytesType
+        text = text.replace("in MiB", "in MiB or with a unit")
     kind: Any = click.Choice(option.choices) if option.choices else None
     return click.option(
         f"--{option.name}",
@@ -164,7 +165,8 @@ def mount(
     if values["cache_size"] and values["cache_dir"] is None:
         raise click.UsageError("--cache-size needs --cache-dir")
     file = cluster_file(cluster_path)
-    named, folder = volume, b"/"
+    named = volume
+    folder = b"/"
     if is_location(volume):
         volume, folder, _ = LOCATION.convert(volume, None, None)
     where = check_mount_point(mountpoint)

@@ -104,7 +104,8 @@ def _fill(ctx: click.Context, file: ConfigFile, volume: str) -> None:
 
 def configured_options(cluster: Path, command: click.Command, volume: str) -> dict[str, Any]:
     """Return what the file sets for a volume, by parameter or variable; raises `ConfigError`."""
-    file, ctx = find(cluster), click.Context(command)
+    file = find(cluster)
+    ctx = click.Context(command)
     if file is None:
         return {}
     return _values(ctx, file, MOUNT, "") | _values(ctx, file, VOLUME, volume)

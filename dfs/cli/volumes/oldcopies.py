@@ -18,7 +18,8 @@ async def copies_in_state(volumes: "Registry", volume: str, state: "State") -> i
     from dfs.client.data.replication import read_copies
     from dfs.client.session.view.fixed import FixedSession
 
-    info, deadline = await volumes.find(volume), volumes.session.deadline
+    info = await volumes.find(volume)
+    deadline = volumes.session.deadline
     return await read_copies(
         FixedSession(
             volumes.cluster, info.volume_id, info.params, state.root, state.seq, deadline=deadline
@@ -28,7 +29,8 @@ async def copies_in_state(volumes: "Registry", volume: str, state: "State") -> i
 
 def warn_of_old_copies(cluster: "Cluster", volume: str, then: int, now: int) -> None:
     """Warn if data of the class `then` is back in a volume that asks for `now`."""
-    then, now = then or cluster.get_map().n, now or cluster.get_map().n
+    then = then or cluster.get_map().n
+    now = now or cluster.get_map().n
     if then != now:
         warn(
             f"the data of that restore point has {copies_in_words(then)}, but volume {volume} "

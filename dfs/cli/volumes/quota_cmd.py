@@ -48,7 +48,8 @@ async def _changing(cluster_path: str | None, name: str) -> AsyncIterator["FileS
     from dfs.client.volumes.links import check_mode
 
     async with volume(cluster_file(cluster_path), name, mode="ro") as (fs, _):
-        cluster, timeout = fs.session.cluster, quorum_timeout()
+        cluster = fs.session.cluster
+        timeout = quorum_timeout()
         if await granted_volumes(cluster, timeout=timeout) is not None:
             raise Forbidden("only operators can change the quotas of directories: ask an operator")
         info, _ = await find_volume(cluster, name, timeout=timeout)

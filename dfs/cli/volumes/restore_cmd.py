@@ -272,7 +272,9 @@ def restore(
             "rollback` to restore the volume in place"
         )
     file = cluster_file(cluster_path)
-    done, problems, seen = RestoreProgress(), ErrorReporter(), 0
+    done = RestoreProgress()
+    problems = ErrorReporter()
+    seen = 0
     closed = 0  # paths that keep today's permissions
     narrowed = 0  # paths that get neither those nor their old ones
 

@@ -54,7 +54,8 @@ def space_lines(found: JsonObject) -> list[str]:
         if found["history_bytes"] is None
         else human_size(found["history_bytes"])
     )
-    live, dead = human_size(found["live_bytes"]), human_size(found["dead_bytes"])
+    live = human_size(found["live_bytes"])
+    dead = human_size(found["dead_bytes"])
     age = f", as of {human_duration(found['space_age'])} ago" if found["space_age"] else ""
     return [
         f"  held        {human_size(found['held_bytes'])}, as quotas count{age}",

@@ -69,7 +69,8 @@ def warmup(
     if not (parent := cache_dir or configured.get("cache_dir")):
         raise click.UsageError("no cache is selected: use --cache-dir, or cache-dir in dfs.toml")
     size = parse_cache_size(cache_size or configured.get("cache_size"))
-    directory, totals = CacheDirectory(Path(parent), size, warn), WarmupTotals()
+    directory = CacheDirectory(Path(parent), size, warn)
+    totals = WarmupTotals()
     try:
         directory.prepare()
     except OSError as e:

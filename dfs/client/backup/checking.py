@@ -17,7 +17,8 @@ async def check(
 
     `expect` receives the total bytes of file data, and `progress` each amount that was read.
     """
-    head, found = await reader.head(), SendResult()
+    head = await reader.head()
+    found = SendResult()
     expect(head.size)
     if head.after:
         raise Cut(

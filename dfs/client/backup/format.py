@@ -311,7 +311,8 @@ class StreamReader:
         return changed
 
     def _begun(self, body: Any) -> StreamHead:
-        head, before = parse_head(body), self._head
+        head = parse_head(body)
+        before = self._head
         if before is not None and (
             (head.root, head.base, head.salt) != (before.root, before.base, before.salt)
             or (head.part, head.after) != (before.part + 1, self._key)

@@ -37,7 +37,8 @@ class IncomingChunks:
     async def put(self, chunk: StreamChunk) -> None:
         """Store a chunk; raises what `ChunkClient.put` raises."""
         self._buffer(chunk)
-        began, least = self._session.cluster.clock.elapsed_ns(), self._session.min_gc_epoch
+        began = self._session.cluster.clock.elapsed_ns()
+        least = self._session.min_gc_epoch
         (stamp,) = await self._chunks.reuse([chunk.chunk_id], least=least)
         if stamp < least or stamp < 0:
             prepared = PreparedChunk(chunk.chunk_id, (chunk.encoded,), ())
@@ -54,7 +55,8 @@ class IncomingChunks:
         wanted = dict.fromkeys(ids)
         others = [chunk_id for chunk_id in wanted if chunk_id not in self._known]
         if others:
-            began, least = self._session.cluster.clock.elapsed_ns(), self._session.min_gc_epoch
+            began = self._session.cluster.clock.elapsed_ns()
+            least = self._session.min_gc_epoch
             stamps = await self._chunks.reuse(others, least=least)
             for chunk_id, stamp in zip(others, stamps, strict=True):
                 young = stamp >= max(least, 0)

@@ -247,7 +247,8 @@ async def _list(
     volumes: Registry, info: VolumeInfo, head: StreamHead, state: State, in_new: VolumeSettings
 ) -> bool:
     """List the received state as a snapshot. Return whether to roll the volume to it."""
-    cluster, deadline = volumes.cluster, volumes.session.deadline
+    cluster = volumes.cluster
+    deadline = volumes.session.deadline
     now = await force_checkpoint(cluster, info.volume_id, deadline=deadline)
     in_base = await read_settings(
         FixedSession(cluster, info.volume_id, info.params, head.base or EMPTY, 0, deadline=deadline)

@@ -49,7 +49,8 @@ class BufferedSink:
 
     async def flush(self) -> None:
         """Store the current part."""
-        part, self._part = bytes(self._part), bytearray()
+        part = bytes(self._part)
+        self._part = bytearray()
         await self._store(part)
 
 
@@ -61,7 +62,8 @@ def read_parts(fetch: Callable[[], Awaitable[bytes]], name: str) -> StreamReader
         nonlocal rest
         if not rest:
             rest = memoryview(await fetch())
-        found, rest = rest[:length], rest[length:]
+        found = rest[:length]
+        rest = rest[length:]
         return bytes(found)  # A view would keep the whole part in memory.
 
     return StreamReader(read, name, trio.to_thread.run_sync)

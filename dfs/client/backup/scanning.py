@@ -47,7 +47,8 @@ class ScannedFrame(NamedTuple):
 
 def frames_in(part: bytes) -> Iterator[ScannedFrame | None]:
     """Yield the intact frames but chunks, and None wherever such frames may be lost."""
-    at, before = START.size, _start_of(part)
+    at = START.size
+    before = _start_of(part)
     while at < len(part):
         frame = _frame_at(part, at, before)
         if frame is not None and not frame.is_intact:
@@ -67,7 +68,8 @@ def frames_in(part: bytes) -> Iterator[ScannedFrame | None]:
             at = _intact_tail(part, at + 1)
             before = part[at - PROOF : at]
             continue
-        at, before = frame.end, frame.stored_proof
+        at = frame.end
+        before = frame.stored_proof
     yield None  # The part lacks its last frame.
 
 
@@ -113,7 +115,8 @@ def _intact_tail(part: bytes, at: int) -> int:
 
 def chunks_in(part: bytes) -> Iterator[StreamChunk]:
     """Yield the intact chunks. Each proves itself by its ID, whatever surrounds it."""
-    view, at = memoryview(part), DIGEST_SIZE
+    view = memoryview(part)
+    at = DIGEST_SIZE
     while (at := part.find(chunks.MAGIC, at)) >= 0:
         chunk_id = part[at - DIGEST_SIZE : at]
         try:

@@ -134,16 +134,20 @@ class StreamSender:
         return self.sent
 
     async def _write(self, head: StreamHead, ahead: "trio.MemoryReceiveChannel[_Piece]") -> None:
-        writer, sink, sent = StreamWriter(), self._sink, self.sent
+        writer = StreamWriter()
+        sink = self._sink
+        sent = self.sent
         await sink.write(writer.head(head))
         full = False  # the part: whatever comes next is in another one
         async for piece in ahead:
             if isinstance(piece, SkippedKeys):
                 self.gaps.append(piece.last)
-                head, full = replace(head, after=piece.last), True
+                head = replace(head, after=piece.last)
+                full = True
             if full and not isinstance(piece, DfsError):
                 await sink.write(writer.end(last=False))
-                head, writer = replace(head, part=head.part + 1), StreamWriter()
+                head = replace(head, part=head.part + 1)
+                writer = StreamWriter()
                 await sink.next_part(head.part)
                 await sink.write(writer.head(head))
                 full = False
@@ -190,7 +194,8 @@ class StreamSender:
         async with pieces:
             try:
                 after = head.after
-                old, new = head.base or EMPTY, head.root
+                old = head.base or EMPTY
+                new = head.root
                 read: _ReadDifferences = partial(differences, self._there, old, new)
                 if self._skip_unreadable:
                     read = partial(SurvivingDiff(self._there, old, new).next, limit=BATCH_ITEMS)
@@ -236,7 +241,10 @@ class StreamSender:
             size += len(key) + len(new or b"")
             if len(changed) == ITEMS or size >= ITEM_BYTES or waiting >= CHUNK_BYTES:
                 yield wanted, changed
-                wanted, changed, size, waiting = [], [], 0, 0
+                wanted = []
+                changed = []
+                size = 0
+                waiting = 0
         if changed:
             yield wanted, changed
 

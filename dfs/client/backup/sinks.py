@@ -59,7 +59,9 @@ class _OpenFileSink:
 
     def __init__(self, path: Path, file: FileIO, size: int = 0) -> None:
         """A part is full at `size` bytes, or never if that is 0."""
-        self._path, self._file, self._size = path, file, size
+        self._path = path
+        self._file = file
+        self._size = size
 
     @property
     def full(self) -> bool:
@@ -134,7 +136,8 @@ class BackupDestination:
     @property
     def token(self) -> str:
         """The token that resumes after the stored parts, or "" to start from the beginning."""
-        head, end = self.there.head, self.there.end
+        head = self.there.head
+        end = self.there.end
         return "" if head is None or end is None else str(ResumeToken(head.root, end.key))
 
     def continued(self, head: StreamHead) -> StreamHead:
@@ -189,7 +192,9 @@ async def destination(
     `InvalidArgument` if the parent directory is missing, if the directory has a complete stream, or
     if another command is writing one.
     """
-    path, nothing, there = Path(name), StoredParts(0, None, None), trio.Path(name)
+    path = Path(name)
+    nothing = StoredParts(0, None, None)
+    there = trio.Path(name)
     if name.startswith(SCHEME):
         bucket = BucketStream(name)
         parts = _incomplete(await bucket.stored(), bucket.location)

@@ -82,7 +82,8 @@ async def source(
     fails and `lasting()` says that part of the stream was delivered, the pins stay for a day so
     that it can be resumed. Raises `VolumeNotFound`, `NotFound` or `InvalidArgument`.
     """
-    token, info = ResumeToken.parse(resume), await volumes.find(volume)
+    token = ResumeToken.parse(resume)
+    info = await volumes.find(volume)
     there = await volumes.read(partial(read_restore_points, info=info))
     now = await cluster_now(volumes.cluster) if at or since else 0
     wanted = there.find(at, now) if at else None

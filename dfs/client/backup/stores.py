@@ -102,7 +102,8 @@ class DirectoryStore:
 
     async def scan(self, folder: str, visit: VisitPage) -> None:
         """See `ObjectStore`."""
-        files, more = _files(self._root / folder), True
+        files = _files(self._root / folder)
+        more = True
         while more:
             page = await self._run(lambda _: [*islice(files, PAGE)], folder)
             more = len(page) == PAGE
@@ -141,7 +142,8 @@ def _read(path: Path) -> bytes:
             raise
         with path.open("rb", buffering=0) as file:
             size = os.fstat(file.fileno()).st_size
-            data, readable = bytearray(size), False
+            data = bytearray(size)
+            readable = False
             for at in range(0, size, SECTORS):
                 with suppress(OSError):
                     block = os.pread(file.fileno(), SECTORS, at)

@@ -75,7 +75,8 @@ async def receive(
     check_name(name)
     head = await reader.head()
     expect(head.size)
-    params, state = _params(head), _state(head, by)
+    params = _params(head)
+    state = _state(head, by)
     fill = partial(_fill, volumes, head, reader, make_chunks, by, progress, name)
     if head.base is None:
         await _check_new(volumes, name, head)
@@ -106,7 +107,8 @@ async def create_with(
 
     The volume's tree need not be the one that the header names.
     """
-    cluster, deadline = volumes.cluster, volumes.session.deadline
+    cluster = volumes.cluster
+    deadline = volumes.session.deadline
     info = await _begin(volumes, name, head, final_name)
     if (offer := SourceSettings.of(head)) is not None:
         await admit_class(cluster, offer.settings.copies)
@@ -137,7 +139,8 @@ async def _publish(
     by: str,
 ) -> None:
     """Give a volume the settings of its source instead of its `own`, and let clients open it."""
-    cluster, deadline = volumes.cluster, volumes.session.deadline
+    cluster = volumes.cluster
+    deadline = volumes.session.deadline
     record = (
         ReceiveRecord()
         .with_source_settings(SourceSettings.of(head), own, own)
@@ -193,7 +196,8 @@ async def _fill(
     info: VolumeInfo,
 ) -> ReceiveResult:
     """Receive the stream into the volume `info`. `name` is the target's name, for errors."""
-    cluster, deadline = volumes.cluster, volumes.session.deadline
+    cluster = volumes.cluster
+    deadline = volumes.session.deadline
     try:  # the last step needs this request, so fail early if it is unsupported
         await force_checkpoint(cluster, info.volume_id, deadline=deadline)
     except UnknownMethod as e:

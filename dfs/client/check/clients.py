@@ -95,9 +95,11 @@ async def list_locks(
     """
     router = VolumeRouter(cluster, info.volume_id)
     (sessions,) = await _ask(router, info, "vol.locks", (), timeout, waits=SURVEY_WAIT)
-    locks, unreported = [], []
+    locks = []
+    unreported = []
     for name, owner, rows, gap in sessions:
-        client, host = client_id(info.name, client_of(name, owner)), parse_session_name(name).host
+        client = client_id(info.name, client_of(name, owner))
+        host = parse_session_name(name).host
         if gap:
             unreported.append(UnreportedClient(client, name, gap))
         locks += [
@@ -133,7 +135,8 @@ async def evict_client(
     remember no further eviction, unless `forget_oldest` is set. Also raises `Forbidden`, `FsError`
     ENOSPC, or `FsError` EIO after `timeout` s without a quorum.
     """
-    router, args = VolumeRouter(cluster, info.volume_id), (client, force, forget_oldest)
+    router = VolumeRouter(cluster, info.volume_id)
+    args = (client, force, forget_oldest)
     while True:
         (still_open,) = await _ask(router, info, "vol.evict", args, timeout)
         if not still_open:

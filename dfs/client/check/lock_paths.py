@@ -43,11 +43,14 @@ async def paths_below(session: Session, inos: Iterable[int], top: bytes) -> dict
     The session must just have been opened, which has made lease holders commit. A file with several
     names counts at the first one that lies there.
     """
-    tree, finder = SessionTree(session), InodePaths()
-    names, top_ino = split(await real_path(tree, top)), ROOT_INO
+    tree = SessionTree(session)
+    finder = InodePaths()
+    names = split(await real_path(tree, top))
+    top_ino = ROOT_INO
     for name in names:
         top_ino = (await tree.lookup(top_ino, name)).ino
-    top, found = b"".join(b"/" + name for name in names), {}
+    top = b"".join(b"/" + name for name in names)
+    found = {}
     for ino in inos:
         if ino == top_ino:
             found[ino] = top or b"/"

@@ -534,7 +534,8 @@ class ChunkClient:
 
     async def reuse(self, ids: Iterable[bytes], *, least: int = 0) -> list[int]:
         """Like `renew`, for a caller that can get the data: only verified copies count."""
-        left, found = iter(ids), list[int]()
+        left = iter(ids)
+        found = list[int]()
         while batch := [*islice(left, REUSED_AT_ONCE)]:
             touch = ChunkTouch(
                 self.rpc,

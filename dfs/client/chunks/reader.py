@@ -88,7 +88,8 @@ class ChunkReader:
         if replicas and not everywhere and index_of(chunk_id) != WHOLE:
             return [*replicas, *chunk_replicas.old_replicas_of(cluster, chunk_id)]
         first = len(replicas)
-        random, unresponsive = self._random.random, self._unresponsive
+        random = self._random.random
+        unresponsive = self._unresponsive
 
         def cost(item: tuple[int, int]) -> tuple[bool, bool, bool, float]:
             rank, node = item
@@ -187,7 +188,8 @@ class ChunkReader:
                 epoch=cluster.epoch,
             )
 
-        epoch, asked_again = self._get_map().epoch, False
+        epoch = self._get_map().epoch
+        asked_again = False
         ask()
         while True:
             while answers:
@@ -287,7 +289,8 @@ def learn_map(get_map: Callable[[], ClusterMap], error: DfsError) -> bool:
 
 
 def _failure(cluster: ClusterMap, chunk_id: bytes, failures: dict[int, DfsError]) -> DfsError:
-    what, shown = f"chunk {chunk_id.hex()[:16]}", failures
+    what = f"chunk {chunk_id.hex()[:16]}"
+    shown = failures
     if index_of(chunk_id) != WHOLE:  # Other servers are not expected to have it.
         what = f"fragment {index_of(chunk_id)}"
         replicas = chunk_replicas.replicas_of(cluster, chunk_id)

@@ -234,12 +234,14 @@ async def wait_repaired(
     Lost chunks are not waited for. The wait also ends after `timeout` seconds without progress.
     """
     found = await check_replicas(cluster, chunks)
-    best, since = -1, trio.current_time()
+    best = -1
+    since = trio.current_time()
     while True:
         left = [chunk_id for chunk_id, copies in found.items() if copies.repairable]
         good = sum(copies.good for copies in found.values())
         if good > best:
-            best, since = good, trio.current_time()
+            best = good
+            since = trio.current_time()
         if not left or trio.current_time() - since >= timeout:
             return found
         await trio.sleep(POLL_INTERVAL)

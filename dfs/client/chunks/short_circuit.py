@@ -339,7 +339,8 @@ class ShortCircuitReader:
             return  # too old, unreachable, or in another network namespace
         finally:
             server.connecting = False
-        server.socket, server.run_id = socket, run_id
+        server.socket = socket
+        server.run_id = run_id
         await socket.run()
         if server.socket is socket:
             self._disconnect(server, RECONNECT_DELAY)

@@ -140,12 +140,14 @@ class StripeReader:
 
     async def _request(self, search: "_Search", index: int) -> None:
         """Request one fragment: first from its homes, and the second time from all servers."""
-        again, began = index in search.errors, trio.current_time()
+        again = index in search.errors
+        began = trio.current_time()
         try:
             if search.direct and index == search.index and not again:
                 search.plain = await search.direct()
             else:
-                chunk_id, rows = fragment_id(search.stripe_id, index), search.rows
+                chunk_id = fragment_id(search.stripe_id, index)
+                rows = search.rows
                 first = first_block(search.scheme, rows_of(chunk_id), index) + rows.start
                 search.known[index] = await self._reader.fetch(
                     chunk_id,
@@ -222,7 +224,8 @@ class _Search:
 
 def _parts(stripe_id: bytes, offset: int, length: int) -> list[tuple[int, int, int]]:
     """Cut a range into (fragment index, offset, length). Raises `InvalidArgument`."""
-    span, end = rows_of(stripe_id) * BLOCK, offset + length
+    span = rows_of(stripe_id) * BLOCK
+    end = offset + length
     if not 0 <= offset <= end <= span * stripe_scheme(stripe_id).k:
         raise InvalidArgument(f"bytes {offset}+{length} are outside chunk {stripe_id.hex()[:16]}")
     parts = []

@@ -212,7 +212,8 @@ class _Attempt:
 
     async def _store_elsewhere(self, index: int) -> None:
         """Put a fragment on stand-ins, and count it if they keep it as safe as its home would."""
-        chunk_id, host_of = fragment_id(self._stripe.chunk_id, index), self.map.host_of
+        chunk_id = fragment_id(self._stripe.chunk_id, index)
+        host_of = self.map.host_of
         (server,), others = chunk_replicas.preference(self.map, chunk_id)
         cycles: dict[str | None, int] = {}  # by host
         for node in sorted(
@@ -248,7 +249,8 @@ class _Attempt:
         return [i for i, e in self.errors.items() if isinstance(e, DiskFull)]
 
     def _send(self, index: int) -> None:
-        client, node = self._client, self.quorum.homes[index]
+        client = self._client
+        node = self.quorum.homes[index]
         self._pending.add(index)
         client.sent(node, self._stripe.size)  # one request keeps the whole stripe in memory
         try:
@@ -295,7 +297,8 @@ class _Attempt:
 
     def error(self) -> DfsError:
         """Return `DiskFull` if only space is missing, otherwise `NoQuorum` with each reason."""
-        name, servers = self.map.name_of, self.quorum.homes
+        name = self.map.name_of
+        servers = self.quorum.homes
         reasons = "; ".join(f"{name(servers[i])}: {e}" for i, e in sorted(self.errors.items()))
         message = (
             f"chunk {self._stripe.chunk_id.hex()[:16]}: not written, because too few of its "

@@ -54,7 +54,8 @@ class ChunkTouch:
 
     async def ask(self, ids: Iterable[bytes]) -> list[int]:
         """Return the GC epoch that W copies of each chunk have, or -1 if fewer servers have it."""
-        wanted, cluster = list(ids), self._get_map()
+        wanted = list(ids)
+        cluster = self._get_map()
         self._gc_cycles = {stored: [] for chunk_id in wanted for stored in stored_ids(chunk_id)}
         by_node: dict[int, list[bytes]] = {}
         for chunk_id in self._gc_cycles:
@@ -128,7 +129,8 @@ class ChunkTouch:
         if scheme_of(chunk_id):
             held = {i: found[f][0] for i, f in enumerate(stored_ids(chunk_id)) if found[f]}
             return self._stripe_quorum(cluster, chunk_id).gc_epoch(held)
-        cycles, quorum = sorted(found[chunk_id], reverse=True), self._quorum(cluster, chunk_id)
+        cycles = sorted(found[chunk_id], reverse=True)
+        quorum = self._quorum(cluster, chunk_id)
         if len(cycles) < quorum:
             return -1
         return gc_epoch_of(cycles[quorum - 1]) if cycles[quorum - 1] else 0

@@ -41,7 +41,8 @@ class MedianOffsets(NamedTuple):
         It follows the earlier of the two clocks, unless that one has gone back while the other has
         kept running. Neither clock alone can make it believe a jump.
         """
-        low, high = local + self.low, local + self.high
+        low = local + self.low
+        high = local + self.high
         went_back = low < earlier.retention - TOLERANCE
         continues = 0 <= high - earlier.retention <= retention_clock.STEP
         follows_high = went_back and continues and earlier.retention == earlier.wall
@@ -76,7 +77,8 @@ class AgreedTime(NamedTuple):
 
 async def median_offsets(cluster: Cluster) -> MedianOffsets:
     """Read the voters' clocks, until most of them agree or all have had their time."""
-    known, offsets = cluster.get_map(), list[int]()
+    known = cluster.get_map()
+    offsets = list[int]()
 
     async def ask(number: int) -> None:
         try:
@@ -119,7 +121,8 @@ async def read_time(cluster: Cluster) -> AgreedTime:
         reading = None
     else:
         reading = retention_clock.stored_reading(entry.values)
-    median, local = await median_offsets(cluster), cluster.clock.time_ns()
+    median = await median_offsets(cluster)
+    local = cluster.clock.time_ns()
     return AgreedTime.of(median, reading and median.advance(reading, local), local)
 
 
@@ -152,6 +155,7 @@ class TimeTracker:
     def _is_current(self) -> bool:
         if self._read_at is None:
             return False
-        clock, (wall, elapsed) = self._cluster.clock, self._read_at
+        clock = self._cluster.clock
+        (wall, elapsed) = self._read_at
         age = clock.elapsed_ns() - elapsed
         return age < MAX_AGE and abs(clock.time_ns() - wall - age) <= TOLERANCE

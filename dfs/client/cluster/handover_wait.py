@@ -31,7 +31,8 @@ async def await_handover(cluster: Cluster, node: ClusterNode, epoch: int, timeou
     A node that the cluster cannot reach counts as dead. Raises `ConfigError` without progress.
     """
     give_up = f"to give this data up, stop {node.name} and remove it with --lost"
-    least, deadline = math.inf, trio.current_time() + PATIENCE
+    least = math.inf
+    deadline = trio.current_time() + PATIENCE
     while True:
         try:
             (number, partitions, hints, is_doubtful), _ = await cluster.rpc.call(

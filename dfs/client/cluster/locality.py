@@ -48,7 +48,8 @@ def _is_ours(host: str) -> bool:
 def nearness(current: ClusterMap, here: Callable[[ClusterNode], bool]) -> Callable[[int], int]:
     """Return a function that gives a node's proximity: FAR, ZONE or MACHINE."""
     ours = [node for node in current.nodes if here(node)]
-    machine, zones = {node.number for node in ours}, {node.zone for node in ours}
+    machine = {node.number for node in ours}
+    zones = {node.zone for node in ours}
 
     def near(number: int) -> int:
         if number in machine:

@@ -76,7 +76,8 @@ class AccessTimes:
 
         With `spare_leases`, so do those of inodes on which another session has a write lease.
         """
-        session, pending = self._session, self._pending
+        session = self._session
+        pending = self._pending
         for inos in (await session.group_by_lease(pending)).values():
             if spare_leases and session.rights(inos[0]).leased_elsewhere:
                 continue

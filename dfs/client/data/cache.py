@@ -146,7 +146,8 @@ class ChunkCache:
         if data is None and key not in self._fetches:
             block = (chunk_id, SMALL, offset // SMALL)
             if small or self._has(block):
-                key, data = block, parts.pop(block, None)
+                key = block
+                data = parts.pop(block, None)
         if data is not None:
             parts[key] = data  # most recently used is last
         return key, data

@@ -66,7 +66,8 @@ class ScatteredLookup:
 
     def find(self, txn: Txn, new: list[extents.Extent]) -> tuple[list[extents.Extent], bool]:
         """Return the extents that may overlap `new`, and whether a written range is fragmented."""
-        ino, view = self._ino, txn.view
+        ino = self._ino
+        view = txn.view
         if self._valid_for != (view.root, new):
             self._valid_for, self._steps, self._excerpt = (view.root, new), _lookup_steps(new), {}
         bare = View(view.nodes, view.root, view.root_seq, view.salt)
@@ -83,7 +84,8 @@ class ScatteredLookup:
     def _near(
         self, view: View, run: list[extents.Extent], excerpt: list[Item] | None
     ) -> list[Item]:
-        ino, key = self._ino, items.extent_key
+        ino = self._ino
+        key = items.extent_key
         index = KeyRangeIndex(view, *extents.bounds(ino, run[0].offset, run[-1].end + 1), excerpt)
         return index.near([(key(ino, e.offset), key(ino, e.end + 1)) for e in run])
 
@@ -146,7 +148,8 @@ class FileContents:
             if (end := extent.offset + extent.length) > size:
                 grown += end - size if extent.offset < size else extent.length
                 size = end
-        fragmented, gaps = False, holes.known(inode.flags, inode.dataver)
+        fragmented = False
+        gaps = holes.known(inode.flags, inode.dataver)
         data = 0 if gaps else grown
         if lookup is not None and new[-1].offset - new[0].offset <= REACH:
             lookup = None
@@ -154,7 +157,8 @@ class FileContents:
         if len(runs) > 1 and inode.dataver:
             _require_leaves(txn, ino, runs)
         for run in runs:
-            start, end = run[0].offset, run[-1].end
+            start = run[0].offset
+            end = run[-1].end
             if not inode.dataver:  # the file is empty, and a concurrent first write conflicts
                 txn.reads(items.group(ino, items.EXTENT))
                 old: list[extents.Extent] = []
@@ -188,7 +192,8 @@ class FileContents:
 
         As on ext4, space that is reserved beyond the end stays only if the file grows.
         """
-        inode, data = _regular(txn, ino), 0
+        inode = _regular(txn, ino)
+        data = 0
         if size < inode.size:
             data = -_data_removed(txn, ino, inode, size, counted)
             txn.extend(extents.plan_truncate(ino, scan_extents(txn, ino, size, size), size))
@@ -211,7 +216,8 @@ class FileContents:
         reserves the space beyond its end. Returns its size and the offset reached, which is before
         `end` if the range needs or has more than `STEP` extents.
         """
-        inode, start = _regular(txn, ino), zeros.offset
+        inode = _regular(txn, ino)
+        start = zeros.offset
         if keep_size and start >= inode.size:
             self.reserve(txn, ino, end, now)
             return inode.size, end
@@ -249,7 +255,8 @@ class FileContents:
         self, txn: Txn, ino: int, seen: Sequence[extents.Extent], new: Sequence[extents.Extent]
     ) -> bool:
         """Replace `seen` by extents with the same bytes. Returns False if `seen` is outdated."""
-        start, end = seen[0].offset, seen[-1].end
+        start = seen[0].offset
+        end = seen[-1].end
         old = overlapping(scan_extents(txn, ino, start, end), start, end)
         if old != list(seen):
             return False
@@ -288,7 +295,8 @@ class FileContents:
         Returns the file's size and the end of the hole, which is before `end` if the range has more
         than `STEP` extents.
         """
-        inode, data = _regular(txn, ino), 0
+        inode = _regular(txn, ino)
+        data = 0
         if start < end:
             old, end = _first_extents(txn, ino, start, end)
             data = -extents.shared([extents.Extent(start, end - start, None)], old)
@@ -500,7 +508,8 @@ def find_hole(txn: Txn, ino: int, start: int, limit: int | None = None) -> int:
     size = get_inode(txn, ino).size
     if start >= size:
         raise fs_error(errno.ENXIO)
-    at, end = start, size if limit is None else min(size, start + limit * items.MAX_EXTENT)
+    at = start
+    end = size if limit is None else min(size, start + limit * items.MAX_EXTENT)
     for extent in find_extents(txn, ino, start, end, limit):
         if extent.offset > at:
             break
@@ -643,7 +652,8 @@ def merge_inline(old: Sequence[extents.Extent], new: list[extents.Extent]) -> li
     for e in reversed(old):
         if e.data is None or e.end < joined.offset or e.offset > joined.end:
             continue
-        start, end = min(e.offset, joined.offset), max(e.end, joined.end)
+        start = min(e.offset, joined.offset)
+        end = max(e.end, joined.end)
         if end - start <= INLINE:
             content = bytearray(end - start)
             content[e.offset - start : e.end - start] = e.data

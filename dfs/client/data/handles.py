@@ -79,7 +79,8 @@ class FileHandle(OpenHandle):
         # Refill when half of the window is used up, so that several parts are fetched together.
         if self.prefetched_to - end > self.window // 2:
             return None
-        start, stop = max(self.prefetched_to, end), end + self.window
+        start = max(self.prefetched_to, end)
+        stop = end + self.window
         self.window = min(2 * self.window, READAHEAD_MAX)
         self.prefetched_to = stop
         return (start, stop) if stop > start else None

@@ -160,14 +160,16 @@ class InodePaths:
         """Whether the noted place is in this directory, and is not a link that was removed."""
         if self._places.get(ino, (0,))[0] != parent:
             return False
-        value, wanted = txn.get(self._keys[ino]), (self._places[ino][1], ino)
+        value = txn.get(self._keys[ino])
+        wanted = (self._places[ino][1], ino)
         return value is not None and any(e[:2] == wanted for e in items.decode_entries(value))
 
     def place(self, ino: int, txn: Txn) -> tuple[int, bytes]:
         """Return the directory and name of an inode. Raises `Missing` or `NotFound`."""
         value = txn.get(items.inode_key(ino))
         if value is not None and (inode := Inode.decode(value)).nlink:
-            parent, group = inode.parent, items.group(inode.parent, items.ENTRY)
+            parent = inode.parent
+            group = items.group(inode.parent, items.ENTRY)
             while not self._is_found_in(parent, ino, txn) and (
                 page := txn.scan(group, self._searched.get(parent, b""), PAGE)
             ):

@@ -123,7 +123,8 @@ class OpenFile:
 
     def size_with_writes(self, size: int) -> int:
         """Return the size including uncommitted writes if the committed size is `size`."""
-        end, start = self.buffer.end, self.append_start
+        end = self.buffer.end
+        start = self.append_start
         return max(size, end) if start < 0 else self.place_appended(size) + end - start
 
 

@@ -132,7 +132,8 @@ class OrphanPurger:
                         self._scan_needed = False
                         await self.scan()
                 if await self.purge() and (self._scan_cursor or self._scan_needed):
-                    self._scan_at, self._scan_needed = now, True
+                    self._scan_at = now
+                    self._scan_needed = True
             except FsError as e:
                 volume = self._session.volume.hex()
                 log.info("orphan inodes of volume %s cannot be removed yet: %s", volume, e)
@@ -140,7 +141,8 @@ class OrphanPurger:
 
     async def scan(self) -> int:
         """Track the volume's orphans that are not open here, and return how many were found."""
-        group, cursor = items.group(items.ADMIN_INO, items.ORPHAN), self._scan_cursor
+        group = items.group(items.ADMIN_INO, items.ORPHAN)
+        cursor = self._scan_cursor
         limit = max(1, MAX_TRACKED - len(self._new) - len(self._journaled))
         page = await self._session.read(lambda txn: txn.scan(group, cursor, limit))
         keys = [key for key, _ in page]
@@ -174,7 +176,8 @@ class OrphanPurger:
         return bool(ready)
 
     async def _find_unused(self) -> list[int]:
-        session, candidates = self._session, self._journaled
+        session = self._session
+        candidates = self._journaled
         if not session.has_peers:
             candidates.update(self._new)
             self._new.clear()
@@ -198,7 +201,8 @@ class OrphanPurger:
 
     async def _delete(self, inos: Sequence[int], *, urgent: bool = False) -> int:
         """Purge orphans. Unless it is `urgent`, holders of write leases purge their own."""
-        purged, session = 0, self._session
+        purged = 0
+        session = self._session
         for root, group in (await session.group_by_lease(inos)).items():
             for first in range(0, len(group), BATCH):
                 batch = group[first : first + BATCH]

@@ -56,8 +56,10 @@ class RangeOperations:
             raise fs_error(errno.EINVAL, f"{start} to {end}")
         if end > MAX_SIZE:
             raise fs_error(errno.EFBIG)
-        allocate, reached = self._files.contents.allocate, start
-        chunk_id, oldest = b"", 0
+        allocate = self._files.contents.allocate
+        reached = start
+        chunk_id = b""
+        oldest = 0
 
         def change(txn: Txn, now: int) -> int:
             nonlocal reached
@@ -107,7 +109,8 @@ class RangeOperations:
             raise fs_error(errno.EINVAL, f"{start} to {end}")
         if max(end, min_size) > MAX_SIZE:
             raise fs_error(errno.EFBIG)
-        clear, cleared = self._files.contents.clear, start
+        clear = self._files.contents.clear
+        cleared = start
 
         def change(txn: Txn, now: int) -> int:
             nonlocal cleared
@@ -182,7 +185,8 @@ class RangeOperations:
         The result is a hole, or the end of the file, when the last page is read. A hole that is
         punched behind the search counts as data, which lseek(2) allows.
         """
-        at, limit = start, FIRST_PAGE
+        at = start
+        limit = FIRST_PAGE
 
         def advance(txn: Txn) -> int:
             size = get_inode(txn, file.ino).size  # A truncation may have passed the search.

@@ -74,7 +74,8 @@ class FileReader:
         dirty_end = min(offset + length, visible_end)
         dirty = file.buffer.overlapping(offset, dirty_end) if dirty_end > offset else []
         if ahead is not None and ahead[0] < size:
-            start, end = ahead[0], min(ahead[1], size)
+            start = ahead[0]
+            end = min(ahead[1], size)
             coming = extents.plan_read(committed, start, end - start)
             self._prefetch(coming, barely_used(coming))
         plan = extents.plan_read(committed, offset, length)
@@ -94,7 +95,8 @@ class FileReader:
             return join(found, length)
         whole = bytearray(b"".join(found))
         for s in dirty:
-            begin, end = max(s.start, offset), min(s.end, dirty_end)
+            begin = max(s.start, offset)
+            end = min(s.end, dirty_end)
             whole[begin - offset : end - offset] = b"".join(s.read(begin, end - begin))
         return whole
 
@@ -114,7 +116,8 @@ class FileReader:
             found = scan_extents(txn, file.ino, 0, LOOKAHEAD)
         except (Missing, DfsError):  # a normal read fetches the tree node or reports the error
             return None
-        file.size, file.cached_extents = size, (0, LOOKAHEAD, found)
+        file.size = size
+        file.cached_extents = (0, LOOKAHEAD, found)
         pieces: list[Buffer] = []
         for piece in extents.plan_read(found, 0, size):
             if piece.kind == extents.CHUNK:
@@ -140,7 +143,10 @@ class FileReader:
         ):
             ino = file.ino
             if file.rewritten:  # it may change again before the next read, like a database
-                file.rewritten, first, stop, limit = False, start, reach, MAX_CACHED
+                file.rewritten = False
+                first = start
+                stop = reach
+                limit = MAX_CACHED
             else:
                 first, stop, limit = self._choose_lookup(
                     file, start, end, random_access=random_access

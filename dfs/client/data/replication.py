@@ -37,7 +37,8 @@ class ReplicationFactor:
 
     async def read(self) -> None:
         """Read the initial value."""
-        self._copies, self._known = await read_copies(self._session), True
+        self._copies = await read_copies(self._session)
+        self._known = True
 
     def __call__(self) -> int:
         """Return the class. While a tree node is missing, return the last known one."""

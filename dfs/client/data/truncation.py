@@ -80,14 +80,16 @@ class Truncator:
         busy = file is not None and (file.buffer or file.reserved or file.queued)
         if busy or not self._session.rights(ino).writable:
             return False
-        truncate, now = self._contents.truncate, self._clock.time_ns()
+        truncate = self._contents.truncate
+        now = self._clock.time_ns()
         try:
             if self._session.transact_nowait(lambda txn: truncate(txn, ino, size, now)) is None:
                 return False
         except Uncounted:
             return False
         if file is not None:
-            file.size, file.cached_extents = size, None
+            file.size = size
+            file.cached_extents = None
         return True
 
     async def _truncate_in_turn(

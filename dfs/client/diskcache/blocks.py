@@ -43,7 +43,8 @@ class CacheFormat:
 
     def encode(self, chunk_id: bytes, offset: int, data: Buffer) -> tuple[int, bytes]:
         """Return the position and the records of the blocks that begin within `data`."""
-        view, first = memoryview(data), block_count(offset)
+        view = memoryview(data)
+        first = block_count(offset)
         records: list[Buffer] = []
         for number in range(first, block_count(offset + len(view))):
             block = view[number * BLOCK - offset :][:BLOCK]
@@ -58,16 +59,19 @@ class CacheFormat:
 
         Raises `Corrupt` for a record that is damaged, half written or in the wrong place.
         """
-        view, end = memoryview(slots), offset + length
+        view = memoryview(slots)
+        end = offset + length
         pieces = []
         for number in range(offset // BLOCK, block_count(end)):
-            slot, view = view[: self._slot], view[self._slot :]
+            slot = view[: self._slot]
+            view = view[self._slot :]
             if not (size := int.from_bytes(slot[: _U32.size])):
                 return None
             record = slot[_U32.size :][:size]
             if self._sealer is not None:
                 record = memoryview(self._sealer.open(number, record, compressed=False))
-            block, start = record[DIGEST:], number * BLOCK
+            block = record[DIGEST:]
+            start = number * BLOCK
             if record[:DIGEST] != self._digest(chunk_id, number, block):
                 raise Corrupt(f"cached block {number} of a chunk does not match its digest")
             if len(block) < min(BLOCK, end - start):

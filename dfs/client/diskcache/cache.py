@@ -125,7 +125,8 @@ class DiskCache:
 
     async def _look_up(self, chunk_id: bytes, offset: int, length: int) -> bytes | None:
         def look_up() -> bytes | None:
-            name, span = self._format.name(chunk_id), self._format.span(offset, length)
+            name = self._format.name(chunk_id)
+            span = self._format.span(offset, length)
             return self._format.decode(chunk_id, offset, length, self.directory.read(name, *span))
 
         try:
@@ -163,7 +164,8 @@ class DiskCache:
                 self._note_failure(e)
 
     def _take_fills(self) -> list[_Fill]:
-        fills, self._fills = self._fills, []
+        fills = self._fills
+        self._fills = []
         return fills
 
     async def _write(self, fills: list[_Fill]) -> None:

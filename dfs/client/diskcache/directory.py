@@ -137,7 +137,8 @@ class CacheDirectory:
 
             def save() -> None:
                 _write_all(file, ledger.encode(self._boot), 0)
-                self.used, self._new_limit = ledger.used, None
+                self.used = ledger.used
+                self._new_limit = None
 
             try:
                 yield ledger, save
@@ -158,7 +159,8 @@ class CacheDirectory:
         """List the next shards and correct their counts. Names are random, so any shard will do."""
         sample: list[_CachedFile] = []
         for _ in range(SHARDS):
-            shard, ledger.cursor = ledger.cursor, (ledger.cursor + 1) % SHARDS
+            shard = ledger.cursor
+            ledger.cursor = (ledger.cursor + 1) % SHARDS
             ledger.shards[shard], files = _list_shard(root, shard)
             sample += files
             if len(sample) >= SAMPLE:
@@ -210,7 +212,9 @@ def _allocated(found: os.stat_result) -> int:
 
 def _list_shard(root: int, shard: int) -> tuple[int, list[_CachedFile]]:
     """Return a shard's allocated bytes and its files. Foreign files and links are left out."""
-    prefix, files, own_size = f"{shard:02x}", [], 0
+    prefix = f"{shard:02x}"
+    files = []
+    own_size = 0
     with (
         suppress(FileNotFoundError, NotADirectoryError),
         _opened(prefix, root, os.O_DIRECTORY) as directory,

@@ -44,7 +44,8 @@ class CacheLedger:
     @classmethod
     def decode(cls, data: bytes, boot: bytes) -> "CacheLedger | None":
         """Parse the file's content; returns None if it is empty or damaged."""
-        body, digest = data[: _BODY.size], data[_BODY.size :]
+        body = data[: _BODY.size]
+        digest = data[_BODY.size :]
         if not body.startswith(MAGIC) or blake3(body).digest() != digest:
             return None
         _, written_in, limit, cursor, *shards = _BODY.unpack(body)

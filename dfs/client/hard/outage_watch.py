@@ -42,7 +42,8 @@ class OutageWatch:
 
     async def run(self) -> None:
         """Watch until cancelled, or until the session has given up."""
-        since, logged = inf, False
+        since = inf
+        logged = False
         soft_limit: ProgressDeadline | None = None
         while True:
             await trio.sleep(INTERVAL)
@@ -50,7 +51,8 @@ class OutageWatch:
             if not self._session.in_outage:
                 if logged:
                     log.warning("the cluster is available again after %.0f s", now - since)
-                since, logged = inf, False
+                since = inf
+                logged = False
                 soft_limit = None
                 continue
             since = min(since, now)

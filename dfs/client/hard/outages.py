@@ -63,7 +63,8 @@ class OutageRetrier:
         raise FsError("the client has stopped waiting for the cluster", errno.EIO)
 
     async def _repeat(self, request: Callable[[], Awaitable[T]]) -> T:
-        attempts, corrupt = count(), count(1)
+        attempts = count()
+        corrupt = count(1)
         while True:
             try:
                 return await request()

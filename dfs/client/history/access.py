@@ -87,7 +87,8 @@ class _PermissionReader:
 
     def paths(self, ino: int, wanted: int) -> list[_LinkPath]:
         """Return a path for each directory that has a name of the inode."""
-        own, inode = self.own(ino, wanted), get_inode(self._txn, ino)
+        own = self.own(ino, wanted)
+        inode = get_inode(self._txn, ino)
         if ino in (self._root, ROOT_INO):
             return [_LinkPath(frozenset(own), inside=ino == self._root)]
         parents = {inode.parent}
@@ -164,7 +165,9 @@ class RestorePointAccess:
         self, old: list[_OldInode], wanted: int, txn: Txn
     ) -> tuple[list[Checks] | None, set[int]]:
         """Return the alternatives, or None if `old` is too short, and the inodes that count."""
-        target, top, below = old[0], old[-1], old[:-1][::-1]
+        target = old[0]
+        top = old[-1]
+        below = old[:-1][::-1]
         inos = {each.ino for each in old}
         if top.ino != ROOT_INO and not top.survives(txn):
             return None, inos

@@ -67,7 +67,8 @@ async def pinned_changes(
     progress: Callable[[str, int], None],
 ) -> Sequence[PathChange]:
     """Return `path_changes` up to `new` or the current state, however long that takes."""
-    cluster, by = session.cluster, "dfs diff"
+    cluster = session.cluster
+    by = "dfs diff"
     info = VolumeInfo(volume, session.volume, EXISTS, session.params)
     async with reading(cluster, info, old, by=by):
         live = new is None
@@ -108,7 +109,9 @@ async def path_changes(
     hints: dict[int, bytes] = {}
     was, now = (TreePaths(session, root, hints) for root in (old, new))
     with Scratch() as scratch:
-        comparison, last, count = _Comparison(was, now, scratch, progress), b"", 0
+        comparison = _Comparison(was, now, scratch, progress)
+        last = b""
+        count = 0
         while page := await session.read_tree(new, partial(_page, old=old, after=last)):
             async for last, before, after in Paced(page):
                 comparison.add(last, before, after)
@@ -195,7 +198,8 @@ class _Comparison:
         self, parent: int, inodes: Iterable[tuple[int, int, Inode, Inode]]
     ) -> None:
         """Note the changes of the inodes in one directory, each under one of its names."""
-        changed, wanted = ScratchList[tuple[int, Inode, str]](), ScratchSet[int](Scratch())
+        changed = ScratchList[tuple[int, Inode, str]]()
+        wanted = ScratchSet[int](Scratch())
         linked = False
         async for _, ino, old, inode in Paced(inodes):
             what = _change(old, inode, moved=ino in self._moved)

@@ -64,7 +64,8 @@ class Pin:
         if end - now > LIFETIME - RENEW and not early:
             return
         use = self.state.name.partition("-")[0]
-        old, new = self.state, self.state._replace(name=_name(self._volumes, now, use))
+        old = self.state
+        new = self.state._replace(name=_name(self._volumes, now, use))
 
         def move(txn: Txn) -> None:
             if not states.is_kept(txn, self._info.volume_id, old):

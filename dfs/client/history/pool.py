@@ -141,7 +141,9 @@ class RestorePointPool:
     async def _read_list(self) -> tuple[list[State], list[State]]:
         """Return the history and the snapshots."""
         session = self._session
-        cluster, volume, deadline = session.cluster, session.volume, session.deadline
+        cluster = session.cluster
+        volume = session.volume
+        deadline = session.deadline
         if await granted_volumes(cluster) is None:
             opening = open_session(cluster, SYSTEM_VOLUME, mode="ro", deadline=deadline)
             try:

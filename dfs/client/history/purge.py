@@ -125,7 +125,8 @@ async def _has_discarded(session: FixedSession, state: State, names: Names) -> b
     paths = TreePaths(session, state.root, {})
     if not names or (parent := await paths.find(names[:-1])) is None:
         return False
-    stem, found = stem_of(names[-1]), False
+    stem = stem_of(names[-1])
+    found = False
     async for name in paths.all_names(parent.ino):
         found |= stem_of(name) == stem
     return found

@@ -155,7 +155,8 @@ class Restore:
 
         Returns the redundancy class of the restored data, and the one that the volume asks for.
         """
-        then, now = await read_copies(self._past.session), await read_copies(self._fs.session)
+        then = await read_copies(self._past.session)
+        now = await read_copies(self._fs.session)
         if parents:
             await self.restore_parents(target)
         await self.run(source, target, force=force)
@@ -239,7 +240,8 @@ class Restore:
         pending = ScratchList([(*await self._add(parent, name, top, b""), b"")])
         while pending:
             old, new, path = pending.pop()
-            group, after = items.group(old, items.ENTRY), b""
+            group = items.group(old, items.ENTRY)
+            after = b""
             while page := await self._page(group, after):
                 after = page[-1][0]
                 for _, value in page:
@@ -279,7 +281,8 @@ class Restore:
         chosen = await self._permissions.choose(parent, name, old, inode, path)
         acls = chosen.acls
         link = repr((old, acls and (inode.uid, inode.gid, inode.mode, acls))).encode()
-        batch, ino = self._batch, self._linked.get(link)
+        batch = self._batch
+        ino = self._linked.get(link)
         if ino is not None and (why := self._lost.get(ino)):
             self._unreadable(path, _not_restored(from_wire(*why)))
         elif ino is not None:
@@ -290,7 +293,8 @@ class Restore:
                 self._linked[link] = ino
             self._permissions.created(ino, chosen)
             if inode.kind == DIR:  # it is made empty, and a file with a single name
-                inode.nlink, inode.size = 2, 0
+                inode.nlink = 2
+                inode.size = 0
                 self._directories.append((ino, inode.mtime))
             else:
                 inode.nlink = 1
@@ -339,10 +343,12 @@ class Restore:
                         return
 
     async def _commit(self) -> None:
-        batch, self._batch = self._batch, _Batch()
+        batch = self._batch
+        self._batch = _Batch()
         if not (batch.nodes or batch.links or batch.items):
             return
-        now, namespace = self._clock.time_ns(), self._fs.namespace
+        now = self._clock.time_ns()
+        namespace = self._fs.namespace
 
         def make(txn: Txn) -> tuple[int, int]:
             attributes = _attribute_bytes(batch.items)
@@ -388,7 +394,8 @@ class Restore:
         """
         size = attributes + sum(data_bytes(node.inode) for node in nodes)
         made = self._made[0] + size, self._made[1] + len(nodes)
-        quota, freed = self._fs.namespace.quota, self._replaced
+        quota = self._fs.namespace.quota
+        freed = self._replaced
         if (size or nodes) and quota.limited:
             sizes = [node.inode.size for node in nodes if node.inode.kind == REG]
             quota.admit_size(txn.get, max(sizes, default=0), sum(sizes))
@@ -436,7 +443,8 @@ class LiveCopy(Restore):
 
     async def run(self, source: Attr, target: bytes, *, force: bool = False) -> None:
         """See `Restore.run`. Raises EINVAL if the target is inside the source."""
-        past, fs = self._past, self._fs
+        past = self._past
+        fs = self._fs
         if fs.read_only:
             raise fs_error(errno.EROFS)
         await past.files.writeback.commit_all()

@@ -57,7 +57,9 @@ RestoreRule = Callable[[RestoredEntry], FilePermissions]  # decides about the en
 
 def without_new_readers(entry: RestoredEntry) -> FilePermissions:
     """Restore the old permissions, unless they would give access back to a user who has lost it."""
-    original, replaced, is_dir = entry.original, entry.replaced, entry.is_dir
+    original = entry.original
+    replaced = entry.replaced
+    is_dir = entry.is_dir
     if replaced is None and original.acl is not None:
         original = original._replace(acl=without_grantees(original.acl, entry.revoked))
     original = behind(original, entry.gates, is_dir=is_dir)
@@ -168,7 +170,8 @@ class PermissionChooser:
         then = await _access_of(self._past, [old])
         if not then:  # Another client has just removed the source of a live copy.
             raise fs_error(errno.ENOENT)
-        original, is_dir = then[0], inode.kind == DIR
+        original = then[0]
+        is_dir = inode.kind == DIR
         today = next(iter(await _access_of(self._fs, [replaced.ino] if replaced else [])), None)
         kept = today.permissions if today else None
         wanted = self._rule(
@@ -221,10 +224,8 @@ class PermissionChooser:
 
     async def _gates_of(self, survivor: Attr, replaced: Attr | None) -> Gates:
         """Return what protects a renamed inode today, and would not protect its restored copy."""
-        now, then = (
-            await _ancestry(self._fs, survivor.ino),
-            await _ancestry(self._past, survivor.ino),
-        )
+        now = await _ancestry(self._fs, survivor.ino)
+        then = await _ancestry(self._past, survivor.ino)
         moved_into = set(now) - set(then) - self._above_target
         directories = await _access_of(self._fs, moved_into)
         gates = [gate_of(each.permissions, _OPEN) for each in directories]

@@ -187,9 +187,11 @@ class _Job:
         self._progress = progress
 
     async def run(self, *, repair: bool, load: bool) -> tuple[SalvageResult, VolumeChecker] | None:
-        session, salt = self._session, self._session.params["salt"]
+        session = self._session
+        salt = self._session.params["salt"]
         while True:
-            root, covered = session.view.root, session.view.root_seq
+            root = session.view.root
+            covered = session.view.root_seq
             gaps = await self._survey(root)
             if not gaps:
                 return None
@@ -236,7 +238,8 @@ class _Job:
         self, job: GapSalvage, scan: TreeScan, now: int
     ) -> tuple[SalvagedVolume, VolumeChecker]:
         """Turn `scan` into the current state of the volume, and make that consistent."""
-        session, state = self._session, scan.changes
+        session = self._session
+        state = scan.changes
         job.catch_up(state)
         if job.gaps:
             await scan.read(job.read)
@@ -263,7 +266,9 @@ class _Job:
 
         This recovers a lost root, whose range is the whole volume, from the few nodes that changed.
         """
-        nodes, root, salt = self._nodes, state.root, self._session.params["salt"]
+        nodes = self._nodes
+        root = state.root
+        salt = self._session.params["salt"]
         wanted = [e for seq, some in journal.entries if state.seq < seq <= upto for e in some]
         for part, _ in slices(wanted):
             while True:
@@ -282,7 +287,8 @@ class _Job:
 
     async def _survey(self, root: bytes) -> list[Gap]:
         """Copy the readable nodes of a tree, and return its gaps in key order."""
-        self._stored, gaps = ScratchSet(self._scratch), []
+        self._stored = ScratchSet(self._scratch)
+        gaps = []
 
         async def descend(children: list[tuple[bytes, Span]]) -> None:
             await self._fetch([name for name, _ in children])
@@ -347,7 +353,8 @@ class _Job:
         for state in past:
             if not gaps:
                 break
-            fill, left = Fill(state.seq, state.time), []
+            fill = Fill(state.seq, state.time)
+            left = []
             for gap in gaps:
                 found, more = await self._look(state.root, gap.span)
                 fill.content.update(found)
@@ -389,7 +396,8 @@ class _Job:
         """Note where a file continued after a span. The last lost extent may have replaced that."""
         if len(last) <= items.GROUP_SIZE or last[8] != items.EXTENT:
             return
-        ino, begun = items.split_key(last)[0], items.suffix_u64(last)
+        ino = items.split_key(last)[0]
+        begun = items.suffix_u64(last)
         reach = items.extent_key(ino, min(begun + items.MAX_EXTENT, items.MAX_OFFSET))
         pieces, missing = await self._look(root, Span(last, reach))
         if pieces or missing:
@@ -416,7 +424,8 @@ class _Job:
             size += len(data)
             if size >= PUT_BYTES:
                 await self._blobs.put_many(part, timeout=TIMEOUT)
-                part, size = [], 0
+                part = []
+                size = 0
         if part:
             await self._blobs.put_many(part, timeout=TIMEOUT)
 
@@ -434,7 +443,9 @@ class _Job:
 
     async def _replace(self, scan: TreeScan, used: Sequence[State], now: int) -> None:
         """Install the state of `scan` as the volume's tree."""
-        volumes, info, session = self._volumes, self._info, self._session
+        volumes = self._volumes
+        info = self._info
+        session = self._session
         base = scan.root
         new_root, new = await self._build(scan)
         pins = [state._replace(name=f"{PIN}-from-{state.seq}") for state in used]

@@ -79,7 +79,8 @@ def _ago(text: str, now: int, zone: tzinfo | None) -> int | None:
     if text.strip()[-1].isdigit():  # "2 ago" is more likely a slip than two seconds
         return None
     seconds += days % 1 * durations.DAY + months % 1 * durations.MONTH
-    days, months = int(days), int(months)
+    days = int(days)
+    months = int(months)
     if days or months:
         there = _local(now, zone)
         year, month = divmod(there.year * 12 + there.month - 1 - months, 12)
@@ -101,11 +102,14 @@ def _dated(text: str, now: int, zone: tzinfo | None) -> int | None:
     else:
         word, _, rest = text.partition(" ")
         if word in WEEKDAYS:
-            day, latest = today - timedelta((today.weekday() - WEEKDAYS.index(word)) % 7), 7
+            day = today - timedelta((today.weekday() - WEEKDAYS.index(word)) % 7)
+            latest = 7
         elif word in ("today", "yesterday"):
             day = today - timedelta(int(word == "yesterday"))
         else:
-            day, rest, latest = today, text, 1
+            day = today
+            rest = text
+            latest = 1
     if not rest:  # as in date(1), a day begins at midnight, and yesterday is a day ago
         return _ago("1 day", now, zone) if text == "yesterday" else _moment(day, time(), zone)
     match = _CLOCK.match(rest)

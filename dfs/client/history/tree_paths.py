@@ -124,7 +124,8 @@ class TreePaths(PathSearch):
         """Return a file's or link's content items after `after`, without the inode in the keys."""
 
         def op(txn: Txn) -> list[tuple[bytes, bytes]]:
-            value, start = txn.get(items.symlink_key(ino)), ino.to_bytes(8, "big")
+            value = txn.get(items.symlink_key(ino))
+            start = ino.to_bytes(8, "big")
             if value is not None:
                 return [] if after else [(b"target", value)]
             found = txn.scan(items.group(ino, items.EXTENT), after and start + after, PAGE)

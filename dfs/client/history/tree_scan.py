@@ -75,7 +75,8 @@ class TreeScan:
                 page = [item for item in page if not changes.hides(item[0])]
             if end > taken:
                 rows = dict(page) | {key: changes.items[key][1] for key in keys[taken:end]}
-                page, taken = sorted((k, v) for k, v in rows.items() if v is not None), end
+                page = sorted((k, v) for k, v in rows.items() if v is not None)
+                taken = end
             return page
 
         async def descend(name: bytes, node: TreeNode, low: bytes) -> None:

@@ -89,7 +89,8 @@ class TreeWalk:
         load: LoadNodes = self._load or self._fetch
         pending = self._unvisited(roots)
         while pending:
-            batch, pending[-FETCH:] = pending[-FETCH:], []
+            batch = pending[-FETCH:]
+            pending[-FETCH:] = []
             for name, node in (await load(batch)).items():
                 if not node.level:
                     yield name, list(zip(node.keys, node.values, strict=True))
@@ -100,7 +101,8 @@ class TreeWalk:
 
     def containing(self, nodes: Collection[bytes], points: Iterable[State]) -> list[State]:
         """Return the restore points whose trees contain any of these visited nodes."""
-        above, row = set(nodes), set(nodes)
+        above = set(nodes)
+        row = set(nodes)
         sql = "SELECT parent FROM edges WHERE child = ?"
         while row := {parent for node in row for (parent,) in self._scratch.rows(sql, node)}:
             above |= row

@@ -65,7 +65,8 @@ async def compare_replacement(
 
     A restored file counts as unchanged, although its number and ctime differ.
     """
-    old, new = was.inode, found.inode
+    old = was.inode
+    new = found.inode
     if old.kind != new.kind:
         return CHANGED
     if new.kind != DIR and (
@@ -79,7 +80,8 @@ async def compare_replacement(
 async def _same_data(older: TreePaths, was: int, newer: TreePaths, found: int) -> bool:
     after = b""
     while True:
-        old, new = await older.data(was, after), await newer.data(found, after)
+        old = await older.data(was, after)
+        new = await newer.data(found, after)
         if old != new:
             return False
         if not old:
@@ -127,7 +129,9 @@ async def history_of(
             if other is None:
                 return PathHistory(versions, lost=True, unread=unread)
             path = other
-        newer, found, last = older, was, i
+        newer = older
+        found = was
+        last = i
     if found is not None:
         versions.append(PathVersion(past[last], (OLDEST,), path, found.inode, found.ino))
     return PathHistory(versions, lost=False, unread=unread)

@@ -44,7 +44,8 @@ async def export_keys(
     store: TypedKeyClient, prefix: bytes, sink: BinaryIO, options: Options
 ) -> int:
     """See `KeyStore.export_keys`."""
-    encoder, cursor = ExportEncoder(), b""
+    encoder = ExportEncoder()
+    cursor = b""
     written = KeyspaceCatalog(k for k, _, _ in await store.keyspaces(prefix) if k.state == ACTIVE)
     lines = [encoder.header(), *map(encoder.keyspace, written.overlapping(prefix))]
     options = {"level": "quorum", **options}  # A weaker default level could leave keys out.
@@ -74,7 +75,8 @@ async def import_keys(
     store: TypedKeyClient, source: BinaryIO, *, warn: Callable[[str], None] = log.warning
 ) -> ImportReport:
     """See `KeyStore.import_keys`."""
-    outcomes, refusals = Counter[str](), list[str]()
+    outcomes = Counter[str]()
+    refusals = list[str]()
 
     async def write(line: tuple[int, SavedEntry]) -> None:
         number, saved = line
@@ -138,7 +140,8 @@ async def delete_prefix(store: TypedKeyClient, prefix: bytes, options: Options) 
 
 async def in_parallel(call: Callable[[T], Awaitable[None]], items: Iterable[T]) -> None:
     """Make `PARALLEL` calls at a time. After an error, finish the running ones and raise it."""
-    queue, errors = iter(items), list[DfsError]()
+    queue = iter(items)
+    errors = list[DfsError]()
 
     async def work() -> None:
         try:

@@ -73,7 +73,8 @@ class _Sibling(NamedTuple):
 
 def _oldest_first(saved: SavedEntry, now: int = 0) -> dict[_Sibling, int]:
     """The expiry of each value that has not expired by `now`. A set has each member once."""
-    found, copies = dict[_Sibling, int](), Counter[bytes]()
+    found = dict[_Sibling, int]()
+    copies = Counter[bytes]()
     for value, expires in zip(saved.values[::-1], saved.expires[::-1], strict=True):
         if not 0 < expires <= now:
             found[_Sibling(value, copies[value])] = expires
@@ -150,7 +151,8 @@ class _EntryWriter:
             context = BLIND
 
     async def count(self, value: bytes, expires: int, *, checks_expiry: bool) -> None:
-        key, present = self._saved.key, SavedEntry.of(self._present)
+        key = self._saved.key
+        present = SavedEntry.of(self._present)
         total = int(present.values[0]) if present.values else 0
         if checks_expiry and present.values and abs(present.expires[0] - expires) > SAME_EXPIRY:
             await self._store.delete(key, context=self._present.context, **self._options)
@@ -164,7 +166,9 @@ class _EntryWriter:
                 return
 
     async def change_set(self, extra: list[bytes], missing: dict[_Sibling, int]) -> None:
-        key, context, step = self._saved.key, self._present.context, MEMBERS_PER_CALL
+        key = self._saved.key
+        context = self._present.context
+        step = MEMBERS_PER_CALL
         for at in range(0, len(extra), step):
             await self._store.remove(key, *extra[at : at + step], context=context, **self._options)
         self._make_room(needed=len(self._saved.values) > MAX_MEMBERS)

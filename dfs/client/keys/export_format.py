@@ -95,7 +95,8 @@ class ExportReader:
 
     def read(self, file: BinaryIO) -> Iterator[tuple[int, Keyspace | SavedEntry]]:
         """Yield the contents of a seekable file with their line numbers. See `read_export`."""
-        last, has_ended = 0, False
+        last = 0
+        has_ended = False
         for line in read_objects(file):
             fields = line.fields
             is_item = "key" in fields or "keyspace" in fields
@@ -150,7 +151,8 @@ class ExportReader:
         return saved
 
     def _end(self, line: JsonLine) -> None:
-        stated, checksum = line.fields["count"], line.fields.get("blake3")
+        stated = line.fields["count"]
+        checksum = line.fields.get("blake3")
         sums = [None, self._checksum.hexdigest()]
         if self._again:
             sums.append(json.loads(self._again.end())["blake3"])

@@ -45,7 +45,9 @@ def parse_entry(fields: dict[str, Any], targets: KeyspaceCatalog, now: int) -> S
 
     Without a type, a line suits its keyspace in `targets`, whose time to live begins at `now` (us).
     """
-    key, kind, default_expiry = _name(fields, "key"), fields.get("type"), 0
+    key = _name(fields, "key")
+    kind = fields.get("type")
+    default_expiry = 0
     if kind is None and (target := targets.find(key)):
         kind = target.type
         if target.ttl and "expires" not in fields:  # A null means "never".

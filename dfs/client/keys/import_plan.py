@@ -29,7 +29,9 @@ def plan_import(file: BinaryIO, existing: list[Keyspace]) -> ImportPlan:
     file.seek(0)
     # The pass that writes the keys gives the warnings.
     reader = ExportReader(KeyspaceCatalog(existing), warn=lambda _: None)
-    saved, missing, needs = KeyspaceCatalog(), list[Keyspace](), Counter[Keyspace]()
+    saved = KeyspaceCatalog()
+    missing = list[Keyspace]()
+    needs = Counter[Keyspace]()
     with Scratch() as scratch:
         lines = ScratchMap[bytes, int](scratch)  # the tag of each key -> its line
         has_plain_keys = False

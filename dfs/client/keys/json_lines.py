@@ -113,7 +113,8 @@ def _parse(number: int, line: str) -> JsonLine:
     if text.lstrip().startswith("["):
         raise invalid_line(number, f"it is not a JSON object; {_USE_JQ}")
     try:
-        data, fields = text.encode(), _DECODER.decode(text)
+        data = text.encode()
+        fields = _DECODER.decode(text)
     except UnicodeEncodeError as e:
         why = 'it is not UTF-8; convert the file, or write binary data as {"hex": ...}'
         raise invalid_line(number + text.count("\n", 0, e.start), why) from e

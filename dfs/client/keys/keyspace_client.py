@@ -80,7 +80,8 @@ class KeyspaceClient(KV):
     ) -> None:
         """`nursery` runs the sessions of strict keyspaces, until `close`."""
         super().__init__(cluster, timeout=timeout, zone=zone)
-        self.cluster, self.timeout = cluster, timeout
+        self.cluster = cluster
+        self.timeout = timeout
         self._nursery = nursery
         self._known = KeyspaceCatalog()
         self._volumes: StrictVolumes | None = None

@@ -113,7 +113,8 @@ class TypedKeyClient(KeyspaceClient):
         """
         if limit is not None and (type(limit) is not int or limit < 1):
             raise InvalidArgument(f"a limit must be at least 1, not {limit!r:.60}")
-        cursor, left = b"", limit or math.inf
+        cursor = b""
+        left = limit or math.inf
         while True:
             size = int(min(left, kv.PAGE))
             entries, cursor = await self.page(
@@ -177,10 +178,13 @@ class TypedKeyClient(KeyspaceClient):
         """A node bounds the work of a request, so a page may need several to pass dead keys."""
         bounds = wanted.start or b"", wanted.end, wanted.reverse
         given = cast("Options", {**_naming(keyspace, options), "range": bounds})
-        prefix, group, clock = wanted.prefix, keyspace.group_of(wanted.prefix), self.cluster.clock
+        prefix = wanted.prefix
+        group = keyspace.group_of(wanted.prefix)
+        clock = self.cluster.clock
         after = cursor.after
         entries: list[Entry] = []
-        size, until = 0, clock.monotonic() + self.timeout / 2
+        size = 0
+        until = clock.monotonic() + self.timeout / 2
         while True:
             more, after = await self._page(prefix, after, limit - len(entries), given, group)
             for entry in more:
@@ -201,7 +205,8 @@ class TypedKeyClient(KeyspaceClient):
         left = sorted(name for name in parts if name >= cursor.part)
         if not left:
             return KeyPage([], b"")
-        keyspace, after = parts[left[0]], cursor.after if left[0] == cursor.part else b""
+        keyspace = parts[left[0]]
+        after = cursor.after if left[0] == cursor.part else b""
         if keyspace is not None and keyspace.type == STRICT and prefix.startswith(keyspace.prefix):
             refuse_quorum_options(keyspace, options)  # In a wider scan, they apply to the rest.
         prefix = max(prefix, left[0], key=len)
@@ -321,8 +326,12 @@ class TypedKeyClient(KeyspaceClient):
 
     async def _increment(self, key: bytes, amount: int, options: Options) -> int:
         """Send an increment until it is done. After an unknown outcome, that needs a request ID."""
-        deadline, clock, full = self._deadline(), self.cluster.clock, set[int]()
-        may_resend, failures, unanswered = "request_id" in options, 0, 0
+        deadline = self._deadline()
+        clock = self.cluster.clock
+        full = set[int]()
+        may_resend = "request_id" in options
+        failures = 0
+        unanswered = 0
         while True:
             node = None
             try:

@@ -89,7 +89,8 @@ class StrictVolumes:
         condition: WriteCondition | None,
     ) -> Entry:
         """See `StrictKeys.write`."""
-        lifetime, begun = keyspace.lifetime(ttl), False
+        lifetime = keyspace.lifetime(ttl)
+        begun = False
         try:
             async with self._use(keyspace) as keys:
                 expires = 0 if lifetime == math.inf else self._now() + math.ceil(lifetime * 1e6)
@@ -103,7 +104,8 @@ class StrictVolumes:
         self, keyspace: Keyspace, refresh: Callable[[], Awaitable[object]]
     ) -> int:
         """Remove all expired keys, and return their number. `refresh` updates the time."""
-        total, cursor = 0, b""
+        total = 0
+        cursor = b""
         while True:
             await refresh()
             async with self._use(keyspace) as keys:
@@ -142,7 +144,9 @@ class StrictVolumes:
 
     @contextlib.asynccontextmanager
     async def _open(self, keyspace: Keyspace) -> AsyncIterator[StrictKeys]:
-        cluster, timeout, name = self._cluster, self._timeout, keyspace.volume
+        cluster = self._cluster
+        timeout = self._timeout
+        name = keyspace.volume
         granted = await granted_volumes(cluster, timeout=timeout, writable=True)
         writable = granted is None or name in granted
         # Without a write lease, a killed client does not block the others.

@@ -69,7 +69,9 @@ class VolumeLimits:
         Writes that were already accepted are still committed. `coming`: the garbage collector is
         freeing deleted data and history, so there may be space soon.
         """
-        self.full, self.full_of_data, self.space_coming = full, full_of_data, coming
+        self.full = full
+        self.full_of_data = full_of_data
+        self.space_coming = coming
         self.limited = True
 
     def admit(self, get: Get, size: int, inodes: int, freed: tuple[int, int] = (0, 0)) -> None:

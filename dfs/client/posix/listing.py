@@ -25,7 +25,8 @@ def names(txn: Txn, ino: int, cookie: int, limit: int, taken: Collection[bytes])
     prefix = items.group(ino, items.ENTRY)
     after = cookie - 1 if taken else cookie
     begin = items.entry_key(ino, after) if after > 0 else b""
-    suffix, decode = items.suffix_u64, items.decode_entries
+    suffix = items.suffix_u64
+    decode = items.decode_entries
     for key, value in txn.scan(prefix, begin, limit):
         at = suffix(key)
         bucket = decode(value)

@@ -217,9 +217,11 @@ class Namespace:
         key, bucket = self._bucket(txn, parent, name)
         if _find_in_bucket(bucket, name) is not None or name in (b".", b".."):
             raise fs_error(errno.EEXIST, repr(name))
-        size, held = _bytes_of(inode), data_bytes(inode)
+        size = _bytes_of(inode)
+        held = data_bytes(inode)
         self.charge(txn, size, 1, held=held, admitted=admitted, directory=parent)
-        inode.parent, inode.ctime = parent, now
+        inode.parent = parent
+        inode.ctime = now
         txn.put(items.inode_key(ino), inode.encode())
         txn.put(key, items.encode_entries((*bucket, (name, ino, inode.kind))))
         self._touch_directory(txn, parent, now, entries=1, subdirectories=int(inode.kind == DIR))
@@ -255,7 +257,8 @@ class Namespace:
                 self.quota.admit_in(txn, parent, held, 1)
                 self.quota.count_in(txn, parent, held, 1)
             txn.delete(items.orphan_key(ino))
-            inode.nlink, inode.ctime = 1, now
+            inode.nlink = 1
+            inode.ctime = now
             changes = (items.F_NLINK, fx.SET, 1), (items.F_PARENT, fx.SET, parent)
             patch_inode(txn, ino, *changes, (items.F_CTIME, fx.LAST, now))
             self._add_entry(txn, parent, (name, ino, inode.kind))

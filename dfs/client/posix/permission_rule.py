@@ -98,7 +98,8 @@ def replacing(
 
 def is_public(permissions: FilePermissions, *, is_dir: bool = False) -> bool:
     """Whether every user may read a file, or list and enter a directory."""
-    reading, access = _reading(is_dir), _Access.of(permissions)
+    reading = _reading(is_dir)
+    access = _Access.of(permissions)
     return access.of_anyone() & reading == reading
 
 
@@ -137,7 +138,8 @@ def within(
     wanted: FilePermissions, limit: FilePermissions, *, is_dir: bool = False
 ) -> FilePermissions:
     """Return `wanted` without the readers that `limit` lacks. Its other users keep their rights."""
-    reading, allowed = _reading(is_dir), _Access.of(limit)
+    reading = _reading(is_dir)
+    allowed = _Access.of(limit)
     if wanted == limit or allowed.of_anyone() & reading == reading:
         return wanted
     entries = _effective_entries(wanted)

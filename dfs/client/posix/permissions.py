@@ -27,7 +27,8 @@ class FilePermissions(NamedTuple):
 
 def get_permissions(txn: Txn, ino: int) -> FilePermissions:
     """Return the permissions of an inode. Set-ID bits are left out, as a write clears them."""
-    inode, listed = get_inode(txn, ino), _get_xattr(txn, ino, acl.ACCESS)
+    inode = get_inode(txn, ino)
+    listed = _get_xattr(txn, ino, acl.ACCESS)
     return FilePermissions(inode.uid, inode.gid, inode.mode & 0o777, listed)
 
 

@@ -233,7 +233,9 @@ def _data_bytes(inode: Inode | None) -> int:
 
 
 def _apply_inode(txn: Txn, change: InodeChange) -> None:
-    ino, after, current = change.ino, change.after, find_inode(txn, change.ino)
+    ino = change.ino
+    after = change.after
+    current = find_inode(txn, change.ino)
     if after is None:
         txn.delete(items.inode_key(ino))
         xattrs = items.group(ino, items.XATTR)

@@ -40,7 +40,8 @@ class MovedDirectories:
     async def endangered_by(self, operations: Iterable[StrandedOperation]) -> set[int]:
         """Return the inodes below such directories that would lose a name or data."""
         found = set()
-        self._moved, self._places = {ROOT_INO: False}, {}
+        self._moved = {ROOT_INO: False}
+        self._places = {}
         for op in operations:
             for ino in merge.destroyed(op):
                 if not await self._session.read(partial(merge.find_inode, ino=ino)):
@@ -61,7 +62,8 @@ class MovedDirectories:
         return True
 
     async def _path_has_changed(self, ino: int) -> bool:
-        visited, moved = set(), False
+        visited = set()
+        moved = False
         while not (moved or ino in self._moved or ino in visited):
             visited.add(ino)
             if (inode := await self._session.read(partial(merge.find_inode, ino=ino))) is None:

@@ -32,7 +32,8 @@ async def read_view(session: Session, view: View, op: Callable[[LocalTxn], T]) -
 
 async def _fetch_omitted(session: Session, view: View, groups: Sequence[bytes]) -> None:
     """Supply the oldest parts that the view lacks for these groups."""
-    absent, router = view.gaps.absent(groups), VolumeRouter(session.cluster, session.volume)
+    absent = view.gaps.absent(groups)
+    router = VolumeRouter(session.cluster, session.volume)
     found = await request_parts(router, session.volume, session.sid, (*sorted(absent)[:MAX_PARTS],))
     if not found:
         raise NotFound("the lost session had not read another session's changes")

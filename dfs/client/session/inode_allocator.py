@@ -58,7 +58,8 @@ class InodeAllocator:
 
     def _on_opened(self) -> None:
         # A rollback may have ended the last session, and its tree may use the earlier prefixes.
-        self._prefix, self._spare = self._state.sid, 0
+        self._prefix = self._state.sid
+        self._spare = 0
         self._state.inodes_allocated = 0
         self._wake()
 
@@ -72,7 +73,8 @@ class InodeAllocator:
 
     def allocate(self) -> ids.Ino:
         """Return an unused number, or raise `InodeNumbersPending`."""
-        state, last = self._state, (1 << ids.COUNTER_BITS) - 1
+        state = self._state
+        last = (1 << ids.COUNTER_BITS) - 1
         if state.inodes_allocated >= last // 2:
             self._start_reservation()
             if self.exhausted:
@@ -91,7 +93,8 @@ class InodeAllocator:
         return range(first, first + count)
 
     def _use_spare(self) -> None:
-        self._prefix, self._spare = self._spare, 0
+        self._prefix = self._spare
+        self._spare = 0
         self._state.inodes_allocated = 0
 
     async def wait(self) -> None:
@@ -137,7 +140,8 @@ class InodeAllocator:
 
     async def _ask(self, method: str, *args: object) -> tuple[int, ...]:
         """Retry until the outcome is known, so that no read-only session stays open."""
-        volume, attempt = self._state.volume, 0
+        volume = self._state.volume
+        attempt = 0
         while True:
             try:
                 reply: tuple[int, ...] = await self._router.ask_any(

@@ -51,7 +51,8 @@ def session_start_time(name: str) -> int:
 
 def parse_session_name(name: str) -> SessionNameParts:
     """Split a session's name."""
-    match, since = _WHOLE.fullmatch(name), session_start_time(name)
+    match = _WHOLE.fullmatch(name)
+    since = session_start_time(name)
     if match is None or not since:
         return SessionNameParts(name)
     return SessionNameParts(match[1], match[2], int(match[3]), since)

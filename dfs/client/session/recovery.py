@@ -38,4 +38,5 @@ class SessionRecovery:
 
     def after_open(self, outcomes: Sequence[LastCommit]) -> None:
         """Called when the session is open, with the last commits of the predecessors."""
-        self.predecessors, self.last_commits = (), outcomes
+        self.predecessors = ()
+        self.last_commits = outcomes

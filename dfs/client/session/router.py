@@ -89,7 +89,8 @@ class VolumeRouter:
     @property
     def latency(self) -> float:
         """The leader's recent latency in seconds, or the slowest replica's if none is known."""
-        current, replicas = self._cluster.get_map(), self.replicas()
+        current = self._cluster.get_map()
+        replicas = self.replicas()
         if self.leader in replicas:
             replicas = (self.leader,)
         return max(self._latencies.of(current.address(METADATA, node)).seconds for node in replicas)
@@ -100,9 +101,11 @@ class VolumeRouter:
 
     def _choose(self) -> tuple[int, str, int]:
         """The number and address of the node to ask next, and the epoch of the map used."""
-        current, node = self._cluster.get_map(), self.leader
+        current = self._cluster.get_map()
+        node = self.leader
         if self._redirect is not None:
-            node, self._redirect = self._redirect, None
+            node = self._redirect
+            self._redirect = None
         elif node is None or node not in self.replicas():
             node = self._busy_leader()
             node = self._next_replica() if node is None else node
@@ -132,7 +135,8 @@ class VolumeRouter:
     def note_leader(self, leader: int | None) -> None:
         """Record the leader that a reply named; None or a negative number means unknown."""
         if leader is not None and leader >= 0:
-            self.leader, self._timed_out = leader, None
+            self.leader = leader
+            self._timed_out = None
 
     async def ask(
         self,
@@ -238,7 +242,8 @@ class VolumeRouter:
         A failure does not update the map. The call may raise `ConfigError` or `Unreachable`.
         """
         node, address, epoch = self._choose()
-        latency, start = self._latencies.of(address), self._latency_start(method, node)
+        latency = self._latencies.of(address)
+        start = self._latency_start(method, node)
 
         def answered(reply: tuple[Any, Any] | DfsError) -> None:
             self._measure(method, address, start, reply)

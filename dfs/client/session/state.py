@@ -126,7 +126,8 @@ class SessionState:
     def begin(self, sid: SessionId, params: dict[str, Any], view: "View") -> None:
         """Record that the leader has opened a session."""
         rolled_back = self.generation > 0 and timeline_of(params) != timeline_of(self.params)
-        self.params, self.view = params, view
+        self.params = params
+        self.view = view
         self.note_gc_cycle(params.get("round", 0))
         self.open_sessions.forget()
         self.leases.restore(0, {}, 0, 0)

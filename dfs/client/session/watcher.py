@@ -132,7 +132,9 @@ class Watcher:
             state.end_reintegration(reintegrated)
         state.last_commits.update(last_commits)
         state.last_commits = dict([*state.last_commits.items()][-MAX_LAST_COMMITS:])
-        state.nonce, state.traced_nonce, self._nonce = self._nonce, b"", b""
+        state.nonce = self._nonce
+        state.traced_nonce = b""
+        self._nonce = b""
         state.recovery.note_admitted(seq)
         state.recovery.after_open(commits)
         self._subtrees.renew(asked_at)  # for those that it inherits
@@ -172,24 +174,29 @@ class Watcher:
 
     async def _ask_open(self, give_up: float) -> tuple[float, Any]:
         """Retry the open request; returns the send time of the answered attempt, and the reply."""
-        state, router = self._state, self._state.router
+        state = self._state
+        router = self._state.router
         if not self._nonce:  # Otherwise reuse it, to find a session that the last request opened.
             prefix = entries.REPORTS_LOCKS + entries.KNOWS_OPLOCKS
             self._nonce = prefix + state.cluster.random.randbytes(16 - len(prefix))
             state.recovery.before_open(self._nonce)
-        nonce, mode = self._nonce, self._mode
+        nonce = self._nonce
+        mode = self._mode
         if state.traced_nonce and not state.active and not state.recovery.predecessors:
             # Succeeding the lost session is the way to learn the result of its last commit.
             state.recovery.predecessors = (state.traced_nonce,)
         args: tuple[Any, ...]
-        method, args = "vol.open", (state.volume, mode, nonce, self._name)
+        method = "vol.open"
+        args = (state.volume, mode, nonce, self._name)
         if self._force:
-            method, args = "vol.take", (state.volume, nonce, self._name)
+            method = "vol.take"
+            args = (state.volume, nonce, self._name)
         elif since := state.recovery.since:
             method, args = "vol.resume", (*args, state.recovery.predecessors, since)
         elif predecessors := state.recovery.predecessors:
             method, args = "vol.succeed", (*args, predecessors)
-        attempt, began = 0, self._clock.monotonic()
+        attempt = 0
+        began = self._clock.monotonic()
         while True:
             asked_at = self._clock.monotonic()
             try:
@@ -222,7 +229,8 @@ class Watcher:
     async def watch(self) -> None:
         """Follow the journal, and replace the session when it is lost, until cancelled."""
         state = self._state
-        attempt, timed_out = 0, False
+        attempt = 0
+        timed_out = False
         while True:
             if not state.active:
                 if state.eviction is not None or state.fenced:
@@ -251,7 +259,8 @@ class Watcher:
             generation = state.generation
             try:
                 await self._watch_once(long=timed_out and attempt > 1)
-                attempt, self._failing_since = 0, None
+                attempt = 0
+                self._failing_since = None
             except Fenced as e:
                 state.lose(str(e), generation)
             except DfsError as e:
@@ -272,7 +281,8 @@ class Watcher:
         latency = state.router.latency
         resting = self.rest.is_due() or self.resting
         # Staying fresh takes two short watches.
-        self.sparse, self._rested = resting or self._rested or latency > SLOW / 2, resting
+        self.sparse = resting or self._rested or latency > SLOW / 2
+        self._rested = resting
         if long or latency > SLOW:
             reply = await self._poll(LONG_WAIT, timeout=LONG_WAIT + ATTEMPT_TIMEOUT)
         elif resting:  # With a shorter timeout, the leader would shorten the wait.
@@ -312,7 +322,8 @@ class Watcher:
 
         Other causes are an exclusive session that has taken over, or a lost part of the tree.
         """
-        state, now = self._state, self._clock.monotonic()
+        state = self._state
+        now = self._clock.monotonic()
         if not (state.hard and isinstance(error, InUse | FsError | Corrupt | Forbidden)):
             self._failing_since = None
         elif self._failing_since is None:
@@ -343,7 +354,8 @@ class Watcher:
         Only callers with the same needs share a request, so a slow holder delays no others. Raises
         `FsError` EIO.
         """
-        state, key = self._state, frozenset((root, need) for root, _, need in needs)
+        state = self._state
+        key = frozenset((root, need) for root, _, need in needs)
         give_up = self._clock.monotonic() + state.deadline
         earlier = self._looks.get(key)  # It was sent before this call, so it proves nothing.
         while (running := self._looks.get(key)) is not None:
@@ -406,7 +418,8 @@ class Watcher:
     ) -> "_WatchReply | None":
         """Send a watch and apply its reply; returns None if the session has ended meanwhile."""
         state = self._state
-        generation, asked_at = state.generation, self._clock.monotonic()
+        generation = state.generation
+        asked_at = self._clock.monotonic()
         flush = not wait or state.freshness.is_awaited
         reply = await self._send_watch(wait, timeout, needs, flush=flush)
         return await self.apply_reply(reply, generation, asked_at, flushed=flush)
@@ -441,7 +454,8 @@ class Watcher:
 
         The orphans must match the `seq` in the request, so there is no await between the two.
         """
-        state, router = self._state, self._state.router
+        state = self._state
+        router = self._state.router
         ask = router.ask if wait else router.ask_any  # A caller waits for a refresh: hedge it.
         shared = state.open_sessions.has_peers(state.sid)
         # A lone reader waits passively too, or it would keep the lease on `/` from a new writer.

@@ -67,7 +67,8 @@ class Surroundings(NamedTuple):
 
     def new_owner(self) -> Caller:
         """Return the owner that a new file gets."""
-        us, group = caller(), self.inheritance.group
+        us = caller()
+        group = self.inheritance.group
         return us if group is None else Caller(us.uid, group)
 
     def new_directory(self) -> EntryState:
@@ -107,7 +108,8 @@ class AttributeSync:
 
     async def of_replaced(self, file: TreeEntry) -> EntryState:
         """Like `of_copy`. In a volume, every user can keep a Windows ACL, and not only root."""
-        state, target = await self.of_copy(file), self._job.target
+        state = await self.of_copy(file)
+        target = self._job.target
         if isinstance(target, VolumeTree) and caller().uid != 0:
             found = await target.fs.session.read(partial(get_windows_acl, ino=file.ino))
             if found is not None:
@@ -130,7 +132,9 @@ class AttributeSync:
 
         `replaced` is the regular file whose name the copy takes.
         """
-        options, is_dir, gates = self._options, kind == stat.S_IFDIR, surroundings.gates
+        options = self._options
+        is_dir = kind == stat.S_IFDIR
+        gates = surroundings.gates
         if options.preserve:
             state = EntryState(
                 *preserved(original.mode, original.owner, copy.owner), original.xattrs

@@ -76,7 +76,8 @@ class DirectorySync:
 
         Returns the directory, and the surroundings of its entries.
         """
-        source, fresh = await self._attributes.of_original(original), surroundings.new_directory()
+        source = await self._attributes.of_original(original)
+        fresh = surroundings.new_directory()
         wanted = self._attributes.wanted(stat.S_IFDIR, source, fresh, surroundings)
         copy = original._replace(path=slot.path, ino=0)
         if self._options.dry_run:
@@ -103,7 +104,8 @@ class DirectorySync:
         self, pair: DirectoryPair, surroundings: Surroundings
     ) -> tuple[TreeEntry, Surroundings]:
         """Make an existing directory safe for the files that will arrive. Returns like `create`."""
-        job, options = self._job, self._options
+        job = self._job
+        options = self._options
         source = await self._attributes.of_original(pair.original)
         present = await self._attributes.of_copy(pair.copy)
         wanted = self._attributes.wanted(stat.S_IFDIR, source, present, surroundings)
@@ -204,7 +206,9 @@ class DirectorySync:
         return False
 
     def _is_own(self, name: NameMatch, *, counts_extras: bool) -> bool:
-        options, original, present = self._options, name.original, name.present
+        options = self._options
+        original = name.original
+        present = name.present
         if present is None or name.role is NameRole.RESERVED or _STAGED.fullmatch(name.slot.name):
             return False
         if name.role is NameRole.EXCLUDED:

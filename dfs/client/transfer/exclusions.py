@@ -107,7 +107,8 @@ def _readings(line: str) -> list[str]:
 
 
 def _rule(line: str, operands: Sequence[str]) -> _Rule:
-    plain, excludes = _trimmed(_as_seen(line)), not line.startswith("!")
+    plain = _trimmed(_as_seen(line))
+    excludes = not line.startswith("!")
     if plain.startswith("#"):  # an indented comment, which git takes for a name
         plain = "\\" + plain
     elif plain.startswith("!") and excludes:

@@ -71,7 +71,8 @@ class FileSync:
         surroundings: Surroundings | None = None,
     ) -> None:
         """Make `slot`, which holds `present`, equal to the original. Neither is a directory."""
-        job, reported = self._job, 0
+        job = self._job
+        reported = 0
 
         def reached(offset: int) -> None:
             nonlocal reported
@@ -138,7 +139,8 @@ class FileSync:
         """Return a key for the names that can share a copy, because they need equal permissions."""
         if self._job.options.preserve and not place.surroundings.gates:
             return original.key
-        source, replaced = await self._attributes.as_listed(original), await self._replaced(place)
+        source = await self._attributes.as_listed(original)
+        replaced = await self._replaced(place)
         fresh = EntryState(0o600, place.surroundings.new_owner(), {})
         wanted = self._attributes.wanted(original.kind, source, fresh, place.surroundings, replaced)
         return original.key + self._scratch.tag(repr(wanted.permissions).encode())
@@ -192,7 +194,8 @@ class FileSync:
 
     async def _wanted(self, original: TreeEntry, copy: TreeEntry) -> EntryState:
         attributes = self._attributes
-        source, present = await attributes.of_original(original), await attributes.of_copy(copy)
+        source = await attributes.of_original(original)
+        present = await attributes.of_copy(copy)
         directory = await self._job.target.resolve(os.path.dirname(copy.path))
         return attributes.wanted(
             copy.kind, source, present, await attributes.surroundings(directory)
@@ -237,7 +240,8 @@ class FileSync:
     async def _keep_or_copy(
         self, original: TreeEntry, place: _Place, reached: Reached
     ) -> TreeEntry:
-        job, (slot, present, surroundings) = self._job, place
+        job = self._job
+        (slot, present, surroundings) = place
         if (
             present is not None
             and job.options.existing == "update"
@@ -267,7 +271,8 @@ class FileSync:
 
     async def _keep(self, original: TreeEntry, copy: TreeEntry, surroundings: Surroundings) -> bool:
         """Update the attributes of a copy with the right content, unless it needs a new inode."""
-        job, attributes = self._job, self._attributes
+        job = self._job
+        attributes = self._attributes
         present = await attributes.of_copy(copy)
         source = await attributes.as_listed(original)
         wanted = attributes.wanted(copy.kind, source, present, surroundings)
@@ -350,7 +355,9 @@ class FileSync:
 
         The last piece is empty, and marks the end of the file.
         """
-        at, size, lenient = 0, content.size, self._job.options.lenient
+        at = 0
+        size = content.size
+        lenient = self._job.options.lenient
         while at < size:
             ranges = [] if other is None else [await other.next_data(at)]
             with self._job.reading(original.path):

@@ -36,7 +36,8 @@ async def glob_matches(fs: FileSystem, pattern: bytes) -> Iterator[tuple[bytes, 
         parts.append(b"*")
     found = ScratchList([(b"", await fs.getattr(ROOT_INO))])
     for index, part in enumerate(parts, 1):
-        pending, found = found, ScratchList()
+        pending = found
+        found = ScratchList()
         entered = ScratchSet[bytes](scratch := Scratch())
         async for path, attr in Paced(pending):  # `**` makes the list grow
             if part != b"**":

@@ -279,7 +279,8 @@ async def write_at(descriptor: int, offset: int, data: Buffer) -> None:
             written = os.pwrite(descriptor, view, offset)
         else:
             written = await trio.to_thread.run_sync(os.pwrite, descriptor, view, offset)
-        view, offset = view[written:], offset + written
+        view = view[written:]
+        offset = offset + written
 
 
 def reachable(path: bytes) -> bytes:
@@ -316,7 +317,8 @@ def _volume_name(source: str) -> str:
 
 
 def _list(path: bytes) -> TreeListing:
-    names, entries = ScratchSorter[bytes](Scratch()), TreeListing(Scratch())
+    names = ScratchSorter[bytes](Scratch())
+    entries = TreeListing(Scratch())
     with _opened(path, os.O_RDONLY | os.O_DIRECTORY) as directory, os.scandir(directory) as found:
         for entry in found:
             trio.from_thread.check_cancelled()

@@ -95,7 +95,8 @@ class NameMatcher:
                 continue
             originals = await self.originals(pair.original)
             async for name in Paced(await self.match(pair, originals, is_new=is_new)):
-                original, present = name.original, name.present
+                original = name.original
+                present = name.present
                 if name.role is NameRole.COPIED and original and original.is_dir:
                     if present and present.is_dir:
                         pending.append((DirectoryPair(original, present, name.relative), False))
@@ -123,7 +124,8 @@ class NameMatcher:
             if is_temporary and original:
                 continue
             if self.excludes(relative, original):
-                role, original = NameRole.EXCLUDED, None
+                role = NameRole.EXCLUDED
+                original = None
             elif name in reserved:
                 role = NameRole.RESERVED
             elif self._protects(pair.relative, name, present):
@@ -174,15 +176,19 @@ def is_volume_root(tree: FileTree, directory: TreeEntry) -> bool:
 
 def _join(originals: TreeListing, copies: Iterable[tuple[bytes, TreeEntry]]) -> Iterator[_Joined]:
     """Join two sorted listings by name."""
-    left, right = iter(originals), iter(copies)
-    one, other = next(left, None), next(right, None)
+    left = iter(originals)
+    right = iter(copies)
+    one = next(left, None)
+    other = next(right, None)
     while one or other:
         name = min(side[0] for side in (one, other) if side)
         original = present = None
         if one and one[0] == name:
-            original, one = one[1], next(left, None)
+            original = one[1]
+            one = next(left, None)
         if other and other[0] == name:
-            present, other = other[1], next(right, None)
+            present = other[1]
+            other = next(right, None)
         yield name, original, present
 
 

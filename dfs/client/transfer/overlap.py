@@ -127,7 +127,8 @@ async def _lineage(operand: _Operand) -> set[tuple[int, int]]:
 
 
 def _regions(job: SyncJob, operand: _Operand) -> Iterator[_Region]:
-    tree, path = operand.tree, PurePath(os.fsdecode(operand.path))
+    tree = operand.tree
+    path = PurePath(os.fsdecode(operand.path))
     if isinstance(tree, VolumeTree):
         if location := MountLocation.in_session(tree.fs.session, operand.path):
             yield _Region(f"dfs:{tree.volume_of(operand.nearest)}", path, location.volume_id)
@@ -198,6 +199,7 @@ async def _show_same_files(
     if not (twin.is_dir and inner.nearest.is_dir):
         return twin.ino == inner.nearest.ino
     # Every mount shows its root as inode 1, so only the entries of a directory identify it.
-    ours, theirs = await listing_of(inner.tree, inner.nearest), await listing_of(outer.tree, twin)
+    ours = await listing_of(inner.tree, inner.nearest)
+    theirs = await listing_of(outer.tree, twin)
     numbers = {entry.ino for _, entry in islice(ours, SAMPLE)}
     return any(entry.ino in numbers for _, entry in theirs) or not (ours or theirs)

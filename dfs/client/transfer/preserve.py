@@ -22,7 +22,8 @@ def preserved(mode: int, original: Caller, fallback: Caller) -> tuple[int, Calle
     As with `cp -p`, only root preserves the owner, and other users preserve only groups that they
     belong to. Set-ID bits are kept only if both owner and group are preserved.
     """
-    us, owner = caller(), original
+    us = caller()
+    owner = original
     if us.uid != 0:
         known = original.gid in (us.gid, *os.getgroups())
         owner = Caller(fallback.uid, original.gid if known else fallback.gid)

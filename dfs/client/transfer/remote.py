@@ -95,7 +95,8 @@ class VolumeTree:
         return dict(await self.listing(directory))  # COMPAT(0.3)
 
     async def listing(self, directory: TreeEntry) -> TreeListing:
-        prefix, entries = os.path.join(directory.path, b""), TreeListing(Scratch())
+        prefix = os.path.join(directory.path, b"")
+        entries = TreeListing(Scratch())
 
         def add(entry: tuple[bytes, Attr]) -> None:
             name, attr = entry
@@ -197,7 +198,8 @@ class VolumeTree:
         await self.fs.setattr(entry.ino, mode=mode, uid=uid, gid=gid, atime=atime, mtime=mtime)
 
     def _set_access(self, txn: Txn, ino: int, mode: int, owner: Caller, xattrs: Xattrs) -> None:
-        namespace, default = self.fs.namespace, xattrs.get(acl.DEFAULT)
+        namespace = self.fs.namespace
+        default = xattrs.get(acl.DEFAULT)
         if get_default_acl(txn, ino) != default:
             change_xattr(namespace, txn, ino, acl.DEFAULT, default, self._now())
         wanted = FilePermissions(*owner, mode, xattrs.get(acl.ACCESS))

@@ -86,7 +86,8 @@ class TreeSync:
         self, sources: Sequence[bytes], target: bytes, *, into: bool
     ) -> None:
         """Run again after the deletion, so that the target gets the permissions of the source."""
-        totals, unchanged = self._job.totals, self._job.totals.unchanged
+        totals = self._job.totals
+        unchanged = self._job.totals.unchanged
         limit = None if self._options.max_delete is None else 0
         options = replace(self._options, checksum=False, max_delete=limit)
         again = TreeSync(replace(self._job, options=options), self._clock)
@@ -121,7 +122,8 @@ class TreeSync:
     async def _operands(
         self, sources: Sequence[bytes], target: bytes, *, into: bool
     ) -> ScratchList[_Pair]:
-        pairs, taken = ScratchList[_Pair](), ScratchSet[bytes](self._scratch)
+        pairs = ScratchList[_Pair]()
+        taken = ScratchSet[bytes](self._scratch)
         async for source in Paced(sources):
             with self._job.attempt(target):
                 pair = _Pair(*await resolve_operands(self._job, source, target, into=into))
@@ -188,13 +190,16 @@ class TreeSync:
 
     async def _enter(self, pair: _Pair) -> Iterable[_Pair]:
         """Find or create the copy of a directory, and match the entries of both."""
-        job, original, copy = self._job, pair.original, pair.present
+        job = self._job
+        original = pair.original
+        copy = pair.present
         originals = await self._matcher.originals(original)
         around = pair.surroundings or await self._attributes.surroundings(pair.slot.directory)
         if copy and not copy.is_dir and job.options.lenient and isinstance(job.target, LocalTree):
             copy = job.target.enter_link(copy) or copy
         if copy is not None and copy.is_dir:
-            both, is_new = DirectoryPair(original, copy, pair.relative), False
+            both = DirectoryPair(original, copy, pair.relative)
+            is_new = False
             copy, inside = await self._directories.enter(both, around)
         else:
             try:
@@ -204,7 +209,8 @@ class TreeSync:
                 if copy is None or not copy.is_dir:
                     raise
                 return await self._enter(pair._replace(present=copy))
-        both, pairs = DirectoryPair(original, copy, pair.relative), ScratchList[_Pair]()
+        both = DirectoryPair(original, copy, pair.relative)
+        pairs = ScratchList[_Pair]()
         async for name in Paced(await self._matcher.match(both, originals, is_new=is_new)):
             if name.role is NameRole.COPIED and name.original:
                 pairs.append(_Pair(name.original, name.slot, name.present, name.relative, inside))
@@ -215,7 +221,8 @@ class TreeSync:
     async def _pass_over(self, name: NameMatch) -> None:
         """Deal with a name that is not copied."""
         if name.original is not None:
-            path, why = self._job.source.describe(name.original.path), name.role.value
+            path = self._job.source.describe(name.original.path)
+            why = name.role.value
             self._job.observer.notice(f"{path} was skipped: its place in the target is {why}")
         elif name.present is not None:
             extra = ExtraEntry(name.slot, name.present, name.relative)

@@ -75,7 +75,8 @@ class SumsReader:
         return DataSpace(*space), chunks
 
     async def _call(self, method: str, args: tuple[Any, ...], wait: float) -> tuple[Any, ...]:
-        current, now = self._cluster.get_map(), self._cluster.clock.monotonic
+        current = self._cluster.get_map()
+        now = self._cluster.clock.monotonic
         failures: dict[str, DfsError] = {}
         replicas = current.volume_replicas(self._volume)
         for node in sorted(replicas, key=lambda n: n in self._failed and now() < self._failed[n]):

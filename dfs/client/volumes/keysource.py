@@ -31,9 +31,11 @@ def read_secret(*, new: bool = False) -> bytes:
     would become the key.  Existing volumes may have such a key, so the command still opens those.
     """
     if command := usertext.variable(COMMAND):
-        found, source = _run(command, new=new), f"the command in {COMMAND}"
+        found = _run(command, new=new)
+        source = f"the command in {COMMAND}"
     elif path := usertext.variable(FILE):
-        found, source = read_file(Path(path)), path
+        found = read_file(Path(path))
+        source = path
     else:
         raise ConfigError(
             f"this volume is encrypted: set {FILE} to its key file, or {COMMAND} to a command that"

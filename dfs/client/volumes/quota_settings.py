@@ -57,7 +57,8 @@ async def set_quota(
         raise InvalidArgument("the quota of the root is that of the volume: use `dfs volume set`")
 
     def change(txn: Txn) -> DirectoryQuota:
-        quotas, inode = read_quotas(txn), _inode(txn, ino)
+        quotas = read_quotas(txn)
+        inode = _inode(txn, ino)
         if inode is None or inode.kind != items.DIR:
             raise InvalidArgument("only a directory can have a quota")
         old = quotas.pop(ino, None)

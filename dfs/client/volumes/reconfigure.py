@@ -46,7 +46,8 @@ async def change_volume(
     mutable = [key for key, row in PARAMETERS.items() if row.mutable]
     if fixed := [key for key in wanted if key not in mutable]:
         raise InvalidArgument(f"{fixed[0]} cannot be changed; only {', '.join(mutable)} can")
-    cluster, timeout = volumes.cluster, volumes.session.deadline
+    cluster = volumes.cluster
+    timeout = volumes.session.deadline
     volume_id = (await volumes.find(name)).volume_id
     if redundancy := wanted.get("copies", 0):
         redundancy = await validate_copies(cluster, redundancy)

@@ -142,7 +142,8 @@ async def tree_with(
     """
     if not edits:
         return root
-    blobs, nodes = session.cluster.blobs, NodeCache()
+    blobs = session.cluster.blobs
+    nodes = NodeCache()
     while True:
         try:
             new_root, new_nodes = tree.apply(nodes.get, root, edits, session.params["salt"])

@@ -143,7 +143,8 @@ async def _by_session(cluster: Cluster, volume: bytes, timeout: float) -> Volume
         async with open_session(
             cluster, volume, mode="ro", name="dfs usage", deadline=timeout
         ) as session:
-            used, limits = await read_usage(session), await read_limits(session)
+            used = await read_usage(session)
+            limits = await read_limits(session)
             return VolumeUsage(*used, *limits, await read_copies(session))
     except DfsError as e:
         return e

@@ -159,7 +159,8 @@ class _CommitComparison:
         lost: dict[Link, int] = {}
         gained: dict[Link, int] = {}
         async for parent, before, after in Paced(await self._differences(items.ENTRY)):
-            was, now = set(records_in(before)), set(records_in(after))
+            was = set(records_in(before))
+            now = set(records_in(after))
             for tree, found, only in ((self._old, lost, was - now), (self._new, gained, now - was)):
                 for name, ino, _ in only:
                     found[parent, name] = ino
@@ -208,7 +209,8 @@ def _renames(lost: _Side, gained: _Side) -> tuple[dict[Names, Names], dict[Names
     for path in sorted(lost):
         if lost[path].stable:
             sources.setdefault(lost[path].ino, []).append(path)
-    waiting, late = {}, {}
+    waiting = {}
+    late = {}
     for path in sorted(gained):
         if candidates := sources.get(gained[path].ino):
             if gained[path].stable:

@@ -89,7 +89,8 @@ class JournalReader:
         A checkpoint's entry follows the entries that it covers. Only at the very beginning of the
         journal does the search therefore have to go beyond `target`.
         """
-        start, seq = None, after
+        start = None
+        seq = after
         while seq < (reply.seq if start is None and after == reply.base else target):
             if not (received := (await self._ask(seq)).entries):
                 raise JournalGap
@@ -104,14 +105,16 @@ class JournalReader:
         return start
 
     async def _replay(self, checkpoint: tuple[int, bytes], salt: bytes, upto: int) -> None:
-        self.view, self.stamp = View(self._nodes, checkpoint[1], checkpoint[0], salt), 0
+        self.view = View(self._nodes, checkpoint[1], checkpoint[0], salt)
+        self.stamp = 0
         self.backlog.clear()
         while self.view.seq < upto:
             if not self.backlog:
                 await self.receive(0.0)
             if not self.backlog:
                 raise JournalGap
-            seq, entry = self.view.seq + 1, entries.decode(self.backlog.popleft())
+            seq = self.view.seq + 1
+            entry = entries.decode(self.backlog.popleft())
             await self.apply(seq, effects.of_entry(entry))
             self.finish(seq, entry)
 
@@ -155,7 +158,8 @@ class JournalReader:
                 await self._fetch([*dict.fromkeys((*e.hashes, *ahead))][:MAX_FETCH])
 
     async def _fetch(self, hashes: list[bytes]) -> None:
-        give_up, waited = trio.current_time() + self.deadline, 0.0
+        give_up = trio.current_time() + self.deadline
+        waited = 0.0
         while True:
             began = trio.current_time()
             try:

@@ -80,9 +80,11 @@ class EventSettler:
         """
         position = WatchCursor.parse(event.cursor)
         if event.attr is None:
-            self._listing, self._position = event.what == RESCAN, position
+            self._listing = event.what == RESCAN
+            self._position = position
             if event.what != READY:
-                self._seen, self._released = None, _START
+                self._seen = None
+                self._released = _START
                 self._held.clear()
                 self._queue.clear()
             yield event._replace(cursor=self.cursor)
@@ -128,7 +130,8 @@ class EventSettler:
 
     def _settle(self, due: list[_HeldEvent]) -> Iterator[WatchEvent]:
         """Yield held events in the order of their last changes, which `released` relies on."""
-        waiting, in_turn = self._placeholders(due), True
+        waiting = self._placeholders(due)
+        in_turn = True
         for held in sorted(due, key=lambda held: held.last.order):
             if held in waiting:
                 in_turn = False
@@ -142,7 +145,8 @@ class EventSettler:
         """Drop the rebuilt events that the consumer got before the restart."""
         if self._seen is None:
             return
-        self._seen, self._has_rebuilt = None, True
+        self._seen = None
+        self._has_rebuilt = True
         for held in [*self._queue]:
             if held.last.order <= self._released.order and not looks_temporary(held.event.path):
                 self._drop(held)
@@ -180,7 +184,8 @@ class EventSettler:
         knows a file there.
         """
         old_path = event.old_path or ""
-        source, target = self._held.get(old_path), self._held.get(event.path)
+        source = self._held.get(old_path)
+        target = self._held.get(event.path)
         is_new = source is not None and source.event.what == CREATED
         is_file = event.attr is not None and event.attr.is_file
         was_temporary = is_file and looks_temporary(old_path)
@@ -219,13 +224,15 @@ class EventSettler:
     ) -> None:
         """Record a change of a held file, which begins its wait anew."""
         temporary = looks_temporary(event.path)
-        held.event, held.last = event, position
+        held.event = event
+        held.last = position
         held.due = now + max(self._seconds, LINGER * temporary)
         # A long upload must not outlast the cursor. Its rename needs no earlier event.
         if temporary and now - held.since > MAX_PINNED:
             del self._queue[held]
             self._queue[held] = None
-            held.resume, held.since = self._position, now
+            held.resume = self._position
+            held.since = now
 
     def _below(self, path: str) -> list[_HeldEvent]:
         return [held for other, held in self._held.items() if other.startswith(f"{path}/")]

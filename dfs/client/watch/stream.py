@@ -74,9 +74,11 @@ async def watch_path(
         raise InvalidArgument(f"the time to settle must be from 0 to 1 hour, not {settle:g} s")
     positions = [] if since is None else [*map(WatchCursor.parse, since.split(JOINER, 2))]
     cursor, seen, released = [*positions, None, None, None][:3]
-    reader, settler = JournalReader(cluster, volume, deadline), EventSettler(settle, seen, released)
+    reader = JournalReader(cluster, volume, deadline)
+    settler = EventSettler(settle, seen, released)
     watch = _PathWatch(reader, cluster.clock, names, list_files=list_files)
-    events, read_until = watch.start(cursor), -inf
+    events = watch.start(cursor)
+    read_until = -inf
     given, given_at = "", 0.0  # the consumer's last cursor, and when it got that cursor
     while True:
         try:
@@ -142,7 +144,8 @@ class _PathWatch:
                 yield event
 
     async def _begin_anew(self, *, notify: bool) -> _Events:
-        reader, unfinished = self._reader, WatchCursor(0, self._known_until)
+        reader = self._reader
+        unfinished = WatchCursor(0, self._known_until)
         if notify:
             yield _Observed(self.notice(RESCAN, str(unfinished))._replace(time_ns=unfinished.stamp))
         if self._list_files:
@@ -156,10 +159,12 @@ class _PathWatch:
         """Yield the events of the reader's backlog."""
         reader = self._reader
         while reader.backlog:
-            seq, entry = reader.view.seq + 1, entries.decode(reader.backlog.popleft())
+            seq = reader.view.seq + 1
+            entry = entries.decode(reader.backlog.popleft())
             if entries.rolls_back(entry, seq):
                 raise JournalGap
-            resumed, number = self._resumed, 0
+            resumed = self._resumed
+            number = 0
             delivered = resumed.delivered if resumed is not None and resumed.seq == seq else 0
             for sid, _, _, effects in entry.body[0] if entry.kind == entries.DATA else ():
                 changes = commit_changes(reader, self._hints, self._path, effects)

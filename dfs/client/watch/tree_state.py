@@ -124,7 +124,9 @@ class WatchedTree(PathSearch):
         """Locate an entry; None if it is not below the watched path."""
         if is_internal(parent, name):
             return None
-        places, chain, at = self._places, {}, parent
+        places = self._places
+        chain = {}
+        at = parent
         places[self.top] = WatchedPlace((), stable=True)
         while at not in places and at not in chain and (inode := await self.inode(at)) is not None:
             chain[at], at = inode, inode.parent

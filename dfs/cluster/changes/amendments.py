@@ -74,7 +74,8 @@ def can_redirect_metadata(m: MapContent) -> bool:
 
 def move_metadata(m: MapContent, target: Table) -> MetadataMove:
     """Move the metadata from where it is read to `target`; raises `ChangeMustWait`."""
-    t, present = m.transition or _STABLE, m.tables[0]
+    t = m.transition or _STABLE
+    present = m.tables[0]
     amended = AmendmentMarks.read(m.banned).epoch
     fenced = set(differing(present, target))
     if not fenced:
@@ -103,7 +104,8 @@ def move_chunks(
     A row keeps its source, which has most of the data. If the source becomes the target again, it
     pulls the recent writes from the abandoned row instead.
     """
-    t, present = m.transition or _STABLE, m.tables[1]
+    t = m.transition or _STABLE
+    present = m.tables[1]
     interim = set(AmendmentMarks.read(m.banned).servers)
     sources = []
     for a, b, c in zip(t.chunk or present, present, target, strict=True):

@@ -164,7 +164,8 @@ def _weaker_stripes(
     m: ClusterMap, after: ClusterMap, table: StripeTable, new: StripeSpread
 ) -> Iterable[str]:
     """Warn about failures that the scheme of `table`, which is from `m`, would not survive."""
-    scheme, old = table.scheme, spread_of(table.rows, m.nodes)
+    scheme = table.scheme
+    old = spread_of(table.rows, m.nodes)
     for what, now, then in (("zone", old.zone, new.zone), ("rack", old.rack, new.rack)):
         if now <= scheme.m < then:
             yield (
@@ -183,7 +184,8 @@ def _weaker_stripes(
 
 def _uneven_stripes(m: ClusterMap, table: StripeTable) -> Iterable[str]:
     """Warn about the server that fills first, if failure domains give it more than its weight."""
-    held, servers = Counter(x for row in table.rows for x in row), m.chunkservers()
+    held = Counter(x for row in table.rows for x in row)
+    servers = m.chunkservers()
     per_weight = held.total() / sum(node.chunk_weight for node in servers)
     excess, name = max((held[x.number] / x.chunk_weight / per_weight - 1, x.name) for x in servers)
     if excess > 2 * TOLERANCE:

@@ -135,7 +135,8 @@ _NAMES = {verb: name for name, verb in _VERBS.items()}
 
 def edit_fields(edit: Edit) -> tuple[Any, ...]:
     """The edit as a `dfs.base.codec` value."""
-    verb, fields = _NAMES[type(edit)], astuple(edit)
+    verb = _NAMES[type(edit)]
+    fields = astuple(edit)
     # COMPAT(0.4): that release reads only edits without `by_size`.
     if isinstance(edit, SetWeight) and not edit.by_size:
         return verb, *fields[:-1]
@@ -343,7 +344,8 @@ class _Draft:
 
     def _set_address(self, name: str, metadata: str, chunk: str) -> None:
         at = self._find(name, departing=True)
-        node, lost = self.nodes[at], is_nowhere(chunk)
+        node = self.nodes[at]
+        lost = is_nowhere(chunk)
         if not lost and self._moved not in ("", name):
             # A node with the old map learns the new one from the nodes that did not move. If
             # several moved at once, the two groups might never reach each other again.

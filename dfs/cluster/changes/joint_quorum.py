@@ -292,7 +292,8 @@ def _phase_1_blockers(
 ) -> Blockers:
     waits = _Waits(m)
     for p in m.changed(METADATA):
-        old, new = m.old_replicas(METADATA, p), m.replicas(METADATA, p)
+        old = m.old_replicas(METADATA, p)
+        new = m.replicas(METADATA, p)
         fenced = _fenced(m, METADATA, p, old, reports, rules)
         ready = 0
         gaps: list[tuple[int, int]] = []
@@ -414,7 +415,8 @@ def _awaited_homes(
     lost: Collection[int],
 ) -> list[int]:
     """The homes of a partition's fragments that must be complete."""
-    old, new = m.old_fragment_homes(scheme, p), m.fragment_homes(scheme, p)
+    old = m.old_fragment_homes(scheme, p)
+    new = m.fragment_homes(scheme, p)
     moves = [(a, b) for a, b in zip(old, new, strict=True) if a != b]
     emptied = [a for a, b in moves if b in away and not rules.kept(m, [a])]
     spared = rules.spared(m, scheme.m, sum(b in away for b in new), emptied)
@@ -443,7 +445,8 @@ def _journals(
     for number in sorted(reports):
         for volume, members, version, held in reports[number].journals:
             found.setdefault(volume, {})[number] = (members, version, held)
-    volumes, reasons = [], []
+    volumes = []
+    reasons = []
     fresh = (report for report in reports.values() if report.epoch >= m.marks.epoch)
     confirmed = {volume for report in fresh for volume in report.confirmed or ()}
     for volume in sorted(found):

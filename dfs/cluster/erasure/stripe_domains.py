@@ -84,7 +84,8 @@ class DomainTree:
         """Each server's mean number of fragments per stripe: by weight, up to the limits."""
         found = {_ROOT: float(self._width)}
         for domain, parts in self._parts.items():  # a domain comes before its parts
-            low, high = 0.0, self._width / min(self._weights.values())
+            low = 0.0
+            high = self._width / min(self._weights.values())
             for _ in range(_BISECTIONS):
                 middle = (low + high) / 2
                 if sum(self._taken(x, middle) for x in parts) < found[domain]:

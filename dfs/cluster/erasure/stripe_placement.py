@@ -36,7 +36,8 @@ class StripePlacer:
     """One computation of a table. The same input gives the same table."""
 
     def __init__(self, tree: DomainTree, width: int) -> None:
-        self._paths, self._limits = tree.paths, tree.limits
+        self._paths = tree.paths
+        self._limits = tree.limits
         self._width = width
         self._draw = _uniform_draws().__next__
         self._surplus = {x: -share * PARTITIONS for x, share in tree.shares().items()}
@@ -66,7 +67,9 @@ class StripePlacer:
         return tuple(map(self._arranged, self._rows, previous, wanted))
 
     def _evict(self, p: int) -> None:
-        used, limits, paths = self._used[p], self._limits, self._paths
+        used = self._used[p]
+        limits = self._limits
+        paths = self._paths
         for level in (3, 2, 1, 0):  # leaving a host also relieves its rack and zone
             while over := [x for x in self._rows[p] if used[d := paths[x][level]] > limits[d]]:
                 self._remove(p, max(over, key=self._surplus.__getitem__), self._kept)
@@ -103,7 +106,8 @@ class StripePlacer:
 
     def _balance(self, pools: Sequence[dict[int, list[int]]]) -> None:
         """Move positions in `pools` until no move helps; each lowers the squared surpluses."""
-        surplus, moved = self._surplus, True
+        surplus = self._surplus
+        moved = True
         while moved:
             moved = False
             takers = dict.fromkeys(surplus)
@@ -130,7 +134,8 @@ class StripePlacer:
         return False
 
     def _move(self, giver: int, taker: int, pool: dict[int, list[int]]) -> bool:
-        held, freed = pool[giver], self._paths[giver]
+        held = pool[giver]
+        freed = self._paths[giver]
         start = int(self._draw() * len(held))
         possible = (p for p in held[start:] + held[:start] if self._fits(p, taker, freed))
         choices = list(islice(possible, _CHOICES))
@@ -143,7 +148,8 @@ class StripePlacer:
 
     def _arranged(self, servers: list[int], previous: Row, wanted: Row) -> Row:
         """New servers get random positions, because reads go to the first k."""
-        rest, placed = list(servers), dict[int, int]()
+        rest = list(servers)
+        placed = dict[int, int]()
         for row in (previous, wanted):
             for position, server in enumerate(row):
                 if server in rest and position not in placed:
@@ -153,7 +159,8 @@ class StripePlacer:
         return tuple(placed[i] if i in placed else rest.pop() for i in range(self._width))
 
     def _fits(self, p: int, server: int, freed: Sequence[int] = ()) -> bool:
-        used, limits = self._used[p], self._limits
+        used = self._used[p]
+        limits = self._limits
         return all(used[d] < limits[d] or d in freed for d in self._paths[server])
 
     def _crowding(self, p: int, server: int) -> int:

@@ -41,7 +41,8 @@ def refusal_of_change(
     """
     reason = refusal(after, scheme)
     if reason and after:
-        old, new = DomainTree(before, scheme).spread, DomainTree(after, scheme).spread
+        old = DomainTree(before, scheme).spread
+        new = DomainTree(after, scheme).spread
         if new.host <= max(scheme.m, old.host) and new.server <= old.server:
             return ""
     return reason
@@ -57,7 +58,8 @@ def irreplaceable(
     """
     if not (down := named_in(table.rows, out) if out else ()):
         return {}
-    scheme, numbers = table.scheme, {x.number for x in down}
+    scheme = table.scheme
+    numbers = {x.number for x in down}
     if lost := sum(sum(x in numbers for x in row) > scheme.m for row in table.rows):
         reason = f"the {scheme} fragments of {count(lost, 'partition')} cannot be rebuilt"
         return dict.fromkeys(sorted(numbers), reason)
@@ -72,7 +74,8 @@ def irreplaceable(
 
 
 def _weakening(before: Sequence[ClusterNode], after: Sequence[ClusterNode], scheme: Scheme) -> str:
-    old, new = DomainTree(before, scheme).spread, DomainTree(after, scheme).spread
+    old = DomainTree(before, scheme).spread
+    new = DomainTree(after, scheme).spread
     for what, now, then in (("zone", old.zone, new.zone), ("rack", old.rack, new.rack)):
         if now <= scheme.m < then:
             return f"erasure coding {scheme} would not survive the loss of a {what}"

@@ -180,7 +180,8 @@ class ChangeApplier:
             while taken < len(steps) and size < editor.MAX_EXTENT_BYTES:
                 size += await self._prepare(steps[taken], updates, bindings)
                 taken += 1
-            batch, steps = steps[:taken], steps[taken:]
+            batch = steps[:taken]
+            steps = steps[taken:]
             try:
                 await self._commit([*updates.values()], bindings)
             except (Contended, TooLarge) as e:
@@ -208,7 +209,8 @@ class ChangeApplier:
 
         A file that it displaces joins the batch, so that replacing a file by a rename is atomic.
         """
-        size, final = 0, step.phase != _Phase.DIRECTORIES
+        size = 0
+        final = step.phase != _Phase.DIRECTORIES
         todo = [step.file_id]
         for file_id in todo:
             key = file_id, final or file_id != step.file_id
@@ -256,7 +258,8 @@ class ChangeApplier:
     ) -> FileUpdate | None:
         """The update of a file, or None if its new content cannot be read."""
         family = await shown_family(self._state, file_id[:FAMILY_SIZE])
-        file, content = family.members.get(file_id[FAMILY_SIZE:]), _UNCHANGED
+        file = family.members.get(file_id[FAMILY_SIZE:])
+        content = _UNCHANGED
         if (
             family.kind == REG
             and file
@@ -344,7 +347,9 @@ class ChangeApplier:
 
         async for key, value in tree.scan(prefix):
             if size > editor.MAX_EXTENT_BYTES:
-                orphan, extents, size = await self._transact(stage), {}, 0
+                orphan = await self._transact(stage)
+                extents = {}
+                size = 0
             extents[key[-8:]] = await arriving.translate(key[-8:], value)
             size += _weight(value)
             data_bytes += items.decode_extent(value)[0]

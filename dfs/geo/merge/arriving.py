@@ -69,7 +69,8 @@ class ArrivingExtents:
         A fetch checks only the chunks that are new to the shared state. The volume may have stopped
         using the older chunks of a file, so that their loss went unnoticed.
         """
-        readable, added = True, iter(self._added)
+        readable = True
+        added = iter(self._added)
         while part := set(islice(added, ASKED)):
             readable &= await self._chunks.are_readable(part, ask=bool(self._inos))
         return readable

@@ -152,7 +152,8 @@ class LocalCapture:
 
     async def _accept_receipt(self, ino: int, merger: StateMerger) -> None:
         bindings = self._bindings
-        old, new = await bindings.of_inode(ino), await read_receipt(self._volume, ino)
+        old = await bindings.of_inode(ino)
+        new = await read_receipt(self._volume, ino)
         if old and new and old.dataver > new.dataver:  # the late commit of a killed worker
             new = new._replace(dataver=old.dataver, version=old.version)
         if old and new is None and (inode := await self._captured_inode(ino)):
@@ -180,7 +181,8 @@ class LocalCapture:
         return await self._trees.run(partial(self._read, ino, names))
 
     def _read(self, ino: int, names: dict[LocalName, bool]) -> _Observed | None:
-        txn, values = self._txn, {}
+        txn = self._txn
+        values = {}
         if (inode := linked_inode(txn, ino)) is None:
             return None
         for name in sorted(names):
@@ -266,7 +268,8 @@ class LocalCapture:
         merger: StateMerger,
     ) -> None:
         """Make the change from `old` to `new` in the shared state."""
-        family_id, copy = old.file_id[:FAMILY_SIZE], old.file_id[FAMILY_SIZE:]
+        family_id = old.file_id[:FAMILY_SIZE]
+        copy = old.file_id[FAMILY_SIZE:]
         family = await merger.state.family(family_id)
         arriving = FileFamily(old.kind, old.btime, {})
         joined = JoinedFamily.of(family if family.members else arriving)
@@ -326,7 +329,8 @@ def _is_privileged(inode: Inode) -> bool:
 
 
 def _new_version(old: InodeBinding, seen: _Observed, dot: Dot) -> ContentVersion:
-    inode, copy = seen.inode, old.file_id[FAMILY_SIZE:]
+    inode = seen.inode
+    copy = old.file_id[FAMILY_SIZE:]
     # All later versions inherit the rank, so it must be no future date. The counter is a time.
     rank = min(inode.mtime, inode.ctime, dot[1] + CLOCK_SLACK)
     if old.version is not None:

@@ -43,7 +43,8 @@ class StoredContent(NamedTuple):
         old = await anext(own, None)
         if source is not None:
             async for key, value in source.tree.scan(source.prefix):
-                offset, replaced = key[-8:], None
+                offset = key[-8:]
+                replaced = None
                 while old is not None and old[0][-8:] <= offset:
                     if old[0][-8:] == offset:
                         replaced = old[1]
@@ -66,7 +67,8 @@ class StoredContent(NamedTuple):
 
     async def window(self, start: int) -> tuple[list[Extent], int]:
         """The extents within `WINDOW` bytes from `start`, and the offset of the next data."""
-        found, end = [], start + WINDOW
+        found = []
+        end = start + WINDOW
         after = self.prefix + (start - WINDOW).to_bytes(8) if start >= WINDOW else b""
         async for key, value in self.tree.scan(self.prefix, after):
             (extent,) = extents.decode([(items.group(0, items.EXTENT) + key[-8:], value)])

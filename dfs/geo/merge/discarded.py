@@ -45,7 +45,8 @@ class DiscardedVersions:
         uid, gid = unpack(file.value(OWNER) or pack((0, 0)))
         inode = Inode(kind, mode, uid, gid, version.rdev, version.size, dataver=1)
         inode.atime = inode.mtime = version.mtime
-        attempt, identity = 0, pack(version.dot)
+        attempt = 0
+        identity = pack(version.dot)
         while await self._find(parent, name := conflict_name(path[-1], site, identity, attempt)):
             attempt += 1
         ino = await self._create(parent, name, inode)

@@ -109,7 +109,8 @@ class VolumeEditor:
 
     def apply(self, update: FileUpdate) -> None:
         """Do as much of an update as local changes allow."""
-        ino, file = self._inos.get(update.file_id, 0), update.file
+        ino = self._inos.get(update.file_id, 0)
+        file = update.file
         if ino and not self._has_bound_names(ino):
             return
         if file is None:
@@ -139,7 +140,8 @@ class VolumeEditor:
     # ------------------------------------------------------------------ local changes
 
     def _has_bound_names(self, ino: int) -> bool:
-        inode, names = linked_inode(self._txn, ino), self._bindings[ino].names
+        inode = linked_inode(self._txn, ino)
+        names = self._bindings[ino].names
         if inode is None or (inode.kind != DIR and inode.nlink != len(names)):
             return False
         return all(self._occupant(name) == ino for name in names)
@@ -154,7 +156,8 @@ class VolumeEditor:
         inode = get_inode(self._txn, ino)
         if not (inode.mode | unpack(wanted[MODE][0])[0]) & SET_ID:
             return False
-        actual, binding = read_attributes(self._txn, ino, inode), self._bindings[ino]
+        actual = read_attributes(self._txn, ino, inode)
+        binding = self._bindings[ino]
         changed = any(binding.differs(key, actual[key]) for key in (MODE, OWNER))
         return changed or not self._is_unwritten(ino)
 
@@ -175,14 +178,17 @@ class VolumeEditor:
         """Create an empty inode under one of its names, or return 0."""
         if (name := next(filter(self._make_room, local_names(wanted)), None)) is None:
             return 0
-        txn, now, kind = self._txn, self._ctx.now, update.kind
+        txn = self._txn
+        now = self._ctx.now
+        kind = update.kind
         version = update.file and update.file.version
         if ino := update.content.orphan:
             self._namespace.link(txn, ino, *name, now, unnamed=True)
             inode = get_inode(txn, ino)
         else:
             ino = self._ctx.new_ino()
-            mode, (uid, gid) = unpack(wanted[MODE][0])[0], unpack(wanted[OWNER][0])
+            mode = unpack(wanted[MODE][0])[0]
+            (uid, gid) = unpack(wanted[OWNER][0])
             inode = Inode(kind, mode, uid, gid, nlink=1 + (kind == DIR), btime=update.btime)
             inode.atime = inode.mtime = now
             if version is not None:
@@ -268,7 +274,8 @@ class VolumeEditor:
         if not self._has_bound_names(ino):
             return False
         # It keeps this name only if a local write saves it from deletion, which is a conflict.
-        site, identity = self._ctx.site, other.file_id
+        site = self._ctx.site
+        identity = other.file_id
         spare = ((name[0], conflict_name(name[1], site, identity, n)) for n in count())
         self._rename(ino, name, next(each for each in spare if not self._occupant(each)))
         return True
@@ -301,7 +308,8 @@ class VolumeEditor:
 
     def _update_content(self, ino: int, version: ContentVersion | None, new: NewContent) -> bool:
         """Return whether the inode has this version afterwards."""
-        txn, binding = self._txn, self._bindings[ino]
+        txn = self._txn
+        binding = self._bindings[ino]
         if version is None or version == binding.version:
             return True
         if not self._is_unwritten(ino):
@@ -324,7 +332,8 @@ class VolumeEditor:
         """Whether the content is as captured, but a difference of extents no longer fits."""
         if new.replaced is None or not self._is_unwritten(ino):
             return False
-        txn, group = self._txn, items.group(ino, items.EXTENT)
+        txn = self._txn
+        group = items.group(ino, items.EXTENT)
         for offset, value in new.extents.items():
             start = int.from_bytes(offset)
             end = start + items.decode_extent(value)[0]
@@ -334,7 +343,8 @@ class VolumeEditor:
         return any(txn.view.get(group + at) != value for at, value in new.replaced.items())
 
     def _replace_extents(self, ino: int, inode: Inode, new: NewContent) -> None:
-        txn, group = self._txn, items.group(ino, items.EXTENT)
+        txn = self._txn
+        group = items.group(ino, items.EXTENT)
         if new.replaced is not None:
             for offset in sorted(new.replaced.keys() - new.extents.keys()):
                 txn.delete(group + offset)
@@ -370,7 +380,8 @@ class VolumeEditor:
         patch_inode(self._txn, ino, *changes)
 
     def _set_xattr(self, ino: int, name: bytes, value: bytes | None) -> None:
-        txn, key = self._txn, items.xattr_key(ino, name)
+        txn = self._txn
+        key = items.xattr_key(ino, name)
         if value is None:
             txn.delete(key)
         else:

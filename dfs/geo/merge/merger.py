@@ -176,7 +176,8 @@ class StateMerger:
                 (f.kind == DIR, f.btime, f.members[rival[FAMILY_SIZE:]].version or (), rival)
                 for rival, f in families.items()
             )
-            loser, winner = ranked[-2][-1], ranked[-1][-1]
+            loser = ranked[-2][-1]
+            winner = ranked[-1][-1]
             kind = families[loser].kind
             if kind != families[winner].kind or not await self._unite(kind, at, winner, loser):
                 await self._move_aside(loser, at, at[0])
@@ -185,7 +186,8 @@ class StateMerger:
         """Try to make one file of two that have the same name and kind."""
         pair = [await self.state.file(file_id) for file_id in (winner, loser)]
         same_access = all(pair[0].value(field) == pair[1].value(field) for field in _ACCESS)
-        first, second = await self._held(winner), await self._held(loser)
+        first = await self._held(winner)
+        second = await self._held(loser)
         if first and second:
             place = kind, await self._path(at), winner[FAMILY_SIZE:]
             one = await self._reconciler.reconcile(*place, first, second, may_share=same_access)
@@ -206,7 +208,8 @@ class StateMerger:
                     await self._rename(child, names)
         else:
             return False
-        kept, gone = await self.state.file(winner), await self.state.file(loser)
+        kept = await self.state.file(winner)
+        gone = await self.state.file(loser)
         await self._rename(loser, {at: None})
         if same_access and kind in (DIR, REG) and len(gone.locations) == 1:
             await self._put_file(winner, self._absorbing(kept, loser, gone), {})
@@ -263,7 +266,8 @@ class StateMerger:
         return [*reversed(names.values())]
 
     async def _move_aside(self, file_id: FileId, old: Location, directory: FileId) -> None:
-        site, attempt = author_of(self._actor.seen, file_id, await self.state.file(file_id)), 0
+        site = author_of(self._actor.seen, file_id, await self.state.file(file_id))
+        attempt = 0
         while True:
             new = directory, conflict_name(old[1], site, file_id, attempt)
             if await self.state.files_at(new) in ([], [file_id]):

@@ -71,7 +71,8 @@ class Reconciler:
             return None
         if self._is_overrated(newer.version, older.version):
             # Another site may drop the lower rank, so the later edit needs a new version.
-            rank, dot = newer.version.rank + 1, self._actor.new_dot()
+            rank = newer.version.rank + 1
+            dot = self._actor.new_dot()
             version = older.version._replace(rank=rank, dot=dot, origin=copy)
             older, newer = newer, older._replace(version=version)
         await self.discard(kind, path, older)
@@ -93,7 +94,8 @@ class Reconciler:
         await self._discarded.add(path, site, kind, held.version, file, held.content)
 
     async def _are_equal(self, kind: int, one: HeldVersion, other: HeldVersion) -> bool:
-        a, b = one.version, other.version
+        a = one.version
+        b = other.version
         if (a.size, a.target, a.rdev) != (b.size, b.target, b.rdev):
             return False
         return kind != REG or await one.content.equals(other.content, a.size, self._chunks)
@@ -101,7 +103,8 @@ class Reconciler:
     async def _unite(
         self, copy: bytes, older: HeldVersion, newer: HeldVersion
     ) -> HeldVersion | None:
-        chunks, pair = self._chunks, (older, newer)
+        chunks = self._chunks
+        pair = (older, newer)
         if chunks is None or max(held.version.size for held in pair) > MAX_UNION:
             return None
         texts = [await held.content.read(held.version.size, chunks) for held in pair]
@@ -110,7 +113,8 @@ class Reconciler:
         united = unite_lines(*texts)
         if united == texts[1]:  # The older one is never kept, because another site may drop it.
             return newer
-        mtime, dot = max(held.version.mtime for held in pair), self._actor.new_dot()
+        mtime = max(held.version.mtime for held in pair)
+        dot = self._actor.new_dot()
         version = ContentVersion(newer.version.rank + 1, dot, copy, len(united), mtime)
         content = await store_content(newer.content.tree.reader, united, chunks)
         return HeldVersion(version, newer.facts, content)

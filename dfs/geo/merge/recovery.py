@@ -111,7 +111,8 @@ def _lost_before_a_change(
     binding: InodeBinding, old: Inode, new: Inode, values: dict[bytes, bytes]
 ) -> set[bytes]:
     """The aspects that an inode may have lost, although it was changed after the last capture."""
-    changed, lost = binding.changed_aspects(values), set()
+    changed = binding.changed_aspects(values)
+    lost = set()
     names = {key for key in changed if key[:1] == NAME}
     if len(local_names(values)) < len(binding.names):
         lost |= names - values.keys()

@@ -44,7 +44,8 @@ async def record_removal(tree: TreeDraft, binding: InodeBinding, inode: Inode) -
     """Remember a removed inode, in place of the oldest one if the ring is full."""
     stored = await tree.get(_COUNT)
     count = items.decode(stored, 2)[1] if stored else 0
-    version, state = binding.version and tuple(binding.version), state_hash(inode, binding.names)
+    version = binding.version and tuple(binding.version)
+    state = state_hash(inode, binding.names)
     value = pack((items.VERSION, binding.ino, binding.file_id, version, state))
     await tree.put(_SLOTS + (count % MAX_REMOVALS).to_bytes(4), value)
     await tree.put(_COUNT, pack((items.VERSION, count + 1)))

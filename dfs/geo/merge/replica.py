@@ -107,7 +107,8 @@ class SiteReplica:
 
     async def merge(self, name: str, now: int) -> None:
         """Merge another site's shared state, which was fetched under this name, and drop it."""
-        store, actor = self._store, self._actor
+        store = self._store
+        actor = self._actor
         theirs = SharedState(store.open(store.root(name)))
 
         async def join(merger: StateMerger) -> None:
@@ -119,7 +120,8 @@ class SiteReplica:
             async for key, our_value, their_value in rows:
                 if not key.startswith(FAMILY_KEYS):
                     break
-                old, arriving = FileFamily.decode(our_value), FileFamily.decode(their_value)
+                old = FileFamily.decode(our_value)
+                arriving = FileFamily.decode(their_value)
                 joined = rules.join(old, arriving, *vectors)
                 await merger.add(key[len(FAMILY_KEYS) :], joined, old, arriving, theirs.content)
 
@@ -134,7 +136,8 @@ class SiteReplica:
         roots: Mapping[str, bytes],
         now: int,
     ) -> None:
-        store, actor = self._store, self._actor
+        store = self._store
+        actor = self._actor
         state = SharedState(store.edit(SHARED))
         actor.begin(await state.vector(), now)
         discarded = DiscardedVersions(

@@ -20,7 +20,8 @@ async def chosen_files(
 
     A directory stands for all files below it.
     """
-    scratch, todo = Scratch(), Worklist[FileId]()
+    scratch = Scratch()
+    todo = Worklist[FileId]()
     gone = ScratchSet[bytes](scratch)
     in_conflict = ScratchSorter[tuple[Location, list[NamedFile]]](scratch)
     for location in removed:
@@ -36,7 +37,8 @@ async def chosen_files(
                 stays = scratch.tag(b"".join(at)) not in gone
                 if stays or (await after.family(file_id)).kind == DIR:
                     todo.add(file_id)
-    files, visited = ScratchSet[FileId](scratch), ScratchSet[FileId](scratch)
+    files = ScratchSet[FileId](scratch)
+    visited = ScratchSet[FileId](scratch)
     while todo:
         visited.add(file_id := todo.pop())
         if (await after.family(file_id)).kind == DIR:

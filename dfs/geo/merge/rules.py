@@ -92,7 +92,8 @@ def join(
     their_vector: VersionVector,
 ) -> JoinedFamily:
     """Combine two sites' records of a family. The result does not depend on which is local."""
-    ours, theirs = JoinedFamily.of(our_family), JoinedFamily.of(their_family)
+    ours = JoinedFamily.of(our_family)
+    theirs = JoinedFamily.of(their_family)
     joined = JoinedFamily(*max(our_family[:2], their_family[:2]))
     for version in survivors(ours.versions, theirs.versions, our_vector, their_vector):
         # A version that has lost a conflict at either site remains a conflict copy.

@@ -27,7 +27,8 @@ async def settle_families(
     The families that were pending are added to `changed`.
     """
     with Scratch() as scratch:
-        before, flipped = ScratchSet[bytes](scratch), ScratchSorter[tuple[bytes, bool]](scratch)
+        before = ScratchSet[bytes](scratch)
+        flipped = ScratchSorter[tuple[bytes, bool]](scratch)
         async for family_id in bindings.each_pending():
             before.add(family_id)
             changed.add(family_id)
@@ -68,7 +69,8 @@ async def _rebind(state: SharedState, bindings: BindingTable, family_id: bytes) 
 
 
 async def _is_shown(state: SharedState, bindings: BindingTable, family_id: bytes) -> bool:
-    family, bound = await shown_family(state, family_id), await bindings.of_family(family_id)
+    family = await shown_family(state, family_id)
+    bound = await bindings.of_family(family_id)
     shown = [
         await _adopt(bindings, binding, family.members.get(binding.file_id[FAMILY_SIZE:]))
         for binding in bound

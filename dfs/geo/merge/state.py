@@ -48,7 +48,8 @@ class SiteActor:
     def begin(self, seen: VersionVector, now: int) -> None:
         """Prepare to change a state. Counters follow the clock, but never decrease at a site."""
         if self._serial >= MAX_SERIAL:
-            self.id, self._serial = digest(self.id)[:ACTOR_SIZE], 0
+            self.id = digest(self.id)[:ACTOR_SIZE]
+            self._serial = 0
         self.seen = seen
         self._counter = max(self._counter, now, seen.by_site().get(self.site, 0))
 
@@ -117,7 +118,8 @@ class SharedState:
         )
         for named in sorted(before ^ after):
             (parent, name), file_id = named
-            suffix, value = parent + name + b"\0" + file_id, PRESENT if named in after else None
+            suffix = parent + name + b"\0" + file_id
+            value = PRESENT if named in after else None
             await self.tree.put(ENTRY_KEYS + suffix, value)
             if parse_conflict(name):
                 await self.tree.put(CONFLICT_KEYS + suffix, value)
@@ -155,7 +157,8 @@ class SharedState:
 
     async def contenders(self, location: Location) -> list[NamedFile]:
         """The files of the conflict that a name belongs to, if any, with the copies last."""
-        parent, stem = location[0], stem_of(location[1])
+        parent = location[0]
+        stem = stem_of(location[1])
         copies = await self._named(CONFLICT_KEYS + parent + stem + b".conflict-")
         if not (copies := [named for named in copies if stem_of(named[0][1]) == stem]):
             return []

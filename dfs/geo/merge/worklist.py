@@ -22,7 +22,8 @@ class Worklist(Generic[T]):
         """Push an element."""
         self._recent[element] = None
         if len(self._recent) > scratch.IN_MEMORY:
-            elements, half = list(self._recent), len(self._recent) // 2
+            elements = list(self._recent)
+            half = len(self._recent) // 2
             page = self._older.seal(elements[:half])
             self._older.execute("REPLACE INTO pages VALUES (?, ?)", self._pages, page)
             self._recent, self._pages = dict.fromkeys(elements[half:]), self._pages + 1

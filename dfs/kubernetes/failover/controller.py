@@ -155,7 +155,8 @@ class FailoverController:
     def _needs_attention(self, node: NodeHealth) -> bool:
         if not node.ready or node.out_of_service:
             return True
-        survey, host = self._survey, session_host(node.name)
+        survey = self._survey
+        host = session_host(node.name)
         return survey is not None and (host in survey.fences or host in survey.fenced_pods)
 
     async def _handle(self, cluster: Cluster, node: NodeHealth) -> None:

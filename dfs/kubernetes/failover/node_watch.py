@@ -83,7 +83,8 @@ class NodeWatch:
 
     def observe(self, nodes: Iterable[NodeHealth], asked_at: float, now: float) -> None:
         """Record a complete list of nodes."""
-        before, self.nodes = self.nodes, {node.name: node for node in nodes}
+        before = self.nodes
+        self.nodes = {node.name: node for node in nodes}
         if self.listed_at == -inf:  # An outage may have ended just before this controller began.
             self._first_settled_at = now + SETTLE
         self.listed_at = asked_at

@@ -32,8 +32,10 @@ class FailoverPod:
     @classmethod
     def parse(cls, pod: Resource, claims: ClaimVolumes) -> "FailoverPod":
         """Extract the fields from a Pod object."""
-        metadata, spec = pod["metadata"], pod["spec"]
-        volumes, other_storage = set(), []
+        metadata = pod["metadata"]
+        spec = pod["spec"]
+        volumes = set()
+        other_storage = []
         for volume in spec.get("volumes", ()):
             claim = claim_of(pod, volume)
             if claim in claims:
@@ -101,7 +103,8 @@ def sharing_obstacles(
 ) -> Mapping[FailoverPod, str]:
     """Find the pods that must stay because their fence would cut off another pod that stays."""
     obstacles: dict[FailoverPod, str] = {}
-    moving, unchecked = list(moving), list(staying)
+    moving = list(moving)
+    unchecked = list(staying)
     while unchecked:
         other = unchecked.pop()
         for pod in moving:

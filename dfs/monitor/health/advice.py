@@ -50,7 +50,8 @@ def _reweigh(seen: ClusterObservation) -> Iterator[Advice]:
 
 
 def _revive(seen: ClusterObservation, node: ClusterNode, code: str) -> Iterator[Advice]:
-    name, model = node.name, seen.availability()
+    name = node.name
+    model = seen.availability()
     there = partial(Advice, subject=name, host=node.host)
     roles = [r for r in ROLES if node.address(r) and not is_nowhere(node.address(r))]
     broken = [role for role in roles if (node.number, role) not in model.working]
@@ -103,7 +104,8 @@ def _make_room(seen: ClusterObservation, node: ClusterNode) -> Iterator[Advice]:
 
 
 def _run_workers(seen: ClusterObservation, node: ClusterNode, code: str) -> Iterator[Advice]:
-    command, lacking = ("dfs", "node", "workers", node.name), seen.lacking()
+    command = ("dfs", "node", "workers", node.name)
+    lacking = seen.lacking()
     for daemon in seen.daemons():
         workers = daemon.status.get("workers", ()) if daemon.number == node.number else ()
         for worker, state, *_ in workers:

@@ -34,7 +34,8 @@ class DirectoryWatch:
         """Fill in `seen.directories`. `quotas` has the item DIRECTORY_QUOTAS by volume ID."""
         if seen.monotonic > self._paths_until:
             self._paths, self._paths_until = {}, seen.monotonic + PATHS_FOR
-        known, limit = self._readers, trio.CapacityLimiter(PARALLEL)
+        known = self._readers
+        limit = trio.CapacityLimiter(PARALLEL)
         self._readers = {key: known.get(key) or SumsReader(self._cluster, key) for key in quotas}
         replicas = best_replicas(seen)
 
@@ -57,7 +58,8 @@ class DirectoryWatch:
     async def _findings(
         self, name: str, key: bytes, value: bytes, replica: ReplicaPosition
     ) -> list[Finding]:
-        quotas, found = decode_quotas(value), []
+        quotas = decode_quotas(value)
+        found = []
         answer = await self._readers[key].read([*quotas], max_age=MAX_AGE, wait=WAIT)
         if not answer.is_current and answer.age > STALE:
             why = answer.problem or "the node is still counting"

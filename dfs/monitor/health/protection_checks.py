@@ -58,6 +58,7 @@ def _uneven_disks(seen: ClusterObservation) -> Iterator[Finding]:
     weights = proposed_weights(seen)
     for daemon in seen.daemons():
         if daemon.role == CHUNK and daemon.number in weights:
-            size, now = daemon.status["disk_total"], seen.map.node(daemon.number).chunk_weight
+            size = daemon.status["disk_total"]
+            now = seen.map.node(daemon.number).chunk_weight
             text = f"{human_size(size)} with weight {now:g} instead of {weights[daemon.number]:g}"
             yield "DISKS_UNEVEN", daemon.node, text

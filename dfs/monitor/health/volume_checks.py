@@ -76,7 +76,8 @@ def _audited(seen: ClusterObservation) -> Iterator[Finding]:
     cluster_works = model.can_change_map() and not model.unwritable_chunks()
     named = {path.partition(":")[0] for path in seen.lost_files}
     for volume in seen.volumes:
-        name, audit = volume.name, seen.audits.get(volume.id)
+        name = volume.name
+        audit = seen.audits.get(volume.id)
         if volume.state == CREATED and seen.status["registry_available"]:
             if cluster_works and (why := write_obstacle(model, volume)):
                 yield "NO_QUORUM", name, why

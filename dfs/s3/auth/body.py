@@ -99,7 +99,8 @@ class VerifiedBody:
 
     async def _receive(self) -> tuple[bytes, bool]:
         """Return the next block of the source, and whether the source has ended."""
-        pieces, size = [], 0
+        pieces = []
+        size = 0
         async for piece in self._source:
             pieces.append(piece)
             size += len(piece)

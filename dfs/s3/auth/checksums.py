@@ -64,7 +64,8 @@ def full_object(name: str, parts: Iterable[tuple[str, int]]) -> str:
     """Return an object's CRC from the CRC and the size of each part; raises `S3Error`."""
     if name not in _CRCS:
         raise S3Error("InvalidRequest", f"The checksum type FULL_OBJECT needs a CRC, not {name}.")
-    kind, value = _CRCS[name], 0
+    kind = _CRCS[name]
+    value = 0
     for checksum, size in parts:
         value = kind.combine(value, int.from_bytes(b64decode(checksum)), size)
     return b64encode(value.to_bytes(kind.size)).decode()

@@ -42,7 +42,9 @@ class AwsChunkedDecoder:
 
     def feed(self, encoded: bytes) -> bytes:
         """Take the next bytes of the body, and return the data in them."""
-        view, position, pieces = memoryview(encoded), 0, []
+        view = memoryview(encoded)
+        position = 0
+        pieces = []
         while position < len(encoded):
             if self._state is _Expecting.DATA:
                 piece = view[position : position + self._left]
@@ -84,7 +86,8 @@ class AwsChunkedDecoder:
             raise _malformed(f"a chunk header or the trailers exceed {MAX_FRAMING} bytes")
         if self._state is _Expecting.TRAILERS or not piece.endswith(b"\n"):
             return
-        line, self._framing = self._framing, b""
+        line = self._framing
+        self._framing = b""
         if self._state is _Expecting.HEADER:
             self._begin_chunk(line)
         elif line == b"\r\n":

@@ -48,7 +48,8 @@ def check_policy(fields: Mapping[str, str], now: float) -> SizeRange:
     expiration, conditions = _decode(fields["policy"])
     if now > expiration:
         raise S3Error("AccessDenied", "The policy of the form has expired. Ask for a new one.")
-    sizes, covered = SizeRange(), set(_EXEMPT)
+    sizes = SizeRange()
+    covered = set(_EXEMPT)
     for condition in conditions:
         match condition:
             case ["content-length-range", least, most]:

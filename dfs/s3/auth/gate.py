@@ -117,7 +117,8 @@ class Gatekeeper:
             for name, value in fields.items()
             if name in ("content-md5", "x-amz-content-sha256") or name.startswith(HEADER_PREFIX)
         ]
-        head, stated = RequestHead("POST", b"", digests, peer), sigv4.parse_form(fields)
+        head = RequestHead("POST", b"", digests, peer)
+        stated = sigv4.parse_form(fields)
         caller = await self._identify(head, stated, partial(sigv4.verify_form, fields))
         caller.require_policy(fields, self._clock.time_ns() / 1e9)
         return caller

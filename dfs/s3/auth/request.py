@@ -21,5 +21,6 @@ class RequestHead:
         self.query = parse_qsl(query, keep_blank_values=True, encoding=WIRE)
         self.headers: dict[str, str] = {}  # repeated headers are joined with commas
         for raw_name, raw_value in headers:
-            name, value = raw_name.decode(WIRE), raw_value.decode(WIRE)
+            name = raw_name.decode(WIRE)
+            value = raw_value.decode(WIRE)
             self.headers[name] = f"{self.headers[name]},{value}" if name in self.headers else value

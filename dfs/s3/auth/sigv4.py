@@ -150,7 +150,8 @@ def parse_form(fields: Mapping[str, str]) -> SignatureFields:
             "The form needs x-amz-signature, and x-amz-credential with the value"
             " KEY_ID/DATE/REGION/s3/aws4_request.",
         )
-    stamp, signature = fields.get("x-amz-date", ""), fields["x-amz-signature"]
+    stamp = fields.get("x-amz-date", "")
+    signature = fields["x-amz-signature"]
     return SignatureFields(credential[1], credential[2], stamp, (), signature, UNSIGNED_PAYLOAD)
 
 

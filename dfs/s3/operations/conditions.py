@@ -54,14 +54,17 @@ def check_copy_source(headers: Mapping[str, str], info: ObjectInfo) -> None:
 
 def read_range(headers: Mapping[str, str], info: ObjectInfo) -> tuple[int, int] | None:
     """The start and the exclusive end that `Range` selects; None means the whole object."""
-    text, version = headers.get("range"), headers.get("if-range", info.etag)
+    text = headers.get("range")
+    version = headers.get("if-range", info.etag)
     if text is None or (unquoted(version) != info.etag and _date(version) != moment(info.mtime)):
         return None
     first, last = _bounds(text)
     if first is None:
-        start, end = max(0, info.size - (last or 0)), info.size
+        start = max(0, info.size - (last or 0))
+        end = info.size
     else:
-        start, end = first, info.size if last is None else min(last + 1, info.size)
+        start = first
+        end = info.size if last is None else min(last + 1, info.size)
     if start >= end:
         raise _outside(info)
     return start, end

@@ -23,7 +23,8 @@ _ONLY_VERSION = elements({"VersionId": "null", "IsLatest": True, "Owner": OWNER}
 
 async def list_buckets(call: S3Call) -> S3Response:
     """List the volumes that the user may read."""
-    query, limit = call.request.query, call.request.number("max-buckets", MAX_BUCKETS)
+    query = call.request.query
+    limit = call.request.number("max-buckets", MAX_BUCKETS)
     if not 1 <= limit <= MAX_BUCKETS:
         raise S3Error("InvalidArgument", f"max-buckets must be between 1 and {MAX_BUCKETS}.")
     found = [
@@ -44,7 +45,8 @@ async def list_buckets(call: S3Call) -> S3Response:
 
 async def list_objects(call: S3Call) -> S3Response:
     """List objects after a marker."""
-    marker, encode = call.request.key_parameter("marker"), _key_encoder(call.request)
+    marker = call.request.key_parameter("marker")
+    encode = _key_encoder(call.request)
     fields, last = await _object_page(call, marker, _OWNED)
     fields |= {"Marker": encode(marker), "NextMarker": last and encode(last)}
     prefix = call.request.query.get("prefix", "")
@@ -55,7 +57,8 @@ async def list_objects(call: S3Call) -> S3Response:
 
 async def list_objects_v2(call: S3Call) -> S3Response:
     """List objects after a continuation token, which is the last key and suits any gateway."""
-    query, start = call.request.query, call.request.key_parameter("start-after")
+    query = call.request.query
+    start = call.request.key_parameter("start-after")
     if query["list-type"] != "2":
         raise S3Error("InvalidArgument", "list-type must be 2.")
     token = query.get("continuation-token")
@@ -75,7 +78,8 @@ async def list_objects_v2(call: S3Call) -> S3Response:
 
 async def list_versions(call: S3Call) -> S3Response:
     """List each object as its only version, `null`, as S3 does for a bucket without versioning."""
-    marker, encode = call.request.key_parameter("key-marker"), _key_encoder(call.request)
+    marker = call.request.key_parameter("key-marker")
+    encode = _key_encoder(call.request)
     version = call.request.query.get("version-id-marker", "")
     if version not in ("", "null"):
         raise S3Error("InvalidArgument", "version-id-marker must be null, the only version.")
@@ -97,8 +101,10 @@ async def _object_page(
 
     `extra` is XML that is added to each object.
     """
-    request, encode = call.request, _key_encoder(call.request)
-    prefix, delimiter = request.key_parameter("prefix"), request.key_parameter("delimiter")
+    request = call.request
+    encode = _key_encoder(call.request)
+    prefix = request.key_parameter("prefix")
+    delimiter = request.key_parameter("delimiter")
     limit = _page_size(request, "max-keys")
     page = await (await call.bucket()).list(prefix, delimiter, after, limit)
     fields = {
@@ -131,9 +137,12 @@ def _object_rows(
 
 async def list_uploads(call: S3Call) -> S3Response:
     """List the multipart uploads in progress."""
-    request, encode = call.request, _key_encoder(call.request)
-    prefix, delimiter = request.key_parameter("prefix"), request.key_parameter("delimiter")
-    key, upload_id = request.key_parameter("key-marker"), request.query.get("upload-id-marker", "")
+    request = call.request
+    encode = _key_encoder(call.request)
+    prefix = request.key_parameter("prefix")
+    delimiter = request.key_parameter("delimiter")
+    key = request.key_parameter("key-marker")
+    upload_id = request.query.get("upload-id-marker", "")
     limit = _page_size(request, "max-uploads")
     page = await (await call.bucket()).uploads.list(prefix, delimiter, key, upload_id, limit)
     next_key, next_id = page.next_after or (b"", "")
@@ -156,8 +165,10 @@ async def list_uploads(call: S3Call) -> S3Response:
 
 async def list_parts(call: S3Call) -> S3Response:
     """List the parts of one upload."""
-    request, upload_id = call.request, call.request.query["uploadId"]
-    after, limit = request.number("part-number-marker", 0), _page_size(request, "max-parts")
+    request = call.request
+    upload_id = call.request.query["uploadId"]
+    after = request.number("part-number-marker", 0)
+    limit = _page_size(request, "max-parts")
     uploads = (await call.bucket()).uploads
     parts, truncated = await uploads.parts(request.key, upload_id, after, limit)
     fields = {

@@ -68,7 +68,8 @@ def _plan_read(request: S3Request, info: ObjectInfo) -> tuple[int, dict[str, str
 
 
 def _part_range(request: S3Request, info: ObjectInfo) -> tuple[int, int] | None:
-    number, sizes = request.number("partNumber", 0), info.parts or (info.size,)
+    number = request.number("partNumber", 0)
+    sizes = info.parts or (info.size,)
     if "range" in request.headers:
         raise S3Error("InvalidRequest", "Send either Range or partNumber.")
     if not 1 <= number <= len(sizes):
@@ -90,7 +91,9 @@ async def get_tagging(call: S3Call) -> S3Response:
 
 async def put_object(call: S3Call) -> S3Response:
     """Store an object. It appears only when the whole body has been verified."""
-    request, condition, body = call.request, write_condition(call.request.headers), call.data()
+    request = call.request
+    condition = write_condition(call.request.headers)
+    body = call.data()
     bucket = await call.bucket()
     info = await bucket.put(request.key, body, object_headers(request.headers), condition)
     return S3Response(200, {"ETag": quoted(info.etag), **_checksum_headers(info)})
@@ -98,9 +101,11 @@ async def put_object(call: S3Call) -> S3Response:
 
 async def post_object(call: S3Call) -> S3Response:
     """Store the file of a form, and answer in the way that its fields choose."""
-    request, bucket = call.request, await call.bucket()
+    request = call.request
+    bucket = await call.bucket()
     info = await bucket.put(request.key, call.data(), object_headers(request.headers))
-    etag, url = quoted(info.etag), request.object_url
+    etag = quoted(info.etag)
+    url = request.object_url
     headers = {"ETag": etag, "Location": url, **_checksum_headers(info)}
     target = request.query.get("success_action_redirect") or request.query.get("redirect", "")
     if target.startswith(("http://", "https://")):
@@ -117,13 +122,15 @@ async def post_object(call: S3Call) -> S3Response:
 
 async def copy_object(call: S3Call) -> S3Response:
     """Copy an object, or replace its metadata."""
-    request, condition = call.request, write_condition(call.request.headers)
+    request = call.request
+    condition = write_condition(call.request.headers)
     directive = request.headers.get("x-amz-metadata-directive", "COPY")
     if directive not in ("COPY", "REPLACE"):
         raise S3Error("InvalidArgument", "x-amz-metadata-directive must be COPY or REPLACE.")
     if directive == "COPY" and request.copy_source() == (request.bucket, request.key):
         raise S3Error("InvalidRequest", "A copy of an object to itself must replace its metadata.")
-    bucket, source = await call.bucket(), await call.copy_source()
+    bucket = await call.bucket()
+    source = await call.copy_source()
     algorithm = request.headers.get("x-amz-checksum-algorithm", "").lower()
     if algorithm and algorithm not in source.info.checksums:
         raise S3Error("NotImplemented", "A copy cannot add a checksum that its source lacks.")

@@ -41,7 +41,9 @@ async def create_upload(call: S3Call) -> S3Response:
 
 async def upload_part(call: S3Call) -> S3Response:
     """Store a part, or replace it."""
-    request, number, body = call.request, call.request.number("partNumber", 0), call.data()
+    request = call.request
+    number = call.request.number("partNumber", 0)
+    body = call.data()
     uploads = (await call.bucket()).uploads
     part = await uploads.put_part(request.key, request.query["uploadId"], number, body)
     headers = {"ETag": quoted(part.etag), **to_fields(part.checksums, CHECKSUM_HEADERS)}
@@ -50,14 +52,17 @@ async def upload_part(call: S3Call) -> S3Response:
 
 async def copy_part(call: S3Call) -> S3Response:
     """Make a part from a range of an object."""
-    request, upload_id = call.request, call.request.query["uploadId"]
-    uploads, source = (await call.bucket()).uploads, await call.copy_source()
+    request = call.request
+    upload_id = call.request.query["uploadId"]
+    uploads = (await call.bucket()).uploads
+    source = await call.copy_source()
     if (await uploads.get(request.key, upload_id)).checksum_algorithm:
         raise S3Error(
             "NotImplemented",
             "Copied parts have no checksums: create the upload without a checksum algorithm.",
         )
-    number, span = request.number("partNumber", 0), copy_range(request.headers, source.info)
+    number = request.number("partNumber", 0)
+    span = copy_range(request.headers, source.info)
     part = await uploads.copy_part(request.key, upload_id, number, source, *span)
     fields = {"ETag": quoted(part.etag), "LastModified": moment(part.mtime)}
     return xml_response("CopyPartResult", fields)
@@ -65,12 +70,14 @@ async def copy_part(call: S3Call) -> S3Response:
 
 async def complete_upload(call: S3Call) -> S3Response:
     """Join parts into an object. The status is sent after the commit, so 200 means success."""
-    request, condition = call.request, write_condition(call.request.headers)
+    request = call.request
+    condition = write_condition(call.request.headers)
     body = await call.read_document(checksums=False)  # the headers describe the object
     parts = [_chosen_part(item) for item in parse(body, "CompleteMultipartUpload", "Part")]
     if not parts:
         raise S3Error("MalformedXML", "CompleteMultipartUpload needs at least one Part.")
-    uploads, verify = (await call.bucket()).uploads, partial(_verify_object, request.headers)
+    uploads = (await call.bucket()).uploads
+    verify = partial(_verify_object, request.headers)
     info = await uploads.complete(request.key, request.query["uploadId"], parts, condition, verify)
     fields = {
         "Location": request.object_url,
@@ -122,7 +129,8 @@ def _verify_object(
     kind = headers.get("x-amz-checksum-type", upload.checksum_type)
     if upload.checksum_type not in ("", kind):
         raise S3Error("BadDigest", f"The upload has the checksum type {upload.checksum_type}.")
-    expected, computed = from_fields(headers, CHECKSUM_HEADERS), {}
+    expected = from_fields(headers, CHECKSUM_HEADERS)
+    computed = {}
     for name in {upload.checksum_algorithm, *expected} - {""}:
         if lacking := [part.number for part in parts if name not in part.checksums]:
             if name not in expected:

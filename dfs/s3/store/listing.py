@@ -79,7 +79,8 @@ class PageWalk:
 
     async def run(self, limit: int) -> ObjectPage:
         """Return up to `limit` objects and common prefixes."""
-        found, stack = self._found, self._stack
+        found = self._found
+        stack = self._stack
         if limit > 0 and (top := await self._tree.read(self._find_top)):
             await self._visit(top)
         while stack and len(found) <= limit:
@@ -153,7 +154,8 @@ class PageWalk:
         self, directory: _OpenDirectory, count: int, txn: Txn
     ) -> tuple[deque[_Listed], bytes]:
         """Return the next entries of a directory, and the name at which to continue."""
-        first, tree = directory.next_name, self._tree
+        first = directory.next_name
+        tree = self._tree
         if self._lowest.startswith(directory.key):
             name, slash, _ = self._lowest[len(directory.key) :].partition(b"/")
             first = max(first, name + slash)

@@ -109,7 +109,9 @@ class MultipartUploads:
         checksum_type: str = "",
     ) -> UploadInfo:
         """Start an upload."""
-        tree, path, now = self._tree, parse_key(key), self._tree.now()
+        tree = self._tree
+        path = parse_key(key)
+        now = self._tree.now()
         records.check_headers(headers)
         upload_id = f"{now:016x}{self._session.cluster.random.getrandbits(64):016x}"
         upload = UploadInfo(key, upload_id, now, headers, checksum_algorithm, checksum_type)
@@ -219,12 +221,14 @@ class MultipartUploads:
         `checksums` computes those of the object, and may raise. A repeated call succeeds as long as
         the object is unchanged, because a client repeats a request whose response was lost.
         """
-        tree, path = self._tree, parse_key(key)
+        tree = self._tree
+        path = parse_key(key)
         try:
             upload, found = await self._check_parts(key, upload_id, chosen)
             parts = [part for _, part in found]
             record = _joined_record(upload, parts, checksums(upload, parts) if checksums else {})
-            files, end = [attr for attr, _ in found], partial(self._end, key, upload_id)
+            files = [attr for attr, _ in found]
+            end = partial(self._end, key, upload_id)
             version = await self._copied_version(path, files)
             info = (
                 await replace_record(tree, path, version, record, condition, end)
@@ -327,7 +331,8 @@ class MultipartUploads:
         return found is not None and self._tree.now() - found[0].mtime < EXPIRY
 
     async def _remove(self, upload_id: str) -> None:
-        tree, path = self._tree, _directory(upload_id)
+        tree = self._tree
+        path = _directory(upload_id)
 
         def remove_some(txn: Txn, is_open: IsOpen) -> bool:
             directory = tree.find(txn, path)

@@ -141,7 +141,8 @@ def describe(txn: Txn, key: bytes, attr: Attr) -> ObjectInfo:
     if attr.is_dir:
         return ObjectInfo(key, 0, attr.btime, EMPTY_MD5, record.headers, record.checksums)
     version = version_of(attr)
-    touched, copied = stored[:2] == version[:2], stored[2:] == version[2:]
+    touched = stored[:2] == version[:2]
+    copied = stored[2:] == version[2:]
     if stored != version and not (copied and is_marked(txn, attr.ino)):
         record = ObjectRecord(opaque_etag(attr), record.headers if touched or copied else {}, {})
     if record.part_runs and sum(size * count for size, count in record.part_runs) != attr.size:

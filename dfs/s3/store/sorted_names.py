@@ -57,7 +57,9 @@ class SortedNames:
 
     def _leaf(self, at: int) -> list[bytes]:
         """Return a leaf, which the caller may change. A leaf is either in memory or on disk."""
-        scratch, resident, number = self._scratch, self._resident, self._numbers[at]
+        scratch = self._scratch
+        resident = self._resident
+        number = self._numbers[at]
         if (leaf := resident.pop(number, None)) is None:
             (sealed,) = scratch.row("SELECT names FROM leaves WHERE number = ?", number)
             scratch.execute("DELETE FROM leaves WHERE number = ?", number)

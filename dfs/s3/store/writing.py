@@ -120,7 +120,8 @@ class ObjectDraft:
                 f"The key {shown(self._path.key)} ends in a slash, so it names a directory and"
                 " cannot have content. Remove the slash.",
             )
-        tree, fs = self._tree, self._fs
+        tree = self._tree
+        fs = self._fs
         check = partial(tree.check_writable, path=self._path, condition=self._condition)
         while True:
             try:  # refuse a hopeless write before its body arrives, but not because of an old view
@@ -151,7 +152,8 @@ class ObjectDraft:
         `first` runs at the start of the transaction, and may raise `S3Error`. `permissions` are
         those of a private original. A new file gets them, and a replaced file keeps its own.
         """
-        tree, path = self._tree, self._path
+        tree = self._tree
+        path = self._path
 
         def op(txn: Txn, is_open: IsOpen) -> ObjectInfo:
             first(txn)
@@ -177,7 +179,9 @@ class ObjectDraft:
         return (await tree.change(op, self._handle))._replace(checksums=record.checksums)
 
     def _link(self, txn: Txn, parent: int) -> int:
-        fs, name, now = self._fs, self._path.names[-1], self._tree.now()
+        fs = self._fs
+        name = self._path.names[-1]
+        now = self._tree.now()
         if self._handle is None:
             ino = self._tree.create(txn, parent, name, REG, 0o666)
             if self._inline:

@@ -67,7 +67,8 @@ class HttpServer:
             with trio.move_on_after(self.receive_timeout):
                 if await connection.next_request() is None:
                     return
-                body, error = await self._read_body(connection) if self.max_body else b"", None
+                body = await self._read_body(connection) if self.max_body else b""
+                error = None
         except BadHttpRequest as e:
             error = e.args
         method, target, *_ = *connection.first_bytes.decode("latin-1").split(" ", 2), ""

@@ -24,7 +24,8 @@ class ResultWaiter:
         """Set the result or the error, and wake the task, which sees the latest value."""
         self._value = value
         self._done = True
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         if task is not None:
             trio.lowlevel.reschedule(task)
 

@@ -149,7 +149,9 @@ class Poller:
     @enable_ki_protection
     def _lead(self, fd: int, mine: _Reader | None, done: Callable[[], bool] | None) -> bool:
         """Serve other readers until `fd` is readable or `done()`; False if trio must run first."""
-        epoll, watched, runnable = self._epoll, self._watched, self._runnable
+        epoll = self._epoll
+        watched = self._watched
+        runnable = self._runnable
         if epoll < 0:
             return False
         if fd >= 0 and fd not in watched:

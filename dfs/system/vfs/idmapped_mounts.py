@@ -92,7 +92,8 @@ def _map_at(reply: "ctypes.Array[ctypes.c_char]", offset: int, count: int) -> Ke
 
 
 def _list_mounts(namespace: int) -> Iterator[int]:
-    page, after = (ctypes.c_uint64 * _PAGE)(), 0
+    page = (ctypes.c_uint64 * _PAGE)()
+    after = 0
     while count := _call(_LISTMOUNT, _ALL_MOUNTS, after, namespace, page):
         yield from page[:count]
         after = page[count - 1]

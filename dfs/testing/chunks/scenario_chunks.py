@@ -292,7 +292,8 @@ class _Scenario:
     # ---------------------------------------------------------------------------------- nemesis
 
     async def nemesis(self) -> None:
-        random, cluster = self.random, self.cluster
+        random = self.random
+        cluster = self.cluster
         actions: list[Callable[[], Any]] = [
             self.blink,
             self.blink,

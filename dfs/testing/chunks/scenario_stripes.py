@@ -131,7 +131,8 @@ class _StripeScenario:
             self.acked[stripe_id] = data
 
     async def write_under_faults(self) -> None:
-        cluster, random = self.cluster, self.random
+        cluster = self.cluster
+        random = self.random
         end = trio.current_time() + BUSY
         async with trio.open_nursery() as writes:
             while trio.current_time() < end:
@@ -151,7 +152,8 @@ class _StripeScenario:
         cluster.network.heal()
 
     async def plant_bad_stripes(self) -> None:
-        k, width = self.scheme.k, self.scheme.width
+        k = self.scheme.k
+        width = self.scheme.width
         for _ in range(3):
             await self.cluster.plant(self.random.sample(range(width), k - 1))
             await self.cluster.plant(self.random.sample(range(width), k), wrong_parity=True)
@@ -180,7 +182,8 @@ class _StripeScenario:
         await cluster.catch_up()
 
     async def lose_disks(self) -> None:
-        cluster, random = self.cluster, self.random
+        cluster = self.cluster
+        random = self.random
         for stripe_id in self.acked:
             chunk_id = random.choice(stored_ids(stripe_id))
             await cluster.call(cluster.home(chunk_id), "chunk.touch", (chunk_id,), 0)
@@ -201,7 +204,8 @@ class _StripeScenario:
         self.expect_none("F5: old stamp", [i for i in lost if cluster.stamp(i) < newest[i]])
 
     async def rot(self) -> None:
-        cluster, random = self.cluster, self.random
+        cluster = self.cluster
+        random = self.random
         for stripe_id in self.acked:
             for chunk_id in random.sample(stored_ids(stripe_id), random.randint(0, self.scheme.m)):
                 cluster.flip(cluster.home(chunk_id), chunk_id)
@@ -214,7 +218,8 @@ class _StripeScenario:
         cluster = self.cluster
         stripe_id = self.random.choice(list(self.acked))
         del self.acked[stripe_id]
-        ids, before = stored_ids(stripe_id), cluster.clock.time_ns()
+        ids = stored_ids(stripe_id)
+        before = cluster.clock.time_ns()
         self.random.shuffle(ids)
         for chunk_id in ids:
             await cluster.call(cluster.home(chunk_id), "chunk.delete", (chunk_id,), before)
@@ -230,7 +235,8 @@ class _StripeScenario:
 
     async def drain(self) -> None:
         """Empty a server in peace, and fill it again under writes and faults."""
-        cluster, number = self.cluster, self.random.choice(self.servers)
+        cluster = self.cluster
+        number = self.random.choice(self.servers)
         await cluster.catch_up()  # completes the aborted writes that have k fragments
         before = cluster.rebuilt()
         cluster.reweigh(number, 0.0)
@@ -246,7 +252,8 @@ class _StripeScenario:
 
     async def mark_out(self) -> None:
         """Replace a dead server's fragments, and give them back when it returns."""
-        cluster, number = self.cluster, self.random.choice(self.servers)
+        cluster = self.cluster
+        number = self.random.choice(self.servers)
         cluster.crash(number)
         for out in (number,), ():
             cluster.publish(cluster.map.begin(cluster.map.nodes, out=((), out), bend=False))

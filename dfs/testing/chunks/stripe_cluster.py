@@ -89,7 +89,8 @@ class StripeCluster(ChunkCluster):
         await trio.sleep(30)
 
     async def call(self, number: int, method: str, *args: Any, data: Buffers = b"") -> Any:
-        address, epoch = self.map.address(CHUNK, number), self.map.epoch
+        address = self.map.address(CHUNK, number)
+        epoch = self.map.epoch
         return (await self._rpc.call(address, method, args, data, timeout=5, epoch=epoch))[0]
 
     async def plant(
@@ -151,7 +152,8 @@ async def stripe_cluster(
     scheme: Scheme, count: int, *, per_host: int = 1, seed: int = 0
 ) -> AsyncIterator[StripeCluster]:
     """Run `count` servers, also if they are too few for the scheme."""
-    random, clock = Random(seed), SimClock()
+    random = Random(seed)
+    clock = SimClock()
     async with SimNetwork(random, clock) as network, trio.open_nursery() as nursery:
         cluster = StripeCluster(
             random, network, clock, nursery, count, scheme=scheme, per_host=per_host

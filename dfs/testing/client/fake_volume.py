@@ -63,7 +63,9 @@ class FakeVolume:
 
     def delegate(self, holder: int, *closed: int) -> int:
         """Grant the write lease to `holder` (0: none); the entry also closes `closed`."""
-        self.epoch, self.holder, self.wanted_at = self.epoch + 1, holder, None
+        self.epoch = self.epoch + 1
+        self.holder = holder
+        self.wanted_at = None
         return self.append(entries.DELEGATION, self.epoch, holder, *closed)
 
     def want(self) -> None:
@@ -75,7 +77,9 @@ class FakeVolume:
     def close(self, sid: int) -> None:
         if self.sessions.pop(sid, None) is not None:
             if sid == self.holder:
-                self.epoch, self.holder, self.wanted_at = self.epoch + 1, 0, None
+                self.epoch = self.epoch + 1
+                self.holder = 0
+                self.wanted_at = None
             self.append(entries.CLOSE, (sid,))
 
     def after(self, seq: int) -> tuple[tuple[int, bytes], ...]:

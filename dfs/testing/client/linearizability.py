@@ -120,7 +120,8 @@ def apply(state: State, what: What) -> tuple[State, Any]:
 
 def _rename(state: State, have: dict[bytes, tuple[int, int]], what: What) -> tuple[State, Any]:
     _, name, new, flags = what
-    old, victim = have[name], have.get(new)
+    old = have[name]
+    victim = have.get(new)
     if victim is None:
         if flags & EXCHANGE:
             return state, "ENOENT"

@@ -200,7 +200,8 @@ class PosixModel:
 
     @staticmethod
     def chown(node: ModelInode, uid: int, gid: int) -> None:
-        node.uid, node.gid = uid, gid
+        node.uid = uid
+        node.gid = gid
         if node.kind != DIR:
             if node.mode & 0o010:
                 node.mode &= ~0o2000

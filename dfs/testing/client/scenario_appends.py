@@ -47,7 +47,8 @@ class _Log:
     def judge(self, content: bytes) -> None:
         """Check A1 to A3."""
         found = content.splitlines(keepends=True)
-        counts, wrong = Counter(found), self.violations
+        counts = Counter(found)
+        wrong = self.violations
         known = {line for lines in self.lines.values() for line in lines}
         wrong += [f"A1: {n[:20]!r} was synced and is gone" for n in self.synced - counts.keys()]
         wrong += [f"A2: {n[:20]!r} is there {c} times" for n, c in counts.items() if c > 1]
@@ -104,7 +105,8 @@ async def _main(seed: int, log: _Log) -> None:
 
 
 async def _weather(world: WholeCluster) -> None:
-    random, network = world.random, world.network
+    random = world.random
+    network = world.network
     while True:
         await trio.sleep(random.uniform(0.5, 3))
         if random.random() < 0.5:
@@ -135,7 +137,8 @@ async def _client(world: WholeCluster, name: str, log: _Log) -> None:
 async def _write(
     fs: FileSystem, handle: int, random: Random, lines: list[bytes], log: _Log, name: str
 ) -> None:
-    session, new = fs.session.generation, []
+    session = fs.session.generation
+    new = []
     with suppress(FsError):
         for _ in range(random.randint(1, 3)):
             line = f"{name} {len(lines)} ".encode() + b"x" * random.choice((1, 2000)) + b"\n"

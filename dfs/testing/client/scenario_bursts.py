@@ -167,7 +167,8 @@ async def _strike(world: WholeCluster, holder: _Client, reader: _Client, *, open
 
 
 async def _write(me: _Client, *, sync: bool) -> None:
-    fs, generation = me.fs, me.fs.session.generation
+    fs = me.fs
+    generation = me.fs.session.generation
     me.attempts += 1
     handle = await fs.open(me.ino, writable=True)
     try:

@@ -139,7 +139,9 @@ class LockingProgram:
     async def turn(self, place: tuple[bytes, bool, int]) -> None:
         """Lock a record once, use it, and release it."""
         name, flock, at = place
-        fs, random, record = self.fs, self.random, self.history.records[place]
+        fs = self.fs
+        random = self.random
+        record = self.history.records[place]
         attr = await fs.lookup(ROOT_INO, name)
         handle = await fs.open(attr.ino, writable=True)
         shared = random.random() < 0.3
@@ -159,7 +161,9 @@ class LockingProgram:
 
     async def use(self, record: LockedRecord, handle: int, spec: LockSpec, *, shared: bool) -> None:
         """Check a locked record, change it if the lock is exclusive, and unlock it."""
-        fs, random, history = self.fs, self.random, self.history
+        fs = self.fs
+        random = self.random
+        history = self.history
         if fs.session.fresh and record.is_owned(shared=shared):
             history.violations.append(f"{self.name} got a lock that another client holds")
         mine = (self.name, fs, fs.handles.file(handle), shared)
@@ -227,7 +231,9 @@ def _count(history: LockTrace, what: str) -> None:
 
 async def _weather(world: WholeCluster, history: LockTrace, seed: int) -> None:
     """Inject faults, with a mix that depends on the seed; see `LIVES`."""
-    random, network, kind = world.random, world.network, seed % len(LIVES)
+    random = world.random
+    network = world.network
+    kind = seed % len(LIVES)
     while True:
         await trio.sleep(random.uniform(0.5, 20 if kind == 2 else 4))
         fault = random.random()

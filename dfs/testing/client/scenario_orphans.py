@@ -80,7 +80,8 @@ async def _main(seed: int, found: _Found) -> None:
 
 
 async def _weather(world: WholeCluster) -> None:
-    random, network = world.random, world.network
+    random = world.random
+    network = world.network
     while True:
         await trio.sleep(random.uniform(1, 6))
         if random.random() < 0.6:
@@ -138,7 +139,8 @@ async def _read(fs: FileSystem, who: str, random: Random, found: _Found) -> None
             handle = await fs.open(ino)
         except FsError:
             continue
-        session, content = fs.session.generation, b""
+        session = fs.session.generation
+        content = b""
         until = trio.current_time() + 12 * random.random()
         while trio.current_time() < until and session == fs.session.generation:
             try:

@@ -86,7 +86,8 @@ async def _main(seed: int, load: OverloadShape, log: OverloadTrace) -> None:
         clients += [
             (f"{'idle' if i >= load.alone else 'alone'}{i}", v) for i, v in enumerate(volumes[1:])
         ]
-        processor, go = Processor(COST), trio.Event()
+        processor = Processor(COST)
+        go = trio.Event()
         newest: dict[str, bytes] = {}  # volume -> the file that was finished last
         for name, volume in clients:
             await nursery.start(_client, world, name, volume, go, newest, log)
@@ -94,7 +95,8 @@ async def _main(seed: int, load: OverloadShape, log: OverloadTrace) -> None:
             world.network.processors.update(dict.fromkeys(machine.names(), processor))
         go.set()
         await trio.sleep(1 + CALM)
-        start, take_overs = trio.current_time(), _take_overs(world)
+        start = trio.current_time()
+        take_overs = _take_overs(world)
         processor.cost = COST * load.slowdown
         await trio.sleep(load.seconds)
         log.slowed = start, trio.current_time()

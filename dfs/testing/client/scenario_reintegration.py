@@ -127,7 +127,8 @@ async def _change(fs: FileSystem, top: int, random: Random) -> None:
 
 async def _write(fs: FileSystem, place: tuple[int, bytes], random: Random) -> None:
     attr, handle = await fs.create(*place, 0o644, exclusive=False, truncate=random.random() < 0.2)
-    at, choice = random.randint(0, attr.size), random.random()
+    at = random.randint(0, attr.size)
+    choice = random.random()
     if choice < 0.15:
         await fs.clear(handle, at, at + 3000)
     elif choice < 0.3:
@@ -142,7 +143,10 @@ class _Run:
     """One loss of the lease, and what both clients saw."""
 
     def __init__(self, world: WholeCluster, writer: FileSystem, rival: FileSystem) -> None:
-        self.world, self.writer, self.rival, self.random = world, writer, rival, world.random
+        self.world = world
+        self.writer = writer
+        self.rival = rival
+        self.random = world.random
         self.trace = ReintegrationTrace()
         self.top = self.private = self.contested = 0
         self.closed: _Tree = {}  # as the writer left it
@@ -170,7 +174,8 @@ class _Run:
             await self._get_lease()
             await self._write_while_cut_off()
         await self._let_rival_work()
-        interruptions, real = self.random.choice((0, 0, 1, 2)), Committer.submit
+        interruptions = self.random.choice((0, 0, 1, 2))
+        real = Committer.submit
 
         def submit(committer: Committer, submission: Any) -> None:
             ours = committer._state.cluster is self.writer.session.cluster
@@ -197,7 +202,8 @@ class _Run:
         self.trace.violations += self._judge(await _walk(self.rival, self.top), saved)
 
     async def _get_lease(self) -> None:
-        fs, shared = self.writer, self.random.random() < 0.5
+        fs = self.writer
+        shared = self.random.random() < 0.5
         if not shared:
             await self._collect_lock_reports()
         self.top = (await fs.mkdir(ROOT_INO, b"top", 0o755)).ino
@@ -226,7 +232,8 @@ class _Run:
         await trio.sleep(5)
 
     async def _write_while_cut_off(self) -> None:
-        fs, random = self.writer, self.random
+        fs = self.writer
+        random = self.random
         attr, handle = await fs.create(self.top, b"lock", 0o644)
         spec = LockSpec(handle, flock=True)
         self.lock_file = attr.ino
@@ -251,7 +258,8 @@ class _Run:
         self.world.network.isolate("writer")
 
     async def _let_rival_work(self) -> None:
-        fs, random = self.rival, self.random
+        fs = self.rival
+        random = self.random
         await fs.session.refresh()
         tree = await _walk(fs, self.top)
         before = _contents(tree)
@@ -359,7 +367,8 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
 
 def trace(seed: int, *, mutant: str | None = None) -> ReintegrationTrace:
     journals: dict[bytes, dict[int, bytes]] = {}
-    on_chosen, random = VolumeReplica._on_chosen, Random(seed)
+    on_chosen = VolumeReplica._on_chosen
+    random = Random(seed)
 
     def record(self: VolumeReplica, seq: int, entry: bytes) -> None:
         journals.setdefault(self.volume, {})[seq] = entry
@@ -386,7 +395,8 @@ async def _main(random: Random, journals: dict[bytes, dict[int, bytes]]) -> Rein
             ):
                 played = _Run(world, writer, rival)
                 await played.play()
-                journal, salt = journals[rival.session.volume], rival.session.params["salt"]
+                journal = journals[rival.session.volume]
+                salt = rival.session.params["salt"]
                 played.trace.violations += JournalAudit().violations(journal, salt)
                 clients.cancel()
                 await trio.lowlevel.checkpoint()

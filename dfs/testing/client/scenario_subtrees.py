@@ -96,7 +96,8 @@ class _Run:
     """The shared state of one run."""
 
     def __init__(self, world: WholeCluster, found: SubtreesTrace) -> None:
-        self.world, self.found = world, found
+        self.world = world
+        self.found = found
         self.faulty = world.random.random() < 0.75
         self.until = math.inf
         self.areas: list[list[int]] = []  # the directories of each writer; the first is the top
@@ -147,7 +148,9 @@ class _Client:
     """One mount, which is started again after it was killed."""
 
     def __init__(self, run: _Run, number: int, *, older: bool) -> None:
-        self.run, self.number, self.name = run, number, f"client{number}"
+        self.run = run
+        self.number = number
+        self.name = f"client{number}"
         self.fs: FileSystem
         self.process = trio.CancelScope()
         self.finished = trio.Event()
@@ -158,7 +161,8 @@ class _Client:
         self._count = 0
 
     async def live(self) -> None:
-        recovery, world = SessionRecovery(), self.run.world
+        recovery = SessionRecovery()
+        world = self.run.world
         mode = "rw" if self.number < WRITERS else "ro"
         while True:
             cluster = world.connect(self.name)
@@ -180,7 +184,8 @@ class _Client:
             await trio.sleep(self._random.uniform(0, 1))
 
     async def _work(self) -> None:
-        run, random = self.run, self._random
+        run = self.run
+        random = self._random
         while trio.current_time() < run.until:
             await trio.sleep(random.uniform(0, 1.5))
             own = self.number < WRITERS and random.random() < 0.85
@@ -194,11 +199,13 @@ class _Client:
         await trio.sleep_forever()
 
     async def _burst(self, area: int, steps: "tuple[_Step, ...]") -> None:
-        run, random = self.run, self._random
+        run = self.run
+        random = self._random
         if random.random() < 0.5:  # Otherwise the burst soon crosses a border.
             self._scratch = []
         for _ in range(random.randint(10, 40)):
-            began, step = trio.current_time(), random.choice(steps)
+            began = trio.current_time()
+            step = random.choice(steps)
             try:
                 await step(self, area if random.random() < 0.98 else random.randrange(WRITERS))
             except FsError as e:
@@ -226,21 +233,27 @@ class _Client:
     # ------------------------------------------------------------------ changes
 
     async def _create(self, area: int) -> None:
-        directory, name, sid = self._directory(area), self._new_name(), self.fs.session.sid
+        directory = self._directory(area)
+        name = self._new_name()
+        sid = self.fs.session.sid
         await self.fs.mknod(directory, name, 0o644)
         if (done := self._done(sid)).session:
             self.run.names.append((directory, name, done))
 
     async def _sync(self, _area: int) -> None:
-        session, covered, self._unsynced = self.fs.session, self._unsynced, []
-        sid, was_open = session.sid, not session.over
+        session = self.fs.session
+        covered = self._unsynced
+        self._unsynced = []
+        sid = session.sid
+        was_open = not session.over
         await session.sync()
         for done in covered:
             if was_open and done.session == sid == session.sid and not session.over:
                 done.synced_at = trio.current_time()
 
     async def _write(self, _area: int) -> None:
-        file, sid = self.run.files[self.number], self.fs.session.sid
+        file = self.run.files[self.number]
+        sid = self.fs.session.sid
         handle = await self.fs.open(file.ino, writable=True)
         try:
             await self._store(file, handle, sid)
@@ -254,7 +267,9 @@ class _Client:
         file.versions[version] = self._done(sid)
 
     async def _update_under_lock(self, area: int) -> None:
-        fs, file, sid = self.fs, self.run.locked[area % WRITERS], self.fs.session.sid
+        fs = self.fs
+        file = self.run.locked[area % WRITERS]
+        sid = self.fs.session.sid
         handle = await fs.open(file.ino, writable=True)
         try:
             spec = LockSpec(handle, flock=True)
@@ -267,7 +282,8 @@ class _Client:
                 self._saw(
                     "S5: a lock's owner read an old version", file.missed(version, began), sid
                 )
-                other, until = self.run.files[file.unlocked[0]], file.unlocked[1]
+                other = self.run.files[file.unlocked[0]]
+                until = file.unlocked[1]
                 version = await fs.session.read(partial(_version_in_view, other.ino))
                 self._saw(
                     "S5: a lock's owner lacks another file", other.missed(version, until), sid
@@ -282,7 +298,8 @@ class _Client:
             await fs.release(handle)
 
     async def _add_scratch(self, area: int) -> None:
-        directory, name = self._directory(area), self._new_name()
+        directory = self._directory(area)
+        name = self._new_name()
         _, handle = await self.fs.create(directory, name, 0o644)
         self._scratch.append((directory, name))
         try:
@@ -295,7 +312,8 @@ class _Client:
         if not self._scratch:
             return await self._add_scratch(area)
         old = self._scratch.pop(-self._random.randint(1, min(2, len(self._scratch))))
-        new, choice = (self._directory(area), self._new_name()), self._random.random()
+        new = (self._directory(area), self._new_name())
+        choice = self._random.random()
         if choice < 0.4:
             await self.fs.unlink(*old)
             return None
@@ -308,7 +326,8 @@ class _Client:
 
     async def _remove_tree(self, area: int) -> None:
         """Leave an orphan whose directory is gone."""
-        directory, name = self._directory(area), self._new_name()
+        directory = self._directory(area)
+        name = self._new_name()
         made = await self.fs.mkdir(directory, name, 0o755)
         _, handle = await self.fs.create(made.ino, b"orphan", 0o644)
         try:
@@ -340,7 +359,8 @@ class _Client:
             self._saw(f"S1: {known[-1][1]!r} was not found", [known[-1][2]], 0)
 
     async def _read(self, area: int) -> None:
-        file, began = self.run.files[area % WRITERS], trio.current_time()
+        file = self.run.files[area % WRITERS]
+        began = trio.current_time()
         handle = await self.fs.open(file.ino)
         try:
             version = int.from_bytes(bytes(await self.fs.read(handle, 0, 8)))
@@ -349,12 +369,14 @@ class _Client:
         self._saw("S2: an open saw an old version", file.missed(version, began), 0)
 
     async def _stat(self, area: int) -> None:
-        file, began = self.run.files[area % WRITERS], trio.current_time()
+        file = self.run.files[area % WRITERS]
+        began = trio.current_time()
         version = (await self.fs.getattr(file.ino)).size - 8
         self._saw("S2: a stat saw an old version", file.missed(version, began - FRESH_SECONDS), 0)
 
     async def _stat_by_name(self, area: int) -> None:
-        file, began = self.run.files[area % WRITERS], trio.current_time()
+        file = self.run.files[area % WRITERS]
+        began = trio.current_time()
         directory = self.run.areas[area % WRITERS][1]
         if self._random.random() < 0.5:
             attr = await self.fs.lookup(directory, b"file")
@@ -410,7 +432,8 @@ async def _main(seed: int, found: SubtreesTrace, journals: dict[bytes, Any]) -> 
         run = _Run(world, found)
         async with world.filesystem(world.connect("builder"), "v") as fs:
             await run.build(fs)
-            volume, salt = fs.session.volume, fs.session.params["salt"]
+            volume = fs.session.volume
+            salt = fs.session.params["salt"]
         older = random.randrange(WRITERS + 1) if random.random() < 0.15 else -1
         run.clients = [_Client(run, n, older=n == older) for n in range(WRITERS + 1)]
         run.until = trio.current_time() + SECONDS
@@ -444,7 +467,8 @@ async def _mark(run: _Run) -> None:
 
 
 async def _faults(run: _Run) -> None:
-    world, random = run.world, run.world.random
+    world = run.world
+    random = run.world.random
     while trio.current_time() < run.until - 3:
         await trio.sleep(random.uniform(1, 3))
         kind = random.random()

@@ -158,7 +158,8 @@ async def _weather(world: WholeCluster, history: _History, turns: bool) -> None:
 
     A client sets `history.strike` to crash all machines right after an fsync has returned.
     """
-    random, network = world.random, world.network
+    random = world.random
+    network = world.network
     while True:
         history.strike = trio.Event()
         with trio.move_on_after(random.uniform(0.5, 5)):
@@ -400,7 +401,8 @@ class _Worker:
     async def rename(self) -> None:
         if len(self.directories) < 2:
             return
-        name, into = self.directories.pop(), self.directories[0]
+        name = self.directories.pop()
+        into = self.directories[0]
         target = await self.fs.lookup(ROOT_INO, into)
         await self.fs.rename(ROOT_INO, name, target.ino, name)
 

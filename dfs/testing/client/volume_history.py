@@ -90,7 +90,8 @@ class Diary:
         """Return the violations; `final` is the diary's content at the end."""
         looks = [*self.looks, DiaryObservation("the judge", self.durable, len(self.ops), final)]
         states = self.states()
-        oldest, found = 0, []
+        oldest = 0
+        found = []
         for look in looks:
             # Operations that were acknowledged and proved durable preceded the observation.
             oldest = max(oldest, min(look.acknowledged, self.durable))
@@ -120,7 +121,9 @@ class Diary:
 
 
 def _after(state: Listing, op: tuple[Any, ...]) -> Listing:
-    have, kind, name = dict(state), op[0], op[1]
+    have = dict(state)
+    kind = op[0]
+    name = op[1]
     if kind == "create":
         have[name] = (op[2], 0)
     elif name not in have:
@@ -162,7 +165,8 @@ class Arena:
         self, fs: FileSystem, client: str, what: tuple[Any, ...], do: Callable[[], Awaitable[Any]]
     ) -> None:
         """Run and record one operation; errors outside `ANSWERS` are raised again."""
-        called, result = trio.current_time(), UNKNOWN
+        called = trio.current_time()
+        result = UNKNOWN
         try:
             got = await do()
             result = OK if got is None else got

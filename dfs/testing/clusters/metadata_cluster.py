@@ -160,7 +160,8 @@ class RawVolumeClient:
 
     async def ask(self, method: str, volume: bytes, *args: Any, within: float = 30.0) -> Any:
         """Try the replicas in turn until one returns a result or a permanent error."""
-        clock, replicas = self.cluster.clock, self.cluster.map().volume_replicas(volume)
+        clock = self.cluster.clock
+        replicas = self.cluster.map().volume_replicas(volume)
         deadline = clock.monotonic() + within
         turn = 0
         while True:

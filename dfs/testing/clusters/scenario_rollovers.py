@@ -126,7 +126,8 @@ async def _work(
 
     async def write_and_close(name: bytes, handle: int) -> None:
         old = found.files.get((parent, name), b"")
-        at, data = random.randint(0, len(old)), random.randbytes(random.choice(SIZES))
+        at = random.randint(0, len(old))
+        data = random.randbytes(random.choice(SIZES))
         await fs.write(handle, at, data)
         await (fs.fsync if random.random() < 0.3 else fs.flush)(handle)
         await fs.release(handle)
@@ -140,7 +141,8 @@ async def _work(
         found.inodes.add(attr.ino)
         await write_and_close(name, handle)
         mine.append(name)
-        other, choice = random.choice(mine), random.random()
+        other = random.choice(mine)
+        choice = random.random()
         if choice < 0.3:
             await _check(fs, parent, other, found)
         elif choice < 0.5:

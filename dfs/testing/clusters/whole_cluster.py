@@ -63,7 +63,8 @@ class WholeClusterMachine:
     async def start(self) -> None:
         world = self.world
         self.up = True
-        self._scopes, self._endpoints = [], []
+        self._scopes = []
+        self._endpoints = []
         for role, name in zip((METADATA, CHUNK), self.names(), strict=True):
             endpoint = world.network.endpoint(name)
             self._endpoints.append(endpoint)

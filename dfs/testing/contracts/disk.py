@@ -49,7 +49,8 @@ class DiskContract:
         file.fdatasync()
         assert file.append_pages(pages[:PAGE]) == 8 * PAGE
         assert file.size() == 9 * PAGE
-        gap, last = bytes(PAGE - 4), bytes(PAGE - 3)
+        gap = bytes(PAGE - 4)
+        last = bytes(PAGE - 3)
         wanted = b"p" * 3 * PAGE + b"tail" + gap + b"q" * 3 * PAGE + b"end" + last + b"q" * PAGE
         assert file.pread(file.size(), 0) == wanted
         assert disk.open("a").pread(5, 4 * PAGE - 2) == b"\0\0qqq"
@@ -65,7 +66,8 @@ class DiskContract:
         assert file.pread(4 * PAGE, 0) == b"o" * PAGE + b"n" * PAGE + b"o" * PAGE
 
     def test_append_sees_other_handles(self, disk: Disk) -> None:
-        one, two = disk.open("a", create=True), disk.open("a")
+        one = disk.open("a", create=True)
+        two = disk.open("a")
         one.append([b"1"])
         assert two.append([b"2"]) == 1
         assert one.append([b"3"]) == 2

@@ -48,7 +48,8 @@ class Task:
             return
         self.turn += 1
         loop = _current
-        before, loop.task = loop.task, self
+        before = loop.task
+        loop.task = self
         try:
             wait = self._coroutine.throw(error) if error else self._coroutine.send(None)
         except StopIteration:

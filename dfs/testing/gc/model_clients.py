@@ -51,7 +51,8 @@ class SweepBlobs:
         current = self._cluster.map
         sets = {name: current.write_sets(METADATA, partition_of(name)) for name in blobs}
         held: dict[bytes, set[int]] = {name: set() for name in blobs}
-        done, left = Event(), NODES
+        done = Event()
+        left = NODES
 
         def lacking() -> dict[bytes, bytes]:
             few = [n for n in blobs if any(len(held[n] & {*row}) < current.w for row in sets[n])]

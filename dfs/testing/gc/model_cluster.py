@@ -168,9 +168,11 @@ class SweepNetwork:
         epoch: int,
     ) -> None:
         cluster = self._cluster
-        at, draw = cluster.loop.at, cluster.random.random
+        at = cluster.loop.at
+        draw = cluster.random.random
         serve = partial(cluster.serve, to, method, args, data, epoch)
-        luck, way = draw(), WAY
+        luck = draw()
+        way = WAY
         if method == "gc.round" and args[0]:
             luck = -1.0 if cluster.deaf == to else luck
             way = cluster.hearing
@@ -208,7 +210,8 @@ class SweepNetwork:
             return ((), b""), b""
         if self._cluster.random.random() < self.sleepy:
             await self._cluster.pause(6)
-        done, found = Event(), []
+        done = Event()
+        found = []
 
         def answered(answer: Answer) -> None:
             found.append(answer)
@@ -279,12 +282,14 @@ class SweepCluster:
         """Record the start of a GC cycle, and wake the tasks that race with it."""
         self.begun += 1
         self.acts = 0
-        bell, self.bell = self.bell, Event()
+        bell = self.bell
+        self.bell = Event()
         bell.set()
 
     async def pause(self, rounds: float) -> None:
         """Wait for up to `rounds` GC cycles, with a timeout in case none begins."""
-        until, wait = self.begun + self.random.random() * rounds, 3 * rounds * self.every
+        until = self.begun + self.random.random() * rounds
+        wait = 3 * rounds * self.every
         give_up = self.loop.now + wait
         while self.begun + 1 <= until and self.loop.now < give_up:
             await sleep(self.every)

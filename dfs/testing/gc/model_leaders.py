@@ -98,7 +98,8 @@ class SweepVolume:
 
     async def fold(self, root: bytes, salt: bytes, data: Sequence[bytes]) -> tuple[bytes, int]:
         """Act as a `TreeBuilder` that is sometimes slow."""
-        cluster, nodes = self.leaders.cluster, NodeCache()
+        cluster = self.leaders.cluster
+        nodes = NodeCache()
         wanted = [e for entry in data for e in effects.of_entry(entries.decode(entry))]
         while True:
             try:
@@ -117,7 +118,8 @@ class SweepVolume:
 
     def decide(self, request: Request) -> Answer:
         """Run a request to completion; return its answer or raise its `DfsError`."""
-        core, found = self.core, []
+        core = self.core
+        found = []
         core.submit(request)
         while not core.idle:
             formed = core.form_batch(self.clock.time_ns())
@@ -170,7 +172,8 @@ class SweepVolume:
     async def mark(self, number: int) -> tuple[Any, ...]:
         number = self.decide(Mark(number))
         marked = self.core.marked
-        until, pause = self.leaders.loop.now + 2, 0.02
+        until = self.leaders.loop.now + 2
+        pause = 0.02
         while True:
             self.checkpoints.tick(self.leaders.loop.now)
             if self.core.covered >= marked or self.leaders.loop.now >= until:

@@ -249,7 +249,8 @@ async def _keep(
 
 async def _weather(world: WholeCluster) -> None:
     """Crash or partition one machine at a time."""
-    random, network = world.random, world.network
+    random = world.random
+    network = world.network
     while True:
         await trio.sleep(random.uniform(1, 40))
         machine = random.choice(world.machines)
@@ -361,7 +362,8 @@ async def _chunks_of(cluster: Cluster, root: bytes) -> set[bytes]:
 async def _judge(
     world: WholeCluster, files: dict[bytes, bytes | None], history: CollectTrace
 ) -> None:
-    found, cluster = history.violations, world.connect("judge")
+    found = history.violations
+    cluster = world.connect("judge")
     try:
         for volume in (VOLUME, *history.clones):
             report = await fsck(cluster, volume)

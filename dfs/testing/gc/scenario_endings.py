@@ -176,7 +176,8 @@ async def _send(
 
 async def _weather(world: WholeCluster) -> None:
     """Crash one machine or all, or partition one."""
-    random, network = world.random, world.network
+    random = world.random
+    network = world.network
     while True:
         await trio.sleep(random.uniform(1, 10))
         victims = world.machines if random.random() < 0.2 else [random.choice(world.machines)]

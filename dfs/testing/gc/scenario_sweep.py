@@ -104,7 +104,9 @@ class SweepWorld:
 
     async def run(self) -> None:
         """Run the scenario and collect the violations in `found`."""
-        random, cluster, loop = self.random, self.cluster, self.loop
+        random = self.random
+        cluster = self.cluster
+        loop = self.loop
         operator = SweepProgram(cluster, self.leaders)
         policy = random.choice(("none", "10s:1m 1m:10m", "1m:1h"))
         async with self.leaders.open_session(operator.cluster, SYSTEM_VOLUME) as session:
@@ -139,7 +141,8 @@ class SweepWorld:
 
     async def keep(self) -> None:
         """Create and delete snapshots and clones, and roll volumes back."""
-        random, leaders = self.random, self.leaders
+        random = self.random
+        leaders = self.leaders
         program = SweepProgram(self.cluster, leaders)
         while True:
             await program.rest(2)
@@ -153,7 +156,8 @@ class SweepWorld:
     async def _keep(self, volumes: Registry) -> None:
         random = self.random
         names = [info.name for info in await volumes.list()]
-        volume, luck = random.choice(names), random.random()
+        volume = random.choice(names)
+        luck = random.random()
         kept = sorted(self.leaders.snapshots((await volumes.find(volume)).volume_id))
         if luck < 0.15 and len(names) < 4:
             self.counts["clones"] += 1
@@ -180,7 +184,8 @@ class SweepWorld:
 
     async def weather(self) -> None:
         """Crash servers, replace their disks, fail leaders over, and move replicas."""
-        random, cluster = self.random, self.cluster
+        random = self.random
+        cluster = self.cluster
         while True:
             await cluster.rest(2)
             luck = random.random()
@@ -229,9 +234,12 @@ class SweepWorld:
 
     async def collect(self, number: int) -> None:
         """Run GC cycles. A second collector mostly runs only when the first has stalled."""
-        random, cluster = self.random, self.cluster
-        program, table = SweepProgram(cluster, self.leaders), RefCounts(":memory:")
-        hurry, full = random.choice((0.0, 0.5, 1.0)), random.choice((0.0, 0.0, 0.5))
+        random = self.random
+        cluster = self.cluster
+        program = SweepProgram(cluster, self.leaders)
+        table = RefCounts(":memory:")
+        hurry = random.choice((0.0, 0.5, 1.0))
+        full = random.choice((0.0, 0.0, 0.5))
         program.rpc.sleepy = random.choice((0.0, 0.01))
         while True:
             known = cluster.begun
@@ -241,7 +249,8 @@ class SweepWorld:
             if random.random() < 0.05:
                 cluster.quiet = self.loop.now + random.choice((1, 9)) * MAX_LATE_DELAY
                 await sleep(cluster.quiet - self.loop.now)
-            urgent, cluster.level = random.random() < hurry, int(random.random() < full)
+            urgent = random.random() < hurry
+            cluster.level = int(random.random() < full)
             cluster.begin()
             if random.random() < 0.5:
                 server = random.choice(cluster.servers)
@@ -274,13 +283,16 @@ class SweepWorld:
     async def settle(self) -> None:
         """Check C6: without faults or writers, further GC cycles remove all garbage."""
         cluster = self.cluster
-        cluster.loss, cluster.level, cluster.deaf = 0.0, 0, ""
+        cluster.loss = 0.0
+        cluster.level = 0
+        cluster.deaf = ""
         self.leaders.slow_folds = 0.0
         for server in cluster.servers:
             if not server.up:
                 self.start(server)
         await sleep(MAX_LATE_DELAY + 60)  # until all late messages have arrived
-        program, table = SweepProgram(cluster, self.leaders), RefCounts(":memory:")
+        program = SweepProgram(cluster, self.leaders)
+        table = RefCounts(":memory:")
         while cluster.map.transition is not None:
             await self.move()
         passing: set[bytes] = set()

@@ -47,7 +47,8 @@ class SweepProgram:
 
     def __init__(self, cluster: SweepCluster, leaders: SweepLeaders) -> None:
         self.random = cluster.random
-        self.rest, self.pause = cluster.rest, cluster.pause
+        self.rest = cluster.rest
+        self.pause = cluster.pause
         self.leaders = leaders
         self.clock = cluster.clock()
         self.rpc = SweepNetwork(cluster)
@@ -87,7 +88,8 @@ class SweepWriter(SweepProgram):
         self.writes = self.outdated = 0
 
     async def run(self) -> None:
-        random, volumes = self.random, self.leaders.volumes
+        random = self.random
+        volumes = self.leaders.volumes
         while True:
             await self.rest(0.5)
             volume = random.choice([*volumes])
@@ -121,7 +123,8 @@ class SweepWriter(SweepProgram):
         if value is None:
             return
         _, _, chunk_id, _, length = items.decode_extent(value)
-        named, least = {chunk_id: length}, 0
+        named = {chunk_id: length}
+        least = 0
         while True:
             stamp = await renew_chunks(self.chunks, self.clock, named, least=least)
             await self.pause(self.random.choice(self.slow))
@@ -133,8 +136,10 @@ class SweepWriter(SweepProgram):
                 return
 
     async def _write(self, session: SweepSession, key: bytes, data: bytes) -> None:
-        random, chunks = self.random, self.chunks
-        keeps, new = random.random() < 0.5, random.random() < 0.4
+        random = self.random
+        chunks = self.chunks
+        keeps = random.random() < 0.5
+        new = random.random() < 0.4
         if new:
             data = random.randbytes(20)
         if random.random() < 0.2:
@@ -142,10 +147,13 @@ class SweepWriter(SweepProgram):
         prepared = await chunks.prepare(data)
         named = {prepared.chunk_id: prepared.length}
         value = items.encode_chunk(prepared.length, prepared.chunk_id, 0, prepared.length)
-        durable, least, began = random.random() < 0.5, 0, self.clock.elapsed_ns()
+        durable = random.random() < 0.5
+        least = 0
+        began = self.clock.elapsed_ns()
         stamp = await chunks.put_prepared(prepared, durable=durable) or began
         await chunks.sync()
-        put_at, hurried = self.clock.monotonic(), self.leaders.cluster.hurried
+        put_at = self.clock.monotonic()
+        hurried = self.leaders.cluster.hurried
         if not keeps:
             del prepared
         await self.pause(random.choice(self.slow))

@@ -164,7 +164,8 @@ class MemoryVolume:
     def entries(self, top: int = ROOT_INO) -> list[tuple[int, bytes, int, int]]:
         """(directory, name, inode, kind) of everything below a directory, parents first."""
         found: list[tuple[int, bytes, int, int]] = []
-        directories, txn = [top], self.view.begin()
+        directories = [top]
+        txn = self.view.begin()
         for parent in directories:
             for _, value in txn.scan(items.group(parent, items.ENTRY)):
                 for name, ino, kind in items.decode_entries(value):
@@ -186,7 +187,9 @@ class MemoryVolume:
 
     def listing(self) -> dict[bytes, ListedFile]:
         """Everything that must be equal at all sites, by path. The root has the empty path."""
-        paths, found, txn = {ROOT_INO: b""}, {}, self.view.begin()
+        paths = {ROOT_INO: b""}
+        found = {}
+        txn = self.view.begin()
         rows: list[Any] = [(0, b"", ROOT_INO, DIR), *self.entries()]
         for parent, name, ino, kind in rows:
             paths[ino] = paths[parent] + b"/" + name if parent else b""

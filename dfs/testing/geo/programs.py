@@ -86,7 +86,8 @@ class RandomPrograms:
 
     def writes(self) -> dict[int, Write]:
         """The contents of the volume, by inode."""
-        volume, txn = self._volume, self._volume.view.begin()
+        volume = self._volume
+        txn = self._volume.view.begin()
         inos = {ino for _, _, ino, kind in volume.entries() if kind != DIR}
         return {i: write_of(volume.read(i), attributes.get_inode(txn, i).mtime) for i in inos}
 
@@ -99,8 +100,12 @@ class RandomPrograms:
         return inos | {below[2] for ino in inos for below in self._volume.entries(ino)}
 
     def _operate(self, txn: Txn, operation: str) -> None:
-        pick, names, now, volume = self._random.choice, self._names, self._now, self._volume
-        entries, unique = volume.entries(), b"%07d\n" % now
+        pick = self._random.choice
+        names = self._names
+        now = self._now
+        volume = self._volume
+        entries = volume.entries()
+        unique = b"%07d\n" % now
         to = pick([ROOT_INO, *(e[2] for e in entries if e[3] == DIR)]), pick([b"a", b"b", b"c"])
         # Prefer the files that the worker is changing, so that races with it are common.
         racing = inodes_in(e[1] for e in volume.in_flight.effects) if volume.in_flight else set()

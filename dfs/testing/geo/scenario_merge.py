@@ -93,7 +93,8 @@ class _Site:
         random: Random,
         release: type[SiteReplica],
     ) -> None:
-        self.release, self._oracle = release, oracle
+        self.release = release
+        self._oracle = oracle
         self.paused_until = 0
         self.volume = MemoryVolume(name, objects)
         self.store = MemoryTrees(objects)
@@ -102,7 +103,9 @@ class _Site:
         self.fetched: dict[_Site, _Offer] = {}
         self.skew = random.randrange(1000)
         self.now = 0
-        self._objects, self._policy, self._random = objects, policy, random
+        self._objects = objects
+        self._policy = policy
+        self._random = random
         self._worker: Coroutine[None, None, None] | None = None
         self._late: Txn | None = None
         self.restart()
@@ -168,7 +171,8 @@ class _Site:
                 require(not await self.replica.bindings.pending(), "not applied")
 
     async def _apply(self) -> None:
-        before, changes = self.programs.writes(), self.programs.changes
+        before = self.programs.writes()
+        changes = self.programs.changes
         with suppress(Fenced):  # by the late commit of a killed worker
             await self.replica.apply(self.volume, self._random.randbytes(8))
         if changes == self.programs.changes:
@@ -177,7 +181,8 @@ class _Site:
 
     async def _fetch(self, root: bytes) -> None:
         """Copy only the items that a real fetch would, so that the merge can read no others."""
-        copy, seen = self.store.open(self.store.root(SHARED)), await self.replica.state.vector()
+        copy = self.store.open(self.store.root(SHARED))
+        seen = await self.replica.state.vector()
         async for key, _, value in self.store.differences(self.store.root(SHARED), root):
             copies_all = self.release is not SiteReplica
             if copies_all or value is None or await self.replica.may_need(seen, copy, key):
@@ -188,7 +193,8 @@ class _Site:
     async def _capture(self) -> None:
         self.programs.allow_late_rivals()
         removals = len(self.programs.removed)
-        checkpoint, done = self.volume.checkpoint(), self.programs.done | Hearsay()
+        checkpoint = self.volume.checkpoint()
+        done = self.programs.done | Hearsay()
         await pause()
         await self._judge(self.replica.capture(checkpoint, self.now), done)
         del self.programs.removed[:removals]
@@ -215,7 +221,8 @@ class _Site:
         self.heard = heard = self.heard | news
         if self.offer == before:
             return
-        held, alive = await self.writes(), heard.made - heard.killed
+        held = await self.writes()
+        alive = heard.made - heard.killed
         self._oracle.check_removals(heard, held)
         if gone := (alive | self._oracle.kept(heard)) - held.keys():
             saved = self._discarded()
@@ -229,7 +236,9 @@ class _Site:
 
     async def writes(self) -> Counter[Write]:
         """The contents in the shared state."""
-        state, found, files = self.replica.state, Counter[Write](), set()
+        state = self.replica.state
+        found = Counter[Write]()
+        files = set()
         async for key, value in state.tree.scan(FAMILY_KEYS):
             family = FileFamily.decode(value)
             for copy, file in family.members.items():
@@ -245,7 +254,8 @@ class _Site:
         return found
 
     def _discarded(self) -> set[Write]:
-        found, snapshot = set(), MemoryVolume("", self._objects)
+        found = set()
+        snapshot = MemoryVolume("", self._objects)
         for name in filter(states.is_partial, self.store.roots):
             snapshot.restore(self.store.root(name))
             require(not check(snapshot.view.scan(), SALT).problems, "unsound tree: discarded")
@@ -263,7 +273,8 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
 def run_beside(old: type[SiteReplica] | None, seed: int, mutant: str | None = None) -> list[str]:
     """Run one seed. With `old`, the replica of an earlier release runs at one or two sites."""
     oracle = ContentOracle(strict=old is None)
-    random, objects = Random(seed), MemoryObjects()
+    random = Random(seed)
+    objects = MemoryObjects()
     policy = ConflictPolicy(1, ((random.choice("c*"), NEWEST),) if random.random() < 0.2 else ())
     small_limits = (
         (applier, "BATCH", [1, 3, 256]),
@@ -301,7 +312,9 @@ def _diverge(sites: list[_Site], random: Random) -> list[_Site]:
     busy, away = random.choice([0.1, 0.25, 0.4]), random.choice([*sites, None])
     side = dict.fromkeys(sites, 0)
     for tick in range(1, STEPS):
-        site, peer, x = random.choice(sites), random.choice(sites), random.random()
+        site = random.choice(sites)
+        peer = random.choice(sites)
+        x = random.random()
         for n, each in enumerate(sites):
             each.now = (tick + each.skew) * 10 + n
         if away in (site, peer) and tick > STEPS // 2:

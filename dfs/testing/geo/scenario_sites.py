@@ -88,7 +88,8 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
 
 def trace(seed: int, *, mutant: str | None = None) -> SitesTrace:
     """Run one seed and return its trace."""
-    found, random = SitesTrace(), Random(seed)
+    found = SitesTrace()
+    random = Random(seed)
     with (
         wrapped(_WRAPPERS[mutant] if mutant else ()),
         mock.patch.object(worker.log, "filters", [found.note_bug]),

@@ -116,7 +116,8 @@ class SimulatedSite:
         async def connect(credential: bytes) -> AsyncIterator[Cluster]:
             yield self._sites[credential.decode()].world.connect(f"{_REMOTE}{self.name} {name}")
 
-        access, host = ClusterAccess(connect, chunk_client), self.world.map.address(METADATA, 1)
+        access = ClusterAccess(connect, chunk_client)
+        host = self.world.map.address(METADATA, 1)
         with scope:
             while not scope.cancel_called:
                 pause = 0.1

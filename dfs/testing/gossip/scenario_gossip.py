@@ -125,7 +125,8 @@ class GossipWorld:
         sim.cut.clear()
         sim.slow.clear()
         sim.run_until(sim.now + 12.0)  # let messages in flight arrive
-        self.excused, self.may_suspect = set(), set()
+        self.excused = set()
+        self.may_suspect = set()
 
     def pass_time(self, seconds: float) -> None:
         self.sim.run_until(self.sim.now + seconds)
@@ -149,7 +150,8 @@ def crash(world: GossipWorld) -> None:
 
 def replay(world: GossipWorld) -> None:
     """Replay old messages after their sender has died, and after it has returned."""
-    sim, random = world.sim, world.random
+    sim = world.sim
+    random = world.random
     (victim,) = world.some(1)
     old: list[Message] = []
     sim.record = old
@@ -218,7 +220,8 @@ def halves(world: GossipWorld) -> None:
     living = world.living()
     world.random.shuffle(living)
     at = world.random.randint(max(1, len(living) // 4), len(living) // 2)
-    one, other = living[:at], living[at:]
+    one = living[:at]
+    other = living[at:]
     world.excused = world.may_suspect = None
     both = world.random.random() < 0.7
     for a in one:
@@ -245,7 +248,8 @@ def halves(world: GossipWorld) -> None:
 
 def weather(world: GossipWorld) -> None:
     """Lose, duplicate and reorder messages; up to 10 % loss must cause no false death."""
-    sim, random = world.sim, world.random
+    sim = world.sim
+    random = world.random
     sim.loss = random.choice((0.05, 0.1, 0.3))
     sim.duplicate = random.choice((0.0, 0.1))
     sim.delay = random.choice(((0.0005, 0.003), (0.001, 0.2)))

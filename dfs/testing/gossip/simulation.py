@@ -128,7 +128,8 @@ class GossipSimulation:
         process.paused = False
         if not process.running:
             return
-        inbox, process.inbox = process.inbox, []
+        inbox = process.inbox
+        process.inbox = []
         if self.random.random() < 0.5:
             self._tick(process)
         for message in inbox:
@@ -167,14 +168,16 @@ class GossipSimulation:
         heappush(self._heap, (when, self._serial, process, message, source))
 
     def _tick(self, process: GossipProcess) -> None:
-        core, now = process.core, self.now
+        core = process.core
+        now = self.now
         if now >= core.refresh_at:
             core.refresh(self.infos.get(process.number, self.info), now)
         self._do(process, core.tick(now))
 
     def _turn(self, process: GossipProcess) -> None:
         """Run the timers that are due, and schedule the next wake-up."""
-        core, now = process.core, self.now
+        core = process.core
+        now = self.now
         if not process.running:
             return
         due = min(core.next_deadline(), core.refresh_at)

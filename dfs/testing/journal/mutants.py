@@ -88,7 +88,9 @@ class _NoCatchUp(Acceptor):
     def rule_on_top(self, seq: int, prev_hash: bytes) -> bool:
         held = self.state
         if seq > held.chosen + 1:
-            held.chosen, held.head, held.pending = seq - 1, prev_hash, None
+            held.chosen = seq - 1
+            held.head = prev_hash
+            held.pending = None
             held.tail.clear()
         return super().rule_on_top(seq, prev_hash)
 

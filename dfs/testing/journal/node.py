@@ -107,7 +107,8 @@ class JournalSimNode:
     def sync(self) -> None:
         """Make all records durable, and send the votes that waited for that."""
         self.durable = len(self.records)
-        replies, self.replies = self.replies, []
+        replies = self.replies
+        self.replies = []
         for _, to, message in replies:
             self.post(to, message)
 
@@ -189,7 +190,8 @@ class JournalSimNode:
 
     def work(self) -> None:
         """Propose the queued items."""
-        todo, self.todo = self.todo, []
+        todo = self.todo
+        self.todo = []
         for item in todo:
             replica = self.replica
             if isinstance(item, int):

@@ -348,7 +348,8 @@ class JournalWorld:
             await trio.sleep(1.0)
 
     def _part(self) -> None:
-        random, names = self.random, [f"n{i}" for i in range(NODES)]
+        random = self.random
+        names = [f"n{i}" for i in range(NODES)]
         if random.random() < 0.5:
             one = {n for n in names if random.random() < 0.5}
             self.network.partition([one, set(names) - one])

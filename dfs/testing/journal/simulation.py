@@ -169,7 +169,8 @@ class JournalSimulation:
             stay = random.sample(stay, len(stay) - add)
             add += gone
         elif kind == "all":
-            stay, add = [], random.choice((2, 3, 5))
+            stay = []
+            add = random.choice((2, 3, 5))
         elif not gone:
             stay.pop(random.randrange(len(stay)))
         if not 2 <= len(stay) + add <= 5 or (not add and len(stay) == len(self.new)):
@@ -220,9 +221,12 @@ class JournalSimulation:
     def run(self, steps: int = STEPS) -> None:
         """Run with faults, then without; raise `JournalViolation`."""
         random = self.random
-        p_new, p_again = random.choice((0.01, 0.03, 0.06)), random.choice((0.02, 0.06, 0.12))
-        p_crash, p_operator = random.choice((0.002, 0.02)), random.choice((0.02, 0.06))
-        p_drop, p_late = random.choice((0.01, 0.1, 0.3)), random.choice((0.0, 0.1, 0.3))
+        p_new = random.choice((0.01, 0.03, 0.06))
+        p_again = random.choice((0.02, 0.06, 0.12))
+        p_crash = random.choice((0.002, 0.02))
+        p_operator = random.choice((0.02, 0.06))
+        p_drop = random.choice((0.01, 0.1, 0.3))
+        p_late = random.choice((0.0, 0.1, 0.3))
         for step in range(steps):
             self.now = now = step * STEP
             if step % 200 == 0:
@@ -258,7 +262,8 @@ class JournalSimulation:
 
     def _exchange(self, now: float, p_drop: float, p_late: float) -> None:
         """Deliver a few messages."""
-        random, net = self.random, self.net
+        random = self.random
+        net = self.net
         for _ in range(3):
             for _ in range(6):
                 if not net:
@@ -327,7 +332,8 @@ class JournalSimulation:
         )
 
     def _drain(self, limit: int) -> None:
-        random, net = self.random, self.net
+        random = self.random
+        net = self.net
         while limit:
             for node in list(self.nodes.values()):
                 if node.durable < len(node.records) or node.replies:

@@ -99,10 +99,12 @@ def _serves(world: KvWorld, number: int, epoch: int, partition: int) -> bool:
         return False
     process = node.process
     if process is None:
-        known, waits = node.saved_map, world.classes.pull_first(node.store)
+        known = node.saved_map
+        waits = world.classes.pull_first(node.store)
         stale = epoch < known.last_change(METADATA, partition)
     else:
-        known, waits = process.map, process.pull_first
+        known = process.map
+        waits = process.pull_first
         last = known.last_change(METADATA, partition)
         stale = process.registers.rule_stale(epoch, last)
     if stale or waits.waiting(partition):
@@ -134,7 +136,8 @@ def differing(world: KvWorld) -> str:
 
 def has_copies(world: KvWorld, number: int) -> bool:
     """Whether a node has hints, or rows of partitions of which it is no replica."""
-    store, m = world.nodes[number].store, world.chain.at(world.committed)
+    store = world.nodes[number].store
+    m = world.chain.at(world.committed)
     foreign = [p for p in world.touched if number not in members(m, p)]
     return bool(store.scan(b"h")) or any(digests.rows_of(store, REGISTERS, p)[0] for p in foreign)
 

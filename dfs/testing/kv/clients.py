@@ -53,7 +53,8 @@ class KvSimOperation:
     def quotas(self, m: ClusterMap, me: int) -> list[tuple[tuple[int, ...], int, int]]:
         """Derive (members, copies, copies on replicas) independently of the coordinator."""
         level = self.options.get("level")
-        w, pw = m.params.w, m.params.pw
+        w = m.params.w
+        pw = m.params.pw
         if level is not None:
             w = {"one": 1, "all": m.n}.get(level, majority(m.n))
             pw = 0 if level == "one" else w
@@ -138,7 +139,9 @@ class KvSimClient:
     def _next(self) -> None:
         if self.stopped or self.paused or self.current is not None:
             return
-        world, random, theme = self.world, self.world.random, self.world.theme
+        world = self.world
+        random = self.world.random
+        theme = self.world.theme
         row = random.choice(world.rows)
         options: dict[str, Any] = {}
         side = tuple(sorted(world.island)) if world.island and random.random() < 0.5 else ()
@@ -168,7 +171,8 @@ class KvSimClient:
             if row in self.contexts and random.random() < 0.75:
                 context, saw = self.contexts[row]
             elif random.random() < 0.5:
-                context, saw = None, None
+                context = None
+                saw = None
             write = oracle.write(row, value, saw)
             if saw is None and not strict:
                 write.must = 0
@@ -212,7 +216,8 @@ class KvSimClient:
     def _send(self, to: int | None = None) -> None:
         assert self.current is not None  # the callers ensure it
         token, operation = self.current
-        world, random = self.world, self.world.random
+        world = self.world
+        random = self.world.random
         operation.tries += 1
         m = world.chain.at(random.randint(1, world.committed))
         if world.calm or random.random() >= world.theme.old_maps:
@@ -253,7 +258,8 @@ class KvSimClient:
 
     def answered(self, _source: int, message: Any) -> None:
         """Handle a reply, which may belong to an operation that has already ended."""
-        token, result = message[0][0], message[1]
+        token = message[0][0]
+        result = message[1]
         operation = self.world.operations[token]
         if not operation.last and (self.current is None or self.current[0] != token):
             return

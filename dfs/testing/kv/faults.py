@@ -94,7 +94,8 @@ def purge_cycle(world: KvWorld) -> None:
 
 def long_partition(world: KvWorld) -> None:
     """Cut a minority off for days, while both sides write, replicas move and tombstones go."""
-    random, now = world.random, world.chain.at(world.committed)
+    random = world.random
+    now = world.chain.at(world.committed)
     last = world.chain.maps[min(world.committed + 3, len(world.chain.maps)) - 1]
     losing = {
         node

@@ -89,7 +89,8 @@ class KvSimNetwork:
     def send(self, source: int, target: int, message: Any) -> None:
         """Send a message, which may be lost, duplicated or overtaken."""
         self.sent += 1
-        scheduler, weather = self.scheduler, self.weather
+        scheduler = self.scheduler
+        weather = self.weather
         random = scheduler.random
         if source == target:
             scheduler.after(0.0, lambda: self._arrive(source, target, message))

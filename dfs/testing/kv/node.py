@@ -81,7 +81,8 @@ class KvSimNode:
             rows, self.saved_map = self.backup
             self.store = DictStore(rows)
             self.restored = True
-            self.pushed, self.pushed_in = {}, 0
+            self.pushed = {}
+            self.pushed_in = 0
             self.world.forgot(self.number)
 
 

@@ -54,10 +54,13 @@ class KvRequestServer:
     def __init__(self, node: KvHost) -> None:
         """Recover from the disk."""
         world = node.world
-        self.node, self.world, self.number = node, world, node.number
+        self.node = node
+        self.world = world
+        self.number = node.number
         self.alive = True
         self.late = False  # time has jumped: deadlines are met late
-        store, classes = node.store, world.classes
+        store = node.store
+        classes = world.classes
         self.map = node.saved_map
         self.digests = classes.digests(store)
         self.digests.load()
@@ -123,7 +126,8 @@ class KvRequestServer:
         first += self._followed(None, self.map)
         # As in a real start, this is durable before anything is served.
         ops, _ = self.registers.apply(node.wall_us(), [(self.map.epoch, ("o", first))])
-        full, store.full = store.full, False
+        full = store.full
+        store.full = False
         store.batch(ops)
         store.sync()
         store.full = full
@@ -251,7 +255,8 @@ class KvRequestServer:
         self.flushing = False
         if not self.alive:
             return
-        outgoing, self.outgoing = self.outgoing, {}
+        outgoing = self.outgoing
+        self.outgoing = {}
         tardy = self.world.scheduler.now > self.outgoing_since + BACKGROUND
         for node, requests in outgoing.items():
             if node == self.number:
@@ -410,7 +415,9 @@ class KvRequestServer:
         elif isinstance(effect, steps.WriteLocal):
             self.enqueue(("o", effect.ops), go_on)
         elif isinstance(effect, steps.CorrectDigests):
-            table, partition, errors = effect.table, effect.partition, effect.errors
+            table = effect.table
+            partition = effect.partition
+            errors = effect.errors
             self.enqueue(("o", lambda: self.digests.correct(table, partition, errors or {})), go_on)
         elif isinstance(effect, steps.Pause):
             self.world.scheduler.after(0.001, lambda: go_on(None))

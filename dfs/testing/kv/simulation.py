@@ -101,7 +101,8 @@ class KvSimulation:
         self.ended = self.failed = self.changes = self.crashes = self.restores = 0
 
     def _choose_rows(self) -> list[bytes]:
-        random, theme = self.random, self.theme
+        random = self.random
+        theme = self.theme
         hot = random.sample(self.chain.hot, 2)
         partitions = (*hot, random.choice(self.chain.cold))
         if theme.rows == "one":
@@ -368,7 +369,8 @@ class KvSimulation:
 
     def operator(self) -> None:
         """Spread the map, collect reports, and start the next phase as soon as it is allowed."""
-        random, theme = self.random, self.theme
+        random = self.random
+        theme = self.theme
         m = self.chain.at(self.committed)
         phase = m.phase(METADATA)
         for number, node in self.nodes.items():

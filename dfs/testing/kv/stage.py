@@ -28,8 +28,10 @@ class KvStage(KvSimulation):
         super().__init__(number, mutant)
         self.theme = FaultProfile(faults={})
         self.network.weather = NetworkConditions()
-        self.sync_time, self.p_crash_at_write = 0.001, 0.0
-        self.laggards, self.pace = [], {}
+        self.sync_time = 0.001
+        self.p_crash_at_write = 0.0
+        self.laggards = []
+        self.pace = {}
         self.partition = self.chain.hot[0]
         self.row = row_of(0, keys_of(self.partition, 1)[0])
         self.rows, self.touched = [self.row], (self.partition,)
@@ -87,7 +89,8 @@ class KvStage(KvSimulation):
         write = self.oracle.write(self.row, value, (0, 0))
         request = b"%016d" % self.clients[0].count
         self.writes[request] = write
-        options, floor = {"level": "one", "request": request}, self.oracle.floor(self.row)
+        options = {"level": "one", "request": request}
+        floor = self.oracle.floor(self.row)
         return self._ask(via, KvSimOperation(self.row, options, write, b"", 4.0, floor, False, 9))
 
     def discard(self, number: int) -> None:

@@ -49,7 +49,8 @@ class DictStore:
         max_bytes: int = 0,
     ) -> list[tuple[bytes, bytes]]:
         """Up to `limit` rows of the prefix with keys greater than `after`."""
-        keys, rows = self._keys, self._rows
+        keys = self._keys
+        rows = self._rows
         at = bisect_left(keys, prefix) if after < prefix else bisect_right(keys, after)
         found = []
         for key in keys[at : at + limit]:

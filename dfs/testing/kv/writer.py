@@ -24,7 +24,8 @@ class KvSimWriter:
 
     def __init__(self, process: KvProcess) -> None:
         self.process = process
-        self.node, self.world = process.node, process.world
+        self.node = process.node
+        self.world = process.world
         self.queue: list[tuple[int, Any, Callback, bytes]] = []
         self.writing = False
 
@@ -44,8 +45,12 @@ class KvSimWriter:
         if self.world.network.stopped(self.node.number):
             self.world.when_continued(self.node.number, self._write)
             return
-        work, self.queue = self.queue, []
-        process, world, node, store = self.process, self.world, self.node, self.node.store
+        work = self.queue
+        self.queue = []
+        process = self.process
+        world = self.world
+        node = self.node
+        store = self.node.store
         node.batches += 1
         before = {r[1]: store.get(r[1]) for _, r, _, _ in work if r[0] == registers.PURGE}
         epoch = process.map.epoch

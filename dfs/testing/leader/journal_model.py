@@ -86,7 +86,9 @@ def directories(state: State) -> list[int]:
 def invent(random: Random, state: State, ino: int) -> Op:
     """Return a random operation; `ino` is the number of any inode that it creates."""
     dirs = directories(state)
-    parent, name, x = random.choice(dirs), random.randrange(2), random.random()
+    parent = random.choice(dirs)
+    name = random.randrange(2)
+    x = random.random()
     if x < 0.42:
         return ("create" if x < 0.25 else "mkdir", parent, name, ino)
     if x < 0.68:
@@ -116,7 +118,8 @@ def _chmod(read: Any, _groups: Any, _state: State, ino: int, mode: int) -> Any:
 
 def _make(kind: int) -> Callable[..., Any]:
     def run(read: Any, _groups: Any, _state: State, parent: int, name: int, ino: int) -> Any:
-        up, found = read(inode_key(parent)), read(_name(parent, name))
+        up = read(inode_key(parent))
+        found = read(_name(parent, name))
         if up is None or up[KIND] != DIR:
             return "ENOENT", []
         if found is not None:
@@ -142,7 +145,8 @@ def _pin(
 
 def _remove(kind: int) -> Callable[..., Any]:
     def run(read: Any, groups: list[bytes], state: State, parent: int, name: int) -> Any:
-        up, found = read(inode_key(parent)), read(_name(parent, name))
+        up = read(inode_key(parent))
+        found = read(_name(parent, name))
         if up is None or up[KIND] != DIR or found is None:
             return "ENOENT", []
         ino = found[1][0][1]
@@ -164,11 +168,13 @@ def _remove(kind: int) -> Callable[..., Any]:
 def _rename(
     read: Any, _groups: Any, _state: State, parent: int, name: int, into: int, new: int
 ) -> Any:
-    up, found = read(inode_key(parent)), read(_name(parent, name))
+    up = read(inode_key(parent))
+    found = read(_name(parent, name))
     if up is None or up[KIND] != DIR or found is None:
         return "ENOENT", []
     ino = found[1][0][1]
-    moved, target = read(inode_key(ino)), read(inode_key(into))
+    moved = read(inode_key(ino))
+    target = read(inode_key(into))
     if target is None or target[KIND] != DIR:
         return "ENOENT", []
     if read(_name(into, new)) is not None:

@@ -45,7 +45,8 @@ class _EpochKept(LeaderCore):
 
 class _SurvivesClose(LeaderCore):
     def _apply(self, seq: int, kind: int, stamp: int, body: tuple[Any, ...]) -> None:
-        epoch, holder = self.epoch, self.holder
+        epoch = self.epoch
+        holder = self.holder
         super()._apply(seq, kind, stamp, body)
         if kind == entries.CLOSE:
             self.leases.restore(seq, {}, epoch, holder)

@@ -155,7 +155,8 @@ class LeaseWorld(LeaderWorld):
             if self.epoch != before + 1:
                 raise Violation("an epoch was used twice")
         elif kind == entries.CLOSE and self.holder in body[0]:
-            self.epoch, self.holder = self.epoch + 1, 0
+            self.epoch = self.epoch + 1
+            self.holder = 0
 
     def accept(self) -> None:
         """Choose the accepted entry, but delay lease changes in a sluggish run."""
@@ -306,7 +307,8 @@ class LeaseWorld(LeaderWorld):
         self.send(~m["client"], {**about, **more, "k": kind, "seq": seq, "state": state})
 
     def answer(self, replica: ModelReplica, request: Request, answer: Answer) -> None:
-        core, m = replica.core, request.token
+        core = replica.core
+        m = request.token
         if core is None or m is None or isinstance(answer, Fenced):
             super().answer(replica, request, answer)
         elif isinstance(answer, Delegated):
@@ -421,7 +423,9 @@ class LeaseWorld(LeaderWorld):
         if client.request is not None:
             if client.recalled and r.random() < 0.03:  # it drops what it cannot commit
                 self.lose_pending(client)
-                client.request, client.pending, client.sent = None, [], []
+                client.request = None
+                client.pending = []
+                client.sent = []
             elif client.pause <= self.time and r.random() < 0.6:
                 self.ask(client, "commit", **client.request)
         elif client.pending and r.random() < 0.4 and self.mutant != "drops_on_return":
@@ -472,7 +476,8 @@ class LeaseWorld(LeaderWorld):
         client.no += 1
         self.epochs[client.sid, client.no] = client.epoch
         self.ledger.submit(client.sid, client.no, client.sent, txns)
-        epoch, base = client.epoch, client.seq
+        epoch = client.epoch
+        base = client.seq
         client.request = {"no": client.no, "base": base, "txns": tuple(txns), "epoch": epoch}
 
     def client_message(self, client: ModelClient, m: dict[str, Any]) -> None:
@@ -480,7 +485,8 @@ class LeaseWorld(LeaderWorld):
             raise TypeError
         if client.stopped > self.time:
             return
-        kind, fresh = m["k"], not client.sid
+        kind = m["k"]
+        fresh = not client.sid
         if kind == "opened":
             super().client_message(client, m)
             if fresh and client.sid:
@@ -511,7 +517,8 @@ class LeaseWorld(LeaderWorld):
                     raise Violation("a commit under the delegation was refused")
                 if any(op_id not in self.ledger.applied for op_id, _ in client.sent):
                     raise Violation("a commit was acknowledged that is not in the journal")
-                client.request, client.sent = None, []
+                client.request = None
+                client.sent = []
                 client.seq = max(client.seq, m["seq"])
                 self.ledger.floor = max(self.ledger.floor, m["seq"])
             return

@@ -149,7 +149,9 @@ class ExclusionWorld(LeaseWorld):
 
     def make_way(self, replica: ModelReplica, request: Open) -> None:
         """Close the conflicting sessions if all of them are unresponsive."""
-        core, standing, now = replica.core, self.standing(replica), self.now(replica)
+        core = replica.core
+        standing = self.standing(replica)
+        now = self.now(replica)
         if core is None:
             return
         others = (s for s in core.sessions.values() if s.nonce not in request.before)

@@ -264,7 +264,8 @@ class LeaderWorld:
 
     def turn(self, replica: ModelReplica) -> None:
         """Let a replica do one piece of its own work."""
-        core, r = replica.core, self.random
+        core = replica.core
+        r = self.random
         if core is None:
             return
         if replica.confirms and r.random() < 0.6:
@@ -350,7 +351,8 @@ class LeaderWorld:
     def issue(self, client: ModelClient) -> None:
         """Run the operations on the client's view and make one request of them."""
         state = self.ledger.states[client.seq]
-        txns, ops = [], []
+        txns = []
+        ops = []
         for op in list(client.ops):
             result, keys, groups, effects = run_op(state, op[1])
             op[3] = result
@@ -369,7 +371,8 @@ class LeaderWorld:
             return
         client.no += 1
         self.ledger.submit(client.sid, client.no, ops, txns)
-        base, epoch = client.seq, 0
+        base = client.seq
+        epoch = 0
         client.request = {"no": client.no, "base": base, "txns": tuple(txns), "epoch": epoch}
 
     def client_message(self, client: ModelClient, m: dict[str, Any]) -> None:

@@ -174,7 +174,8 @@ class _Client:
 
     async def live(self) -> None:
         """Invoke operations and commit them until the run ends."""
-        run, r = self.run, self.random
+        run = self.run
+        r = self.random
         await self.open()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.watch)
@@ -191,8 +192,11 @@ class _Client:
     async def commit(self) -> None:
         """Commit all queued operations in one request, and wait for the results."""
         ledger = self.run.ledger
-        state, base = ledger.states[self.seq], self.seq
-        txns, ops, asked = [], [], list(self.ops)
+        state = ledger.states[self.seq]
+        base = self.seq
+        txns = []
+        ops = []
+        asked = list(self.ops)
         for op in asked:
             op[3], keys, groups, effects = run_op(state, op[1])
             txns.append((tuple(keys), tuple(groups), tuple(effects)))
@@ -213,7 +217,8 @@ class _Client:
     async def watch(self) -> None:
         """Watch, and check that each reply includes all commits acknowledged before the watch."""
         while True:
-            have, floor = self.seq, self.run.ledger.floor
+            have = self.seq
+            floor = self.run.ledger.floor
             wait = self.random.choice((0.0, 0.2, 0.5))
             seq, news, reset, *_ = await self.ask("vol.watch", self.sid, have, wait)
             if seq < floor:
@@ -266,7 +271,9 @@ class _Run:
 
     async def faults(self) -> None:
         """Inject faults for a while, then heal everything."""
-        r, network, nodes = self.random, self.network, self.cluster.nodes
+        r = self.random
+        network = self.network
+        nodes = self.cluster.nodes
         end = trio.current_time() + DURATION
         while trio.current_time() < end:
             await trio.sleep(r.expovariate(2.0))
@@ -312,7 +319,8 @@ class _Run:
         async with network, trio.open_nursery() as nursery:
             self.cluster = cluster = MetadataCluster(self.seed, network, nursery, hook=self.observe)
             self.ledger = JournalModel(cluster.genesis(VOLUME))
-            drop, network.drop = network.drop, 0.0
+            drop = network.drop
+            network.drop = 0.0
             await cluster.start()
             await cluster.create(VOLUME)
             await trio.sleep(1)

@@ -99,15 +99,18 @@ class VolumeWriters:
         self._writers = 0
 
     def _connect(self, name: str) -> Cluster:
-        run, random = self._run, Random(self._random.random())
-        endpoint, clock = run.network.endpoint(name), run.cluster.clock
+        run = self._run
+        random = Random(self._random.random())
+        endpoint = run.network.endpoint(name)
+        clock = run.cluster.clock
         keeper = MapKeeper(run.cluster.newest, rpc=endpoint, clock=clock, random=random)
         blobs = BlobClient(endpoint, keeper, clock)
         return Cluster(endpoint, keeper, blobs, clock, random, is_here=lambda _node: False)
 
     async def write(self) -> None:
         """Run one writer after another until cancelled."""
-        random, before = self._random, deque[bytes](maxlen=8)
+        random = self._random
+        before = deque[bytes](maxlen=8)
         async with trio.open_nursery() as nursery:
             while True:
                 self._writers += 1
@@ -136,7 +139,8 @@ class VolumeWriters:
     async def write_until_witnessed(self) -> None:
         """Run one writer, which dies right after a sync that only the witnesses have."""
         session = Session(self._connect("last-writer"), self.volume, delegate=True)
-        life, synced = trio.CancelScope(), trio.lowlevel.ParkingLot()
+        life = trio.CancelScope()
+        synced = trio.lowlevel.ParkingLot()
         with trio.move_on_after(SECONDS):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._live, session, "last-writer", life, synced)
@@ -164,7 +168,8 @@ class VolumeWriters:
 
     async def _work(self, session: Session, synced: trio.lowlevel.ParkingLot) -> None:
         """Work until the session is lost; a second session would delay the successors."""
-        random, last = self._random, None
+        random = self._random
+        last = None
         while session.generation == 1 and not session.over:
             try:
                 last = await session.transact(partial(self._change, session, last))
@@ -179,7 +184,8 @@ class VolumeWriters:
                 await trio.sleep(random.uniform(0, 0.4))
 
     def _change(self, session: Session, last: Name | None, txn: Txn) -> Name:
-        random, state = self._random, dict(txn.scan(_GROUP))
+        random = self._random
+        state = dict(txn.scan(_GROUP))
         if last is not None and session.commits_locally and last[0] == session.sid:
             if state != self.states[last] and _name(state) == last:
                 raise Violation(f"I4: session {session.sid:x} does not read what it wrote")
@@ -201,13 +207,15 @@ class VolumeWriters:
         """Create restore points until cancelled."""
         while True:
             await trio.sleep(self._random.uniform(0, 6))
-            cluster, synced = self._connect(f"keeper{self.volume[0]}"), dict(self.synced)
+            cluster = self._connect(f"keeper{self.volume[0]}")
+            synced = dict(self.synced)
             if answer := await self._ask(cluster, "vol.mark", entries.BARRIER):
                 self.kept.append((answer[1], synced))
 
     def judge(self, chosen: dict[int, bytes]) -> None:
         """Check I1 to I3 against the chosen entries."""
-        volume, has = Overlay(lambda _key: None), dict[int, int]()
+        volume = Overlay(lambda _key: None)
+        has = dict[int, int]()
         for seq in sorted(chosen):
             if done := effects.of_entry(entries.decode(chosen[seq])):
                 effects.apply(volume, done)
@@ -247,7 +255,8 @@ class IntentsRun(scenario_maps.MapsRun):
             for volume in VOLUMES[:2]:
                 await cluster.create(volume, self.operator)
             network.drop = random.choice([0.0, 0.005, 0.02])
-            network.duplicate, network.reorder = 0.01, 0.02
+            network.duplicate = 0.01
+            network.reorder = 0.02
             self.volumes = [VolumeWriters(self, volume) for volume in VOLUMES[:2]]
             async with trio.open_nursery() as load:
                 for each in self.volumes:
@@ -276,11 +285,13 @@ class IntentsRun(scenario_maps.MapsRun):
         return sorted(self.cluster.machines)
 
     async def _trouble(self, *, task_status: trio.TaskStatus[trio.Event]) -> None:
-        random, over = self.random, trio.Event()
+        random = self.random
+        over = trio.Event()
         task_status.started(over)
         while self.faults:
             await trio.sleep(random.uniform(0.5, 3))
-            kind, machine = random.random(), self.cluster.machines[random.choice(self.members)]
+            kind = random.random()
+            machine = self.cluster.machines[random.choice(self.members)]
             if kind < 0.15:
                 await self._blackout()
             elif kind < 0.6:
@@ -321,7 +332,9 @@ class IntentsRun(scenario_maps.MapsRun):
 
 @contextlib.contextmanager
 def _changed(mutant: str | None) -> Iterator[None]:
-    holds_back, seal, sync = IntentGenerations.needs_replay, Witness._seal, SimFile.fdatasync
+    holds_back = IntentGenerations.needs_replay
+    seal = Witness._seal
+    sync = SimFile.fdatasync
 
     def but(kind: type[Request]) -> tuple[Any, str, Any]:
         def broken(self: IntentGenerations, core: LeaderCore, request: Request) -> bool:

@@ -53,7 +53,8 @@ class _BesideOthers(_Broken):
 
 class _OldReads(LeaderCore):
     def _apply_checkpoint(self, covered: int, root: bytes, control: Any) -> None:
-        window, self._window = self._window, ConflictWindow(0)
+        window = self._window
+        self._window = ConflictWindow(0)
         super()._apply_checkpoint(covered, root, control)
         self._window = window
         window.forget(covered)
@@ -78,7 +79,8 @@ class RollbackWorld(ExclusionWorld):
 
     def turn(self, replica: ModelReplica) -> None:
         """Sometimes request a rollback, then let the replica work."""
-        core, r = replica.core, self.random
+        core = replica.core
+        r = self.random
         if core is not None and core.sessions and r.random() < 0.1:
             then = r.randrange(max(1, len(self.ledger.log) - 40), len(self.ledger.states))
             core.submit(Rollback(r.choice(sorted(core.sessions)), b"state %d" % then))

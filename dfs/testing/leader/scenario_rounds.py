@@ -26,7 +26,8 @@ MUTANTS = {
 
 class _Unread(LeaderCore):
     def _apply_mark(self, seq: int, number: int) -> None:
-        window, self._window = self._window, ConflictWindow(0)
+        window = self._window
+        self._window = ConflictWindow(0)
         super()._apply_mark(seq, number)
         self._window = window
 

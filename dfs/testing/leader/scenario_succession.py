@@ -164,7 +164,8 @@ class SuccessionWorld(ExclusionWorld):
             self.standing(replica).touch(answer, self.now(replica))
             self.succeed(replica, request, answer, ())
         elif isinstance(request, Succeed) and isinstance(answer, tuple):
-            opening, outcomes = request.token["opening"], request.token["outcomes"]
+            opening = request.token["opening"]
+            outcomes = request.token["outcomes"]
             self.succeed(replica, opening, request.sid, (*outcomes, answer))
         else:
             super().answer(replica, request, answer)

@@ -255,7 +255,8 @@ class JointSimulation:
         """Start a push, or let one arrive."""
         late = bool(self.pushes) and self.rng.random() < 0.3
         if not late and self.present in (1, 2):
-            a, b = self._any(self.old), self._any(self.new)
+            a = self._any(self.old)
+            b = self._any(self.new)
             if a != b and a not in self.dead:
                 self.pushes.append((a, b, self.replicas[a].value, self.replicas[a].epoch))
         if self.pushes and (late or self.rng.random() < 0.6):
@@ -327,7 +328,8 @@ class JointSimulation:
     def _learn(self, x: int, version: int, members: Row, *, held: bool) -> None:
         replica = self.replicas[x]
         if version > replica.version:
-            replica.version, replica.members = version, members
+            replica.version = version
+            replica.members = members
             replica.held = held
 
     def _choose(self, version: int, voters: Row) -> None:

@@ -81,7 +81,8 @@ class AmendmentRun(GrowthRun):
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
-        self.nodes, self.story = 6, STORIES[seed % len(STORIES)]
+        self.nodes = 6
+        self.story = STORIES[seed % len(STORIES)]
         self.writers: list[DataClient] = []
         self.held: set[type] = set()  # the kinds of background work that stand still
 

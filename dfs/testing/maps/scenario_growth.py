@@ -77,7 +77,8 @@ class _ChunkserverHost(SimHost):
 
     def __init__(self, cluster: MapCluster, number: int) -> None:
         super().__init__(cluster, number)
-        self.name, self.address = f"chunks{number}", whole_machine(number).chunk_addr
+        self.name = f"chunks{number}"
+        self.address = whole_machine(number).chunk_addr
         self._nursery = cluster.nursery
         self._saved = [cluster.newest.encode()]
 
@@ -264,7 +265,8 @@ class GrowthRun(MapsRun):
             victims = self.random.sample(hosts, self.random.randint(1, 2))
             outage = self.random.choice([0.1, 2.0, OUTAGE])
             if turn == 0 and self.source_fails:
-                victims, outage = [self.servers[1]], OUTAGE
+                victims = [self.servers[1]]
+                outage = OUTAGE
             for host in victims:
                 host.crash()
             with trio.move_on_after(outage):

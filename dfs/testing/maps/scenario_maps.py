@@ -193,7 +193,8 @@ class MapsRun:
             cluster.on_map = self.check_phase
             await cluster.start()
             self.operator = network.endpoint("operator")
-            drop, network.drop = network.drop, 0.0
+            drop = network.drop
+            network.drop = 0.0
             for volume in VOLUMES:
                 await cluster.create(volume, self.operator)
             network.drop = drop
@@ -324,7 +325,8 @@ class MapsRun:
         The node must refuse to serve, even when a supervisor restarts it.
         """
         machine.crash()
-        new, old = machine.disk, copy.deepcopy(machine.disk)
+        new = machine.disk
+        old = copy.deepcopy(machine.disk)
         for turn, disk in enumerate((new, old, old, new)):
             if machine.number not in self.cluster.machines:
                 return
@@ -435,7 +437,9 @@ class MapsRun:
             journal = node.journals.get(volume)
             if journal is None:
                 continue
-            base, chosen, pending = journal.base, journal.chosen, journal.replica.state.pending
+            base = journal.base
+            chosen = journal.chosen
+            pending = journal.replica.state.pending
             for seq, key in acked.items():
                 if seq <= base:
                     good[seq] += 1  # covered by a checkpoint

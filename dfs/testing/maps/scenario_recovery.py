@@ -84,7 +84,8 @@ class RecoveryRun:
             for volume in VOLUMES:
                 await cluster.create(volume, self.operator)
             machines = random.sample(list(cluster.machines.values()), self.nodes)
-            lost, survivors = machines[:2], machines[2:]
+            lost = machines[:2]
+            survivors = machines[2:]
             async with trio.open_nursery() as old_load:
                 clients = self.start_clients(old_load)
                 await self.put_registers(b"before", survivors[0])
@@ -108,7 +109,8 @@ class RecoveryRun:
 
     def start_clients(self, nursery: trio.Nursery) -> list[LoadClient]:
         """Start two writers for each volume."""
-        first, self._clients = self._clients, self._clients + 2 * len(VOLUMES)
+        first = self._clients
+        self._clients = self._clients + 2 * len(VOLUMES)
         clients = [LoadClient(self, number) for number in range(first, self._clients)]
         for client in clients:
             nursery.start_soon(client.run)

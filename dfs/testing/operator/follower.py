@@ -79,7 +79,8 @@ class AdviceFollower:
                     raise AssertionError(f"O3: the operator does not know `node disk` {words}")
 
     async def _run_cluster_command(self, words: list[str]) -> None:
-        cluster, files = self._room.connect("operator"), self._data.files
+        cluster = self._room.connect("operator")
+        files = self._data.files
         match words:
             case ["cluster", "node", "replace", name, "NEW"]:
                 await self._replace_machine(Membership(cluster), name)
@@ -118,7 +119,8 @@ class AdviceFollower:
         room = self._room
         old = room.daemons[name]
         old.exchange_disk()
-        host, address = old.member.host, old.member.metadata_addr
+        host = old.member.host
+        address = old.member.metadata_addr
         new = NewNode(room.random.randbytes(16), f"{name}b", host, "", host, address, "")
         await members.reset()
         await members.stage([Replace(name, new)])

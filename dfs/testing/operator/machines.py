@@ -71,7 +71,8 @@ class MachineLayout(NamedTuple):
 
 def make_member(number: int, host: str, position: int) -> ClusterNode:
     """Return a machine's metadata node (position 0) or one of its disks."""
-    name, address = disk_name(host, position) if position else host, f"tcp://{host}:{number}"
+    name = disk_name(host, position) if position else host
+    address = f"tcp://{host}:{number}"
     addresses = ("", address) if position else (address, "")
     return ClusterNode(number, number.to_bytes(16), name, host, "", host, *addresses)
 
@@ -147,7 +148,8 @@ class SimDaemon:
     def exchange_disk(self) -> None:
         """Stop the daemon, and mount an empty disk in place of its own."""
         self.stop()
-        self.disk, self.service = self._new_disk(), None
+        self.disk = self._new_disk()
+        self.service = None
         host = self._room.host(self.member.host)
         (host.base / self.member.name / CHUNKS / MARKER).unlink(missing_ok=True)
 
@@ -161,7 +163,8 @@ class SimDaemon:
         if self._scope is None:
             if self.member.host in self._room.destroyed or not self.disk.exists(MARKER):
                 raise ConfigError(f"{self.member.name} has no data directory")
-            self._scope, self._serving = trio.CancelScope(), trio.Event()
+            self._scope = trio.CancelScope()
+            self._serving = trio.Event()
             self._room.nursery.start_soon(self._supervise, self._scope)
         with trio.move_on_after(START_TIMEOUT):
             await self._serving.wait()
@@ -193,11 +196,14 @@ class SimDaemon:
                 await trio.sleep(RESTART_DELAY)
 
     async def _run(self) -> None:
-        room, disk, address = self._room, self.disk, self.member.address(self.role)
+        room = self._room
+        disk = self.disk
+        address = self.member.address(self.role)
         with contextlib.closing(disk.open("map")) as file:
             known = ClusterMap.decode(file.pread(file.size(), 0))
         check_not_removed(known, self.member.node_id)
-        rpc, random = room.network.endpoint(self.member.name), Random(room.random.random())
+        rpc = room.network.endpoint(self.member.name)
+        random = Random(room.random.random())
         env = Env(HostClock(room.skews, self.member.host), disk, rpc, SimProcesses(random), random)
 
         def save(data: bytes) -> None:
@@ -314,7 +320,8 @@ class MachineRoom:
 
     def connect(self, name: str, host: str = "") -> Cluster:
         """Connect like a new command, which knows nothing about earlier failures."""
-        rpc, random = self.network.endpoint(name), Random(self.random.random())
+        rpc = self.network.endpoint(name)
+        random = Random(self.random.random())
         keeper = MapKeeper(self.map, rpc=rpc, clock=self.clock, random=random)
         blobs = BlobClient(rpc, keeper, self.clock)
         return Cluster(

@@ -59,10 +59,8 @@ class Archive:
 
     async def create(self) -> None:
         async with self._runner("") as (runner, volumes):
-            info, now = (
-                await volumes.create(VOLUME, {"history": "1s:30d"}),
-                self._room.clock.time_ns(),
-            )
+            info = await volumes.create(VOLUME, {"history": "1s:30d"})
+            now = self._room.clock.time_ns()
             async with self._data.open(VOLUME) as opened:
                 for path, content in self._unchanged.items():
                     await opened.write_bytes(path, content)
@@ -183,7 +181,8 @@ class SlowTroubles:
     async def decaying_disk(self) -> None:
         """Corrupt a chunk before each of two scrubs."""
         victim = self._maker.victim()
-        store, scrub = victim.service.store, victim.service.scrub
+        store = victim.service.store
+        scrub = victim.service.scrub
         for _, entry in self._random.sample(store.index.after(b"", 1000), 2):
             names = victim.disk.listdir("segments")
             (name,) = (x for x in names if x.endswith(".seg") and int(x[:-4]) == entry.segment)

@@ -108,7 +108,8 @@ class OperatorRun:
 
     async def recover(self) -> None:
         operator = AdviceFollower(self._room, self._data, has_spares=self._random.random() < 0.5)
-        began, compared = trio.current_time(), None
+        began = trio.current_time()
+        compared = None
         while True:
             report = await self.health()
             alarms = _alarms(report)
@@ -178,7 +179,8 @@ class OperatorRun:
             fault = self._room.daemons[member.name].disk.fault
             assert not fault, f"O2: health is OK, but the disk of {member.name} is {fault}"
         for volume in report.volumes:
-            cluster, healthy = self._room.connect("fsck"), volume.health.state == "healthy"
+            cluster = self._room.connect("fsck")
+            healthy = volume.health.state == "healthy"
             problems = (await fsck(cluster, volume.name, all_copies=healthy)).problems
             assert not problems, f"O2: health is OK, but fsck finds {problems[0]}"
 

@@ -71,7 +71,8 @@ class TroubleMaker:
         """Cut the power of a machine. The first one may be destroyed with all its disks."""
         room = self._room
         hosts = sorted({member.host for member in room.map.nodes})
-        destroyed, self._may_destroy = self._may_destroy and self._random.random() < 0.5, False
+        destroyed = self._may_destroy and self._random.random() < 0.5
+        self._may_destroy = False
         host = self._random.choice([x for x in hosts if x not in self._struck])
         self._struck.add(host)
         log.info("%s is %s", host, "destroyed" if destroyed else "off")

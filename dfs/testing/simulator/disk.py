@@ -289,7 +289,8 @@ class SimDisk:
             ops = [op for op in ops if random.random() < 0.5]
         for op in ops:
             _rename(self._durable, *op)
-        self._pending, self._stale = [], []
+        self._pending = []
+        self._stale = []
         self._names = dict(self._durable)
         for inode in {id(i): i for i in self._names.values()}.values():
             inode.crash(random)
@@ -431,7 +432,8 @@ class SimDisk:
     async def run(self, fn: Callable[..., T], *args: Any) -> T:
         """Run `fn` inline, at a random moment within a random delay."""
         generation = self.generation
-        delay, part = self._random.random() * self.sync_delay, self._random.random()
+        delay = self._random.random() * self.sync_delay
+        part = self._random.random()
         with trio.CancelScope(shield=True):
             await trio.sleep(delay * part)
             if self.generation == generation:

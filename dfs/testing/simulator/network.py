@@ -181,7 +181,8 @@ class SimNetwork:
         self, source: "SimEndpoint", target: "SimEndpoint", label: str, fn: Any, *args: Any
     ) -> None:
         """Send one message: `fn(*args)` runs at the target zero, one or two times."""
-        counts, random = self.counts, self.random
+        counts = self.counts
+        random = self.random
         counts["sent"] += 1
         copies = 1
         if source is not target:
@@ -328,7 +329,8 @@ class SimEndpoint:
         priority: int = Priority.HIGH,
         epoch: int = 0,
     ) -> None:
-        meta, raw = _encode((method, args)), _joined(data)
+        meta = _encode((method, args))
+        raw = _joined(data)
         target = self.network._listeners.get(to)
         if target is not None and not self.closed:
             deadline = trio.current_time() + 60.0
@@ -354,7 +356,8 @@ class SimEndpoint:
         priority: int,
         epoch: int,
     ) -> int:
-        meta, raw = _encode((method, args)), _joined(data)
+        meta = _encode((method, args))
+        raw = _joined(data)
         network = self.network
         self._serial = stream = self._serial + 1
         target = network._listeners.get(to)

@@ -116,7 +116,8 @@ class HandoffRun:
 
     async def outage(self, trouble: Callable[[list[bytes]], Any]) -> None:
         """Write while replicas are down, and cause `trouble` before the handoff."""
-        random, machines = self.random, self.cluster.machines
+        random = self.random
+        machines = self.cluster.machines
         row = self.cluster.newest.replicas(METADATA, random.randrange(PARTITIONS))
         down = random.sample(row, random.choice([2, 3, 3]))
         garbage = self.make_blobs(down, 3)
@@ -259,7 +260,8 @@ class HandoffRun:
         return [n for n, node in self.nodes().items() if node.blobs.get(name) is not None]
 
     def holders(self, name: bytes) -> list[int]:
-        nodes, where = self.nodes(), [partition_of(name)]
+        nodes = self.nodes()
+        where = [partition_of(name)]
         return [n for n in self.copies(name) if name in dict(nodes[n].blobs.hints.of(where))]
 
     def steer(self, name: str, action: Callable[[Worker], None]) -> None:
@@ -268,7 +270,8 @@ class HandoffRun:
 
     def client(self) -> blob_client.BlobClient:
         """A new client, which knows only the first map. It replaces the previous one."""
-        rpc, clock = self.network.endpoint("client"), self.cluster.clock
+        rpc = self.network.endpoint("client")
+        clock = self.cluster.clock
         keeper = MapKeeper(_zoned_map(), rpc=rpc, clock=clock, random=self.random)
         return blob_client.BlobClient(rpc, keeper, clock)
 

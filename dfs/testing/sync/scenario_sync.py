@@ -148,7 +148,8 @@ class SyncTrace:
         return drive(self.nodes, number, self._watched(number, steps), self.now, down=[*self.down])
 
     def _watched(self, number: int, steps: Steps[Any]) -> Steps[Any]:
-        send, error = None, None
+        send = None
+        error = None
         while True:
             try:
                 effect = steps.throw(error) if error is not None else steps.send(send)
@@ -226,7 +227,8 @@ class SyncTrace:
 
     def write(self, event: str) -> None:
         """Run a put or delete of a client that has first read from a quorum."""
-        row, r = self.random.choice(self.keys), self.random
+        row = self.random.choice(self.keys)
+        r = self.random
         replicas = [n for n in self.replicas() if n not in self.down]
         cluster = self.maps[self.stage]
         sets = cluster.write_sets(METADATA, self.partition)

@@ -167,7 +167,8 @@ class VolumeChecker:
     def _read_other(self, key: bytes, kind: int, suffix: bytes, value: bytes) -> None:
         ino = self._ino
         if kind == BACKLINK:
-            parent, bucket = int.from_bytes(suffix[:8]), int.from_bytes(suffix[8:16])
+            parent = int.from_bytes(suffix[:8])
+            bucket = int.from_bytes(suffix[8:16])
             names = items.decode_backlinks(value)
             self._attached = True
             if len(names) != 1:
@@ -212,7 +213,8 @@ class VolumeChecker:
             self._problem(parent, "V1", f"directory {parent} has a name twice in bucket {bucket:x}")
 
     def _read_extent(self, ino: int, offset: int, value: bytes) -> None:
-        extent, damaged = items.decode_extent(value), self.found.damaged
+        extent = items.decode_extent(value)
+        damaged = self.found.damaged
         length = extent[0]
         if offset < self._extent_end:
             self._problem(ino, "V2", f"inode {ino} has overlapping extents at offset {offset}")
@@ -230,7 +232,9 @@ class VolumeChecker:
             self.uses.add((chunk_id, ino, offset, length, chunk_length))
 
     def _end(self) -> None:
-        ino, inode, found = self._ino, self._inode, self.found
+        ino = self._ino
+        inode = self._inode
+        found = self.found
         if not inode:
             for present, what in (
                 (self._extent_end >= 0, "extents"),
@@ -240,7 +244,9 @@ class VolumeChecker:
                 if present:
                     self._problem(ino, "V2", f"{what} of inode {ino}, which does not exist")
             return
-        kind, size, nlink = inode[items.F_KIND], inode[items.F_SIZE], inode[items.F_NLINK]
+        kind = inode[items.F_KIND]
+        size = inode[items.F_SIZE]
+        nlink = inode[items.F_NLINK]
         found.inodes += 1
         self._facts.add((ino, INODE, kind, nlink, inode[items.F_PARENT]))
         if kind == REG:
@@ -271,7 +277,8 @@ class VolumeChecker:
                 self._check_inode(ino, facts)
             yield
         yield from self._check_directories()
-        usage, found = self._usage, self.found
+        usage = self._usage
+        found = self.found
         if usage is None:
             self._problem(items.ADMIN_INO, "V2", "the usage record is missing")
         elif usage != (found.file_bytes, found.inodes):
@@ -283,7 +290,8 @@ class VolumeChecker:
             )
 
     def _check_inode(self, ino: int, facts: list[tuple[Any, ...]]) -> None:
-        exists, orphan = facts[0][1] == INODE, facts[-1][1] == ORPHAN
+        exists = facts[0][1] == INODE
+        orphan = facts[-1][1] == ORPHAN
         links = {fact[2:4] for fact in facts if fact[1] == ENTRY}
         if links and exists:
             self._check_names(ino, facts, links)

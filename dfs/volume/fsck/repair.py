@@ -377,7 +377,8 @@ class _Repair:
 
     def count(self) -> None:
         """Recompute the link counts and sizes of directories, and the volume's usage."""
-        total, inodes = self.other_bytes, self.other_inodes + len(self.inodes)
+        total = self.other_bytes
+        inodes = self.other_inodes + len(self.inodes)
         for ino in sorted(self.inodes):
             inode = self.inodes[ino]
             if inode.kind == REG:
@@ -393,7 +394,8 @@ class _Repair:
             ):
                 if old != new and ino not in self.made:
                     self.note("V2", f"corrected {what} {old} to {new}", ino)
-            inode.nlink, inode.size = nlink, size
+            inode.nlink = nlink
+            inode.size = size
         self.usage = items.encode_usage(total, inodes)
         if self.counted != (total, inodes):
             previous = "it was not there"

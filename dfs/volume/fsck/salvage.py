@@ -210,7 +210,8 @@ class GapSalvage:
         self._origin: dict[bytes, Fill] = {}  # of items that no entry has replaced since
         self._sessions = journal.sessions
         for fill in fills:
-            overlay, written = Overlay(fill.content.get), set[bytes]()
+            overlay = Overlay(fill.content.get)
+            written = set[bytes]()
             for seq, wanted in journal.entries:
                 if fill.seq < seq <= covered:
                     effects.apply(overlay, wanted)
@@ -275,14 +276,16 @@ class GapSalvage:
             elif _holds(self._inodes, key):
                 if self._distant[:GROUP_SIZE] == key[:GROUP_SIZE]:
                     del self._content[self._distant]
-                self._distant, self._content[key] = key, value
+                self._distant = key
+                self._content[key] = value
 
     def _in_gaps(self, ino: int) -> bool:
         return _holds(self._inodes, items.inode_key(ino))
 
     def reconcile(self, state: Overlay) -> None:
         """Make the older items of the state agree with the newer ones."""
-        lost, picked = [gap.span for gap in self.gaps], dict(self._content)
+        lost = [gap.span for gap in self.gaps]
+        picked = dict(self._content)
         self._drop_deleted(lost)
         if self._has_all_names(lost):
             self._drop_unnamed()
@@ -427,12 +430,14 @@ class GapSalvage:
 
     def _mark(self, ino: int, span: Span, fill: Fill, size: int, pieces: list[Item]) -> None:
         """Mark a file's bytes as lost if they were in a lost span and `fill` does not have them."""
-        first, last = items.extent_key(ino, 0), items.group_end(items.group(ino, EXTENT))
+        first = items.extent_key(ino, 0)
+        last = items.group_end(items.group(ino, EXTENT))
         if span.high is not None and span.high < first:
             return
         taken = [(extent.offset, extent.end) for extent in _decoded(pieces)]
         start = items.suffix_u64(span.low) if span.low >= first else 0
-        known, end = fill.size(ino), size
+        known = fill.size(ino)
+        end = size
         if span.high is not None and span.high < last:  # there the last piece of data began
             begun = items.suffix_u64(span.high)
             starts = (e.offset for e in _decoded(pieces) if e.chunk_id != LOST_CHUNK)
@@ -442,7 +447,8 @@ class GapSalvage:
             known = min(known, fill.next_data.get(span.high, known))
         if any(_uncovered(start, min(known, end), taken)):
             self._old_holes.add((ino, fill.time))
-        budget, unknown = MARKED, _uncovered(max(start, known), end, taken)
+        budget = MARKED
+        unknown = _uncovered(max(start, known), end, taken)
         for low, high in sorted(unknown, key=lambda ends: ends[1] - ends[0]):
             stop = high
             if high - low > max(budget, MAX_EXTENT):

@@ -27,7 +27,8 @@ class ShapeCheck:
         level, last, rightmost = self._expected.pop()
         if (node.level, keys[-1]) != (level, last):
             return f"tree node {name} is not what its parent says"
-        cut, previous = cutter(self._salt, level, self._target), self._last.get(level)
+        cut = cutter(self._salt, level, self._target)
+        previous = self._last.get(level)
         for key, value in zip(keys, node.values, strict=True):
             if previous is not None and key <= previous:
                 return f"keys of tree node {name} do not ascend at {key!r}"

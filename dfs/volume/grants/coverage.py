@@ -90,7 +90,8 @@ class LeaseCoverage:
 
         Raises `Missing`.
         """
-        known, leased = self._known, self._table.by_root
+        known = self._known
+        leased = self._table.by_root
         if self._version != self._table.version or len(known) > CACHED:
             self._version = self._table.version
             known.clear()

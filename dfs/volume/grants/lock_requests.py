@@ -95,7 +95,8 @@ def apply_request(table: LockTable, sid: SessionId, request: LockRequestTuple) -
         found = next(table.conflicts(place, lock), None)
         if found is None:
             return DONE
-        mine, owner = found.owner[0] == sid, found.owner[1]
+        mine = found.owner[0] == sid
+        owner = found.owner[1]
         return found.start, found.end, found.kind, owner if mine else OTHER_SESSION
     table.free(place, lock)
     return DONE

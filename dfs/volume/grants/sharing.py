@@ -48,7 +48,11 @@ def footprint(
 
     A caller that already has `inodes_in(keys)` passes them as `inos`.
     """
-    directories, scanned, oplocks, absent, outside = set(), set(), [], [], False
+    directories = set()
+    scanned = set()
+    oplocks = []
+    absent = []
+    outside = False
     unique = dict.fromkeys(keys)
     for key in unique:
         if key[8] == items.ENTRY and (ino := int.from_bytes(key[:8])) in table.shared:
@@ -133,7 +137,8 @@ class DirectorySums:
         return tuple(kept)
 
     def _note(self, patch: fx.Effect) -> None:
-        ino, shared = int.from_bytes(patch[1][:8]), self._table.shared
+        ino = int.from_bytes(patch[1][:8])
+        shared = self._table.shared
         if ino in shared:
             if ino not in self._times:
                 self._times = {known: at for known, at in self._times.items() if known in shared}

@@ -81,7 +81,8 @@ class NodeCache:
 
         They are decoded on first use, so `get` can raise `Corrupt`.
         """
-        nodes, packed = self._nodes, self._packed
+        nodes = self._nodes
+        packed = self._packed
         for name, data in blobs.items():
             if name not in nodes and name not in packed:
                 nodes[name] = data
@@ -126,7 +127,8 @@ class NodeCache:
         if self.budget == ALL:
             return
         for name in names:
-            node, data = self._nodes.pop(name, None), self._packed.pop(name, None)
+            node = self._nodes.pop(name, None)
+            data = self._packed.pop(name, None)
             if node is not None:
                 self.used -= _cost(node) if isinstance(node, bytes) else node.cost
             if data is not None:
@@ -170,8 +172,11 @@ class NodeCache:
     def _evict(self, budget: int) -> None:
         """Compress the least recently used nodes, and drop the oldest compressed ones."""
         goal = budget - (budget >> 4)
-        nodes, packed, compress = self._nodes, self._packed, self._compress
-        left, most = self.used, len(nodes) - 1
+        nodes = self._nodes
+        packed = self._packed
+        compress = self._compress
+        left = self.used
+        most = len(nodes) - 1
         victims: list[bytes] = []
         for name, node in nodes.items():
             if left <= goal or len(victims) == most:

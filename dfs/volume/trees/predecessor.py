@@ -98,7 +98,8 @@ class KeyRangeIndex:
         self._keys: list[bytes] = []
         self._values: list[bytes] = []
         if excerpt is not None:
-            self._keys, self._values = [k for k, _ in excerpt], [v for _, v in excerpt]
+            self._keys = [k for k, _ in excerpt]
+            self._values = [v for _, v in excerpt]
             return
         for keys, values in tree.leaves(view.nodes.get, view.root, start, end):
             self._keys += keys
@@ -106,9 +107,12 @@ class KeyRangeIndex:
 
     def near(self, ranges: Iterable[tuple[bytes, bytes]]) -> list[Item]:
         """Return the items in ascending [low, high) ranges and their predecessors, each once."""
-        overlay, changed = self._overlay, self._overlay.items
+        overlay = self._overlay
+        changed = self._overlay.items
         removed = overlay.ranges
-        keys, own, values = self._keys, self._own, self._values
+        keys = self._keys
+        own = self._own
+        values = self._values
         found: list[Item] = []
         # Tree and overlay items before these indexes are already found or irrelevant.
         done = own_done = 0
@@ -141,7 +145,8 @@ class KeyRangeIndex:
                 found.append(before)
             part.sort()
             found += part
-            done, own_done = stop, own_stop
+            done = stop
+            own_done = own_stop
         return found
 
     def parts(self, edge: Callable[[bytes], bytes]) -> dict[bytes, int]:
@@ -151,7 +156,8 @@ class KeyRangeIndex:
         """
         found: dict[bytes, int] = {}
         for keys in (self._keys, self._own):
-            i, count = 0, len(keys)
+            i = 0
+            count = len(keys)
             while i < count:
                 end = edge(keys[i])
                 j = bisect_left(keys, end, i + 1)
@@ -161,8 +167,11 @@ class KeyRangeIndex:
 
     def sample(self) -> tuple[list[Item], int]:
         """Return evenly spaced items, and the number of items that each represents."""
-        overlay, changed = self._overlay, self._overlay.items
-        keys, own, values = self._keys, self._own, self._values
+        overlay = self._overlay
+        changed = self._overlay.items
+        keys = self._keys
+        own = self._own
+        values = self._values
         step = 1 + (len(keys) + len(own)) // (SAMPLE + 1)
         found = [(own[i], changed[own[i]][1]) for i in range(0, len(own), step)]
         items = [(key, value) for key, value in found if value is not None]

@@ -71,8 +71,10 @@ def get(get_node: GetNode, root: bytes, key: bytes) -> bytes | None:
             return None
         if node.level == 0:
             return node.values[i] if keys[i] == key else None
-        upper, place = above, at
-        above, at = node, i
+        upper = above
+        place = at
+        above = node
+        at = i
         root = node.values[i]
     return None
 
@@ -242,7 +244,8 @@ def check(get_node: GetNode, root: bytes, salt: bytes, target: int = TARGET) -> 
         row = [c for node in _load(get_node, row, absent) if node.level for c in node.values]
         if absent:
             raise Missing(*absent)
-    shape, count = ShapeCheck(salt, target), 0
+    shape = ShapeCheck(salt, target)
+    count = 0
     pending = [root] if root else []
     while pending:
         node = get_node(name := pending.pop())

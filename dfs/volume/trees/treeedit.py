@@ -66,7 +66,8 @@ class TreeWriter:
 
     def _close(self, level: int) -> tuple[bytes, bytes]:
         _, keys, values = self._levels[level]
-        last, data = keys[-1], encode(level, keys, values)
+        last = keys[-1]
+        data = encode(level, keys, values)
         self._emit(name := node_id(data), data)
         keys.clear()
         values.clear()
@@ -199,11 +200,13 @@ def prune(
             return name
         if not node.level:
             return name
-        keys, last = node.keys, len(node.keys) - 1
+        keys = node.keys
+        last = len(node.keys) - 1
         children = dict(enumerate(node.values))
         edges: dict[int, list[tuple[bytes, bytes]]] = {}
         for start, end in own:
-            first, stop = bisect_left(keys, start), min(bisect_left(keys, end), last)
+            first = bisect_left(keys, start)
+            stop = min(bisect_left(keys, end), last)
             for i in range(first, stop + 1):
                 if i < stop and (i > first or (low is not None and low >= start)):
                     del children[i]
@@ -290,7 +293,8 @@ def _edit_level(
     changes: dict[bytes, bytes | None] = {}
     absent: list[bytes] = []
     level = cursor.level
-    done, total = 0, len(edits)
+    done = 0
+    total = len(edits)
     while done < total:
         cursor.seek(edits[done][0])
         done, old, keys, values, cuts = _recut(cursor, edits, done, cut, absent)
@@ -325,8 +329,10 @@ def _recut(
     values: list[bytes] = []
     cuts: list[int] = []
     while True:
-        node_keys, node_values = cursor.node.keys, cursor.node.values
-        size, last = len(node_keys), node_keys[-1]
+        node_keys = cursor.node.keys
+        node_values = cursor.node.values
+        size = len(node_keys)
+        last = node_keys[-1]
         final = cursor.last()
         old[last] = cursor.name
         taken = 0

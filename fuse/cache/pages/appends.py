@@ -106,7 +106,8 @@ class AppendTracker:
     async def write(self, handle: int, offset: int, data: Buffer, *, cached: bool = False) -> int:
         """Append if `offset` may be the kernel's end of file; otherwise write at `offset`."""
         ino = self._inodes.inode(handle)
-        ends, end = self._ends.get(ino), offset + len(data)
+        ends = self._ends.get(ino)
+        end = offset + len(data)
         if ends is None or handle not in self._handles or not (offset in ends or ANY in ends):
             if ends:
                 self._ends[ino] = {max(size, end) for size in ends}

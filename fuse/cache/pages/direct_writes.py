@@ -61,7 +61,8 @@ class DirectWrites:
 
     async def set_times(self, ino: int, change: Awaitable[T]) -> T:
         """Await a change of only a file's times, and note if nothing else is left to sync."""
-        session, files = self._fs.session, self._fs.files
+        session = self._fs.session
+        files = self._fs.files
         clean = not (session.volatile_operations or files.is_dirty(ino))
         data_commits = files.commits.count
         result = await change

@@ -127,7 +127,8 @@ class StaleSizes:
             self._pidless.admit(ino)
             return
         reopen = self._reopens.pop((thread, ino), None) or _Reopen()
-        reopen.change, reopen.looked = self._last, False
+        reopen.change = self._last
+        reopen.looked = False
         reopen.expected += 1
         reopen.until = trio.current_time() + RETRY_WINDOW
         if len(self._reopens) >= MAX_TRACKED:

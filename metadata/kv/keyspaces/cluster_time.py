@@ -50,16 +50,19 @@ class ClusterTime:
             return True
         if 2 * self.samples <= self._nodes:
             return False
-        now, base = self.now(), int(self._clock.monotonic() * 1e6)
+        now = self.now()
+        base = int(self._clock.monotonic() * 1e6)
         clocks = (self._clock.time_ns() // 1000, *(base + offset for offset in self._sorted))
         return 2 * sum(abs(time - now) <= MAX_DISAGREEMENT for time in clocks) > self.samples
 
     def now(self) -> int:
         """The median. With an even number of clocks, it is the earlier of the middle two."""
-        own, offsets = self._clock.time_ns() // 1000, self._sorted
+        own = self._clock.time_ns() // 1000
+        offsets = self._sorted
         if not offsets:
             return own
-        base, middle = int(self._clock.monotonic() * 1e6), len(offsets) // 2
+        base = int(self._clock.monotonic() * 1e6)
+        middle = len(offsets) // 2
         median = min(own, base + offsets[middle])
         if middle:
             median = max(median, base + offsets[middle - 1])

@@ -93,8 +93,10 @@ class CounterState:
     __slots__ = ("_deleted", "_ends", "_siblings", "logs", "runs", "surplus")
 
     def __init__(self, register: Register) -> None:
-        known, self._siblings = versions.marks_of(register), register[1]
-        self._deleted, self._ends = marks.of_kind(known, RESET), _ends(register)
+        known = versions.marks_of(register)
+        self._siblings = register[1]
+        self._deleted = marks.of_kind(known, RESET)
+        self._ends = _ends(register)
         self.runs = [run for run in _runs(register[1]) if not self.has_ended(run.actor, run.last)]
         self.logs = {actor: log for actor, (_, log) in marks.of_kind(known, REQUESTS).items()}
         self.surplus = increment_ids.surplus(self.logs, self._counts, self._is_deleted)
@@ -214,13 +216,17 @@ def increment(
             )
         return own
     _check_limit(state.total(), call)
-    hlc, amount, new_marks = tick(), call.amount, list[Mark]()
+    hlc = tick()
+    amount = call.amount
+    new_marks = list[Mark]()
     if call.tag:
-        entry, log = LoggedIncrement(call.tag, amount, hlc), state.logs.get(actor, b"")
+        entry = LoggedIncrement(call.tag, amount, hlc)
+        log = state.logs.get(actor, b"")
         log, correction = increment_ids.record(log, actor, entry, state.surplus)
         new_marks.append((actor, REQUESTS, hlc, log))
         amount -= correction
-    expires, deadlines = state.expiry() if own[1] else call.expires, state.deadlines()
+    expires = state.expiry() if own[1] else call.expires
+    deadlines = state.deadlines()
     if call.names_ttl:
         expires = min(expires, call.expires)
         deadlines.append(CounterDeadline(call.expires, actor, hlc))
@@ -318,7 +324,8 @@ def joining(copy: Register, known: Register, now: int) -> Register:
     """
     if len(copy[1]) != 1 or _expiry(sibling := copy[1][0]) <= now:
         return copy
-    runs, state = _runs([sibling]), CounterState(settle(versions.merge(copy, known), now))
+    runs = _runs([sibling])
+    state = CounterState(settle(versions.merge(copy, known), now))
     is_private = not any(versions.covers(known[0], run.actor, run.first) for run in runs)
     began = min(run.first for run in runs)
     is_newer = any(run.first < began for run in state.runs)

@@ -88,7 +88,8 @@ class KeyspaceWrite(NamedTuple):
 
     def refusal(self) -> DiskFull:
         """The error if the write needs more than its `room`."""
-        name, quota = self.keyspace.name, self.keyspace.quota
+        name = self.keyspace.name
+        quota = self.keyspace.quota
         if not quota or (self.removes and not self.excess):
             return DiskFull(
                 "the disk is nearly full, and this node has no value to delete: free some space,"
@@ -109,7 +110,8 @@ class KeyspaceWrite(NamedTuple):
 
 def earliest_expiry(register: Register) -> int:
     """When the first sibling expires. One that has lost to a later writer has expired already."""
-    latest, earliest = _stamp(register[0]), NEVER
+    latest = _stamp(register[0])
+    earliest = NEVER
     for sibling in register[1]:
         if latest and stamp_of(sibling) < latest:
             return 0
@@ -133,7 +135,8 @@ def settle(kind: str, register: Register, now: int) -> Register:
         return counters.settle(register, now)
     if not register[1]:
         return register
-    siblings, time = register[1], now.to_bytes(_TIME)
+    siblings = register[1]
+    time = now.to_bytes(_TIME)
     if kind == LWW:
         winner = _stamp(register[0]).to_bytes(_TIME)
         for _, _, data in siblings:
@@ -269,7 +272,8 @@ def _change_set(
     tick: Callable[[], int],
 ) -> Register:
     """Supersede the siblings of these members that the caller has seen, and no others."""
-    members, covered = dict.fromkeys(write.operands), dict(seen)
+    members = dict.fromkeys(write.operands)
+    covered = dict(seen)
     kept = tuple(s for s in own[1] if s[2][_TIME:] not in members or s[1] > covered.get(s[0], 0))
     register = versions.keeping(own, kept)
     if write.operation == REMOVE:
@@ -281,7 +285,9 @@ def _change_set(
             " spread them over several keys"
         )
     # Each member has a tag of its own, because a receipt ties the dots of one tag together.
-    head, logs, added = write.expires.to_bytes(_TIME), versions.logs_of(own), []
+    head = write.expires.to_bytes(_TIME)
+    logs = versions.logs_of(own)
+    added = []
     for member in members:
         added.append((actor, hlc := tick(), head + member))
         call = WriteOrigin(receipts.tag_of(origin.tag + member), origin.resent)

@@ -58,7 +58,8 @@ def surplus(
         return []
     # Every read compares thousands of tags, which is fastest if they are integers.
     tags = {actor: memoryview(log).cast("Q")[::_FIELDS].tolist() for actor, log in logs.items()}
-    seen, repeated = set[int](), set[int]()
+    seen = set[int]()
+    repeated = set[int]()
     for own in tags.values():
         repeated |= seen.intersection(own)
         seen.update(own)
@@ -87,8 +88,11 @@ def record(
     needed = {entry.tag for _, entry in extra}
     own = sorted((entry.hlc for owner, entry in extra if owner == actor), reverse=True)
     given_up = set(own[MAX_SURPLUS:])
-    oldest, excess = new.hlc - REQUEST_ID_AGE * 1e6, len(log) - REQUEST_IDS * _ENTRY.size
-    kept, at, correction = [], 0, 0
+    oldest = new.hlc - REQUEST_ID_AGE * 1e6
+    excess = len(log) - REQUEST_IDS * _ENTRY.size
+    kept = []
+    at = 0
+    correction = 0
     for tag, amount, hlc in _ENTRY.iter_unpack(log):
         if at >= excess and hlc >= oldest:
             break

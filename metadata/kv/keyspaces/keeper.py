@@ -96,7 +96,8 @@ class KeyspaceKeeper:
                 self._use(KeyspaceCatalog.decode(data))
             except Corrupt as e:
                 log.warning("%s: %s; another node must supply it", disk.path(FILE), e)
-                self.complete, self._is_damaged = False, True
+                self.complete = False
+                self._is_damaged = True
 
     def _read(self) -> bytes | None:
         try:
@@ -160,7 +161,9 @@ class KeyspaceKeeper:
         One group can be most of an ordered keyspace, so the reachable nodes are no sample of it.
         Its estimate is the least that their rows prove.
         """
-        ledger, held, foreign = self.ledger, self._partitions(), foreign_of(account)
+        ledger = self.ledger
+        held = self._partitions()
+        foreign = foreign_of(account)
         own = ledger.of(account)
         then = self._own_then.get(account, own) if self._reports else own
         reports = [*self._reports.values()]
@@ -169,14 +172,19 @@ class KeyspaceKeeper:
             reports.append(_Report(held, {account: then, foreign: outside}))
         if not (partitions := sum(report.partitions for report in reports)):
             return None
-        size, rows, largest, lone = 0, 0, RowUsage(), RowUsage()
+        size = 0
+        rows = 0
+        largest = RowUsage()
+        lone = RowUsage()
         for report in reports:
-            stored, outside = report.of(account), report.of(foreign)
+            stored = report.of(account)
+            outside = report.of(foreign)
             size += max(0, stored.size - outside.size)
             rows += max(0, stored.rows - outside.rows)
             lone = RowUsage(lone.size + outside.size, lone.rows + outside.rows)
             largest = max(largest, stored)
-        scale, has_all = PARTITIONS / partitions, ledger.counted and held == PARTITIONS
+        scale = PARTITIONS / partitions
+        has_all = ledger.counted and held == PARTITIONS
         keyspace = ledger.catalog.by_id.get(account[:ID_SIZE])
         if keyspace is not None and keyspace.separator and not has_all:
             scale = min(scale, 1 / self._get_map().params.n)
@@ -255,7 +263,8 @@ class KeyspaceKeeper:
         return [node for node in nodes if node.metadata_addr and node.number != self._number]
 
     async def _exchange(self) -> None:
-        peers, epoch = self._peers(), self._get_map().epoch
+        peers = self._peers()
+        epoch = self._get_map().epoch
         self.time.keep_only({node.number for node in peers})
         answers: dict[int, tuple[bytes | None, _Report | None]] = {}
 
@@ -322,7 +331,8 @@ class KeyspaceKeeper:
         self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Reply:
         """Handle `kv.define`."""
-        given, reserved = KeyspaceCatalog.decode(args[0]), args[1]
+        given = KeyspaceCatalog.decode(args[0])
+        reserved = args[1]
         async with self._lock:
             merged = self.catalog().merge(given)
             if (new := merged.by_id.get(reserved)) is not None:

@@ -80,7 +80,8 @@ class SpanSource:
         """Raises `StaleEpoch`, `Busy`, `Corrupt` or `InvalidArgument`."""
         if not 0 < count <= MAX_LIMIT + 1 or not b"" < span.end <= prefix_end(span.start[:3]):
             raise InvalidArgument(f"a range must ask for 1 to {MAX_LIMIT + 1} rows of a partition")
-        registers, partition = self._writer.registers, span.partition
+        registers = self._writer.registers
+        partition = span.partition
         if registers.is_clearing(partition):
             await self._writer.write(())
         registers.check_readable(epoch, partition)
@@ -148,7 +149,8 @@ class RangeScanner:
         """
         if limit < 1:
             raise InvalidArgument(f"a page must have 1 to {MAX_LIMIT} keys, not {limit!r}")
-        span, limit = _span(within, prefix, bounds, cursor), min(limit, MAX_LIMIT)
+        span = _span(within, prefix, bounds, cursor)
+        limit = min(limit, MAX_LIMIT)
         mark = _BACKWARDS if span.reverse else _FORWARDS
         items: list[tuple[Any, ...]] = []
         count = limit + 1  # The extra row tells whether a full page is the last one.
@@ -176,16 +178,19 @@ class RangeScanner:
                     return tuple(items), mark + within.key_of(row)
             if not rows:
                 break
-            span, count = span.beyond(rows[-1]), min(count * GROWTH, MAX_LIMIT + 1)
+            span = span.beyond(rows[-1])
+            count = min(count * GROWTH, MAX_LIMIT + 1)
         return tuple(items), b""
 
     async def _round(
         self, span: RowSpan, count: int, options: QuorumOptions, deadline: float
     ) -> list[SpanReply]:
         """The replies of a read quorum. Raises `NoQuorum`."""
-        core, partition = self._core, span.partition
+        core = self._core
+        partition = span.partition
         for _ in range(RETRIES):
-            plan, state = core.plan(partition, options), _Round()
+            plan = core.plan(partition, options)
+            state = _Round()
             if await self._gather(plan, state, span, count, deadline):
                 return [*state.replies.values()]
             for error in state.failures.values():
@@ -207,7 +212,10 @@ class RangeScanner:
 
         Fallback nodes do not count, because their hints are not in the order of keys.
         """
-        core, cluster, spare, hedge_at = self._core, self._core.map, 0, 0.0
+        core = self._core
+        cluster = self._core.map
+        spare = 0
+        hedge_at = 0.0
         while not satisfied(plan.reads, state.replies, {}):
             wanted: set[int] = set()
             for members, total, _ in plan.reads:

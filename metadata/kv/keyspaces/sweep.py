@@ -68,7 +68,8 @@ class KeyspaceSweep(Worker):
 
     def postponed(self) -> float:
         """See `Worker.postponed`."""
-        ledger, now = self._ledger, self._env.clock.monotonic()
+        ledger = self._ledger
+        now = self._env.clock.monotonic()
         catalog = ledger.catalog
         if self.is_dormant():
             return math.inf
@@ -94,8 +95,11 @@ class KeyspaceSweep(Worker):
 
     async def run_once(self) -> int:
         """Sweep all partitions, and return the number of rows that have changed."""
-        ledger, clock = self._ledger, self._env.clock
-        began, expiry, partitions = clock.monotonic(), ledger.next_expiry, ledger.partitions
+        ledger = self._ledger
+        clock = self._env.clock
+        began = clock.monotonic()
+        expiry = ledger.next_expiry
+        partitions = ledger.partitions
         taken: list[tuple[StoreSnapshot, dict[bytes, RowUsage]]] = []
 
         def between_batches() -> list[Op]:
@@ -117,12 +121,17 @@ class KeyspaceSweep(Worker):
             self._took = self._ended - began
 
     async def _sweep(self, snapshot: StoreSnapshot, believed: dict[bytes, RowUsage]) -> int:
-        sizes, counts, changed = Counter[bytes](), Counter[bytes](), 0
-        entries, since_rest, self._queue = 0, 0, []
+        sizes = Counter[bytes]()
+        counts = Counter[bytes]()
+        changed = 0
+        entries = 0
+        since_rest = 0
+        self._queue = []
         await self._flush()
         for partition in _occupied(snapshot):
             self.fraction = partition / PARTITIONS
-            prefix, after = PREFIX + partition.to_bytes(2) + bytes((SPACE,)), b""
+            prefix = PREFIX + partition.to_bytes(2) + bytes((SPACE,))
+            after = b""
             since_rest += PAGE // _EMPTY_PER_STEP
             while rows := snapshot.scan(prefix, after, PAGE, skip_lost=True, max_bytes=PAGE_BYTES):
                 after = rows[-1][0]
@@ -134,9 +143,11 @@ class KeyspaceSweep(Worker):
                     self._inspect(row, data)
                     since_rest += 1 + len(data) * PAGE // PAGE_BYTES
                 if since_rest >= PAGE:
-                    changed, since_rest = changed + await self._flush(), 0
+                    changed = changed + await self._flush()
+                    since_rest = 0
             if since_rest >= PAGE:
-                changed, since_rest = changed + await self._flush(), 0
+                changed = changed + await self._flush()
+                since_rest = 0
         changed += await self._flush()
         for key in believed.keys() | counts.keys():
             size, number = believed.get(key, RowUsage())
@@ -160,7 +171,8 @@ class KeyspaceSweep(Worker):
             ledger.expect_expiry(register)
 
     async def _flush(self) -> int:
-        queue, self._queue = self._queue, []
+        queue = self._queue
+        self._queue = []
         changed = await self._submit(queue) if queue else 0
         await self.rest()
         self._now = self._keeper.time.now() if self._keeper.knows_time() else 0

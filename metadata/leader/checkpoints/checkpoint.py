@@ -100,7 +100,8 @@ async def _store(blobs: BlobClient, nodes: Iterable[bytes]) -> None:
         size += len(node)
         if size >= PUT_BYTES:
             await blobs.put_many(batch, timeout=TIMEOUT)
-            batch, size = [], 0
+            batch = []
+            size = 0
     await blobs.put_many(batch, timeout=TIMEOUT)
 
 
@@ -175,7 +176,8 @@ async def build_in_worker(
 async def worker_blobs(map_bytes: bytes, name: str) -> AsyncIterator[BlobClient]:
     """Connect a worker process to the cluster's blobs."""
     cluster = ClusterMap.decode(map_bytes)
-    clock, random = SystemClock(), SystemRandom()
+    clock = SystemClock()
+    random = SystemRandom()
     endpoint = RpcEndpoint(
         cluster_id=cluster.cluster_id,
         name=name,

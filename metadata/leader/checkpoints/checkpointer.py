@@ -73,7 +73,8 @@ class Checkpointer:
 
         Only a chosen entry or a new term can bring that time forward.
         """
-        replica, tail = self._replica, self._replica.tail
+        replica = self._replica
+        tail = self._replica.tail
         if replica.term is None or not tail.uncovered:
             return inf
         core = replica.term.core
@@ -94,7 +95,9 @@ class Checkpointer:
 
         They end at the first MARK, because the state at a MARK must get a tree of its own.
         """
-        upto, size, data = core.covered, 0, []
+        upto = core.covered
+        size = 0
+        data = []
         most = checkpoint_bytes(core)
         while upto < core.seq and size < most:
             for seq, entry in self._replica.journal.entries(upto, READ_BYTES):
@@ -120,14 +123,18 @@ class Checkpointer:
 
     async def _checkpoint(self, term: LeaderTerm) -> None:
         """Build a tree and record it. A concurrent checkpoint by another leader is harmless."""
-        core, throttle, name = term.core, self._throttle, self._replica.volume.hex()
-        began, number = self._clock.monotonic(), core.gc_cycle
+        core = term.core
+        throttle = self._throttle
+        name = self._replica.volume.hex()
+        began = self._clock.monotonic()
+        number = core.gc_cycle
         try:
             covered = core.covered
             upto, size, data = await self._next_entries(core)
             if core.covered != covered:
                 return  # a rollback replaced the tree to which these entries belong
-            root, tree_bytes = core.root, core.tree_bytes
+            root = core.root
+            tree_bytes = core.tree_bytes
             if data:
                 root, tree_bytes = await self._builder(root, core.params.get("salt", b""), data)
             if not term.ended:
@@ -151,7 +158,8 @@ class Checkpointer:
 
         Deletions take little journal but much memory, so for them `WINDOW_NAMES` is the trigger.
         """
-        uncovered, limit = self._replica.tail.uncovered_bytes, checkpoint_bytes(core)
+        uncovered = self._replica.tail.uncovered_bytes
+        limit = checkpoint_bytes(core)
         if self._building and (names := core.window_names) > WINDOW_NAMES:
             limit = min(limit, 1 + uncovered * WINDOW_NAMES // names)
         return uncovered, limit
@@ -162,7 +170,8 @@ class Checkpointer:
         The leader and every session keep the uncovered entries in memory. Builds run at a low
         priority, so on a busy machine commits could outrun them indefinitely.
         """
-        began, throttle = self._clock.monotonic(), self._throttle
+        began = self._clock.monotonic()
+        throttle = self._throttle
         while (term := self._replica.term) is not None:
             uncovered, limit = self._backlog(term.core)
             waited = self._clock.monotonic() - began

@@ -66,7 +66,9 @@ class JournalRetention:
         It reads backwards, so its cost does not depend on how many entries are kept for watches.
         Raises `DfsError` if the journal cannot be read.
         """
-        journal, seq, size = self._journal, self._unsearched, 0
+        journal = self._journal
+        seq = self._unsearched
+        size = 0
         found: list[_SeenCheckpoint] = []
         watched = False
         while seq > journal.base and len(found) < (2 if watched else 1):
@@ -75,7 +77,8 @@ class JournalRetention:
                 entry = entries.decode(data)
                 watched = watched or _is_watched(entry)
                 found.append(_SeenCheckpoint(entry.body[0], self._began))
-            seq, size = seq - 1, size + len(data)
+            seq = seq - 1
+            size = size + len(data)
             if size > SEARCH_BYTES:
                 size = 0
                 await trio.lowlevel.checkpoint()
@@ -95,7 +98,8 @@ class JournalRetention:
             early = 0
         last = 0
         while len(known) > 1 and (early > 0 or self._is_old(known[0].seen_at)):
-            last, early = known[0].covered, early - 1
+            last = known[0].covered
+            early = early - 1
             if len(known) == 2:  # `previous` still needs it.
                 break
             known.popleft()

@@ -37,7 +37,9 @@ class ClientService:
         """Serve `vol.clients`."""
         term = self._replica.current_term()
         await term.confirm_leadership()
-        core, timers, now = term.core, term.recall.timers, self._clock.monotonic()
+        core = term.core
+        timers = term.recall.timers
+        now = self._clock.monotonic()
         rows = tuple(
             (
                 session.sid,
@@ -56,7 +58,8 @@ class ClientService:
         """Serve `vol.silence`."""
         term = self._replica.current_term()
         await term.confirm_leadership()
-        timers, now = term.recall.timers, self._clock.monotonic()
+        timers = term.recall.timers
+        now = self._clock.monotonic()
         idle = (timers.idle_time(session.sid, now) for session in sessions_on(term.core, host))
         return (min(idle, default=None),)
 
@@ -71,7 +74,8 @@ class ClientService:
                 while any(self._may_yet_answer(term, session, number) for session in asked):
                     await self._answered.wait()
             await term.confirm_leadership()
-            known, rows = _locks_in_table(term), []
+            known = _locks_in_table(term)
+            rows = []
             for session in asked:
                 if session.sid in term.core.sessions:
                     fallback = tuple(known.get(session.sid, ())), _why_unknown(term, session)
@@ -90,7 +94,8 @@ class ClientService:
         is_open = sid in self._replica.current_term().core.sessions
         if self._surveys and is_open and self._answer(sid, number) is None:
             self._answers[sid] = number, (locks, gap)
-            answered, self._answered = self._answered, trio.Event()
+            answered = self._answered
+            self._answered = trio.Event()
             answered.set()
         return ()
 
@@ -100,7 +105,8 @@ class ClientService:
         return found[1] if found is not None and found[0] >= number else None
 
     def _may_yet_answer(self, term: LeaderTerm, session: SessionRecord, number: int) -> bool:
-        sid, now = session.sid, self._clock.monotonic()
+        sid = session.sid
+        now = self._clock.monotonic()
         alive = (
             sid in term.core.sessions and term.recall.timers.idle_time(sid, now) <= SESSION_TIMEOUT
         )

@@ -83,10 +83,12 @@ def sessions_to_record(core: CoreView, request: Evict) -> tuple[SessionId, ...] 
 
 def refusal(core: CoreView, request: Evict) -> DfsError | None:
     """The error for an eviction that must not be recorded."""
-    evicted, volume = evicted_clients(core.params), core.params.get("name", "")
+    evicted = evicted_clients(core.params)
+    volume = core.params.get("name", "")
     if request.client in evicted:
         return None
-    name, found = client_id(volume, request.client), sessions_of(core, request.client)
+    name = client_id(volume, request.client)
+    found = sessions_of(core, request.client)
     if found and not PROCESS_SUFFIX.search(found[0].name):  # Other processes use the same name.
         return InvalidArgument(
             f"client {name} cannot be evicted, because its name {found[0].name!r} identifies no"

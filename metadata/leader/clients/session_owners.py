@@ -80,7 +80,8 @@ async def admit(user: RestrictedUser, term: LeaderTerm, method: str, own: tuple[
     Raises `Forbidden` for the session of another user. A request for an unknown session ID or
     epoch must not run either: both are predictable, and could be assigned while the request waits.
     """
-    core, (kind, position) = term.core, SESSION_ARGUMENTS[method]
+    core = term.core
+    (kind, position) = SESSION_ARGUMENTS[method]
     value = own[position]
     if _find(core, kind, value) is None:
         await term.confirm_leadership()  # A newer leader could know the session.

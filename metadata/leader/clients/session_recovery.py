@@ -41,7 +41,8 @@ def hand_over(
     """
     if old not in sessions or request.sid not in sessions or old == request.sid:
         return None
-    outcome, successor = sessions[old].outcome, sessions[request.sid]
+    outcome = sessions[old].outcome
+    successor = sessions[request.sid]
     if old == table.holder and successor.writes:
         return outcome, entries.DELEGATION, (table.epoch + 1, successor.sid, old)
     if old in table.writers and successor.writes:

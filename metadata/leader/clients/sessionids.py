@@ -56,4 +56,5 @@ class SessionIds:
                 " node: stop it so that another node takes over, and replace it with a new node"
             )
         await self._store.batch([(COUNTER_KEY, pack((1, end)))], essential=True)
-        self._next, self._end = start, end
+        self._next = start
+        self._end = end

@@ -77,5 +77,6 @@ class IntentGenerations:
         self.replaying = False
         if done:
             self._logging = set()
-        waiting, self.waiting = self.waiting, []
+        waiting = self.waiting
+        self.waiting = []
         return waiting

@@ -51,7 +51,8 @@ def rpc_sealer(rpc: Rpc, get_map: Callable[[], ClusterMap]) -> Seal:
                     address, "intent.seal", (volume, generation), timeout=SEAL_TIMEOUT
                 )
             except UnknownMethod:  # an older release, which has stored no intents
-                node, held = member, ()
+                node = member
+                held = ()
             except DfsError as e:
                 failures.append(f"node {member}: {e}")
                 return
@@ -106,9 +107,11 @@ def group_into_commits(
     upto = size = 0
     for intent, its in intents:
         effects += its
-        upto, size = intent.upto, size + len(intent.effects)
+        upto = intent.upto
+        size = size + len(intent.effects)
         if size >= PIECE:
             yield upto, tuple(effects)
-            effects, size = [], 0
+            effects = []
+            size = 0
     if effects:
         yield upto, tuple(effects)

@@ -31,8 +31,10 @@ class LeaseService:
 
     async def grant_volume(self, sid: SessionId) -> tuple[Any, ...]:
         """Serve `vol.delegate`: grant the write lease on `/` if no other session is active."""
-        replica, term = self._replica, self._replica.current_term()
-        core, recall = term.core, term.recall
+        replica = self._replica
+        term = self._replica.current_term()
+        core = term.core
+        recall = term.recall
         recall.touch(sid)
         _require_writer(term, sid)
         if sid not in core.sessions or core.lessee == sid:
@@ -68,7 +70,8 @@ class LeaseService:
 
         The reply only carries entries. The client learns the outcome from them.
         """
-        replica, term = self._replica, self._replica.current_term()
+        replica = self._replica
+        term = self._replica.current_term()
         term.recall.heartbeat(sid)
         _check(step, roots, proof)
         wait = 0.0
@@ -76,7 +79,8 @@ class LeaseService:
             await term.execute(ReturnSubtrees(sid, dict(zip(roots, proof, strict=True))), sid)
             _require_open(term, sid)
         else:
-            write, shared = step != LeaseStep.READ, step == LeaseStep.SHARED
+            write = step != LeaseStep.READ
+            shared = step == LeaseStep.SHARED
             wait = await self._grant(term, GrantSubtree(sid, roots[0], write, have, proof, shared))
         seq = term.core.seq
         # COMPAT(0.3): a return of no leases replaces a `vol.parts` that a node cannot forward.
@@ -87,7 +91,8 @@ class LeaseService:
         """Try to grant the lease; returns the seconds for which the client should not ask again."""
         if request.write:
             _require_writer(term, request.sid)
-        members, support = self._replica.journal.members, self._replica.support
+        members = self._replica.journal.members
+        support = self._replica.support
         if not (term.core.leases.supported or await support.know_subtree_leases(members)):
             return UNSUPPORTED
         if request.shared and not await self._may_share(term):

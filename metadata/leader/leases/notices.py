@@ -60,7 +60,8 @@ class HolderNotices:
         exchange = self._exchanges.get(holder)
         if exchange is None or not max(self._first, exchange.answered) < ticket <= exchange.posted:
             return False
-        exchange.answered, exchange.op = ticket, op
+        exchange.answered = ticket
+        exchange.op = op
         if ticket == exchange.posted:
             exchange.shares.clear()
         return True

@@ -118,7 +118,8 @@ class OplockService:
 
     def _writers_of(self, keys: Sequence[bytes]) -> set[SessionId]:
         """The sessions that may have changed these items, or anything in these directories."""
-        found, leases = self.table.owners(keys), self._leases
+        found = self.table.owners(keys)
+        leases = self._leases
         for key in keys:
             if len(key) <= GROUP_SIZE:
                 holders = leases.shared.get(int.from_bytes(key[:8]), ()) if key else leases.sharers
@@ -127,7 +128,8 @@ class OplockService:
 
     async def _flush(self, sid: SessionId, keys: Sequence[bytes], deadline: float) -> None:
         """Wait until the journal has what the owners had acknowledged when the request arrived."""
-        flushes, writers = _Flushes(self._core, self._recall), self._writers_of(keys)
+        flushes = _Flushes(self._core, self._recall)
+        writers = self._writers_of(keys)
         while writers or self.table.unknown:
             writers &= self._writers_of(keys)  # A release also proves that the journal has it.
             holders = writers.union(self.table.unknown) - {sid}

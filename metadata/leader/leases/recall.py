@@ -160,7 +160,8 @@ class LeaseRecall:
 
     def recall_abandoned(self) -> None:
         """Recall the subtree leases of long-dead sessions, which block leases above them."""
-        now, table = self._clock.monotonic(), self._table
+        now = self._clock.monotonic()
+        table = self._table
         for holder in table.by_session if table.partitioned else ():
             if self.timers.idle_time(holder, now) > REPORT_TIMEOUT:
                 self._recall(table.of(holder))
@@ -226,11 +227,14 @@ class LeaseRecall:
         when the term ends, and raises `Busy` at the monotonic time `deadline`. The holders of
         shared leases flush only with `shared`, because readers name their oplocks instead.
         """
-        table, notices, core = self._table, self.notices, self._core
+        table = self._table
+        notices = self.notices
+        core = self._core
         tickets: dict[SessionId, int] = {}  # A successor inherits its predecessor's roots.
         due: dict[SessionId, int] = {}  # the operation up to which a holder must commit
         while not self._ended:
-            late, blocker = self._clock.monotonic() >= deadline, 0
+            late = self._clock.monotonic() >= deadline
+            blocker = 0
             for root, want, need in needs:
                 for row in [r for r in table.at(root).values() if r.sid != sid]:
                     holder = row.sid
@@ -349,7 +353,8 @@ class LeaseRecall:
 
     async def _revoke_when_due(self, holder: SessionId) -> None:
         """Close a recalled holder's session when it times out or makes no progress."""
-        core, timers = self._core, self.timers
+        core = self._core
+        timers = self.timers
         try:
             while not self._ended and (recall := timers.recalls.get(holder)) is not None:
                 now = self._clock.monotonic()

@@ -51,7 +51,8 @@ class Delegated(Busy):
 def lease_entry(request: LeaseChange, core: CoreView) -> tuple[object, ...] | None:
     """The body of the request's DELEGATION entry, or None if the request changes nothing."""
     table = core.leases
-    epoch, holder = table.epoch, table.holder
+    epoch = table.epoch
+    holder = table.holder
     if isinstance(request, GrantLease):
         free = not table.by_session and request.sid in core.sessions
         return (epoch + 1, request.sid) if free else None
@@ -77,7 +78,8 @@ def is_still_free(request: GrantSubtree, core: CoreView) -> bool:
     The leader reads no tree. It only checks that no lease which could conflict was granted since
     the client looked, and that neither the root nor any other root has moved.
     """
-    table, sid = core.leases, request.sid
+    table = core.leases
+    sid = request.sid
     rivals = table.by_root.get(request.root, {})
     sharers = table.shared.get(request.root, {})
     if (sid in sharers or not all_know_oplocks(core)) if request.shared else sharers:
@@ -309,7 +311,8 @@ class LeaseTimers:
         if recall is None:
             return RECALL_MAX
         if progress != recall.progress:
-            recall.progress, recall.moved_at = progress, now
+            recall.progress = progress
+            recall.moved_at = now
         silent = SESSION_TIMEOUT - self.idle_time(holder, now)
         stuck = min(recall.moved_at + NO_PROGRESS, recall.began_at + RECALL_MAX) - now
         return min(silent, stuck)

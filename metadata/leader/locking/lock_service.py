@@ -51,8 +51,11 @@ class LockService:
         the reply are None if the session must first report to the current table.
         """
         check(asks, whole=whole > 0)
-        replica, term = self._replica, self._replica.current_term()
-        core, recall, table = term.core, term.recall, term.locks
+        replica = self._replica
+        term = self._replica.current_term()
+        core = term.core
+        recall = term.recall
+        table = term.locks
         recall.touch(sid)
         deadline = self._clock.monotonic() + RECALL_WAIT
         granting = any(asked[0] in GRANTING for asked in asks)
@@ -82,8 +85,10 @@ class LockService:
         self, sid: SessionId, have: int, tickets: Sequence[int], wait: float
     ) -> tuple[Any, ...]:
         """Serve `vol.granted`: wait until one of the session's queued requests is decided."""
-        replica, term = self._replica, self._replica.current_term()
-        core, table = term.core, term.locks
+        replica = self._replica
+        term = self._replica.current_term()
+        core = term.core
+        table = term.locks
         term.recall.touch(sid)
         until = self._clock.monotonic() + wait
         while True:
@@ -144,7 +149,8 @@ class LockService:
         self, term: LeaderTerm, sid: SessionId, asks: Sequence[LockRequestTuple], deadline: float
     ) -> bool:
         """Close dead blockers, or wait for missing reports. Return whether to check again."""
-        table, sessions = term.locks, term.core.sessions
+        table = term.locks
+        sessions = term.core.sessions
         unreported = table.unreported(sid)
         others = dict.fromkeys(unreported) | table.blockers(sid, asks)
         if dead := self._unresponsive(term, others):
@@ -164,7 +170,9 @@ class LockService:
         self, term: LeaderTerm, sids: dict[SessionId, None]
     ) -> tuple[SessionRecord, ...]:
         """Those of `sids` that have timed out, and so no longer rely on any reply."""
-        timers, now, sessions = term.recall.timers, self._clock.monotonic(), term.core.sessions
+        timers = term.recall.timers
+        now = self._clock.monotonic()
+        sessions = term.core.sessions
         return tuple(sessions[sid] for sid in sids if timers.idle_time(sid, now) > SESSION_TIMEOUT)
 
     async def _close_dead(self, term: LeaderTerm, dead: tuple[SessionRecord, ...]) -> None:
@@ -174,7 +182,8 @@ class LockService:
         await self._close(term, dead, "a conflicting lock request")
 
     def _notify_change(self) -> None:
-        changed, self._changed = self._changed, trio.Event()
+        changed = self._changed
+        self._changed = trio.Event()
         changed.set()
 
     async def _wait_for_change(self, timeout: float) -> None:
@@ -196,7 +205,8 @@ def _lend(term: LeaderTerm, sid: SessionId) -> int | tuple[int, ...]:
     The holder of `/` borrows the whole table. A holder of subtrees borrows the locks of the files
     in them, except those that other sessions use, and reports before it returns a lease.
     """
-    leases, table = term.core.leases, term.locks
+    leases = term.core.leases
+    table = term.locks
     if sid not in leases.writers or not table.has_reported(sid) or table.history.is_awaiting:
         return 0
     if leases.holder:

@@ -79,14 +79,17 @@ class ThinFeed:
 
         The session then gets the later parts of their authors in full.
         """
-        found, decoded, size = [], 0, 0
+        found = []
+        decoded = 0
+        size = 0
         for seq, author in wanted:
             full = self._read_one(seq) if 0 < seq <= self._core.seq else b""
             if kind_of(full) != entries.DATA or decoded > ANSWER_BYTES or size > PARTS_BYTES:
                 break
             part = [(seq, author, p[3]) for p in entries.decode(full).body[0] if p[0] == author]
             found += part
-            decoded, size = decoded + len(full), size + len(pack(part))
+            decoded = decoded + len(full)
+            size = size + len(pack(part))
             if sid in self._follows and author in self._core.sessions:
                 self._follows[sid].add(author)
         return tuple(found)
@@ -100,7 +103,8 @@ class ThinFeed:
     def _add(self, seq: int, full: bytes) -> _ThinEntry:
         entry = self._cache[seq] = self._thin(full, ())
         if seq > self._counted:
-            self.recent_parts, self._counted = self.recent_parts + entry.parts, seq
+            self.recent_parts = self.recent_parts + entry.parts
+            self._counted = seq
         self._cached_bytes += len(entry.encoded) + PER_ENTRY
         while self._cached_bytes > CACHE_BYTES:
             self._evict(next(iter(self._cache)))
@@ -113,8 +117,11 @@ class ThinFeed:
         """Encode an entry in which the parts of all authors but the `spared` ones are thin."""
         if kind_of(full) != entries.DATA:
             return _ThinEntry(full, frozenset(), frozenset())
-        entry, table = entries.decode(full), self._core.leases
-        parts, authors, unleased = [], set(), set()
+        entry = entries.decode(full)
+        table = self._core.leases
+        parts = []
+        authors = set()
+        unleased = set()
         for sid, number, results, effects in entry.body[0]:
             if sid in spared:
                 kept = effects

@@ -75,7 +75,8 @@ class WatchService:
     ) -> tuple[Any, ...]:
         """Serve `vol.tail`: a watch that waits only for the lease holders that `needs` names."""
         term = self._replica.current_term()
-        core, recall = term.core, term.recall
+        core = term.core
+        recall = term.recall
         recall.heartbeat(sid)
         mark = core.batches_proposed
         if sid in core.sessions:
@@ -122,8 +123,11 @@ class WatchService:
         self, sid: SessionId, have: int, held: tuple[int, ...]
     ) -> tuple[Any, ...] | None:
         """The reply of `look`, or None if the leader must confirm it."""
-        term, journal = self._replica.current_term(), self._replica.journal
-        core, recall, ballot = term.core, term.recall, journal.leading_ballot
+        term = self._replica.current_term()
+        journal = self._replica.journal
+        core = term.core
+        recall = term.recall
+        ballot = journal.leading_ballot
         if ballot is None or sid not in core.sessions or core.holder or core.control_pending:
             return None
         recall.heartbeat(sid)
@@ -182,7 +186,9 @@ class WatchService:
             raise deletion.session_ended(sid, core.params, core.deletion)
 
     def _watch_reply(self, term: LeaderTerm, sid: SessionId, have: int) -> tuple[Any, ...]:
-        replica, core, state = self._replica, term.core, term.recall.lease_state(sid)
+        replica = self._replica
+        core = term.core
+        state = term.recall.lease_state(sid)
         found = replica.entries_for(sid, self._known(sid, have), core.seq)
         if found is not None:
             return core.seq, found, None, replica.number, state

@@ -45,7 +45,8 @@ class TableIndex:
 
     def blocks(self, start: bytes, end: bytes = b"") -> range:
         """The blocks with keys in [start, end), and at most one more on each side."""
-        first, prefix = self.last_candidate(start), _prefix(start)
+        first = self.last_candidate(start)
+        prefix = _prefix(start)
         if self._prefixes[first] == prefix and prefix not in self._ties:
             first -= 1
         return range(max(0, first), self.last_candidate(end) + 1 if end else len(self._prefixes))

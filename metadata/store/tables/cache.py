@@ -48,7 +48,8 @@ class BlockCache:
     def _put(self, key: int, entry: tuple[int, Any]) -> None:
         if self._young_bytes + entry[0] > self._half:
             self._old, self._old_bytes = self._young, self._young_bytes
-            self._young, self._young_bytes = {}, 0
+            self._young = {}
+            self._young_bytes = 0
         self._young[key] = entry
         self._young_bytes += entry[0]
 

@@ -20,7 +20,8 @@ def allocate(entries: Sequence[int], memory_bits: float) -> list[float]:
     """Return the bits per key for runs of these sizes, for a total of about `memory_bits`."""
     sizes = [max(1, n) for n in entries]
     wanted = min(memory_bits, BITS_PER_KEY * sum(sizes))
-    low, high = 0.0, MAX_BITS * LN2_SQUARED + log(max(sizes, default=1))
+    low = 0.0
+    high = MAX_BITS * LN2_SQUARED + log(max(sizes, default=1))
 
     def bits(c: float) -> list[float]:
         return [min(MAX_BITS, max(MIN_BITS, (c - log(n)) / LN2_SQUARED)) for n in sizes]

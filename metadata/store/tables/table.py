@@ -289,7 +289,8 @@ class SSTable:
             keys, values = self.block(n)
             if keys[0] < start:
                 skip = bisect_left(keys, start)
-                keys, values = keys[skip:], values[skip:]
+                keys = keys[skip:]
+                values = values[skip:]
             if keys:
                 yield keys, values
 

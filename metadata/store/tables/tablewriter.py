@@ -28,7 +28,8 @@ def _encode(payload: bytes, offset: int, compressor: zstandard.ZstdCompressor | 
     if compressor is not None:
         small = compressor.compress(payload)
         if len(small) < len(payload) * 7 // 8:
-            payload, codec = small, ZSTD
+            payload = small
+            codec = ZSTD
     head = bytes([codec])
     return BLOCK.pack(crc32(payload, crc32(head, offset & 0xFFFFFFFF)), codec) + payload
 
@@ -62,7 +63,8 @@ def write_table(
         values: list[Value] = []
         entries = tombstones = plain = filled = expiring = expires = 0
         kinds: dict[int, list[int]] = {}  # first byte of keys -> values, their bytes, deletions
-        kind, share = -1, [0, 0, 0]
+        kind = -1
+        share = [0, 0, 0]
         rest: bytes | None = None
         last = b""
 

@@ -56,7 +56,8 @@ async def capture(
     included: Sequence[IncludedVolume],
 ) -> None:
     """Write all records. Access rights come last, so that they include the latest revocations."""
-    cluster, timeout = volumes.cluster, volumes.session.deadline
+    cluster = volumes.cluster
+    timeout = volumes.session.deadline
     await out.add(records.ORIGIN, bytes.fromhex(policy.volume_id), pack([*map(astuple, included)]))
     for info in filter(is_covered, await volumes.list()):
         params = {key: value for key, value in info.params.items() if key not in _OMITTED}

@@ -146,7 +146,8 @@ class ClusterBackupJob:
     async def _back_up(self, volume: IncludedVolume) -> IncludedVolume:
         """Give a volume an undamaged backup of this period."""
         policy = self.policy.for_volume(volume.name, volume.volume_id)
-        store, random = VolumeFolder(self.writer.store, volume.folder), self.volumes.cluster.random
+        store = VolumeFolder(self.writer.store, volume.folder)
+        random = self.volumes.cluster.random
 
         def warn(text: str) -> None:
             self.outcome.warnings.append(f"volume {volume.name}: {text}")
@@ -195,7 +196,9 @@ class ClusterBackupJob:
                 return replace(volume, backup=backup.id, error=error)
 
     async def _store_records(self, included: tuple[IncludedVolume, ...]) -> StoredBackup:
-        policy, outcome, now = self.policy, self.outcome, await date_now(self.volumes.cluster)
+        policy = self.policy
+        outcome = self.outcome
+        now = await date_now(self.volumes.cluster)
         if policy.recipients:  # The catalog is not encrypted, and an error can name a file.
             included = tuple(replace(v, error=_without_names(v)) for v in included)
         name = backup_name(policy, self.now, {backup.name for backup in self.catalog.backups})
@@ -206,7 +209,8 @@ class ClusterBackupJob:
         await capture(self.volumes, policy, out, outcome.warnings.append, included)
         backup = await out.finish()
         await BackupReader(self.writer.store, backup, SILENT).verify_checksum()
-        outcome.name, outcome.time = name, now
+        outcome.name = name
+        outcome.time = now
         outcome.bytes_stored += backup.size
         return backup
 

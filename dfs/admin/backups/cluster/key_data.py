@@ -98,7 +98,9 @@ class KeyDataRestore:
 
     async def run(self, backup: StoredBackup, reader: RecordReader) -> None:
         """Restore each part once, so that keys that programs have deleted since stay deleted."""
-        marks, whole, report = self._marks, self._whole, self._report
+        marks = self._marks
+        whole = self._whole
+        report = self._report
         for keyspace in self._keyspaces:
             if keyspace.type == STRICT:
                 await self._attach(keyspace)

@@ -109,7 +109,9 @@ class _KeyspaceAttempt:
     def __init__(
         self, source: KeyspaceRestore, index: RecordIndex, saved: Keyspace, prefix: bytes
     ) -> None:
-        self._source, self._index, self._saved = source, index, saved
+        self._source = source
+        self._index = index
+        self._saved = saved
         self._keys = keys = source.keys
         self._admin = KeyspaceAdmin(keys.cluster, keys.timeout)
         self._marks = KV(keys.cluster, space=CLUSTER_SPACE, timeout=keys.timeout)
@@ -123,7 +125,8 @@ class _KeyspaceAttempt:
         self._report = KeyspaceRestoreReport(self.wanted)
 
     async def run(self) -> KeyspaceRestoreReport:
-        report, own = self._report, await self._own_keyspace()
+        report = self._report
+        own = await self._own_keyspace()
         if own is not None and await restore_marks.is_done(self._marks, _mark(own.id)):
             self._source.warn(
                 f"keyspace {own.name} was already restored from this backup, and keeps the changes"
@@ -219,7 +222,8 @@ class _KeyspaceAttempt:
 
     def _entries(self, part: list[ClusterRecord]) -> list[SavedEntry]:
         """The keyspace's keys in a part, with the new prefix. Raises `InvalidArgument`."""
-        old, new = self._saved.prefix, self.wanted.prefix
+        old = self._saved.prefix
+        new = self.wanted.prefix
         return [
             saved_entry(record)._replace(key=strict_prefix.with_prefix(record.key, old, new))
             for record in part
@@ -228,7 +232,8 @@ class _KeyspaceAttempt:
 
     async def _fill(self, own: Keyspace) -> None:
         """Write each part once, so that keys that programs have deleted since stay deleted."""
-        outcomes, kept = self._report.outcomes, list[bytes]()
+        outcomes = self._report.outcomes
+        kept = list[bytes]()
         pinned = PinnedKeyClient(self._keys, [own])
 
         async def write(saved: SavedEntry) -> None:
@@ -245,7 +250,8 @@ class _KeyspaceAttempt:
         await self._keys.find_keyspaces(own.prefix)  # for the time by which values expire
         reader = self._reader()
         async for part in reader:
-            entries, mark = self._entries(part), _mark(own.id, b"%d" % reader.number)
+            entries = self._entries(part)
+            mark = _mark(own.id, b"%d" % reader.number)
             if not entries or await restore_marks.is_done(self._marks, mark):
                 continue
             reported = outcomes[_REFUSED], outcomes[KEPT]
@@ -262,7 +268,8 @@ class _KeyspaceAttempt:
     # --------------------------------------------------------------------------------- its volume
 
     async def _prepare_volume(self) -> None:
-        volumes, name = self._source.volumes, self.wanted.volume
+        volumes = self._source.volumes
+        name = self.wanted.volume
         if all(info.name != name for info in await volumes.list()):
             await self._restore_volume(self._saved_volume())
         for snapshot in await list_snapshots(volumes, name):  # It would block `dfs kv drop`.
@@ -274,7 +281,8 @@ class _KeyspaceAttempt:
         try:
             async with opening as volume:
                 if not await restore_marks.is_done(self._marks, changed):
-                    old, new = self._saved.prefix, self.wanted.prefix
+                    old = self._saved.prefix
+                    new = self.wanted.prefix
                     await strict_prefix.change_keys(volume.fs, old, new)
                     await restore_marks.mark_done(self._marks, changed)
                 await strict_prefix.name_files(volume.fs)
@@ -283,7 +291,8 @@ class _KeyspaceAttempt:
             raise
 
     def _saved_volume(self) -> IncludedVolume:
-        saved, backup = self._saved, self._source.backup
+        saved = self._saved
+        backup = self._source.backup
         names = {old_id.hex(): v[0].decode() for old_id, v in self._index[records.VOLUME].items()}
         for volume in volumes_of(backup, self._index):
             if names.get(volume.volume_id) == saved.volume:

@@ -61,7 +61,9 @@ def encode_part(position: tuple[str, int, bool], records: Sequence[ClusterRecord
 
 def decode_part(position: tuple[str, int, bool], data: bytes, what: str) -> list[ClusterRecord]:
     """Decode the part that belongs at `position`. Raises `Corrupt` or `WrongVersion`."""
-    magic, checksum, body = data[:7], data[8:40], data[40:]
+    magic = data[:7]
+    checksum = data[8:40]
+    body = data[40:]
     if magic != MAGIC or not body:
         raise Corrupt(f"{what} is damaged: it does not contain the records of a cluster")
     if data[7] != VERSION:
@@ -106,7 +108,8 @@ class RecordWriter:
         backup = replace(self._backup, items=self._backup.items + len(self._records))
         part = encode_part((backup.id, backup.part_count + 1, last), self._records)
         self._backup = await append_part(self._writer, backup, part, spare=part)
-        self._records, self._size = [], 0
+        self._records = []
+        self._size = 0
 
 
 class RecordReader(AsyncIterator[list[ClusterRecord]]):

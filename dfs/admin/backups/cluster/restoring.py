@@ -76,7 +76,8 @@ class ClusterRestore:
         self._make_chunks = make_chunks
         self._identities = identities
         self._progress = progress
-        self._cluster, self._timeout = volumes.cluster, volumes.session.deadline
+        self._cluster = volumes.cluster
+        self._timeout = volumes.session.deadline
         self._kv = KV(self._cluster, space=CLUSTER_SPACE, timeout=self._timeout)
         self._report = ClusterRestoreReport()
 
@@ -135,7 +136,8 @@ class ClusterRestore:
             with contextlib.suppress(Corrupt, Forbidden):
                 index = await read_index(self._store, other, self._identities)
                 break
-        known, wanted = index[records.VOLUME], {}
+        known = index[records.VOLUME]
+        wanted = {}
         for volume in backup.volumes:
             old_id = bytes.fromhex(volume.volume_id)
             wanted[old_id] = known.get(old_id, (volume.name.encode(), pack({})))
@@ -221,7 +223,9 @@ class ClusterRestore:
     async def _restore_volume(
         self, volume: IncludedVolume, packed: bytes, *, guessed: bool
     ) -> None:
-        name, old_id, params = volume.name, bytes.fromhex(volume.volume_id), unpack(packed)
+        name = volume.name
+        old_id = bytes.fromhex(volume.volume_id)
+        params = unpack(packed)
         if any(info.name == name for info in await self._volumes.list()):
             raise AlreadyExists(
                 "a different volume has this name: delete it, or restore the backup under another"
@@ -354,7 +358,8 @@ class ClusterRestore:
                 )
 
     async def _restore_keys(self, index: RecordIndex) -> None:
-        keys, found = AccessKeyStore(self._cluster, self._timeout), index[records.ACCESS_KEY]
+        keys = AccessKeyStore(self._cluster, self._timeout)
+        found = index[records.ACCESS_KEY]
         for key in (access_keys.AccessKey.decode(values[0]) for values in found.values() if values):
             if key.state(await keys.grants(key.user), 0) != "revoked":
                 name = access_keys.PREFIX + key.id.encode()
@@ -370,10 +375,8 @@ class ClusterRestore:
     ) -> None:
         """The new ID differs from that in the policy's catalog, which keeps its runs out."""
         new_id = new_ids.get(bytes.fromhex(policy.volume_id), b"").hex()
-        table, now = (
-            PolicyTable(self._cluster, timeout=self._timeout),
-            await cluster_now(self._cluster),
-        )
+        table = PolicyTable(self._cluster, timeout=self._timeout)
+        now = await cluster_now(self._cluster)
         policy = replace(policy, volume_id=origin if policy.whole_cluster else new_id, created=now)
         if policy.volume_id and await table.restore(policy):
             found = await table.get(policy.name)

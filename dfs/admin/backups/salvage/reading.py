@@ -151,7 +151,8 @@ class _BackupCursor:
                 self._lose(changes[0][0])
             for key, value in changes:
                 self._remains.changes.add((key, self._depth, value))
-            self._last, self._lost = changes[-1][0], False
+            self._last = changes[-1][0]
+            self._lost = False
 
     def finish(self) -> None:
         if not self._ended:
@@ -160,7 +161,8 @@ class _BackupCursor:
     def _skip_to(self, last: bytes) -> None:
         if last > self._last:
             self._lose(last + b"\0")
-        self._last, self._lost = max(last, self._last), False
+        self._last = max(last, self._last)
+        self._lost = False
 
     def _lose(self, high: bytes) -> None:
         self._remains.gaps.append(LostKeys(self._last + b"\0", high, self._depth))
@@ -193,7 +195,8 @@ async def read_remains(
             remains.head, remains.head_is_current = head, head is not None and depth == 0
         if head is not None and head.base is None:
             return remains
-        depth, base = depth + 2, (head.base or b"") if head else b""
+        depth = depth + 2
+        base = (head.base or b"") if head else b""
     if base:
         remains.gaps.append(LostKeys(b"", END_OF_KEYS, depth))
     return remains

@@ -147,7 +147,8 @@ class SalvagedState:
         """Find the names without inodes, and the inodes without names. Return all losses."""
         if not self._verdicts and not self._remains.gaps:
             return []
-        directories, named = InodeNames(self._scratch), ScratchSet[int](self._scratch)
+        directories = InodeNames(self._scratch)
+        named = ScratchSet[int](self._scratch)
         links: dict[int, list[Link]] = defaultdict(list)
         for item in self._newest():
             if item.key[8] != items.ENTRY or item.value is None or ino_of(item) in _NO_FILES:
@@ -209,7 +210,8 @@ class SalvagedState:
     def _repair(self, now: int, mint: Callable[[], int]) -> bool:
         """Apply the rules of `dfs fsck --repair` once, and return whether they changed anything."""
         with Scratch() as scratch:
-            checker, involved = VolumeChecker(self._salt, scratch, 0), set[int]()
+            checker = VolumeChecker(self._salt, scratch, 0)
+            involved = set[int]()
             checker.read(self.items())
             for steps in checker.finish(), checker.involved(involved):
                 for _ in steps:

@@ -101,7 +101,8 @@ class InodeEvidence:
             self._add(item, has_chunk)
 
     def _add(self, item: SalvagedItem, has_chunk: Callable[[bytes], bool]) -> None:
-        kind, value = item.key[8], item.value
+        kind = item.key[8]
+        value = item.value
         self._newest = min(self._newest, item.depth)
         if kind == items.INODE:
             self._record = item
@@ -148,7 +149,8 @@ class InodeEvidence:
 
     def verdict(self) -> Verdict | None:
         """None if the inode is intact. Whether it has a name is for the caller to say."""
-        record, inode = self._record, self.inode
+        record = self._record
+        inode = self.inode
         if record is None:
             if self._entries:
                 return Verdict.RESTRICTED
@@ -179,6 +181,7 @@ class InodeEvidence:
 
     def _is_older_version(self) -> bool:
         """Whether all its items are from before the lost ranges, each of which has all its keys."""
-        low, high = items.inode_key(self._ino), self._ino.to_bytes(8) + b"\xff"
+        low = items.inode_key(self._ino)
+        high = self._ino.to_bytes(8) + b"\xff"
         gaps = self._lost.overlapping(low, high)
         return all(g.depth < self._newest and g.low <= low and high <= g.high for g in gaps)

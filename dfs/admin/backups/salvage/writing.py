@@ -59,7 +59,8 @@ async def salvage_chain(
 
     Raises `Corrupt` if nothing is left, and the errors of the store and the cluster.
     """
-    parts, newest = DamagedParts(store, identities), chain[-1]
+    parts = DamagedParts(store, identities)
+    newest = chain[-1]
     with Scratch() as scratch:
         remains = await read_remains(parts, chain, scratch, progress)
         head = _head_of(remains, newest, volumes.cluster.random)
@@ -98,9 +99,11 @@ def _head_of(remains: ChainRemains, newest: StoredBackup, random: Random) -> Str
     if head is not None and remains.head_is_current:
         return replace(head, base=None)
     if head is not None:
-        salt, params = head.salt, {k: v for k, v in head.params.items() if k != SETTINGS_KEY}
+        salt = head.salt
+        params = {k: v for k, v in head.params.items() if k != SETTINGS_KEY}
     elif remains.salt or next(iter(remains.changes), None):
-        salt, params = remains.salt or random.randbytes(SALT_SIZE), _USUAL_PARAMS
+        salt = remains.salt or random.randbytes(SALT_SIZE)
+        params = _USUAL_PARAMS
     else:
         key = ", or it needs another --identity" if newest.recipients else ""
         raise Corrupt(f"nothing is left of backup {newest.name}{key}")
@@ -108,13 +111,15 @@ def _head_of(remains: ChainRemains, newest: StoredBackup, random: Random) -> Str
 
 
 def _batches(content: Iterable[Item]) -> Iterator[list[Item]]:
-    batch, size = [], 0
+    batch = []
+    size = 0
     for item in content:
         batch.append(item)
         size += len(item[0]) + len(item[1])
         if len(batch) == ITEMS or size >= ITEM_BYTES:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield batch
 
@@ -157,7 +162,8 @@ async def _store_chunks(
 
 async def _for_each(values: Iterable[T], work: Callable[[T], Awaitable[None]]) -> None:
     """Work on several values at a time, and raise the first error."""
-    left, errors = iter(values), list[DfsError]()
+    left = iter(values)
+    errors = list[DfsError]()
 
     async def worker() -> None:
         try:

@@ -70,11 +70,13 @@ class DirectoryLimits:
 
     def quotas_above(self, directory: int, txn: Txn | None = None) -> tuple[int, ...]:
         """The directories with a quota from this one upwards. `txn` may have created it."""
-        known, view = self._above, self._session.view
+        known = self._above
+        view = self._session.view
         if (found := known.get(directory)) is not None:
             return found
         below: dict[int, bool] = {}  # whether each has a quota
-        ino, in_view = directory, True
+        ino = directory
+        in_view = True
         while ino not in known and ino not in below and ino > ROOT_INO:
             key = items.inode_key(ino)
             if (value := view.get(key)) is None:
@@ -143,8 +145,10 @@ class DirectoryLimits:
         self, txn: Txn | None, quotas: Sequence[int], size: int, inodes: int, freed: tuple[int, int]
     ) -> FsError | None:
         for ino in quotas:
-            quota, (used, files) = self._quotas[ino], self._usage(ino, txn)
-            used, files = used - freed[0], files - freed[1]
+            quota = self._quotas[ino]
+            (used, files) = self._usage(ino, txn)
+            used = used - freed[0]
+            files = files - freed[1]
             if size > 0 and 0 < quota.bytes < used + size:
                 limit = f"{human_size(quota.bytes)} of file data"
                 return _exceeded(limit, human_size(used), human_size(size))

@@ -216,7 +216,8 @@ class Quota(VolumeLimits):
                 inodes = of_inodes[1]
                 free_inodes = min(free_inodes, max(0, of_inodes[0] - inodes))
         if self.full or self.full_of_data:
-            total, free = total or used, 0
+            total = total or used
+            free = 0
         return total, free, used, inodes, 0 if self.full else free_inodes
 
     def refuse(self, full: str, full_of_data: str, *, coming: bool = False) -> None:

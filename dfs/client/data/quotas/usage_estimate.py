@@ -236,7 +236,9 @@ class UsageEstimate:
 
     async def _read_once(self, max_age: float) -> None:
         """Read the sums, unless another task has read good enough ones while this one waited."""
-        read_at, current_at, changed = self._read_at, self._current_at, self._changed
+        read_at = self._read_at
+        current_at = self._current_at
+        changed = self._changed
         async with self._reading:
             if max_age and self._read_at != read_at:
                 return

@@ -150,7 +150,9 @@ class ChunkCleaner:
 
     async def _pass(self, wasteful: Container[bytes], takes_leases: bool) -> int:
         """Move the extents of these chunks, and return how many have moved."""
-        moved, after, waiting = 0, b"", list[_Found]()
+        moved = 0
+        after = b""
+        waiting = list[_Found]()
         while page := await self._session.peek(partial(_page, after=after)):
             after = page[-1][0]
             waiting += _extents_in(page, wasteful)
@@ -163,7 +165,8 @@ class ChunkCleaner:
 
     async def _move(self, batch: list[_Found], takes_leases: bool) -> int:
         """Copy extents of one file into a new chunk, and return how many were still unchanged."""
-        session, ino = self._session, batch[0][0]
+        session = self._session
+        ino = batch[0][0]
         if session.rights(ino).leased_elsewhere and not takes_leases:
             return 0
         old = [extent for _, extent in batch]
@@ -173,7 +176,8 @@ class ChunkCleaner:
         except FsError as e:  # One lost chunk must not keep the other files from being cleaned.
             self._failure = e
             return 0
-        began, least = session.cluster.clock.elapsed_ns(), session.min_gc_epoch
+        began = session.cluster.clock.elapsed_ns()
+        least = session.min_gc_epoch
         chunk = await self._chunks.prepare(pieces)
         put = partial(self._chunks.put_prepared, chunk, durable=True, least=least)
         try:

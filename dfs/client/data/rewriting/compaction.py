@@ -129,7 +129,8 @@ class Compactor:
 
     async def _plan(self, ino: int, window: int) -> list[list[_Run]]:
         """Return the runs of each chunk that should be written for a window now."""
-        start, end = window * MAX_EXTENT, (window + 1) * MAX_EXTENT
+        start = window * MAX_EXTENT
+        end = (window + 1) * MAX_EXTENT
         many = self._recheck_at.get((ino, window), extents.FRAGMENTED)
         # Counting keys is much cheaper than decoding extents.
         if not await self._session.read(lambda txn: crowded_windows(txn, ino, start, end, many)):
@@ -183,7 +184,8 @@ class Compactor:
         seen = [extent for run in runs for extent in run]
         plan = [piece for at, n in ranges for piece in extents.plan_read(seen, at, n)]
         pieces = await self._reader.fetch(plan)
-        began, least = self._clock.elapsed_ns(), self._session.min_gc_epoch
+        began = self._clock.elapsed_ns()
+        least = self._session.min_gc_epoch
         chunk = await self._chunks.prepare(pieces)
         gc_epoch = await self._chunks.put_prepared(chunk, durable=True, least=least)
         *places, size = accumulate((n for _, n in ranges), initial=0)

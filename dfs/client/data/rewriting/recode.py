@@ -66,7 +66,8 @@ class FallbackScan:
             return False
         self._after = after  # After an error, the next pass tries these extents again.
         if found:
-            candidate, self._candidate = self._candidate, self._clean
+            candidate = self._candidate
+            self._candidate = self._clean
             if await convert(found) == len(found):
                 self._candidate = candidate
         if not after:
@@ -75,7 +76,9 @@ class FallbackScan:
 
     async def _search(self, root: bytes) -> tuple[list[ExtentToRecopy], bytes]:
         """Return the next extents, and the key to continue after, which is empty at the end."""
-        found, after, nodes = [], self._after, NodeCache(NODE_CACHE)
+        found = []
+        after = self._after
+        nodes = NodeCache(NODE_CACHE)
         for _ in range(STEP_PAGES):
             page = await self._changes(nodes, root, after)
             for after, _, value in page:
@@ -125,7 +128,8 @@ async def can_store(cluster: Cluster, scheme: Scheme) -> bool:
 async def run_paced(step: Callable[[], Awaitable[bool]]) -> None:
     """Repeat a step that returns whether more is left. Work for at most half of the time."""
     while True:
-        began, more = trio.current_time(), False
+        began = trio.current_time()
+        more = False
         try:
             more = await step()
         except DfsError as e:

@@ -129,7 +129,8 @@ class _Recopier:
                 sizes[item.extent.chunk_id] = item.extent.chunk_length
                 if len(waiting) >= BATCH or sum(sizes.values()) >= BATCH_BYTES:
                     await self.replace(waiting)
-                    waiting, sizes = [], {}
+                    waiting = []
+                    sizes = {}
         if waiting:
             await self.replace(waiting)
 
@@ -145,7 +146,8 @@ class _Recopier:
     async def replace(self, batch: list[ExtentToRecopy]) -> None:
         """Store the chunks under their new IDs, and update the extents."""
         for attempt in range(ATTEMPTS):
-            began, least = self._session.cluster.clock.elapsed_ns(), self._session.min_gc_epoch
+            began = self._session.cluster.clock.elapsed_ns()
+            least = self._session.min_gc_epoch
             new, gc_epochs = await self._store({p.extent.chunk_id for p in batch}, least)
             op = partial(self._update_extents, batch, new)
             if not new:

@@ -132,7 +132,8 @@ class FileCommitter:
             or buffer.has_uploads
         ):
             return False
-        segments, position = buffer.segments(), self._dirty.recorder.position(file.ino)
+        segments = buffer.segments()
+        position = self._dirty.recorder.position(file.ino)
         try:
             op = self._make_operation(file, buffer, segments, position, leased=True)
             done = self._session.transact_nowait(op, settling=syncing)
@@ -207,7 +208,8 @@ class FileCommitter:
         if file.orphan and not file.handles:
             self._dirty.drop(file)
             return False
-        began, buffer = self._clock.monotonic(), file.buffer
+        began = self._clock.monotonic()
+        buffer = file.buffer
         try:
             while True:
                 if file.append_rest is not None:
@@ -295,7 +297,8 @@ class FileCommitter:
         """
         limit = len(segments)  # per transaction
         while True:
-            fixed, appends = len(segments), file.append_start >= 0
+            fixed = len(segments)
+            appends = file.append_start >= 0
             if appends:  # only the segments before the appended data may go ahead
                 fixed = bisect_right(segments, file.append_start, key=attrgetter("end"))
             last = fixed == 0 or len(segments) <= limit
@@ -340,7 +343,9 @@ class FileCommitter:
         `position` is the `ChangeRecorder.position` of the segments. `leased`: the operation runs
         under the write lease. `last`: no further transaction of this commit follows.
         """
-        ino, mtime, start = file.ino, file.mtime, file.append_start if last else -1
+        ino = file.ino
+        mtime = file.mtime
+        start = file.append_start if last else -1
         new = extents_of(segments)
         if leased and buffer.size > INLINE_LEASED:
             new = split_inline(new, INLINE_LEASED)
@@ -352,7 +357,8 @@ class FileCommitter:
         def op(txn: Txn) -> _Result:
             if file.buffer is not buffer:  # the transaction may have waited for a new session
                 raise _Dropped("the written data was discarded", errno.EIO)
-            inode, placed = get_inode(txn, ino), new
+            inode = get_inode(txn, ino)
+            placed = new
             if file.fate is not WriteFate.COMMIT and inode.dataver != file.base_version:
                 why = "their commit had failed, and another client has changed the file since"
                 raise _Superseded(why, errno.EIO)
@@ -375,8 +381,11 @@ class FileCommitter:
 
         An append that keeps conflicting takes the file's append lock, so that it is not starved.
         """
-        buffer, locks, trace = file.buffer, self._session.locks, attempt.trace
-        target, requested = LockTarget(file.ino | APPEND_LOCK_BIT, flock=False), False
+        buffer = file.buffer
+        locks = self._session.locks
+        trace = attempt.trace
+        target = LockTarget(file.ino | APPEND_LOCK_BIT, flock=False)
+        requested = False
 
         async def take_append_lock() -> None:
             nonlocal requested
@@ -475,7 +484,9 @@ class FileCommitter:
             why = "the version of another site has replaced the open file; open it again"
             self._errors.record(file.ino, why, self._errors.report.add(file.replaced_path, why))
         self.count += 1
-        file.cached_extents, file.size, file.rewritten = None, size, True
+        file.cached_extents = None
+        file.size = size
+        file.rewritten = True
         if fragmented:
             self._schedule_compaction(file, done)
         if not file.handles:
@@ -506,6 +517,7 @@ def _rebase_appended(file: OpenFile, size: int) -> None:
     if not rest:
         file.append_start = -1
         return
-    start, at = max(rest[0].start, file.append_start), file.place_appended(size)
+    start = max(rest[0].start, file.append_start)
+    at = file.place_appended(size)
     file.buffer.shift(start, at - start)
     file.append_start = at

@@ -65,7 +65,8 @@ class InlineSpiller:
     async def before_commit(self, keys: Collection[bytes]) -> None:
         """Spill the inline extents among these items. A cancellation does not stop the spill."""
         if self._clock.monotonic() >= self._not_before:
-            self._not_before, done = float("inf"), trio.Event()
+            self._not_before = float("inf")
+            done = trio.Event()
             self._tasks.start_soon(self._run, keys, done)
             await done.wait()
 
@@ -86,7 +87,9 @@ class InlineSpiller:
     async def _find_runs(self, keys: list[bytes]) -> list[_Run]:
         """Return runs of adjacent inline extents of at least `MIN_PAGE` bytes, 4 MiB at most."""
         runs: list[_Run] = []
-        group, end, remaining = b"", -1, items.MAX_EXTENT
+        group = b""
+        end = -1
+        remaining = items.MAX_EXTENT
         for first in range(0, len(keys), STEP):
             read_pieces = partial(_inline_pieces, keys[first : first + STEP])
             # `read` would have lapsed oplocks flushed. `_replace` checks the pieces in any case.
@@ -96,17 +99,16 @@ class InlineSpiller:
                 if piece.start != end or not piece.key.startswith(group):
                     runs.append([])
                 runs[-1].append(piece)
-                group, end = piece.key[: items.GROUP_SIZE], piece.start + len(piece.data)
+                group = piece.key[: items.GROUP_SIZE]
+                end = piece.start + len(piece.data)
             await trio.lowlevel.checkpoint()
         return [run for run in runs if _length(run) >= MIN_PAGE]
 
     async def _spill(self, planned: list[list[_Run]]) -> None:
         session = self._session
-        generation, began, least = (
-            session.generation,
-            self._clock.elapsed_ns(),
-            session.min_gc_epoch,
-        )
+        generation = session.generation
+        began = self._clock.elapsed_ns()
+        least = session.min_gc_epoch
         stored: list[tuple[list[_Run], PreparedChunk, int]] = []
         failures: list[DfsError] = []
         single = len(planned) == 1  # its put also syncs it, which saves a barrier's round trip
@@ -139,7 +141,8 @@ def _plan_chunks(runs: list[_Run]) -> list[list[_Run]]:
     """Return the runs of each chunk, for the files that have at least `MIN_RUN` bytes of them."""
     chunks: list[list[_Run]] = []
     for _, group in groupby(runs, _file):
-        own, room = list(group), 0
+        own = list(group)
+        room = 0
         if sum(map(_length, own)) >= MIN_RUN:
             for run in own:
                 if _length(run) > room:
@@ -155,7 +158,8 @@ def _replace(txn: Txn, runs: list[_Run], chunk: PreparedChunk) -> int:
     at = spilled = 0
     for run in runs:
         for part in _unchanged(txn, run):
-            length, skipped = _length(part), part[0].start - run[0].start
+            length = _length(part)
+            skipped = part[0].start - run[0].start
             extent = items.encode_chunk(length, chunk.chunk_id, at + skipped, chunk.length)
             if len(part) > 1:
                 txn.delete_range(part[0].key, part[-1].key + b"\0")

@@ -55,7 +55,8 @@ class SyncPredictor:
 
     def synced(self, file: OpenFile) -> None:
         """Record an fsync, and predict the next one."""
-        writes, file.writes = file.writes, 0
+        writes = file.writes
+        file.writes = 0
         if not writes:
             return
         if file.sync_count < FIRST_SYNCS:

@@ -52,7 +52,8 @@ class ChunkUploader:
     async def _upload(self, upload: ChunkUpload, durable: bool) -> None:
         try:
             async with self._slots:
-                began, upload.generation = self._clock.elapsed_ns(), self._session.generation
+                began = self._clock.elapsed_ns()
+                upload.generation = self._session.generation
                 prepared = await self._chunks.prepare(upload.pieces)
                 upload.share_memory(prepared)
                 upload.gc_epoch = await self._put(prepared, durable) or began
@@ -68,7 +69,8 @@ class ChunkUploader:
 
     async def _put(self, prepared: PreparedChunk, durable: bool) -> int:
         """Put a chunk and return its GC epoch. Retries while space is being freed."""
-        least, deadline = self._session.min_gc_epoch, self._clock.monotonic() + SPACE_TIMEOUT
+        least = self._session.min_gc_epoch
+        deadline = self._clock.monotonic() + SPACE_TIMEOUT
         while True:
             try:
                 return await self._chunks.put_prepared(prepared, durable=durable, least=least)

@@ -128,7 +128,9 @@ class WriteBack:
         if not cached and self._must_wait(len(data)):
             file.end_append()
             await self._throttle(file)
-        length, admitted_at, growth = len(data), -1, 0
+        length = len(data)
+        admitted_at = -1
+        growth = 0
         while True:  # the end of the file may move during each wait
             if (end := _known_end(file)) < 0:
                 file.size = (await self._session.read(lambda txn: get_inode(txn, file.ino))).size
@@ -200,7 +202,8 @@ class WriteBack:
         """Add a write to the file's buffer, and upload the windows that it completes."""
         if growth:
             self._quota.take(file, growth)
-        dirty, buffer = self._dirty, file.buffer
+        dirty = self._dirty
+        buffer = file.buffer
         before = buffer.size
         if not before:
             dirty.add(file)
@@ -221,7 +224,8 @@ class WriteBack:
 
     def _must_wait(self, coming: int = 0) -> bool:
         """Whether the buffers are too full for `coming` more bytes."""
-        dirty, uploading = self._dirty, self._uploads.bytes
+        dirty = self._dirty
+        uploading = self._uploads.bytes
         if dirty.over_limit or uploading > MAX_DIRTY:
             return True
         return not dirty.allowance.allows(max(uploading, dirty.size + coming))
@@ -288,7 +292,8 @@ class WriteBack:
         A hung lease holder must not delay the files in other directories. While the session waits
         for a holder, the commits that exceed `MAX_AGE` therefore continue without the caller.
         """
-        left, done = {file.ino for file in files}, trio.Event()
+        left = {file.ino for file in files}
+        done = trio.Event()
         failure: FsError | None = None
 
         async def commit(file: OpenFile) -> None:

@@ -74,7 +74,8 @@ class _Window:
 
     def touching(self, start: int, end: int) -> tuple[int, int]:
         """Indexes [i, j) of the segments that overlap a range."""
-        starts, segments = self.starts, self.segments
+        starts = self.starts
+        segments = self.segments
         i = bisect_right(starts, start)
         if i and segments[i - 1].end > start:
             i -= 1
@@ -146,7 +147,8 @@ class WriteBuffer:
 
     def _put(self, number: int, segment: DirtySegment) -> None:
         """Insert a segment that lies within window `number`."""
-        start, length = segment.start, segment.length
+        start = segment.start
+        length = segment.length
         window = self._windows.get(number)
         if window is None:
             self._windows[number] = _Window(segment)
@@ -156,7 +158,8 @@ class WriteBuffer:
             else:
                 order.append(number)
         else:
-            starts, segments = window.starts, window.segments
+            starts = window.starts
+            segments = window.segments
             i = bisect_left(starts, start)
             if (i and segments[i - 1].end > start) or (
                 i < len(starts) and starts[i] < start + length
@@ -171,7 +174,8 @@ class WriteBuffer:
 
     def _window_numbers(self, start: int, end: int) -> list[int]:
         """Return the numbers of the existing windows that overlap a non-empty range."""
-        first, last = start // WINDOW, (end - 1) // WINDOW
+        first = start // WINDOW
+        last = (end - 1) // WINDOW
         if first == last:
             return [first] if first in self._windows else []
         order = self._order
@@ -197,7 +201,8 @@ class WriteBuffer:
         if i == j:
             return
         old = window.segments[i:j]
-        first, last = old[0], old[-1]
+        first = old[0]
+        last = old[-1]
         left = []
         if first.start < start:
             left.append(DirtySegment(first.start, start - first.start, first.source, first.at))
@@ -257,7 +262,8 @@ class WriteBuffer:
                     continue
                 if end > begin:
                     ranges.append((begin, end - begin))
-                begin, end = s.start, s.end
+                begin = s.start
+                end = s.end
         if end > begin:
             ranges.append((begin, end - begin))
         return [self._pack_chunk(chunk) for chunk in plan_pack(ranges, WINDOW)]
@@ -303,7 +309,10 @@ class WriteBuffer:
 
     def clear(self) -> None:
         """Remove all segments."""
-        self._windows, self._order, self.size, self.loose = {}, [], 0, {}
+        self._windows = {}
+        self._order = []
+        self.size = 0
+        self.loose = {}
 
     def shift(self, start: int, by: int) -> None:
         """Move all data from `start` on by `by` bytes. The destination must be empty."""
@@ -320,7 +329,8 @@ class WriteBuffer:
 
     def remove_committed(self, committed: Sequence[DirtySegment]) -> None:
         """Remove the committed segments, given in order, except where newer data was written."""
-        i, count = 0, len(committed)
+        i = 0
+        count = len(committed)
         while i < count:
             number = committed[i].start // WINDOW
             edge = (number + 1) * WINDOW
@@ -352,7 +362,8 @@ def _written_since(
     same write, and not a later write of equal bytes.
     """
     left = []
-    c, count = 0, len(committed)
+    c = 0
+    count = len(committed)
     for now in segments:
         while c < count and committed[c].end <= now.start:
             c += 1

@@ -25,7 +25,10 @@ class CommitTrace:
 
     def note_sending(self, nonce: bytes, number: int, index: int) -> None:
         """Record that the transaction is about to be sent."""
-        self.nonce, self._number, self._index, self.committed = nonce, number, index, None
+        self.nonce = nonce
+        self._number = number
+        self._index = index
+        self.committed = None
         if self._note is not None:
             self._note(number, index)
 

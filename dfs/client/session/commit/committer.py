@@ -143,7 +143,8 @@ class Committer:
 
     async def outcome(self, trace: CommitTrace, deadline: float) -> bool | None:
         """See `Session.outcome`."""
-        state, give_up = self._state, self._clock.monotonic() + deadline
+        state = self._state
+        give_up = self._clock.monotonic() + deadline
         while trace.in_doubt:
             state.check_may_wait()
             if trace.nonce != state.nonce and state.active:
@@ -237,7 +238,8 @@ class Committer:
 
     def _send_nowait(self) -> bool:
         """Fast path: send the oldest batch without waking the task; False if the task must."""
-        state, lease = self._state, self._lease
+        state = self._state
+        lease = self._lease
         if self._direct_request is not None:
             return True  # Its reply sends the next batch.
         if self._sending or lease.in_flight is not None or not state.active or not lease.batches:
@@ -265,7 +267,8 @@ class Committer:
 
     def _on_direct_reply(self, batch: LeaseBatch, asked_at: float, reply: Any) -> None:
         """Handle a plain success, and leave every other case to the task, which resends."""
-        view, lease = self._state.view, self._lease
+        view = self._state.view
+        lease = self._lease
         if not isinstance(reply, DfsError):
             _, seq, results, received, leader, lease_status = reply
             unconfirmed = batch is lease.in_flight  # Otherwise a watch has brought its entry.
@@ -289,7 +292,8 @@ class Committer:
 
         If the session is lost, wait for the reintegration, and fail unless it kept every change.
         """
-        state, deadline = self._state, self._state.deadline
+        state = self._state
+        deadline = self._state.deadline
         incomplete = state.incomplete_reintegrations
         with trio.move_on_after(deadline):
             while self._lease.batches:
@@ -311,7 +315,10 @@ class Committer:
 
     async def run(self) -> None:
         """Send commits, and request and return leases, until cancelled."""
-        state, lease, holder, subtrees = self._state, self._lease, self._holder, self._subtrees
+        state = self._state
+        lease = self._lease
+        holder = self._holder
+        subtrees = self._subtrees
         while True:
             if not state.active or self._direct_request is not None:
                 await self._wakeup.park()
@@ -343,7 +350,9 @@ class Committer:
 
     async def _after_batches(self, step: Callable[[], Awaitable[None]]) -> None:
         """Commit the batches so far, and then run `step`. Local operations continue meanwhile."""
-        state, lease, generation = self._state, self._lease, self._state.generation
+        state = self._state
+        lease = self._lease
+        generation = self._state.generation
         gate = lease.cut(state.view)
         try:
             while (
@@ -381,7 +390,8 @@ class Committer:
         return not (blocks_transactions or self._leases.is_stopping or self._direct_request)
 
     async def _send_transactions(self) -> None:
-        state, number = self._state, self._lease.gate
+        state = self._state
+        number = self._lease.gate
         group, self._queue, conflicting = select_for_request(self._queue, state.view, number)
         if without_oplocks := [s for s in group if not state.oplocks.are_granted(s.oplocks)]:
             group = [s for s in group if s not in without_oplocks]
@@ -427,7 +437,8 @@ class Committer:
             submission.resolve(bool(committed))
 
     async def _send_batch(self, batch: LeaseBatch) -> None:
-        state, generation = self._state, self._state.generation
+        state = self._state
+        generation = self._state.generation
         # A batch that `_send_nowait` has already sent must be resent unchanged.
         request = batch.request if batch is self._lease.in_flight else self._batch_request(batch)
         try:
@@ -469,7 +480,8 @@ class Committer:
 
         Raises `FsError` EIO if a chunk is gone, because the changes can then never be committed.
         """
-        state, renew = self._state, self._state.hooks.renew_chunks
+        state = self._state
+        renew = self._state.hooks.renew_chunks
         pending = {each: each.chunks(state.view) for each in self._lease.batches}
         sizes = {chunk_id: size for chunks in pending.values() for chunk_id, size in chunks.items()}
         if renew is not None and sizes:
@@ -490,8 +502,10 @@ class Committer:
         self, request: tuple[Any, ...], batch: LeaseBatch | None = None
     ) -> tuple[bool, ...]:
         """Resend one request until it has a result; raises `FsError` if it never will."""
-        state, lease = self._state, self._lease
-        view, generation = state.view, state.generation
+        state = self._state
+        lease = self._lease
+        view = state.view
+        generation = state.generation
         give_up = self._clock.monotonic() + state.deadline
         renew_at = self._clock.monotonic() + RENEW_AFTER
         attempt = 0

@@ -57,7 +57,8 @@ class _Intent:
 
     def __init__(self, group: _WitnessGroup, lease: WriteLease, effects: bytes, now: float) -> None:
         self.group = group
-        self.last_op, self.position = lease.batches[-1].last_op, lease.recorder.position()
+        self.last_op = lease.batches[-1].last_op
+        self.position = lease.recorder.position()
         self.args = group.number, lease.last_durable, self.last_op, lease.last_journaled, effects
         self.sent_at = now
         self.acks = 0
@@ -101,7 +102,8 @@ class IntentSender:
 
     def covers_all(self) -> bool:
         """Whether the intent in flight has all operations so far."""
-        intent, lease = self._in_flight, self._lease
+        intent = self._in_flight
+        lease = self._lease
         return intent is not None and intent.last_op == lease.last_op and lease.epoch == self._epoch
 
     def send(self, now: float) -> bool:
@@ -112,7 +114,8 @@ class IntentSender:
         if now >= self._recruit_at:
             self._recruit(now)
         group = self._group
-        witnesses, asked = group.witnesses, group.needed
+        witnesses = group.witnesses
+        asked = group.needed
         if len(witnesses) < asked or lease.gate or lease.volatile_bytes > MAX_INTENT_BYTES:
             return False
         if lease.volatile_oldest and not self._chunks_are_recent(lease.volatile_oldest):
@@ -157,7 +160,8 @@ class IntentSender:
         )
 
     def _on_reply(self, intent: _Intent, witness: int, reply: Any) -> None:
-        lease, group = self._lease, intent.group
+        lease = self._lease
+        group = intent.group
         if intent is not self._in_flight or lease.epoch != self._epoch:
             return
         if type(reply) is not tuple:
@@ -182,7 +186,8 @@ class IntentSender:
     def _on_failure(self, intent: _Intent, witness: int, error: DfsError) -> None:
         """Demote or drop a witness that did not store the intent, and try a spare one."""
         log.debug("volume %s: witness %d: %s", self._state.volume.hex(), witness, error)
-        group, timed_out = intent.group, isinstance(error, DeadlineExceeded)
+        group = intent.group
+        timed_out = isinstance(error, DeadlineExceeded)
         if timed_out:
             group.move(witness, len(group.witnesses))
             group.probes = PROBES
@@ -233,7 +238,8 @@ class IntentSender:
         self._state.note_gc_cycle(gc_cycle)
         if number > self._group.number:  # The older witnesses must be recruited again.
             self._group = _WitnessGroup(number, len(members))
-            self._recruit_at, self._pause = float("-inf"), MIN_PAUSE
+            self._recruit_at = float("-inf")
+            self._pause = MIN_PAUSE
         group = self._group
         if number == group.number:
             group.witnesses.append(node)

@@ -40,7 +40,8 @@ class StallMonitor:
 
     def note_result(self) -> None:
         """Record that no request is waiting for a result."""
-        self._since, self.disk_full_reason = None, ""
+        self._since = None
+        self.disk_full_reason = ""
 
     def check(self) -> None:
         """Raise `FsError` ENOSPC if the disks are known to be full."""
@@ -73,7 +74,8 @@ class StallMonitor:
 
 async def wait_until_disks_full(state: SessionState) -> FsError:
     """Wait until full disks stall the volume, and return the error that says so."""
-    reason, began = "", state.clock.monotonic()
+    reason = ""
+    began = state.clock.monotonic()
     while not reason:
         await _pause(state, state.clock.monotonic() - began)
         reason = await stalled_by_disks(state.cluster, state.volume)

@@ -214,7 +214,8 @@ class TransactionRunner:
 
         if done:
             await self._holder.inherit(self._clock.monotonic() + INHERIT)
-        in_subtrees, generation = self._lease.partial, self._state.generation
+        in_subtrees = self._lease.partial
+        generation = self._state.generation
         for oldest, ranges, changes in done:
             op = partial(replay, ranges, changes)
             if in_subtrees:

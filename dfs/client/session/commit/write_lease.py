@@ -155,13 +155,15 @@ class WriteLease:
 
     def grant(self, epoch: int, *, partial: bool = False) -> None:
         """Record that the session has become a holder."""
-        self.epoch, self.partial = epoch, partial
+        self.epoch = epoch
+        self.partial = partial
         self.last_sent = self.last_journaled = self.last_durable = self._last_op_with_chunk = 0
         self._changed.unpark_all()
 
     def end(self) -> None:
         """Record that the last write lease was returned."""
-        self.epoch, self.partial = 0, False
+        self.epoch = 0
+        self.partial = False
         self._committed.clear()
         self._changed.unpark_all()
 
@@ -232,7 +234,8 @@ class WriteLease:
         `usage` is the result of `TrackedTxn.detach`, and `sums` are the changes of shared
         directories. `Missing` is also raised before any change.
         """
-        changes, ranges = txn.changes, txn.ranges
+        changes = txn.changes
+        ranges = txn.ranges
         if view.gaps:
             view.prepare_local([*changes, *(start for start, _ in ranges)], txn.seen)
         size = PER_ITEM * (len(changes) + len(ranges)) + txn.size
@@ -340,7 +343,8 @@ class WriteLease:
             self.added_usage = self.added_usage[0] - size, self.added_usage[1] - inodes
         while self.batches and self.batches[0].last_op <= op:
             batch = self.batches.popleft()
-            waiters, batch.waiters = batch.waiters, []
+            waiters = batch.waiters
+            batch.waiters = []
             for waiter in waiters:
                 waiter.resolve(True)
             for tally in batch.tallies:
@@ -359,7 +363,8 @@ class WriteLease:
     def resolve_waiters(self, result: bool | DfsError) -> None:
         """End the wait of all callers that wait for a batch; the batches stay pending."""
         for batch in self.batches:
-            waiters, batch.waiters = batch.waiters, []
+            waiters = batch.waiters
+            batch.waiters = []
             for waiter in waiters:
                 waiter.resolve(result)
 
@@ -385,7 +390,8 @@ class WriteLease:
 
     def note_durable(self, op: int) -> None:
         """Record that the operations up to `op` are durable, and complete their syncs."""
-        waiters, volatile = self.sync_waiters, self.volatile
+        waiters = self.sync_waiters
+        volatile = self.volatile
         while waiters and waiters[0][0] <= op:
             waiters.popleft()[1](True)
         if op <= self.last_durable:

@@ -49,14 +49,17 @@ class LeaderLocality:
     def _compare(self, current: ClusterMap, leader: int | None) -> None:
         if current is not self._map:
             self._near = nearness(current, self._cluster.is_here)
-        self._map, self._leader, self._nearer = current, leader, None
+        self._map = current
+        self._leader = leader
+        self._nearer = None
         replicas = current.volume_replicas(self._volume)
         if leader in replicas:
             best = max(replicas, key=self._near)
             self._nearer = best if self._near(best) > self._near(leader) else None
 
     def _ask(self, current: ClusterMap, node: int) -> None:
-        cluster, name = self._cluster, current.name_of(node)
+        cluster = self._cluster
+        name = current.name_of(node)
         if unresponsive_nodes_of(cluster.rpc, cluster.clock).avoids(METADATA, node):
             return
         now = cluster.clock.monotonic()

@@ -115,7 +115,8 @@ class LeaseGuard:
 
     def foreign_writers(self, inos: Iterable[Ino]) -> dict[Ino, Ino]:
         """The roots of other sessions' write leases on these inodes, each with one such inode."""
-        table, sid = self._table, self._state.sid
+        table = self._table
+        sid = self._state.sid
         if not table.by_root or len(table.writers) == (sid in table.writers):
             return {}
         if table.holder:
@@ -138,7 +139,8 @@ class LeaseGuard:
 
         Otherwise this waits for what is lacking, and returns None.
         """
-        state, txn = self._state, TrackedTxn(self._state.view)
+        state = self._state
+        txn = TrackedTxn(self._state.view)
         result, error = attempt(op, txn)
         inos = inodes_in(txn.read)
         if not self.subtree_protectors(inos):
@@ -206,7 +208,8 @@ class LeaseGuard:
         return planner.last_path if busy else ()
 
     async def _find_writers(self, inos: Collection[Ino]) -> dict[Ino, Ino]:
-        table, state = self._table, self._state
+        table = self._table
+        state = self._state
         if not state.active:
             return {}
         if not inos:
@@ -219,7 +222,8 @@ class LeaseGuard:
 
     async def _flush(self, roots: dict[Ino, Ino], wanted: tuple[Ino, ...] = ()) -> None:
         asked_at = self._now()
-        share, flush = int(LeaseNeed.SHARE), int(LeaseNeed.FLUSH)
+        share = int(LeaseNeed.SHARE)
+        flush = int(LeaseNeed.FLUSH)
         await self._watcher.look(
             [(r, wanted[0], share) if r in wanted else (r, ino, flush) for r, ino in roots.items()]
         )
@@ -246,7 +250,8 @@ class LeaseGuard:
         txn = TrackedTxn(state.view)
         result, error = attempt(op, txn)
         if error is not None:
-            txn.changes, txn.ranges = {}, []
+            txn.changes = {}
+            txn.ranges = []
         written = [*txn.changes]
         for start, _ in txn.ranges:
             written.append(start)
@@ -292,7 +297,8 @@ class LeaseGuard:
 
         Also records the transaction for the planner if there are none.
         """
-        table, keys = self._table, [effect[1] for effect in txn.effects]
+        table = self._table
+        keys = [effect[1] for effect in txn.effects]
         if not (table.partitioned or self._subtrees.plans):
             return {}
         written = inodes_in(keys)
@@ -327,7 +333,9 @@ class LeaseGuard:
         self, obstacles: dict[Ino, Ino], give_up: float, check: Callable[[], None]
     ) -> None:
         """Recall or return the leases on these roots. `check` raises if waiting is pointless."""
-        state, subtrees, now = self._state, self._subtrees, self._now()
+        state = self._state
+        subtrees = self._subtrees
+        now = self._now()
         own = [root for root in obstacles if root in subtrees.own]
         needs: list[Need] = [
             (root, want, int(LeaseNeed.RECALL))

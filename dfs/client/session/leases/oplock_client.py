@@ -68,7 +68,8 @@ class OplockClient:
         """This session's (entries, time) for a directory, which the view lacks. Raises nothing."""
         if ino not in self._table.shared:
             return None
-        lease, key = self._state.lease, inode_key(ino)
+        lease = self._state.lease
+        key = inode_key(ino)
         sums = [charge for at, charge in lease.sums_after(lease.last_journaled) if at == key]
         return (sum([charge[1] for charge in sums]), sums[-1][2]) if sums else None
 
@@ -109,7 +110,8 @@ class OplockClient:
             return []
         found = footprint(self._table, state.view, read)
         inos = found.scanned.union(int.from_bytes(key[:8]) for key in found.oplocks)
-        since, flushed = began - FRESH_SECONDS, self._flushed
+        since = began - FRESH_SECONDS
+        flushed = self._flushed
         stale = (i for i in inos if flushed.get(i, -inf) < since and not self.holds_file(i))
         return [ino for ino in stale if flushed.get(self.directory_of(ino), -inf) < since]
 
@@ -200,8 +202,11 @@ class OplockClient:
             self.waiting -= 1
 
     async def _attempt(self, keys: tuple[bytes, ...], acquire: bool, keep: bool) -> bool:
-        state, own, watcher = self._state, self._own, self._watcher
-        generation, asked_at = state.generation, self._now()
+        state = self._state
+        own = self._own
+        watcher = self._watcher
+        generation = state.generation
+        asked_at = self._now()
         serial, trusted = (own.begin_request(), own.trusted_ballot) if acquire else (0, None)
         try:
             send = self._send_confirmed if trusted is None else self._send

@@ -83,7 +83,8 @@ class OwnOplocks:
         for key in keys:
             if (grant := self._usable.get(key)) is None:
                 return None
-            grant.used_at, found[key] = now, grant
+            grant.used_at = now
+            found[key] = grant
         return found
 
     def holds(self, keys: Collection[bytes], now: float) -> bool:
@@ -112,7 +113,9 @@ class OwnOplocks:
     def clear(self) -> None:
         """Give up all oplocks and requests, because a shared lease or the session has ended."""
         self.distrust()
-        self._in_flight, self._grants, self._usable = set(), {}, {}
+        self._in_flight = set()
+        self._grants = {}
+        self._usable = {}
 
     def _drop(self, now: float, used_by: float) -> None:
         needed = {grant for oplocks in self.committing() for grant in oplocks.values()}
@@ -127,7 +130,8 @@ class OwnOplocks:
     def report(self, now: float) -> tuple[int, ...]:
         """The last serial number and the newest release, for `vol.tail`."""
         self._drop(now, now - UNUSED)
-        waiting, batches = self._waiting, self._lease.batches
+        waiting = self._waiting
+        batches = self._lease.batches
         last = batches[-1] if batches else None
         if waiting and waiting[-1][0] is last:
             waiting.pop()

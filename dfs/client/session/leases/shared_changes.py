@@ -83,7 +83,8 @@ class SharedChanges:
         """The operation's changes of directories; None if sums cannot express them."""
         sums: Sums = {}
         for key, added in entries_added(self._table, txn).items():
-            before, after = txn.seen.get(key), txn.changes.get(key)
+            before = txn.seen.get(key)
+            after = txn.changes.get(key)
             if before is None or after is None:
                 return None
             sums[key] = added, items.inode_fields(after)[items.F_CTIME]
@@ -150,7 +151,8 @@ class SharedChanges:
 
     async def oplocks_for(self, txn: Txn) -> HeldOplocks | None:
         """The oplocks of a transaction without `obstacles`, at once; None after a wait for some."""
-        state, found = self._state, self._footprint(txn)
+        state = self._state
+        found = self._footprint(txn)
         for directory in found.directories:
             if directory not in self._subtrees.own:
                 await self._subtrees.join(directory)
@@ -170,7 +172,8 @@ class SharedChanges:
         """Request a shared lease where this session keeps changing names beside others."""
         if not (self._subtrees.plans and (changed := _with_changed_names(txn))):
             return
-        now, unshared = self._now(), changed - self._table.shared.keys()
+        now = self._now()
+        unshared = changed - self._table.shared.keys()
         if unshared == changed:  # Otherwise files move between these and a shared directory.
             unshared &= self._state.planner.written_by_others(now)
         needed = SHARE_AFTER if changed.isdisjoint(self._table.shared) else SHARE_AFTER // 2

@@ -79,7 +79,9 @@ class SubtreeLeases:
         return self._leases.subtrees
 
     def _on_table_changed(self) -> None:
-        state, lease, table = self._state, self._state.lease, self._state.leases
+        state = self._state
+        lease = self._state.lease
+        table = self._state.leases
         if not state.active:
             return
         rows = table.of(state.sid) if table.partitioned else []
@@ -135,7 +137,8 @@ class SubtreeLeases:
 
     def note_reply(self, asked_at: float, notice: Notice, give_up: Callable[[], None]) -> None:
         """Act on a reply to `vol.tail`. `give_up` returns the write lease on `/` voluntarily."""
-        state, now = self._state, self._now()
+        state = self._state
+        now = self._now()
         ticket, needs = notice
         if all(need != LeaseNeed.RECALL for _, _, need in needs):
             self.renew(asked_at)
@@ -228,7 +231,8 @@ class SubtreeLeases:
         """Record an operation that needed the leader, and decide whether to request a lease."""
         if not self.plans:
             return
-        state, now = self._state, self._now()
+        state = self._state
+        now = self._now()
         if not (state.planner.is_demand(now, passing=passing) or self._reads_alone):
             return
         state.planner.note_demand(state.view, inos, now, wrote=wrote)
@@ -251,7 +255,8 @@ class SubtreeLeases:
 
         Its first change would otherwise end the read lease, and with it the kernel's caches.
         """
-        state, planner = self._state, self._state.planner
+        state = self._state
+        planner = self._state.planner
         wish = planner.choose(state.view, state.sid, now, self.busy_window)
         alone = wish == Wish(ROOT_INO, False) and state.open_sessions.is_only_writer(state.sid)
         if alone and planner.is_volume_free(state.view, state.sid, now):
@@ -277,7 +282,8 @@ class SubtreeLeases:
 
     def may_share(self, directory: Ino) -> bool:
         """Whether the session may request a shared lease on this directory."""
-        state, now = self._state, self._now()
+        state = self._state
+        now = self._now()
         able = self.plans and state.mode == "rw" and len(self.own) < MAX_LEASES
         paused = state.planner.is_paused(SharedWish(directory), now)
         return able and now >= self._share_at and not paused
@@ -333,7 +339,8 @@ class SubtreeLeases:
 
     async def request(self) -> None:
         """Request the lease that is wished for, once."""
-        state, wish = self._state, self.wish
+        state = self._state
+        wish = self.wish
         self.wish = None
         if isinstance(wish, SharedWish):
             await self._request_shared(wish)
@@ -360,8 +367,11 @@ class SubtreeLeases:
 
     async def _request_shared(self, wish: SharedWish) -> None:
         """Unless another grant came first, a refusal pauses the wish, so that `join` ends."""
-        state, table, self._requested = self._state, self._state.leases, wish
-        wait, version = PAUSE_MIN, table.version
+        state = self._state
+        table = self._state.leases
+        self._requested = wish
+        wait = PAUSE_MIN
+        version = table.version
         try:
             path = await self._fetch_ancestry(wish.root)
             free = path[:1] == (wish.root,) and table.by_root.keys().isdisjoint(path)
@@ -404,7 +414,8 @@ class SubtreeLeases:
 
     async def _send(self, step: LeaseStep, roots: tuple[Ino, ...], proof: object) -> float:
         """Send `vol.lease` and advance the view to its outcome; returns the reply's `wait`."""
-        state, generation = self._state, self._state.generation
+        state = self._state
+        generation = self._state.generation
         args = (state.volume, state.sid, state.view.seq, int(step), roots, proof)
         try:
             wait, seq, received, leader = await state.router.ask(

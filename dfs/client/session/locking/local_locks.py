@@ -64,7 +64,8 @@ class LocalLocks:
         """Complete the blocked requests that the table has decided."""
         if not self.table.decided:
             return
-        decided, self.table.decided = self.table.decided, {}
+        decided = self.table.decided
+        self.table.decided = {}
         for (_, ticket), granted in decided.items():
             self._blocked.pop(ticket).decide(DONE if granted else errno.EDEADLK)
 
@@ -75,7 +76,8 @@ class LocalLocks:
 
     def drain(self) -> list[PendingLockRequest]:
         """Remove and return all blocked requests in arrival order, to be decided elsewhere."""
-        blocked, self._blocked = self._blocked, {}
+        blocked = self._blocked
+        self._blocked = {}
         for ticket in blocked:
             self.table.withdraw((0, ticket))
         return [*blocked.values()]

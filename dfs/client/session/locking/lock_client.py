@@ -408,7 +408,9 @@ class LockClient:
             items = tuple(pending.request for pending in self._in_flight)
         self._last_number += 1
         table_id = self._leader_table_id if is_report else 0
-        generation, give_up, attempt = state.generation, self._clock.monotonic() + state.deadline, 0
+        generation = state.generation
+        give_up = self._clock.monotonic() + state.deadline
+        attempt = 0
         wanted = {item[2] for item in items if item[0] in GRANTING}
         may_release = is_report or self._local.table or any(item[0] == FREE for item in items)
         while state.is_current(generation):
@@ -466,7 +468,8 @@ class LockClient:
         return False
 
     def _on_report_needed(self, table_id: int) -> None:
-        sent, self._in_flight = self._in_flight, []
+        sent = self._in_flight
+        self._in_flight = []
         self._report = LockReport.DUE
         self._leader_table_id = table_id
         self._requeue(sent)
@@ -480,7 +483,8 @@ class LockClient:
         self._requeue(blocked.values())
 
     def _on_results(self, results: Sequence[LockResult]) -> None:
-        sent, self._in_flight = self._in_flight, []
+        sent = self._in_flight
+        self._in_flight = []
         for pending, result in zip(sent, results, strict=True):
             self._on_result(pending, result)
 
@@ -507,7 +511,8 @@ class LockClient:
             self._state.locks_on_loan = True
 
     def _on_result(self, pending: PendingLockRequest, result: LockResult) -> None:
-        what, table = pending.request[0], self._local.table
+        what = pending.request[0]
+        table = self._local.table
         target, lock = parts(0, pending.request)
         if what == FREE:
             table.drop(target, lock)
@@ -539,7 +544,8 @@ class LockClient:
         self._mode, self._report = LockMode.FALLBACK, LockReport.STALE
         self._fallback_until = self._clock.monotonic() + FALLBACK_SECONDS
         self._requeue([*self._blocked.values(), *self._in_flight])
-        self._in_flight, self._blocked = [], {}
+        self._in_flight = []
+        self._blocked = {}
 
     # ------------------------------------------------------------------ the grant task
 
@@ -566,7 +572,9 @@ class LockClient:
                     await state.router.back_off(attempt)
 
     async def _poll_once(self) -> None:
-        state, generation, reports = self._state, self._state.generation, self._reports_sent
+        state = self._state
+        generation = self._state.generation
+        reports = self._reports_sent
         args = (state.volume, state.sid, state.view.seq, tuple(self._blocked), POLL_WAIT)
         decided, seq, received, leader = await state.router.ask(
             "vol.granted", args, timeout=POLL_WAIT + ATTEMPT_TIMEOUT

@@ -34,7 +34,8 @@ class LockSurvey:
         """Send the answer once. If it is lost, the leader reports the session as silent."""
         if number != self._newest:
             return
-        state, gap = self._state, self.gap
+        state = self._state
+        gap = self.gap
         if not state.recovery.recovered:
             gap = "it is still recovering from a restart"
         rows = tuple(

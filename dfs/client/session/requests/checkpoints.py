@@ -41,9 +41,11 @@ async def force_checkpoint(
     after `deadline` seconds in all. A checkpoint may take long, so `patience` separately limits
     the seconds without any reply.
     """
-    router, clock = VolumeRouter(cluster, volume), cluster.clock
+    router = VolumeRouter(cluster, volume)
+    clock = cluster.clock
     began = heard = clock.monotonic()
-    attempt, wanted = 0, -1
+    attempt = 0
+    wanted = -1
     last: DfsError | None = None
     while True:
         try:
@@ -55,7 +57,8 @@ async def force_checkpoint(
         except DfsError as e:
             last = e
         else:
-            heard, last = clock.monotonic(), None
+            heard = clock.monotonic()
+            last = None
             gc_cycle, marked, covered, root, time_ns, writers, _ = answer
             wanted = marked if wanted < 0 else wanted
             if covered >= wanted:

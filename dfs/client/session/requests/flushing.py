@@ -28,8 +28,12 @@ async def flush_sessions(
 
     Raises `VolumeDeleted`, `UnknownMethod` from an older leader, or `FsError` EIO at the deadline.
     """
-    router, clock = VolumeRouter(cluster, volume), cluster.clock
-    give_up, attempt, seq, until = clock.monotonic() + deadline, 0, 0, 0.0
+    router = VolumeRouter(cluster, volume)
+    clock = cluster.clock
+    give_up = clock.monotonic() + deadline
+    attempt = 0
+    seq = 0
+    until = 0.0
     waiting: dict[int, str] = {}
     while True:
         try:
@@ -46,7 +50,9 @@ async def flush_sessions(
             continue
         unconfirmed = dict(left)
         if not seq:
-            seq, until, waiting = number, clock.monotonic() + patience, unconfirmed
+            seq = number
+            until = clock.monotonic() + patience
+            waiting = unconfirmed
             give_up = max(give_up, until)
         waiting = {sid: name for sid, name in waiting.items() if sid in unconfirmed}
         if not waiting or clock.monotonic() >= until:

@@ -21,7 +21,8 @@ class OpenOrphans(NamedTuple):
 
 async def query_open_orphans(state: SessionState, seq: int) -> OpenOrphans | None:
     """See `Session.query_open_orphans`."""
-    router, give_up = state.router, state.clock.monotonic() + state.deadline
+    router = state.router
+    give_up = state.clock.monotonic() + state.deadline
     attempt = 0
     while True:
         try:

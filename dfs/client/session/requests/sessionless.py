@@ -29,7 +29,9 @@ async def ask_until_answered(
     that `writes` to the journal fails with `FsError` ENOSPC if the disks are full. `added_in` is
     the first release that has the method.
     """
-    give_up, attempt, outdated = trio.current_time() + deadline, 0, 0
+    give_up = trio.current_time() + deadline
+    attempt = 0
+    outdated = 0
     while True:
         try:
             return await router.ask_any(method, args, timeout=waits + TIMEOUT, waits=waits)

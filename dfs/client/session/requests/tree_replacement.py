@@ -15,8 +15,10 @@ async def replace_tree(session: Session, root: bytes, *, force: bool = False) ->
     `InUse` means that nothing changed because other sessions are open; `force` ends them instead.
     After any other error the outcome is unknown.
     """
-    router, clock = VolumeRouter(session.cluster, session.volume), session.cluster.clock
-    began, attempt = clock.monotonic(), 0
+    router = VolumeRouter(session.cluster, session.volume)
+    clock = session.cluster.clock
+    began = clock.monotonic()
+    attempt = 0
     while True:
         try:
             request = (session.volume, session.sid, root, force)

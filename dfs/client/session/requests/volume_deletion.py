@@ -21,8 +21,10 @@ async def mark_volume_deleted(
     those of dead clients are waited for. Raises `FsError` EIO without a majority at the deadline;
     with `force` that is only logged, because such a volume could not be deleted otherwise.
     """
-    router, clock = VolumeRouter(cluster, volume), cluster.clock
-    began, attempt = clock.monotonic(), 0
+    router = VolumeRouter(cluster, volume)
+    clock = cluster.clock
+    began = clock.monotonic()
+    attempt = 0
     seen: dict[int, float] = {}  # when each blocking session was first reported
     while True:
         try:

@@ -15,7 +15,8 @@ async def read_backlog(session: Session) -> tuple[int, list[tuple[int, JournalEn
     The leader keeps at least the entries since the second newest checkpoint; a binary search finds
     the exact floor. Raises `Fenced`, `VolumeDeleted`, or `FsError` EIO.
     """
-    dropped, floor = -1, session.view.root_seq
+    dropped = -1
+    floor = session.view.root_seq
     while floor - dropped > 1:
         middle = (dropped + floor) // 2
         _, _, reset, *_ = await _watch(session, middle)
@@ -28,7 +29,8 @@ async def read_backlog(session: Session) -> tuple[int, list[tuple[int, JournalEn
     while True:
         seq, received, reset, *_ = await _watch(session, have)
         if reset is not None:  # The leader has just truncated the journal.
-            found, have = [], reset[0]
+            found = []
+            have = reset[0]
             floor = have
             continue
         found += [(at, entries.decode(entry)) for at, entry in received]
@@ -39,8 +41,10 @@ async def read_backlog(session: Session) -> tuple[int, list[tuple[int, JournalEn
 
 async def _watch(session: Session, have: int) -> Any:
     """The leader's reply to a request for the entries after `have`."""
-    router, clock = VolumeRouter(session.cluster, session.volume), session.cluster.clock
-    give_up, attempt = clock.monotonic() + session.deadline, 0
+    router = VolumeRouter(session.cluster, session.volume)
+    clock = session.cluster.clock
+    give_up = clock.monotonic() + session.deadline
+    attempt = 0
     while True:
         try:
             request = (session.volume, session.sid, have, 0.0)

@@ -102,7 +102,8 @@ class JournalFeed:
         return self.view.missing_for(wanted) if wanted else ()
 
     def _apply_pending(self) -> Missing | None:
-        view, pending = self.view, self._pending
+        view = self.view
+        pending = self._pending
         while (entry := pending.get(view.seq + 1)) is not None:
             seq = view.seq + 1
             decoded = entries.decode(entry)

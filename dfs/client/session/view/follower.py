@@ -113,7 +113,8 @@ class JournalFollower:
 
     async def _leave_tree(self, root: bytes) -> bool:
         """Move the view from `root` to the newest tree, and return whether it has moved."""
-        state, view = self._state, self._state.view
+        state = self._state
+        view = self._state.view
         if view.root != root:
             return True  # Another task has moved the view.
         # SAME would wait for this session's flush, which may in turn need the new tree.
@@ -175,7 +176,8 @@ class JournalFollower:
         return not all(map(state.view.journaled, keys))
 
     def _on_data(self, parts: Sequence[tuple[Any, ...]], changed: list[bytes]) -> None:
-        state, lease = self._state, self._state.lease
+        state = self._state
+        lease = self._state.lease
         foreign = False
         for sid, number, results, effects in parts:
             if sid != state.sid:
@@ -196,7 +198,9 @@ class JournalFollower:
                 fn(changed)
 
     def _note_leases(self, entry: entries.JournalEntry) -> None:
-        state, table, seq = self._state, self._state.leases, self._state.view.seq
+        state = self._state
+        table = self._state.leases
+        seq = self._state.view.seq
         version = table.version
         if state.leases_known:
             table.apply(seq, entry.kind, entry.body)
@@ -210,7 +214,8 @@ class JournalFollower:
                 fn()
 
     def _on_applied(self, entry: entries.JournalEntry, changed: list[bytes]) -> None:
-        state, hooks = self._state, self._state.hooks
+        state = self._state
+        hooks = self._state.hooks
         if entry.kind == entries.DATA:
             self._on_data(entry.body[0], changed)
             return

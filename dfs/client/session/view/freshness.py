@@ -109,7 +109,8 @@ class Freshness:
 
     def deny(self, why: str, number: int = errno.EACCES) -> None:
         """End all waits until the next confirmed reply, because access is denied."""
-        self.denied, self.denied_errno = why, number
+        self.denied = why
+        self.denied_errno = number
         self.invalidate()
         self._news.unpark_all()
 
@@ -139,5 +140,6 @@ class Freshness:
         """Wait for refresh requests, and return each with its time, the oldest first."""
         while not self._refreshes:
             await self._refresh_wanted.park()
-        refreshes, self._refreshes = self._refreshes, []
+        refreshes = self._refreshes
+        self._refreshes = []
         return refreshes

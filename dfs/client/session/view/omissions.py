@@ -41,7 +41,8 @@ class Omissions:
 
     def note_full_part(self) -> None:
         """Ask for thin entries if that is due, because another session's part has come in full."""
-        state, leader = self._state, self._state.router.leader
+        state = self._state
+        leader = self._state.router.leader
         # A successor redoes its predecessor's operations without reading what they replace.
         due = self.accepted and self._now() >= self._ask_at and state.recovery.redone
         if not due or leader is None or leader not in state.router.replicas():
@@ -64,12 +65,14 @@ class Omissions:
 
     async def fetch(self, groups: Sequence[bytes]) -> None:
         """Wait until the view can read these groups. Raises `FsError` as a refresh does."""
-        state, attempt = self._state, 0
+        state = self._state
+        attempt = 0
         give_up = self._now() + state.deadline
         while state.view.gaps.absent(groups):
             if not state.active or state.freshness.denied:
                 await state.wait_fresh(give_up)  # A new session starts without gaps.
-            generation, error = state.generation, None
+            generation = state.generation
+            error = None
             try:
                 with trio.move_on_after(max(0.0, give_up - self._now())):
                     async with self._fetching:
@@ -114,7 +117,8 @@ async def request_parts(
     router: VolumeRouter, volume: bytes, sid: int, parts: tuple[PartId, ...]
 ) -> Any:
     """Return (seq, author, effects) for the first parts; nothing if the first one is trimmed."""
-    ask, session = router.ask_any, (volume, sid)
+    ask = router.ask_any
+    session = (volume, sid)
     try:
         found, _ = await ask("vol.parts", (*session, parts), timeout=ATTEMPT_TIMEOUT)
     except UnknownMethod:

@@ -49,8 +49,11 @@ class QuickLook:
 
     async def confirm(self, ask: Callable[[], Awaitable[Any]]) -> Any:
         """The reply of `ask`, which ends like that of `vol.look`; None unless it is confirmed."""
-        state, router, began = self._state, self._state.router, self._now()
-        leader, replicas = router.leader, router.replicas()
+        state = self._state
+        router = self._state.router
+        began = self._now()
+        leader = router.leader
+        replicas = router.replicas()
         if began < self._not_before or leader not in replicas:
             return None
         promises: dict[int, Any] = {}
@@ -60,7 +63,8 @@ class QuickLook:
             promises[node] = None if isinstance(reply, DfsError) else reply[0][0]
             arrived.unpark_all()
 
-        current, others = state.cluster.get_map(), [node for node in replicas if node != leader]
+        current = state.cluster.get_map()
+        others = [node for node in replicas if node != leader]
         asked = [others[(self._rotation + n) % len(others)] for n in range(len(replicas) // 2)]
         try:
             for node in asked:

@@ -40,7 +40,8 @@ class RestTimer:
         return self._state.clock.monotonic() >= self._used_at + REST_AFTER
 
     def _holds_something(self) -> bool:
-        lease, has_open_files = self._state.lease, self.has_open_files
+        lease = self._state.lease
+        has_open_files = self.has_open_files
         if has_open_files is None or has_open_files():
             return True
         return bool(lease.batches) or self._state.hooks.holds_locks()

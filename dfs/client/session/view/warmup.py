@@ -54,7 +54,9 @@ class Warmup:
 
     def begin(self, view: View) -> None:
         """Start over, because the view was reset to a checkpoint."""
-        self._view, self._cold, self._next = view, True, None
+        self._view = view
+        self._cold = True
+        self._next = None
         self._wakeup.unpark_all()
 
     def move(self, view: View, root: bytes, seq: int) -> None:
@@ -66,7 +68,9 @@ class Warmup:
             # one that still waits for a pause, because none of that tree is cached.
             if self._frequent or not frequent or view.statistics()["overlay"] > FEW_ITEMS:
                 self.switch_now()
-            self._next, self._frequent, self._moved_at = (root, seq), frequent, now
+            self._next = (root, seq)
+            self._frequent = frequent
+            self._moved_at = now
             self._wakeup.unpark_all()
         else:
             view.rebase(root, seq)
@@ -74,7 +78,9 @@ class Warmup:
     def switch_now(self) -> None:
         """Switch the view to the checkpoint of the last `move`, without a prefetch."""
         if self._view is not None and self._next is not None:
-            view, target, self._next = self._view, self._next, None
+            view = self._view
+            target = self._next
+            self._next = None
             view.rebase(*target)
             if self._foreign:
                 left = {int.from_bytes(key[:8]) for key in view.changed_until(view.seq)}
@@ -95,7 +101,8 @@ class Warmup:
 
     def follow(self, names: Sequence[bytes]) -> bool:
         """Fetch nodes in the background; returns False if `run` is not running."""
-        nursery, view = self._nursery, self._view
+        nursery = self._nursery
+        view = self._view
         if nursery is None or view is None:
             return False
         names = [name for name in names if name not in view.nodes]
@@ -114,7 +121,8 @@ class Warmup:
             async with trio.open_nursery() as self._nursery:
                 await self._loop()
         finally:
-            self._running, self._nursery = False, None
+            self._running = False
+            self._nursery = None
             self.switch_now()
 
     async def _loop(self) -> None:
@@ -125,7 +133,8 @@ class Warmup:
                 prefetched = True
                 await self._switch_tree(view, self._next)
             elif view is not None and self._cold:
-                self._cold, prefetched = False, True
+                self._cold = False
+                prefetched = True
                 with trio.move_on_after(WARMUP_TIMEOUT):
                     await self._ignoring_errors(self._fetch_tree(view, view.root))
                 self._warm.set()

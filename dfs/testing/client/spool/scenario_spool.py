@@ -63,7 +63,9 @@ class _Run:
     """The shared state of one run."""
 
     def __init__(self, world: WholeCluster, found: SpoolTrace, faults: SpoolFaults) -> None:
-        self.world, self.found, self.faults = world, found, faults
+        self.world = world
+        self.found = found
+        self.faults = faults
         self.spool = Spool()
         self.programs = choose_programs(world.random)
         self.until = math.inf
@@ -74,15 +76,19 @@ class _Client:
     """One mount, which is started again after it was killed."""
 
     def __init__(self, run: _Run, number: int) -> None:
-        self.run, self.number, self.name = run, number, f"client{number}"
+        self.run = run
+        self.number = number
+        self.name = f"client{number}"
         self.mount: RecordingMount
         self.process = trio.CancelScope()
-        self.started, self.finished = trio.Event(), trio.Event()
+        self.started = trio.Event()
+        self.finished = trio.Event()
         self.disturbed = False
         self._random = Random(run.world.random.random())
 
     async def live(self) -> None:
-        recovery, world = SessionRecovery(), self.run.world
+        recovery = SessionRecovery()
+        world = self.run.world
         mode = "rw" if self.number < WRITERS else "ro"
         while True:
             cluster = world.connect(self.name)
@@ -101,7 +107,9 @@ class _Client:
             await trio.sleep(self._random.uniform(0, 1))
 
     async def _work(self) -> None:
-        run, random, report = self.run, self._random, self.run.found.violations.append
+        run = self.run
+        random = self._random
+        report = self.run.found.violations.append
         programs = SpoolPrograms(run.spool, self.mount, run.spool.homes[self.number], random)
         weights = run.programs if self.number < WRITERS else READERS
         while (began := trio.current_time()) < run.until:
@@ -138,7 +146,8 @@ async def _main(seed: int, found: SpoolTrace, journals: Journals) -> None:
         run = _Run(world, found, SpoolFaults(seed % len(SpoolFaults)))
         async with world.filesystem(world.connect("builder"), "v") as fs:
             await run.spool.build(RecordingMount(fs, "builder", found.history), len(run.clients))
-            volume, salt = fs.session.volume, fs.session.params["salt"]
+            volume = fs.session.volume
+            salt = fs.session.params["salt"]
         async with trio.open_nursery() as nursery:
             for client in run.clients:
                 nursery.start_soon(client.live)
@@ -162,7 +171,8 @@ async def _judge(run: _Run) -> None:
     for client in run.clients:
         await client.finished.wait()
     async with run.world.filesystem(run.world.connect("judge"), "v", mode="ro") as fs:
-        mount, alive = RecordingMount(fs, "judge", found.history), {fs.session.sid}
+        mount = RecordingMount(fs, "judge", found.history)
+        alive = {fs.session.sid}
         for directory in (*run.spool.shared, *run.spool.homes):
             await mount.stat_directory(directory)
             await mount.scan(directory, names)
@@ -191,10 +201,13 @@ async def _make_restore_points(run: _Run, volume: bytes) -> None:
 
 
 async def _inject_faults(run: _Run, volume: bytes) -> None:
-    network, random = run.world.network, run.world.random
+    network = run.world.network
+    random = run.world.random
     assert isinstance(network, PausingNetwork)
     if random.random() < 0.5:
-        network.duplicate, network.reorder, network.drop = 0.02, 0.05, 0.002
+        network.duplicate = 0.02
+        network.reorder = 0.05
+        network.drop = 0.002
     end = run.until - 3
     while trio.current_time() < end:
         await trio.sleep(random.uniform(1, 2.5))
@@ -207,9 +220,12 @@ async def _inject_faults(run: _Run, volume: bytes) -> None:
 
 
 async def _disturb_leader(run: _Run, network: PausingNetwork, volume: bytes) -> None:
-    random, machines = run.world.random, run.world.machines
+    random = run.world.random
+    machines = run.world.machines
     machine = next((m for m in machines if m.services[METADATA].homes.leads(volume)), machines[0])
-    leader, kind, seconds = machine.names()[0], random.random(), random.uniform(0.1, 3)
+    leader = machine.names()[0]
+    kind = random.random()
+    seconds = random.uniform(0.1, 3)
     if kind < 0.4:
         machine.crash()
     elif kind < 0.65:
@@ -225,7 +241,8 @@ async def _disturb_leader(run: _Run, network: PausingNetwork, volume: bytes) -> 
 
 async def _disturb_client(run: _Run, network: PausingNetwork) -> None:
     random = run.world.random
-    client, kind = random.choice(run.clients[:WRITERS]), random.random()
+    client = random.choice(run.clients[:WRITERS])
+    kind = random.random()
     client.disturbed = True
     if kind < 0.4:
         run.world.connect(client.name)  # This cuts off the old process at once.

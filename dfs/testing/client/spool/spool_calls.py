@@ -42,7 +42,8 @@ class RecordingMount:
 
     @contextmanager
     def _call(self) -> Iterator[SpoolCall]:
-        session, now = self.fs.session, self._history.now
+        session = self.fs.session
+        now = self._history.now
         call = SpoolCall(self._client, session.sid, now(), session.cluster.clock.time_ns())
         try:
             yield call
@@ -70,8 +71,11 @@ class RecordingMount:
 
     async def sync(self, handle: int | None = None) -> None:
         """Sync a file or a directory. The earlier calls of the session then cannot be lost."""
-        session, covered, self._unsynced = self.fs.session, self._unsynced, []
-        sid, was_open = session.sid, not session.over
+        session = self.fs.session
+        covered = self._unsynced
+        self._unsynced = []
+        sid = session.sid
+        was_open = not session.over
         await (session.sync() if handle is None else self.fs.fsync(handle))
         for call in covered:
             call.synced |= was_open and call.session == sid == session.sid and not session.over
@@ -132,7 +136,8 @@ class RecordingMount:
 
     async def _write_and_close(self, token: int, handle: int, size: int, *, sync: bool) -> None:
         """Programs append to every fourth file, and write to ranges of their own in the others."""
-        records, appends = self._history.files[token].records, token % 4 == 0
+        records = self._history.files[token].records
+        appends = token % 4 == 0
         line = (b"%d:%d" % (token, len(records))).ljust(size, b".")
         offset = 0 if appends or not records else records[-1].end
         try:

@@ -72,7 +72,8 @@ class KeyspaceCluster(MapCluster):
 
     def connect(self, name: str, clock: OffsetClock | None = None) -> KeyStore:
         """A new client, which begins with the newest map."""
-        rpc, random = self.network.endpoint(name), Random(self.random.random())
+        rpc = self.network.endpoint(name)
+        random = Random(self.random.random())
         keeper = MapKeeper(self.newest, rpc=rpc, clock=self.clock, random=random)
         blobs = BlobClient(rpc, keeper, self.clock)
         return KeyStore(Cluster(rpc, keeper, blobs, clock or self.clock, random), self.nursery)

@@ -57,7 +57,8 @@ def _renew(real: Any, call: Any, own: Any, *rest: Any) -> Any:
 
 
 def _count_tombstones(real: Any, usage: KeyspaceLedger, account: bytes) -> ledger.RowUsage:
-    live, dead = real(usage, account), real(usage, ledger.tombstones_of(account))
+    live = real(usage, account)
+    dead = real(usage, ledger.tombstones_of(account))
     return ledger.RowUsage(live.size + dead.size, live.rows + dead.rows)
 
 

@@ -68,7 +68,8 @@ class TypedKeyOracle:
     """The calls for one key of the type `kind`."""
 
     def __init__(self, key: bytes, kind: str) -> None:
-        self.key, self.kind = key, kind
+        self.key = key
+        self.kind = kind
         self.writes: list[TypedWrite] = []
         self._stored: set[TypedWrite] = set()  # acknowledged or returned by a strong call
         self._removed: set[TypedWrite] = set()

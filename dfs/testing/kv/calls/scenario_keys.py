@@ -56,7 +56,8 @@ class _Run:
         self.faulty: set[int] = set()
 
     def connect(self, name: str) -> KV:
-        rpc, cluster = self.network.endpoint(name), self.cluster
+        rpc = self.network.endpoint(name)
+        cluster = self.cluster
         blobs = BlobClient(rpc, cluster.map, cluster.clock)
         return KV(Cluster(rpc, cluster.map, blobs, cluster.clock, Random(self.random.random())))
 
@@ -93,11 +94,13 @@ class _Run:
         return b"%d" % next(self.numbers)
 
     async def program(self, name: str, calls: int, faults: trio.Nursery) -> None:
-        random, client = self.random, self.connect(name)
+        random = self.random
+        client = self.connect(name)
         contexts: dict[bytes, _Context] = {}
         for _ in range(calls):
             await trio.sleep(random.random() * random.choice((0.01, 0.3, 2.0)))
-            key, level = random.choice(list(self.oracles)), random.choice(self.levels)
+            key = random.choice(list(self.oracles))
+            level = random.choice(self.levels)
             value = None if random.random() < self.deletes else self.new_value()
             source = random.choice(list(self.oracles)) if random.random() < 0.1 else key
             context = contexts.get(source)
@@ -145,7 +148,8 @@ class _Run:
 
     async def fault(self, client: str, key: bytes) -> None:
         """Disturb a likely coordinator, or the client, at some step of a write that begins now."""
-        random, network = self.random, self.network
+        random = self.random
+        network = self.network
         await trio.sleep(random.choice((0.0, random.uniform(0.0, 0.01))))
         replicas = self.cluster.map().replicas(METADATA, partition_of_key(key))
         node = self.cluster.nodes[replicas[random.choice((0, 0, 0, 1, 2))]]
@@ -174,7 +178,8 @@ class _Run:
 
 
 async def _play(seed: int) -> None:
-    random, clock = Random(seed), SimClock()
+    random = Random(seed)
+    clock = SimClock()
     network = PausingNetwork(random, clock, reorder=0.05)
     async with network, trio.open_nursery() as nursery:
         cluster = MetadataCluster(

@@ -90,7 +90,9 @@ async def _until(
     rule: str, what: str, attempt: Callable[[], Awaitable[T]], within: float = WAIT_TIMEOUT
 ) -> T:
     """Repeat an attempt until it returns something true."""
-    reason, pause, deadline = "", 0.2, trio.current_time() + within
+    reason = ""
+    pause = 0.2
+    deadline = trio.current_time() + within
     while trio.current_time() < deadline:
         try:
             if result := await attempt():
@@ -105,7 +107,9 @@ class _Program:
     """A client, and the context of its last call for each key."""
 
     def __init__(self, run: "_Run", name: str) -> None:
-        self.run, self.name, self.random = run, name, run.random
+        self.run = run
+        self.name = name
+        self.random = run.random
         self.clock = OffsetClock(0.0)
         self.store = run.cluster.connect(name, self.clock)
         self.contexts: dict[bytes, tuple[bytes, SeenWrites]] = {}
@@ -123,11 +127,16 @@ class _Program:
         self.contexts[oracle.key] = entry.context, seen
 
     async def write(self, oracle: TypedKeyOracle, level: str, *, in_split: bool = False) -> None:
-        random, run, key, kind = self.random, self.run, oracle.key, oracle.kind
+        random = self.random
+        run = self.run
+        key = oracle.key
+        kind = oracle.kind
         operation = DELETE if random.random() < run.deletes else OPERATIONS[kind][0]
-        value, ttl = b"%d" % next(run.numbers), random.choice(run.ttls)
+        value = b"%d" % next(run.numbers)
+        ttl = random.choice(run.ttls)
         if kind == SET and operation != DELETE:
-            operation, value = random.choice((ADD, ADD, REMOVE)), b"%d" % random.randrange(3)
+            operation = random.choice((ADD, ADD, REMOVE))
+            value = b"%d" % random.randrange(3)
         elif kind == SIBLINGS and random.random() < run.equal_values:
             value = b"equal"
         elif operation == INCREMENT:
@@ -139,7 +148,8 @@ class _Program:
                 return
             if done == MAX_INCREMENTS - 1:
                 run.oracles.append(TypedKeyOracle(key + b"+", kind))
-            value, ttl = b"%d" % 4**done, ttl if random.random() < run.named_ttls else None
+            value = b"%d" % 4**done
+            ttl = ttl if random.random() < run.named_ttls else None
         context: bytes | None = None
         seen: SeenWrites | None = None
         # A removal with a context needs a replica that has everything which the context covers.
@@ -150,7 +160,8 @@ class _Program:
         call = oracle.begin_write(
             operation, value, lifetime, seen, run.now(), strong=level != "one"
         )
-        call.names_ttl, request_id = operation == INCREMENT and ttl is not None, None
+        call.names_ttl = operation == INCREMENT and ttl is not None
+        request_id = None
         if operation == INCREMENT and random.random() < run.request_ids:
             call.has_request_id, request_id = True, value.decode()
             run.repeatable.setdefault(key, []).append((call, ttl))
@@ -226,10 +237,12 @@ class _Program:
                 raise KvViolation(f"T6: a call fails on one side of a partition: {e!r}") from e
 
     async def work(self, faults: trio.Nursery) -> None:
-        random, run = self.random, self.run
+        random = self.random
+        run = self.run
         for _ in range(CALLS):
             await trio.sleep(random.random() * random.choice((0.01, 0.3, 2.0)))
-            oracle, level = random.choice(run.oracles), random.choice(run.levels)
+            oracle = random.choice(run.oracles)
+            level = random.choice(run.levels)
             if random.random() < 0.03:
                 self.set_clock()
             try:
@@ -249,7 +262,9 @@ class _Run:
     """The operator and the faults of one seed."""
 
     def __init__(self, random: Random, network: PausingNetwork, cluster: KeyspaceCluster) -> None:
-        self.random, self.network, self.cluster = random, network, cluster
+        self.random = random
+        self.network = network
+        self.cluster = cluster
         self.operator = cluster.connect("operator")
         self.numbers = count()
         self.keyspaces = {
@@ -292,11 +307,13 @@ class _Run:
 
     async def ask(self, host: KeyspaceHost, method: str, *args: Any) -> Any:
         """Send a client's request to one particular node."""
-        rpc, epoch = self.operator.cluster.rpc, self.cluster.newest.epoch
+        rpc = self.operator.cluster.rpc
+        epoch = self.cluster.newest.epoch
         return (await rpc.call(host.address, method, args, timeout=2, epoch=epoch))[0]
 
     async def play(self) -> None:
-        random, hosts = self.random, self.cluster.hosts
+        random = self.random
+        hosts = self.cluster.hosts
         await _until("T6", "the format is new", partial(self.ask, hosts[0], "kv.upgrade"))
         # `create_keyspace` would scan all partitions twice for each of these.
         catalog = KeyspaceCatalog([*self.keyspaces.values(), LIMITED]).encode()
@@ -318,7 +335,9 @@ class _Run:
                 if self.races:
                     faults.start_soon(self.create_and_drop)
             # Replicas refuse to move or repair data for a node whose clock is hours off.
-            self.network.drop, self.offsets, self.wrong_clock.offset = 0.0, [0.0], 0.0
+            self.network.drop = 0.0
+            self.offsets = [0.0]
+            self.wrong_clock.offset = 0.0
         await self.converge(programs[0])
         if self.fills:
             await self.fill_and_free()
@@ -355,7 +374,8 @@ class _Run:
 
     async def fault(self, client: str, key: bytes) -> None:
         """Disturb a likely coordinator, or the client, at some step of a write that begins now."""
-        random, network = self.random, self.network
+        random = self.random
+        network = self.network
         await trio.sleep(random.choice((0.0, random.uniform(0.001, 0.005), random.random() / 100)))
         host = self.cluster.machines.get(self.replicas(key)[random.choice((0, 0, 0, 1, 2))])
         if not host or host.number in self.faulty or len(self.faulty) >= random.choice((1, 1, 2)):
@@ -384,16 +404,20 @@ class _Run:
 
     async def change_members(self) -> None:
         """Add a node, which sometimes replaces another, and ask it for keys while it starts."""
-        cluster, random = self.cluster, self.random
+        cluster = self.cluster
+        random = self.random
         await trio.sleep(random.uniform(0, 15))
-        old, number = cluster.newest, len(cluster.machines) + 1
+        old = cluster.newest
+        number = len(cluster.machines) + 1
         leaving = tuple(random.sample(sorted(cluster.machines), random.randrange(2)))
         nodes = [*(node for node in old.nodes if node.number not in leaving), member(number)]
-        new, rpc = old.begin(nodes, leaving=leaving), self.network.endpoint("membership")
+        new = old.begin(nodes, leaving=leaving)
+        rpc = self.network.endpoint("membership")
         await _until("T6", "the map changes", partial(cluster.propose, rpc, new))
         await _until("T6", "a node has the map", partial(self.has_epoch, new.epoch))
         await cluster.add_machine(number)
-        host, key = cluster.hosts[-1], self.oracles[0].key
+        host = cluster.hosts[-1]
+        key = self.oracles[0].key
         for _ in range(100):
             with contextlib.suppress(DfsError):
                 if not (await self.ask(host, "kv.keyspaces", key))[0]:
@@ -414,11 +438,13 @@ class _Run:
 
     async def create_and_drop(self) -> None:
         """Create a keyspace twice. Each creation and each drop races with a write."""
-        writer, prefix = self.cluster.connect("racer"), b"race/"
+        writer = self.cluster.connect("racer")
+        prefix = b"race/"
         written: dict[bytes, str] = {}  # acknowledged keys, with the type that they got
 
         async def put(delay: float) -> None:
-            key, level = prefix + b"%d" % next(self.numbers), self.random.choice(("one", "quorum"))
+            key = prefix + b"%d" % next(self.numbers)
+            level = self.random.choice(("one", "quorum"))
             await trio.sleep(delay)
             with contextlib.suppress(DfsError):
                 written[key] = (await writer.put(key, key, context=BLIND, level=level)).type
@@ -473,7 +499,8 @@ class _Run:
                 raise KvViolation(f"T6: a call fails without faults: {e!r}") from e
 
     async def fill_and_free(self) -> None:
-        store, accepted = self.cluster.connect("filler"), 0
+        store = self.cluster.connect("filler")
+        accepted = 0
 
         async def put() -> Entry:
             return await store.put(LIMITED.prefix + b"%d" % next(self.numbers), FILLER)

@@ -55,7 +55,8 @@ WEAK: tuple[Options, ...] = ({"level": "local-quorum"}, {"w": 2, "pw": 0, "pr": 
 
 async def _until(rule: str, obstacle: Callable[[], Awaitable[Any]]) -> None:
     """Wait until `obstacle` neither fails nor returns a text."""
-    deadline, pause = trio.current_time() + PATIENCE, 0.5
+    deadline = trio.current_time() + PATIENCE
+    pause = 0.5
     while True:
         try:
             text = await obstacle()
@@ -86,7 +87,9 @@ class _Run:
     """One partition, and what its clients were told."""
 
     def __init__(self, random: Random, network: SimNetwork, cluster: KeyspaceCluster) -> None:
-        self.random, self.network, self.cluster = random, network, cluster
+        self.random = random
+        self.network = network
+        self.cluster = cluster
         hosts = cluster.hosts
         self.island = random.sample(hosts, random.choice((1, 1, (len(hosts) - 1) // 2)))
         self.mainland = [host for host in hosts if host not in self.island]
@@ -134,7 +137,8 @@ class _Run:
         await _until("P5", self.missing)
 
     async def prepare(self) -> None:
-        first, client = self.cluster.hosts[0], self.clients[LARGE]
+        first = self.cluster.hosts[0]
+        client = self.clients[LARGE]
         await _until("P1", partial(self.ask, first, "kv.upgrade"))
         settings = ClusterSettings(OUT_AFTER).encode()
         await self.ask(first, "kv.put", CLUSTER_SPACE, KEY, settings, None, {})
@@ -189,7 +193,8 @@ class _Run:
         """Either side puts or deletes some last-writer-wins keys, one call after the other."""
         random = self.random
         for key in random.sample(sorted(self.winners), 2):
-            client, value = self.clients[random.choice((SMALL, LARGE))], b"%d" % next(self.numbers)
+            client = self.clients[random.choice((SMALL, LARGE))]
+            value = b"%d" % next(self.numbers)
             self.beaten.update(self.winners[key])
             self.winners[key] = random.choice(((value,), ()))
             call = (
@@ -261,7 +266,8 @@ class _Run:
 
     async def missing(self) -> str:
         """Describe an acknowledged write that a read lacks. A deleted value fails at once."""
-        client, text = self.clients[LARGE], ""
+        client = self.clients[LARGE]
+        text = ""
         for key, wanted in sorted(self.values.items()):
             found = _values(await client.get(key, level="all"))
             if back := found & self.deleted:

@@ -126,7 +126,9 @@ class _RangeRun:
     """The programs and the faults of one seed."""
 
     def __init__(self, random: Random, network: PausingNetwork, cluster: KeyspaceCluster) -> None:
-        self.random, self.network, self.cluster = random, network, cluster
+        self.random = random
+        self.network = network
+        self.cluster = cluster
         self.kind = random.choice((SIBLINGS, LWW, COUNTER, SET))
         self.deletes = random.choice((0.1, 0.25))
         self.oracle = _RangeOracle()
@@ -217,11 +219,14 @@ class _RangeRun:
     def some_query(self, group: bytes) -> _RangeQuery:
         random = self.random
         low, high = sorted((self.some_key(group), self.some_key(group)))
-        start, end = random.choice((None, None, low)), random.choice((None, None, high))
+        start = random.choice((None, None, low))
+        end = random.choice((None, None, high))
         return _RangeQuery(group, start, end, random.random() < 0.5, random.choice((1, 3, 6, None)))
 
     async def scan(self, store: KeyStore, query: _RangeQuery, level: str) -> None:
-        began, cursor, found = trio.current_time(), b"", list[Entry]()
+        began = trio.current_time()
+        cursor = b""
+        found = list[Entry]()
         size = self.random.choice((2, 4, 100))
         while len(found) != query.limit:
             entries, cursor = await store.page(
@@ -240,10 +245,12 @@ class _RangeRun:
 
     async def disturb(self, finished: trio.Event) -> None:
         """Faults follow each other at once, so that scans meet a replica that has missed writes."""
-        random, network = self.random, self.network
+        random = self.random
+        network = self.network
         while not finished.is_set():
             host = self.cluster.machines.get(random.choice(self.replicas()))
-            kind, seconds = random.choice(("cut", "cut", "crash", "pause")), random.uniform(0.3, 3)
+            kind = random.choice(("cut", "cut", "crash", "pause"))
+            seconds = random.uniform(0.3, 3)
             if host is None:
                 await trio.sleep(seconds)
                 continue
@@ -260,9 +267,11 @@ class _RangeRun:
                 await host.start()
 
     async def replace_replica(self) -> None:
-        cluster, rpc = self.cluster, self.network.endpoint("membership")
+        cluster = self.cluster
+        rpc = self.network.endpoint("membership")
         await trio.sleep(self.random.uniform(0, 8))
-        old, number = cluster.newest, len(cluster.machines) + 1
+        old = cluster.newest
+        number = len(cluster.machines) + 1
         leaving = self.random.choice(self.replicas())
         nodes = [*(node for node in old.nodes if node.number != leaving), member(number)]
         new = old.begin(nodes, leaving=(leaving,))
