@@ -10,6 +10,7 @@ from dfs.volume.items import Inode
 
 READAHEAD_MIN, READAHEAD_MAX = 1 << 20, 16 << 20
 SLACK = 2 << 20  # bytes by which the kernel's own read-ahead may deliver reads out of order
+NARROW_GAP = 16 << 10  # bytes that a sequential reader may skip, however small its reads are
 NEAR_READS = 4  # reads in a row within `SLACK` that start the read-ahead, although they leave gaps
 
 
@@ -67,8 +68,9 @@ class FileHandle(OpenHandle):
         distance = abs(offset - self.next_read)
         self.near_reads = self.near_reads + 1 if distance <= SLACK else 0
         # One random read in thirty lands near the last one in a file of 128 MiB, and the read-ahead
-        # would cost as much as thirty reads. A gap larger than the read needs more evidence.
-        continues = self.sequential_reads or distance <= length or self.near_reads >= NEAR_READS
+        # would cost as much as thirty reads. A wide gap therefore needs more evidence.
+        adjoins = distance <= length or distance <= NARROW_GAP
+        continues = self.sequential_reads or adjoins or self.near_reads >= NEAR_READS
         if not (self.near_reads and continues):
             self.sequential_reads = 0
             self.next_read = self.prefetched_to = end
