@@ -3,9 +3,10 @@
 Arguments and results are tuples of `dfs.base.codec` values. A method may only be extended by appending
 optional arguments; a change of meaning needs a new name.
 
-`python -m dfs.wire.catalogue` generates dfs/wire/README.md from this table.
+`python -m dfs.wire.catalogue` generates docs/reference/rpc.md from this table.
 """
 
+import sys
 import textwrap
 from pathlib import Path
 
@@ -70,7 +71,7 @@ ROOMS = {
     "Every daemon": "",
     "Cluster map and life of nodes": "See [cluster maps](../../metadata/maps/README.md). If the header of a request has a newer epoch, the "
     "node fetches that map before it replies.",
-    "Admission": "Metadata nodes issue credentials through these methods; see [Security](../../docs/security.md).",
+    "Admission": "Metadata nodes issue credentials through these methods; see [Security](../security.md).",
     "Blobs": "Metadata nodes store blobs, which are immutable and named by their hash.",
     "Journals": "Metadata nodes replicate journals through these methods; see "
     "[journals](../../metadata/journal/README.md).",
@@ -85,7 +86,7 @@ ROOMS = {
     "Intents": "The members of a volume's journal serve these methods; see [the intent "
     "log](../../metadata/intents/README.md).",
     "Collection": "These methods belong to [garbage collection](../../metadata/gc/README.md).",
-    "Geo-replication": "Metadata nodes serve these methods for [mirrors and sites](../geo/README.md).",
+    "Geo-replication": "Metadata nodes serve these methods for [mirrors and sites](../../dfs/geo/README.md).",
     "Synchronisation": "Metadata nodes use these methods for [anti-entropy](../../metadata/sync/README.md). The header carries "
     "the map epoch. For registers, both nodes must be replicas of the partitions in the receiver's map. "
     "Errors: NotHome, StaleEpoch.",
@@ -1314,14 +1315,14 @@ def page() -> str:
     lines = [
         "# RPC methods",
         "",
-        "`python -m dfs.wire.catalogue` generates this page from the table that servers use to validate requests.",
+        "This page is generated from the table that servers use to validate requests.",
         "",
         "Arguments and results are tuples of `dfs.base.codec` values, and arguments in brackets are optional. A method may only be",
         "extended by appending optional arguments; a change of meaning needs a new name. A node is identified by its number in",
         "the cluster map, and a volume by a 16-byte ID. Hashes are 32-byte BLAKE3 digests.",
         "",
         "Each entry names the permitted senders: clients (mounts, commands and programs), operators or nodes. The one-way",
-        "message `swim` is described in [the gossip design note](../gossip/README.md).",
+        "message `swim` is described in [the gossip design note](../../dfs/gossip/README.md).",
     ]
     for title, methods in METHODS.items():
         lines += ["", f"## {title}", ""]
@@ -1357,4 +1358,9 @@ def _senders(senders: CallerRole) -> str:
 
 
 if __name__ == "__main__":
-    Path(__file__).with_name("README.md").write_text(page())
+    reference = Path(__file__).parents[2] / "docs/reference/rpc.md"
+    if reference.exists():
+        notice = reference.read_text().splitlines()[0]
+        reference.write_text(f"{notice}\n\n{page()}")
+    else:  # An installed package has no manual.
+        sys.stdout.write(page())

@@ -16,6 +16,8 @@ from manual.reference import (
     volume_settings,
 )
 
+from dfs.wire import catalogue
+
 NOTICE = "<!-- Generated from the code. Do not edit; run: python tests/manual/generate.py -->"
 GENERATORS = {
     "docs/reference/cli.md": commands.sections,
@@ -23,6 +25,7 @@ GENERATORS = {
     "docs/reference/metrics.md": metrics.sections,
     "docs/reference/python-api.md": python_api.sections,
     "docs/reference/python-lower-level.md": python_api.lower_level_sections,
+    "docs/reference/rpc.md": lambda: [catalogue.page()],
     "docs/reference/volume-settings.md": volume_settings.sections,
     "docs/reference/health.md": health_checks.sections,
     "docs/troubleshooting.md": health_checks.links,

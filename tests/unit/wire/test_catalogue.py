@@ -76,7 +76,6 @@ def test_the_catalogue_has_exactly_the_methods_that_daemons_use():
 
 
 def test_the_reference_page_matches_the_catalogue():
-    assert (ROOT / "dfs/wire/README.md").read_text() == catalogue.page(), (
-        "run python -m dfs.wire.catalogue"
-    )
+    _notice, _, page = (ROOT / "docs/reference/rpc.md").read_text().partition("\n\n")
+    assert page == catalogue.page(), "run python tests/manual/generate.py"
     assert METHODS.keys() == catalogue.ROOMS.keys()
