@@ -34,6 +34,9 @@ CONVENTIONS = """
 
 def contexts(command=cli, name="dfs", parent=None):
     """A click context for each visible command, parents first."""
+    # click caches the help option of a command's first context. If a test has called the command
+    # without its parents, that option lacks `-h`.
+    command._help_option = None
     ctx = click.Context(command, parent, name, terminal_width=WIDTH, **command.context_settings)
     yield ctx
     if isinstance(command, click.Group):
