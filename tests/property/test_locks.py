@@ -1,7 +1,12 @@
-"""The lock table against a model that keeps a kind for each byte, and against the kernel's own."""
+"""The lock table against a model that keeps a kind for each byte, and against the kernel's own.
+
+A `place` is a `LockTarget`: a file, and either its `fcntl` ranges or its `flock`. A `want` is a
+requested `RangeLock`. A ticket identifies a request that waits.
+"""
 
 import fcntl
 import struct
+from collections import namedtuple
 from itertools import pairwise
 from random import Random
 
@@ -24,27 +29,40 @@ from tests.support.plugins.pinned import expect_violation
 
 BYTES = 8  # of a file; the last one stands for all that follow
 KINDS = (SHARED, EXCLUSIVE)
+RANGES = LockTarget(ino=1, flock=False)
+OTHER_RANGES = LockTarget(ino=2, flock=False)
+FLOCK = LockTarget(ino=1, flock=True)
+
+Owner = namedtuple("Owner", "sid process")  # `sid` is a session ID.
+Ticket = namedtuple("Ticket", "sid number")
+LockedByte = namedtuple("LockedByte", "place owner byte")
+QueuedLock = namedtuple("QueuedLock", "ticket place want")
+# `what` names a method of `LockTable`, and `who` is one of four processes.
+TableCall = namedtuple("TableCall", "what place who kind start length")
+
+HOLDER = Owner(sid=1, process=1)
 
 
 def reach(start, length):
-    """(start, end) of a lock; those that reach to the last byte go on for ever."""
+    """(start, end) of a lock on byte `start` and `length` more. The last byte extends to `END`."""
     end = min(start + length, BYTES - 1)
     return start, END if end == BYTES - 1 else end
 
 
 class Model:
-    """Locks as a dict (place, owner, byte) -> kind, and a list of waiters."""
+    """A lock table that stores each locked byte separately."""
 
     def __init__(self):
-        self.kinds = {}
-        self.queue = []  # (ticket, place, want)
-        self.decided = {}
+        self.kinds = {}  # LockedByte -> SHARED or EXCLUSIVE
+        self.queue = []  # of QueuedLock, in order of arrival
+        self.decided = {}  # Ticket -> True if granted, or False after a deadlock
 
     @staticmethod
     def bytes_of(want):
         return range(want.start, min(want.end, BYTES - 1) + 1)
 
     def rivals(self, place, want):
+        """The other owners whose locks conflict with `want`."""
         return {
             owner
             for (where, owner, byte), kind in self.kinds.items()
@@ -55,10 +73,12 @@ class Model:
         }
 
     def set(self, place, want, kind):
+        """Lock the bytes of `want`, or unlock them if `kind` is None."""
         for byte in self.bytes_of(want):
-            self.kinds.pop((place, want.owner, byte), None)
+            locked = LockedByte(place, want.owner, byte)
+            self.kinds.pop(locked, None)
             if kind is not None:
-                self.kinds[place, want.owner, byte] = kind
+                self.kinds[locked] = kind
 
     def circular(self, place, want):
         """Detect a deadlock from the transitive closure of the waits-for relation."""
@@ -66,16 +86,36 @@ class Model:
         for _, where, other in self.queue:
             if not where.flock:
                 edges |= {(other.owner, rival) for rival in self.rivals(where, other)}
-        while more := {(a, d) for a, b in edges for c, d in edges if b == c} - edges:
-            edges |= more
-        return (want.owner, want.owner) in edges
+        while True:
+            # If a waits for b, and b waits for d, then a waits for d.
+            indirect = {(a, d) for a, b in edges for c, d in edges if b == c}
+            if indirect <= edges:
+                return (want.owner, want.owner) in edges
+            edges |= indirect
+
+    def drop_session(self, sid, *, keep_flocks=False):
+        """Forget the locks, waiters and decisions of a session."""
+        for locked in list(self.kinds):
+            is_kept = keep_flocks and locked.place.flock
+            if locked.owner.sid == sid and not is_kept:
+                del self.kinds[locked]
+        self.queue = [waiter for waiter in self.queue if waiter.ticket.sid != sid]
+        self.decided = {
+            ticket: granted for ticket, granted in self.decided.items() if ticket.sid != sid
+        }
+
+    def first_unblocked(self):
+        for waiter in self.queue:
+            if not self.rivals(waiter.place, waiter.want):
+                return waiter
+        return None
 
     def serve(self):
-        while free := [q for q in self.queue if not self.rivals(*q[1:])]:
-            ticket, place, want = free[0]
-            self.queue.remove(free[0])
-            self.set(place, want, want.kind)
-            self.decided[ticket] = True
+        """Grant the locks that have no rivals, and then refuse the waiters that are deadlocked."""
+        while waiter := self.first_unblocked():
+            self.queue.remove(waiter)
+            self.set(waiter.place, waiter.want, waiter.want.kind)
+            self.decided[waiter.ticket] = True
         for item in list(self.queue):
             ticket, place, want = item
             if not place.flock and self.circular(place, want):
@@ -84,8 +124,9 @@ class Model:
 
 
 def seen(table):
+    """The table's locks in the form of `Model.kinds`."""
     return {
-        (place, lock.owner, byte): lock.kind
+        LockedByte(place, lock.owner, byte): lock.kind
         for place, lock in table.held()
         for byte in Model.bytes_of(lock)
     }
@@ -103,11 +144,10 @@ def pieces_are_joined(table):
                 assert one.end + 1 < two.start or one.kind != two.kind
 
 
+# The fields of a `TableCall`. Repeated values are drawn more often.
 calls = st.tuples(
     st.sampled_from(("take", "take", "wait", "wait", "free", "free", "withdraw", "replace", "end")),
-    st.sampled_from(
-        (LockTarget(1, False), LockTarget(1, False), LockTarget(2, False), LockTarget(1, True))
-    ),
+    st.sampled_from((RANGES, RANGES, OTHER_RANGES, FLOCK)),
     st.integers(0, 3),
     st.sampled_from(KINDS),
     st.integers(0, BYTES - 1),
@@ -116,15 +156,20 @@ calls = st.tuples(
 
 
 def compare(table, calls):
+    """Make each call on the table and on a model, and check that they agree after it."""
     model = Model()
     for number, (what, place, who, kind, start, length) in enumerate(calls):
-        owner, ticket = (who % 2, who), (who % 2, number)
+        sid = who % 2  # Each of two sessions has two processes.
+        owner = Owner(sid, who)
+        ticket = Ticket(sid, number)
         if place.flock:
             start, length = 0, BYTES
         want = RangeLock(*reach(start, length), kind, owner)
         if what in ("take", "wait"):
-            rivals, waits = model.rivals(place, want), what == "wait"
+            rivals = model.rivals(place, want)
+            waits = what == "wait"
             if rivals and place.flock:
+                # An owner that converts a `flock` releases it first.
                 model.set(place, want, None)
                 model.serve()
             circular = bool(rivals) and waits and not place.flock and model.circular(place, want)
@@ -133,7 +178,10 @@ def compare(table, calls):
                     assert table.wait(ticket, place, want) == (not rivals)
                 else:
                     found = table.take(place, want)
-                    assert (found.owner if found else None) in (rivals or {None})
+                    if found:
+                        assert found.owner in rivals
+                    else:
+                        assert not rivals
             except LockDeadlock:
                 assert circular
             else:
@@ -141,26 +189,21 @@ def compare(table, calls):
                 if not rivals:
                     model.set(place, want, kind)
                 elif waits:
-                    model.queue.append((ticket, place, want))
+                    model.queue.append(QueuedLock(ticket, place, want))
         elif what == "free":
             table.free(place, want)
             model.set(place, want, None)
         elif what == "end":
-            table.end(who % 2)
-            model.kinds = {k: v for k, v in model.kinds.items() if k[1][0] != who % 2}
-            model.queue = [q for q in model.queue if q[0][0] != who % 2]
-            model.decided = {t: ok for t, ok in model.decided.items() if t[0] != who % 2}
+            table.end(sid)
+            model.drop_session(sid)
         elif what == "withdraw" and model.queue:
             gone = model.queue.pop(start % len(model.queue))
-            assert table.withdraw(gone[0])
-            assert not table.withdraw(gone[0])
+            assert table.withdraw(gone.ticket)
+            assert not table.withdraw(gone.ticket)
         elif what == "replace":
-            sid = who % 2
-            kept = [(p, lock) for p, lock in table.held() if lock.owner[0] == sid and p.flock]
+            kept = [(p, lock) for p, lock in table.held() if lock.owner.sid == sid and p.flock]
             table.replace(sid, kept)
-            model.kinds = {k: v for k, v in model.kinds.items() if k[1][0] != sid or k[0].flock}
-            model.queue = [q for q in model.queue if q[0][0] != sid]
-            model.decided = {t: ok for t, ok in model.decided.items() if t[0] != sid}
+            model.drop_session(sid, keep_flocks=True)
         model.serve()
         assert seen(table) == model.kinds
         assert sorted(table.waiting()) == sorted(model.queue)
@@ -169,8 +212,11 @@ def compare(table, calls):
         assert bool(table) == bool(model.kinds or model.queue)
 
 
-RING = [("take", LockTarget(1, False), i, 1, i, 0) for i in range(4)]
-RING += [("wait", LockTarget(1, False), i, 1, (i + 1) % 4, 0) for i in range(4)]
+# A deadlock: each of four processes locks one byte, and then waits for the byte of the next one.
+RING = [TableCall("take", RANGES, who, EXCLUSIVE, start=who, length=0) for who in range(4)]
+RING += [
+    TableCall("wait", RANGES, who, EXCLUSIVE, start=(who + 1) % 4, length=0) for who in range(4)
+]
 
 
 @settings(max_examples=150)
@@ -212,6 +258,7 @@ class Hasty(LockTable):
                 self.decided[ticket] = True
 
 
+# For each mutant, a piece of the assertion in `compare` that must fail.
 VIOLATIONS = {
     Deaf: "== sorted(model.queue)",
     Greedy: "assert seen(table) == model.kinds",
@@ -226,13 +273,13 @@ def test_lock_table_mutants_are_caught(mutant):
     def trial(seed):
         random = Random(seed)
         many = [
-            (
-                random.choice(("take", "wait", "wait", "free")),
-                LockTarget(1, False),
-                random.randrange(4),
-                random.choice(KINDS),
-                random.randrange(BYTES),
-                random.randrange(BYTES),
+            TableCall(
+                what=random.choice(("take", "wait", "wait", "free")),
+                place=RANGES,
+                who=random.randrange(4),
+                kind=random.choice(KINDS),
+                start=random.randrange(BYTES),
+                length=random.randrange(BYTES),
             )
             for _ in range(60)
         ]
@@ -243,52 +290,57 @@ def test_lock_table_mutants_are_caught(mutant):
 
 def test_the_locks_of_a_session_are_replaced_atomically():
     """No waiter gets a lock during the replacement."""
-    table, place = LockTable(), LockTarget(1, False)
+    table, place = LockTable(), RANGES
     for start in (0, 10):
-        table.take(place, RangeLock(start, start + 5, EXCLUSIVE, (1, 1)))
-        table.wait((2, start), place, RangeLock(start, start, SHARED, (2, start)))
-    table.replace(1, [(place, RangeLock(0, 5, EXCLUSIVE, (1, 1)))])
-    assert table.decided == {(2, 10): True}
-    assert [lock.owner for lock in table.at(place)] == [(1, 1), (2, 10)]
+        table.take(place, RangeLock(start, start + 5, EXCLUSIVE, HOLDER))
+        waiter = Owner(sid=2, process=start)
+        table.wait(Ticket(sid=2, number=start), place, RangeLock(start, start, SHARED, waiter))
+    table.replace(HOLDER.sid, [(place, RangeLock(0, 5, EXCLUSIVE, HOLDER))])
+    assert table.decided == {Ticket(sid=2, number=10): True}
+    assert [lock.owner for lock in table.at(place)] == [HOLDER, Owner(sid=2, process=10)]
 
 
 def test_waiters_are_served_in_order():
-    table, place = LockTable(), LockTarget(1, True)
-    table.take(place, RangeLock(0, END, EXCLUSIVE, (1, 1)))
+    table, place = LockTable(), FLOCK
+    table.take(place, RangeLock(0, END, EXCLUSIVE, HOLDER))
     kinds = (SHARED, EXCLUSIVE, SHARED)
     for i, kind in enumerate(kinds):
-        assert not table.wait((2, i), place, RangeLock(0, END, kind, (2, i)))
-    table.free(place, RangeLock(0, END, 0, (1, 1)))
-    assert table.decided == {(2, 0): True, (2, 2): True}
-    table.end(2)
+        waiter = Owner(sid=2, process=i)
+        assert not table.wait(Ticket(sid=2, number=i), place, RangeLock(0, END, kind, waiter))
+    table.free(place, RangeLock(0, END, SHARED, HOLDER))
+    assert table.decided == {Ticket(sid=2, number=0): True, Ticket(sid=2, number=2): True}
+    table.end(sid=2)
     assert not table
 
 
 def test_the_number_of_locks_per_file_is_limited(monkeypatch):
     monkeypatch.setattr(locks, "MAX_LOCKS", 3)
-    table, place = LockTable(), LockTarget(1, False)
+    table, place = LockTable(), RANGES
     for i in range(3):
-        table.take(place, RangeLock(2 * i, 2 * i, SHARED, (1, 1)))
+        table.take(place, RangeLock(2 * i, 2 * i, SHARED, HOLDER))
     with pytest.raises(TooManyLocks):
-        table.take(place, RangeLock(9, 9, SHARED, (1, 1)))
+        table.take(place, RangeLock(9, 9, SHARED, HOLDER))
     assert len(table.at(place)) == 3
 
 
 # ------------------------------------------------------------------ the kernel
 
+FLOCK_FORMAT = "hhqqi4x"  # struct flock: type, whence, start, length, pid
+
 
 def flock_struct(kind, start, end):
     length = 0 if end == END else end - start + 1
-    return struct.pack("hhqqi4x", kind, 0, start, length, 0)
+    return struct.pack(FLOCK_FORMAT, kind, 0, start, length, 0)
 
 
 def kernel_kinds(probe):
-    """The locked bytes and their owners, according to the kernel."""
+    """For each (byte, kind), whether the kernel would refuse that lock to the open file `probe`."""
     found = {}
     for byte in range(BYTES):
         for kind in (fcntl.F_RDLCK, fcntl.F_WRLCK):
             answer = fcntl.fcntl(probe, fcntl.F_OFD_GETLK, flock_struct(kind, byte, byte))
-            found[byte, kind] = struct.unpack("hhqqi4x", answer)[0] != fcntl.F_UNLCK
+            conflicting_kind, *_ = struct.unpack(FLOCK_FORMAT, answer)
+            found[byte, kind] = conflicting_kind != fcntl.F_UNLCK
     return found
 
 
@@ -308,11 +360,13 @@ def test_lock_ranges_match_the_kernel(tmp_path_factory, calls):
     """Locks of open files: the kernel has the same ranges for them as for processes."""
     path = tmp_path_factory.getbasetemp() / "locked"
     path.write_bytes(bytes(BYTES))
+    # Three open files take locks. The fourth only looks for conflicts.
     files = [open(path, "r+b") for _ in range(4)]
     table, place = LockTable(), LockTarget(1, False)
     try:
         for who, kind, start, length in calls:
             start, end = reach(start, length)
+            # A kind of None unlocks. The owner is process `who` of session 0.
             want = RangeLock(start, end, kind or SHARED, (0, who))
             asked = fcntl.F_UNLCK if kind is None else (fcntl.F_RDLCK, fcntl.F_WRLCK)[kind]
             try:
@@ -324,6 +378,7 @@ def test_lock_ranges_match_the_kernel(tmp_path_factory, calls):
                 table.free(place, want)
             else:
                 assert (table.take(place, want) is None) == granted
+            # The table's form of `kernel_kinds`, as seen by an owner that holds no locks.
             probe = {
                 (byte, (fcntl.F_RDLCK, fcntl.F_WRLCK)[kind]): any(
                     table.conflicts(place, RangeLock(byte, byte, kind, (1, 9)))
