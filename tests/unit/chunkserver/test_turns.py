@@ -1,6 +1,11 @@
-"""Decisions about a chunk are made under the store's lock, not before waiting for it."""
+"""Decisions about a chunk are made under the store's lock, not before waiting for it.
+
+A chunk's *stamp* says when a client last needed it. `put`, `touch` and `renew` raise the stamp, and
+`delete` with `unwanted` spares the chunks whose stamp is newer than its own.
+"""
 
 import random
+from collections import namedtuple
 
 import pytest
 import trio
@@ -15,9 +20,17 @@ from dfs.errors import DiskFull
 from dfs.testing.clusters.chunk_cluster import SALT, SimClock
 from dfs.testing.simulator.disk import SimDisk
 
+OLD_STAMP = 10
+CUTOFF = 499  # the stamp of a deletion that removes old chunks and spares new ones
+NEW_STAMP = 1000
+PLAIN_SIZE = 5000
+
+# The first arguments of `SegmentStore.put`. The stamp follows them.
+SampleChunk = namedtuple("SampleChunk", "id buffers size plain_size")
+
 
 class Busy:
-    """A store that is locked until `go`; calls that start meanwhile queue in order."""
+    """A store that `together` keeps locked while several calls queue for it."""
 
     def __init__(self):
         self.rng = random.Random(1)
@@ -29,8 +42,8 @@ class Busy:
         return self.store
 
     def chunk(self):
-        chunk_id, buffers = chunks.encode(self.rng.randbytes(5000), SALT)
-        return chunk_id, buffers, sum(map(len, buffers)), 5000
+        chunk_id, buffers = chunks.encode(self.rng.randbytes(PLAIN_SIZE), SALT)
+        return SampleChunk(chunk_id, buffers, sum(map(len, buffers)), PLAIN_SIZE)
 
     async def together(self, **calls):
         """Queue the calls in order while the store is locked, and return their results."""
@@ -57,16 +70,16 @@ async def test_a_queued_delete_spares_chunks_that_were_touched_meanwhile(busy):
     store = await busy.open()
     wanted, forgotten = busy.chunk(), busy.chunk()
     for chunk in (wanted, forgotten):
-        await store.put(*chunk, 10)
-    ids = [wanted[0], forgotten[0]]
+        await store.put(*chunk, OLD_STAMP)
+    ids = [wanted.id, forgotten.id]
     answers = await busy.together(
-        put=lambda: store.renew(wanted[0], 1000),
-        delete=lambda: store.delete(ids, 499, unwanted=True),
+        put=lambda: store.renew(wanted.id, NEW_STAMP),
+        delete=lambda: store.delete(ids, CUTOFF, unwanted=True),
     )
     assert answers["put"]
     assert [store.has(i) for i in ids] == [True, False]
-    _, buffers = await store.read(wanted[0])  # and its space was not given back
-    assert len(chunks.decode(b"".join(buffers), wanted[0])) == 5000
+    _, buffers = await store.read(wanted.id)  # and its space was not given back
+    assert len(chunks.decode(b"".join(buffers), wanted.id)) == PLAIN_SIZE
 
 
 class JudgesEarly(SegmentStore):
@@ -83,15 +96,15 @@ async def test_a_chunk_acknowledged_with_a_newer_stamp_is_not_deleted(busy, stor
     store = await busy.open(store_class)
     old = [busy.chunk() for _ in range(6)]
     for chunk in old:
-        await store.put(*chunk, 10)
-    ids = [chunk[0] for chunk in old]
+        await store.put(*chunk, OLD_STAMP)
+    ids = [chunk.id for chunk in old]
     ways = {
-        "renew": lambda: store.renew(ids[0], 1000),
-        "touch": lambda: store.touch([ids[1]], 1000),
-        "put": lambda: store.put(*old[2], 1000),
-        "copy": lambda: store.put(*old[3], 1000, copy=True),
+        "renew": lambda: store.renew(ids[0], NEW_STAMP),
+        "touch": lambda: store.touch([ids[1]], NEW_STAMP),
+        "put": lambda: store.put(*old[2], NEW_STAMP),
+        "copy": lambda: store.put(*old[3], NEW_STAMP, copy=True),
     }
-    answers = await busy.together(**ways, delete=lambda: store.delete(ids, 499, unwanted=True))
+    answers = await busy.together(**ways, delete=lambda: store.delete(ids, CUTOFF, unwanted=True))
     stayed = [i for i in ids if store.has(i)]
     assert stayed == ([] if store_class is JudgesEarly else ids[:4])
     assert answers["delete"] == stayed
@@ -100,14 +113,14 @@ async def test_a_chunk_acknowledged_with_a_newer_stamp_is_not_deleted(busy, stor
     # In the opposite order, the call after the deletion reports that it found nothing to renew.
     again = [busy.chunk() for _ in range(4)]
     for chunk in again:
-        await store.put(*chunk, 10)
-    ids = [chunk[0] for chunk in again]
+        await store.put(*chunk, OLD_STAMP)
+    ids = [chunk.id for chunk in again]
     answers = await busy.together(
-        delete=lambda: store.delete(ids, 499, unwanted=True),
-        renew=lambda: store.renew(ids[0], 1000),
-        touch=lambda: store.touch([ids[1]], 1000),
-        put=lambda: store.put(*again[2], 1000),
-        copy=lambda: store.put(*again[3], 1000, copy=True),
+        delete=lambda: store.delete(ids, CUTOFF, unwanted=True),
+        renew=lambda: store.renew(ids[0], NEW_STAMP),
+        touch=lambda: store.touch([ids[1]], NEW_STAMP),
+        put=lambda: store.put(*again[2], NEW_STAMP),
+        copy=lambda: store.put(*again[3], NEW_STAMP, copy=True),
     )
     assert answers == {"delete": [], "renew": False, "touch": [False], "put": True, "copy": True}
     assert [store.has(i) for i in ids] == [False, False, True, True]
@@ -118,14 +131,14 @@ async def test_a_stamp_outlives_the_copy_that_was_bad(busy):
     store = await busy.open()
     chunk, other = busy.chunk(), busy.chunk()
     for bad in (chunk, other):
-        await store.put(*bad, 10)
-        await store.touch([bad[0]], 1000)
-        await store.quarantine_chunk(bad[0], "rotten")
+        await store.put(*bad, OLD_STAMP)
+        await store.touch([bad.id], NEW_STAMP)
+        await store.quarantine_chunk(bad.id, "rotten")
     store = await SegmentStore.open(busy.env)
-    assert await store.delete([chunk[0]], 499, unwanted=True) == [chunk[0]]
+    assert await store.delete([chunk.id], CUTOFF, unwanted=True) == [chunk.id]
     assert await store.put(*chunk, 20, copy=True)
-    assert store.index.get(chunk[0]).stamp == 1000
-    await store.delete([other[0]], 1001, unwanted=True)
+    assert store.index.get(chunk.id).stamp == NEW_STAMP
+    await store.delete([other.id], NEW_STAMP + 1, unwanted=True)
     assert not await store.put(*other, 20, copy=True)
 
 
@@ -133,13 +146,13 @@ async def test_a_drop_checks_each_copy_under_the_lock(busy):
     store = await busy.open()
     counted, other = busy.chunk(), busy.chunk()
     for chunk in (counted, other):
-        await store.put(*chunk, 10)
-    ids = [counted[0], other[0]]
+        await store.put(*chunk, OLD_STAMP)
+    ids = [counted.id, other.id]
     answers = await busy.together(
         touch=lambda: store.touch(ids[:1], 20),
-        drop=lambda: store.drop(ids, lambda _, now: now.stamp == 10),
+        drop=lambda: store.drop(ids, lambda _, now: now.stamp == OLD_STAMP),
     )
-    assert answers == {"touch": [True], "drop": [other[0]]}
+    assert answers == {"touch": [True], "drop": [other.id]}
     assert [store.has(i) for i in ids] == [True, False]
 
 
@@ -147,26 +160,26 @@ async def test_a_copy_of_garbage_is_not_stored_after_the_verdict(busy):
     store = await busy.open()
     copy, new = busy.chunk(), busy.chunk()
     answers = await busy.together(
-        delete=lambda: store.delete([copy[0], new[0]], 100),
+        delete=lambda: store.delete([copy.id, new.id], 100),
         copy=lambda: store.put(*copy, 50, copy=True),
         put=lambda: store.put(*new, 50),  # a put by a client, which needs the chunk again
     )
     assert answers["copy"] is False
-    assert [store.has(c[0]) for c in (copy, new)] == [False, True]
+    assert [store.has(c.id) for c in (copy, new)] == [False, True]
 
 
 async def test_a_bad_copy_that_is_replaced_meanwhile_is_not_dropped_for_the_old_one(busy):
     store = await busy.open()
     chunk = busy.chunk()
-    await store.put(*chunk, 10)
+    await store.put(*chunk, OLD_STAMP)
 
     async with trio.open_nursery() as nursery, store._append_lock:
-        nursery.start_soon(store.quarantine_chunk, chunk[0], "rotten")
+        nursery.start_soon(store.quarantine_chunk, chunk.id, "rotten")
         await trio.sleep(1)  # it has listed the copy
-        await store._write([PendingRecord(DROP, chunk[0], 0, 0)])
+        await store._write([PendingRecord(DROP, chunk.id, 0, 0)])
         chunk_id, buffers, size, plain = chunk
         await store._write([PendingRecord(PUT, chunk_id, plain, 20, buffers, size)])
-    assert store.has(chunk[0])
+    assert store.has(chunk.id)
 
 
 async def test_a_touch_does_not_vouch_for_a_put_that_its_sync_missed(busy, monkeypatch):
@@ -177,17 +190,17 @@ async def test_a_touch_does_not_vouch_for_a_put_that_its_sync_missed(busy, monke
     async def sync():
         await real()
         monkeypatch.setattr(store, "sync", real)
-        await store.put(*chunk, 10)  # is not durable yet
+        await store.put(*chunk, OLD_STAMP)  # is not durable yet
 
     monkeypatch.setattr(store, "sync", sync)
-    assert await store.touch([chunk[0]], 20) == [False]
-    assert await store.touch([chunk[0]], 20) == [True]
+    assert await store.touch([chunk.id], 20) == [False]
+    assert await store.touch([chunk.id], 20) == [True]
 
 
 async def test_a_chunk_cannot_be_renewed_while_its_deletion_waits_for_space(busy, monkeypatch):
     store = await busy.open()
     chunk = busy.chunk()
-    await store.put(*chunk, 10)
+    await store.put(*chunk, OLD_STAMP)
     write, refused = store._write, []
 
     async def full_once(writes):
@@ -198,8 +211,8 @@ async def test_a_chunk_cannot_be_renewed_while_its_deletion_waits_for_space(busy
 
     monkeypatch.setattr(store, "_write", full_once)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(store.delete, [chunk[0]], 100)
+        nursery.start_soon(store.delete, [chunk.id], 100)
         await wait_all_tasks_blocked()
-        assert not await store.renew(chunk[0], 1000)
+        assert not await store.renew(chunk.id, NEW_STAMP)
     assert refused == [True]
-    assert not store.has(chunk[0])
+    assert not store.has(chunk.id)

@@ -11,6 +11,7 @@ from dfs.volume.items import Inode
 from tests.unit.volume.samples import CHUNK, INODE, SAMPLES
 
 GOLDEN = Path(__file__).parents[2] / "data" / "volume_items.txt"
+VALUES = {name: value for name, (_key, value) in SAMPLES.items()}
 
 
 def test_encodings_are_those_on_disk():
@@ -25,15 +26,15 @@ def test_values_round_trip():
     assert Inode.decode(INODE.encode()) == INODE
     assert Inode(8, 0o644) != INODE
     assert "size=4096" in repr(INODE)
-    assert items.decode_entries(SAMPLES["entry"][1]) == ((b"a", 2, 8), (b"\xff", 3, 4))
-    assert items.decode_symlink(SAMPLES["symlink"][1]) == b"../target"
-    assert items.decode_xattr(SAMPLES["xattr"][1]) == b"value"
-    assert items.decode_backlinks(SAMPLES["backlink"][1]) == (b"b",)
-    assert items.decode_extent(SAMPLES["inline"][1]) == (5, 0, b"hello")
-    assert items.decode_extent(SAMPLES["chunk"][1]) == (100, 1, CHUNK, 28, 128)
-    assert items.decode_usage(SAMPLES["usage"][1]) == (1 << 40, 7)
-    assert items.decode_quota(SAMPLES["quota"][1]) == (1 << 40, 1000)
-    assert items.decode_volume(SAMPLES["volume"][1]) == (b"v" * 16, "created", {"n": 3})
+    assert items.decode_entries(VALUES["entry"]) == ((b"a", 2, 8), (b"\xff", 3, 4))
+    assert items.decode_symlink(VALUES["symlink"]) == b"../target"
+    assert items.decode_xattr(VALUES["xattr"]) == b"value"
+    assert items.decode_backlinks(VALUES["backlink"]) == (b"b",)
+    assert items.decode_extent(VALUES["inline"]) == (5, 0, b"hello")
+    assert items.decode_extent(VALUES["chunk"]) == (100, 1, CHUNK, 28, 128)
+    assert items.decode_usage(VALUES["usage"]) == (1 << 40, 7)
+    assert items.decode_quota(VALUES["quota"]) == (1 << 40, 1000)
+    assert items.decode_volume(VALUES["volume"]) == (b"v" * 16, "created", {"n": 3})
 
 
 def test_field_indexes_match_the_value():
@@ -45,7 +46,8 @@ def test_field_indexes_match_the_value():
 
 def test_everything_about_an_inode_is_adjacent_and_in_order():
     keys = [key for _, (key, _) in sorted(SAMPLES.items()) if key[:8] == (9).to_bytes(8, "big")]
-    assert [items.split_key(k)[1] for k in sorted(keys)] == [2, 3, 4, 5, 5]
+    kinds = [kind for _ino, kind, _suffix in map(items.split_key, sorted(keys))]
+    assert kinds == [2, 3, 4, 5, 5]
     assert items.extent_key(9, 255) < items.extent_key(9, 256) < items.extent_key(10, 0)
     for key in keys:
         group = key[: items.GROUP_SIZE]

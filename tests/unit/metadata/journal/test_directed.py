@@ -1,4 +1,9 @@
-"""Rare Paxos schedules in which the real replica stays correct and a mutant fails."""
+"""Rare Paxos schedules in which the real replica stays correct and a mutant fails.
+
+A node *campaigns* to become the leader. Messages stay in `b.net` until `b.deliver` passes them among
+the given nodes. A ballot is (round, node). The result of a proposal is the sequence number of its
+entry, and entry 1 is the genesis. A *config* is an entry that changes the members.
+"""
 
 import pytest
 
@@ -40,7 +45,8 @@ def disturbed(mutant, kinds):
     b.replicas[0].proposer.refused = (9, 0)  # so that its next ballot is the higher one
     b.deliver({0, 1}, only=(ACCEPT, ACK), rounds=2)
     assert b.replicas[0].state.members == (0, 1, 3)
-    held, b.net = b.net, []  # that ballot is on its way
+    held = b.net  # that ballot is on its way
+    b.net = []
     b.campaign(1)
     b.deliver({1, 2})
     b.deliver({1, 3})
@@ -417,7 +423,8 @@ def test_a_replica_behind_a_trimmed_journal_gets_its_base():
     assert b.replicas[2].state.base.genesis == genesis((0, 1, 2))
     again = replay(b.records[2])
     assert (again.chosen, again.head) == (11, b.replicas[0].state.head)
-    assert again.configs[-1][2] == (0, 1, 2)
+    _seq, _version, members = again.configs[-1]
+    assert members == (0, 1, 2)
 
 
 def test_a_replica_that_restarts_while_partitioned_learns_the_last_entry():
@@ -432,10 +439,12 @@ def test_a_replica_that_restarts_while_partitioned_learns_the_last_entry():
     assert b.replicas[1].state.chosen == 2
     b.restart(1)  # no member has a reason to send it again
     assert b.replicas[1].state.chosen == 1
-    asked, b.net = 0, []
+    asked = 0
+    b.net = []
     for step in range(1500):
         b.now = step / 20
-        if (due := b.replicas[1].due()) is not None and due <= b.now:
+        due = b.replicas[1].due()
+        if due is not None and due <= b.now:
             b.tick(1, now=b.now)
         asked += len(b.net)
         if b.now < 30:
@@ -452,14 +461,14 @@ def test_only_durable_entries_are_reported_as_known():
     b.deliver({0, 1})
     b.propose(0, operation(1))
     b.deliver({0, 1})
-    head, fill = b.replicas[0].state.head, b.replicas[0].learner
-    fill.fill(2, 1)
-    (_, _, entries_) = fill.step.end()[0]
-    effects = b.replicas[2].handle(0, entries_, 0.0)
-    assert PERSIST in [e[0] for e in effects]
-    assert (REPLY, 0, paxos.learned(seq=2)) in b.replicas[2].handle(
-        0, paxos.announce(seq=2, head=head), 0.0
-    )
+    head = b.replicas[0].state.head
+    learner = b.replicas[0].learner
+    learner.fill(2, 1)  # for node 2, which has entry 1
+    _kind, _to, fill = learner.step.end()[0]
+    effects = b.replicas[2].handle(0, fill, now=0.0)
+    assert PERSIST in [kind for kind, *_ in effects]
+    effects = b.replicas[2].handle(0, paxos.announce(seq=2, head=head), now=0.0)
+    assert (REPLY, 0, paxos.learned(seq=2)) in effects
 
 
 def test_recovery_restores_promises_and_accepted_entries():

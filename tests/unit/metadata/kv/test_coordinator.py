@@ -1,4 +1,12 @@
-"""The coordinator and the replicas of a small cluster, driven by hand: every way an operation fails."""
+"""The coordinator and the replicas of a small cluster, driven by hand: every way an operation fails.
+
+The coordinator first *mints* a write: its own replica gives the value a version and stores it. It
+then sends the resulting *register* to the other replicas to merge. The *primaries* are the key's
+replicas. A *fallback* is another node, which keeps a *hint* for a primary that is down. `r` and `w`
+are the replies that a read and a write need, and `pr` and `pw` those that must come from primaries.
+"""
+
+from collections import namedtuple
 
 import pytest
 
@@ -20,6 +28,26 @@ from dfs.metadata.kv.coordinator import DONE, OFFER, SEND, KvCoordinator
 from dfs.metadata.kv.quorum import DEFAULTS, QuorumOptions
 from dfs.metadata.kv.replica import HINT, MERGE, MINT, KvReplica, partition_of_row, row_of
 from tests.support.clusters.smallkv import Dict, KeepsHints, make_map, member
+from tests.support.protocol.registers import first_write, values_of, vector_of
+
+REQUEST_ID = b"r" * 16
+
+PutResult = namedtuple("PutResult", "context sibling_count info")
+GetResult = namedtuple("GetResult", "values context info")
+SendEffect = namedtuple("SendEffect", "kind node epoch request ticket")
+
+
+def kind_of(request_or_effect):
+    return request_or_effect[0]
+
+
+def register_of(merge_request):
+    _kind, _row, register = merge_request
+    return register
+
+
+def sends(effects):
+    return [SendEffect(*effect) for effect in effects if kind_of(effect) == SEND]
 
 
 class Replica:
@@ -61,8 +89,9 @@ class Bench:
         self.down = set()
         self.me = self.primaries[0] if coordinator is None else coordinator
         self.core = self.restart(self.me, cluster_map)
-        self.results = {}
-        self.sent = []
+        self.results = {}  # by the token that `put` or `get` has returned
+        self.result_types = {}  # likewise
+        self.sent = []  # (node, request)
         self.silent = []  # tickets without an answer
         self.before = None  # called with (node, request) before each delivery
         self.token = 0
@@ -76,14 +105,16 @@ class Bench:
         queue = list(effects)
         while queue:
             effect = queue.pop(0)
-            if effect[0] == DONE:
-                assert effect[1] not in self.results, "answered twice"
-                self.results[effect[1]] = effect[2]
-            elif effect[0] == OFFER:
-                queue += self.core.on_map(self.now, ClusterMap.decode(effect[1]))
+            if kind_of(effect) == DONE:
+                _, token, result = effect
+                assert token not in self.results, "answered twice"
+                self.results[token] = result
+            elif kind_of(effect) == OFFER:
+                _, encoded_map = effect
+                queue += self.core.on_map(self.now, ClusterMap.decode(encoded_map))
                 self.replicas[self.me].registers.follow(self.core.map)
             else:
-                assert effect[0] == SEND
+                assert kind_of(effect) == SEND
                 _, node, epoch, request, ticket = effect
                 self.sent.append((node, request))
                 if self.before is not None:
@@ -106,6 +137,7 @@ class Bench:
 
     def put(self, value, context=b"", **options):
         self.token += 1
+        self.result_types[self.token] = PutResult
         self.run(
             self.core.start_put(
                 self.now, self.token, self.row, context, value, self.options(options), self.now + 5
@@ -115,6 +147,7 @@ class Bench:
 
     def get(self, **options):
         self.token += 1
+        self.result_types[self.token] = GetResult
         self.run(
             self.core.start_get(self.now, self.token, self.row, self.options(options), self.now + 5)
         )
@@ -124,11 +157,11 @@ class Bench:
         found = self.results[token]
         if isinstance(found, Exception):
             raise found
-        return found
+        return self.result_types[token](*found)
 
     def held(self, node):
         data = self.replicas[node].table.get(self.row)
-        return tuple(x[2] for x in versions.decode(data)[1]) if data else ()
+        return tuple(values_of(versions.decode(data))) if data else ()
 
 
 def test_a_put_reaches_all_replicas_and_a_get_returns_it():
@@ -145,7 +178,8 @@ def test_a_put_reaches_all_replicas_and_a_get_returns_it():
 
 def test_a_key_never_written_has_no_values_and_is_not_written_by_reading():
     b = Bench(make_map(3))
-    assert b.result(b.get())[:2] == ((), b"")
+    values, context, _ = b.result(b.get())
+    assert (values, context) == ((), b"")
     assert [b.replicas[n].table.get(b.row) for n in b.primaries] == [None] * 3
 
 
@@ -153,13 +187,14 @@ def test_nothing_is_sent_before_the_own_copy_is_durable():
     b = Bench(make_map(3))
 
     def look(node, request):
-        if request[0] != MINT:
+        if kind_of(request) != MINT:
             assert b.held(b.me) == (b"v",)
 
     b.before = look
     b.result(b.put(b"v"))
-    assert b.sent[0][0] == b.me
-    assert b.sent[0][1][0] == MINT
+    node, request = b.sent[0]
+    assert node == b.me
+    assert kind_of(request) == MINT
 
 
 def test_a_full_own_disk_refuses_the_put_before_anything_is_sent():
@@ -172,12 +207,12 @@ def test_a_full_own_disk_refuses_the_put_before_anything_is_sent():
 
 def test_contexts_supersede_and_blind_puts_make_siblings():
     b = Bench(make_map(3))
-    context = b.result(b.put(b"1"))[0]
-    assert b.result(b.put(b"2"))[1] == 2
-    assert b.result(b.put(b"3", context))[1] == 2  # 1 is gone, 2 was not seen
+    context = b.result(b.put(b"1")).context
+    assert b.result(b.put(b"2")).sibling_count == 2
+    assert b.result(b.put(b"3", context)).sibling_count == 2  # 1 is gone, 2 was not seen
     values, context, _ = b.result(b.get())
     assert values == (b"3", b"2")
-    assert b.result(b.put(None, context))[1] == 0
+    assert b.result(b.put(None, context)).sibling_count == 0
     values, context, _ = b.result(b.get())
     assert values == ()
     assert context != b""  # a tombstone
@@ -192,8 +227,8 @@ def test_a_put_without_a_context_supersedes_the_values_of_a_read_quorum():
     b.replicas[b.primaries[0]].fault = None
     b.restart(b.primaries[0], b.core.map)
     assert b.held(b.me) == ()  # the coordinator itself has not seen it
-    assert b.result(b.put(b"new", None))[1] == 1
-    assert b.result(b.get())[0] == (b"new",)
+    assert b.result(b.put(b"new", context=None)).sibling_count == 1
+    assert b.result(b.get()).values == (b"new",)
 
 
 def test_only_a_replica_coordinates():
@@ -211,7 +246,7 @@ def test_operations_succeed_with_one_of_three_replicas_down():
     _, _, info = b.result(b.put(b"v"))
     assert sorted(info["acked"]) == sorted(b.primaries[:2])
     b.restart(b.primaries[1], b.core.map)
-    assert b.result(b.get())[0] == (b"v",)
+    assert b.result(b.get()).values == (b"v",)
 
 
 def test_a_hint_replaces_a_failed_replica_for_w_but_not_for_pw():
@@ -227,13 +262,14 @@ def test_a_hint_replaces_a_failed_replica_for_w_but_not_for_pw():
     assert wanted == "2 of 3"
     assert reported[b.me] == "ok"
     assert "keeps its copy" in reported[b.primaries[1]]
-    info = b.result(loose)[2]
+    info = b.result(loose).info
     assert info["acked"] == (b.me,)
     assert info["hinted"]
     preference = b.core.map.preference(METADATA, b.partition)
     keepers = [n for n in preference if b.replicas[n].hints.kept]
     assert keepers == list(preference[3:5])
-    assert {t for n in keepers for _, _, t in b.replicas[n].hints.kept} == set(b.primaries[1:])
+    targets = {target for n in keepers for _, _, target in b.replicas[n].hints.kept}
+    assert targets == set(b.primaries[1:])
 
 
 def test_a_replica_known_to_be_down_is_hinted_at_once():
@@ -241,7 +277,7 @@ def test_a_replica_known_to_be_down_is_hinted_at_once():
     b.down = {b.primaries[2]}
     b.replicas[b.primaries[2]].fault = "silent"
     b.result(b.put(b"v"))
-    assert any(request[0] == HINT for _, request in b.sent)
+    assert any(kind_of(request) == HINT for _, request in b.sent)
     assert b.core.statistics()["under_way"] == 1  # the copy for the silent one is awaited
 
 
@@ -251,7 +287,7 @@ def test_without_fallbacks_the_coordinator_keeps_the_hint_and_it_does_not_count(
         b.replicas[node].fault = Unreachable("refused")
     token = b.put(b"v", pw=0, w=2)
     b.advance(1)
-    assert {t for _, _, t in b.replicas[b.me].hints.kept} == set(b.primaries[1:])
+    assert {target for _, _, target in b.replicas[b.me].hints.kept} == set(b.primaries[1:])
     with pytest.raises(NoQuorum):
         b.result(token)
 
@@ -263,7 +299,7 @@ def test_a_slow_replica_is_replaced_by_a_fallback():
     token = b.put(b"v", pw=1)
     assert token not in b.results
     b.advance(0.6)
-    assert b.result(token)[2]["hinted"]
+    assert b.result(token).info["hinted"]
 
 
 def test_the_deadline_ends_an_operation_and_names_the_unresponsive_nodes():
@@ -284,9 +320,9 @@ def test_a_late_copy_finishes_in_the_background_or_is_hinted():
     b.replicas[b.primaries[2]].fault = "silent"
     b.result(b.put(b"v"))
     ((ticket, _, _, request),) = b.silent
-    assert request[0] == MERGE
+    assert kind_of(request) == MERGE
     b.run(b.core.on_reply(b.now, ticket, DeadlineExceeded("no answer")))
-    assert [n for n, r in b.sent if r[0] == HINT]
+    assert [n for n, r in b.sent if kind_of(r) == HINT]
     assert b.core.statistics()["under_way"] == 0
 
 
@@ -299,7 +335,7 @@ def test_a_lost_request_is_sent_again_with_the_same_register():
     b.replicas[victim].fault = None
     b.advance(0.2)
     b.result(token)
-    registers = {r[2] for n, r in b.sent if r[0] == MERGE}
+    registers = {register_of(r) for n, r in b.sent if kind_of(r) == MERGE}
     assert len(registers) == 1
 
 
@@ -311,7 +347,7 @@ def test_a_read_asks_another_replica_when_one_is_slow():
     token = b.get()
     assert token not in b.results
     b.advance(0.6)
-    assert b.result(token)[0] == (b"v",)
+    assert b.result(token).values == (b"v",)
     assert b.core.statistics()["hedges"] == 1
 
 
@@ -355,14 +391,14 @@ def test_a_read_that_cannot_repair_fails_unless_it_is_eventual():
     b.replicas[b.primaries[1]].fault = b.replicas[b.primaries[2]].fault = None
 
     def break_on_merge(node, request):
-        b.replicas[node].fault = DiskFull("full") if request[0] == MERGE else None
+        b.replicas[node].fault = DiskFull("full") if kind_of(request) == MERGE else None
 
     b.before = break_on_merge
     token = b.get()
     b.advance(1)
     with pytest.raises(DiskFull, match="repairing what was read"):
         b.result(token)
-    assert b.result(b.get(eventual=True))[0] == (b"v",)
+    assert b.result(b.get(eventual=True)).values == (b"v",)
 
 
 def test_fallbacks_answer_reads_that_require_no_primary_replica():
@@ -381,11 +417,11 @@ def test_fallbacks_answer_reads_that_require_no_primary_replica():
 
 def test_a_resend_is_the_same_write():
     b = Bench(make_map(3))
-    request = b"r" * 16
+    request = REQUEST_ID
     first = b.result(b.put(b"v", request=request))
     again = b.result(b.put(b"v", request=request))
     assert first == again
-    assert sum(r[0] == MINT for _, r in b.sent) == 1
+    assert sum(kind_of(r) == MINT for _, r in b.sent) == 1
     assert b.held(b.me) == (b"v",)
 
 
@@ -393,8 +429,8 @@ def test_a_resend_joins_the_write_under_way():
     b = Bench(make_map(3))
     for node in b.primaries[1:]:
         b.replicas[node].fault = "silent"
-    first = b.put(b"v", request=b"r" * 16)
-    second = b.put(b"v", request=b"r" * 16)
+    first = b.put(b"v", request=REQUEST_ID)
+    second = b.put(b"v", request=REQUEST_ID)
     for ticket, epoch, node, request in b.silent:
         b.replicas[node].fault = None
         b.run(b.core.on_reply(b.now, ticket, b.replicas[node].serve(0, epoch, request)))
@@ -405,25 +441,25 @@ def test_after_no_quorum_a_resend_sends_the_identical_register():
     b = Bench(make_map(3))
     for node in b.primaries[1:]:
         b.replicas[node].fault = Unreachable("refused")
-    first = b.put(b"v", request=b"r" * 16)
+    first = b.put(b"v", request=REQUEST_ID)
     b.advance(1)
     with pytest.raises(NoQuorum):
         b.result(first)
     for node in b.primaries[1:]:
         b.replicas[node].fault = None
-    assert b.result(b.put(b"v", request=b"r" * 16))[1] == 1
-    assert sum(r[0] == MINT for _, r in b.sent) == 1
-    assert b.result(b.get())[0] == (b"v",)
+    assert b.result(b.put(b"v", request=REQUEST_ID)).sibling_count == 1
+    assert sum(kind_of(r) == MINT for _, r in b.sent) == 1
+    assert b.result(b.get()).values == (b"v",)
 
 
 def test_a_request_id_is_not_taken_for_two_keys_and_is_forgotten_in_time():
     b = Bench(make_map(3))
-    b.result(b.put(b"v", request=b"r" * 16))
+    b.result(b.put(b"v", request=REQUEST_ID))
     own = b.row
     b.row = row_of(0, b"other")
     b.primaries = b.core.map.read_replicas(METADATA, partition_of_row(b.row))
     with pytest.raises(InvalidArgument, match="another key"):
-        b.put(b"v", request=b"r" * 16)
+        b.put(b"v", request=REQUEST_ID)
     b.row = own
     b.now += 601
     b.run(b.core.tick(b.now))
@@ -436,8 +472,8 @@ def test_sibling_limits():
         b.result(b.put(b"%d" % i))
     with pytest.raises(TooManySiblings, match="get it, then put"):
         b.result(b.put(b"one more"))
-    context = b.result(b.get())[1]
-    assert b.result(b.put(b"all", context))[1] == 1
+    context = b.result(b.get()).context
+    assert b.result(b.put(b"all", context)).sibling_count == 1
     big = bytes(700_000)
     b.result(b.put(big))
     with pytest.raises(TooManySiblings, match="bytes"):
@@ -481,7 +517,7 @@ def test_local_quorum_and_each_zone():
     for node in of_zone[other]:
         b.replicas[node].fault = Unreachable("refused")
     b.result(b.put(b"v", level="local-quorum"))
-    assert b.result(b.get(level="local-quorum"))[0] == (b"v",)
+    assert b.result(b.get(level="local-quorum")).values == (b"v",)
     put, get = b.put(b"v", level="each-zone"), b.get(level="each-zone")
     b.advance(1)
     for token in (put, get):
@@ -540,12 +576,12 @@ def test_a_stale_coordinator_learns_the_map_and_goes_on_with_the_same_register()
     for number, replica in b.replicas.items():
         if number != b.me:
             replica.registers.follow(new)
-    info = b.result(b.put(b"v"))[2]
+    info = b.result(b.put(b"v")).info
     assert b.core.map.epoch == new.epoch
     for row in new.write_sets(METADATA, b.partition):
         assert sum(b.held(n) == (b"v",) for n in row) >= 2
-    assert sum(r[0] == MINT for _, r in b.sent) == 1
-    assert len({r[2] for _, r in b.sent if r[0] == MERGE}) == 1
+    assert sum(kind_of(r) == MINT for _, r in b.sent) == 1
+    assert len({register_of(r) for _, r in b.sent if kind_of(r) == MERGE}) == 1
     assert len(info["acked"]) >= 2
     assert sum(r.registers.stale for r in b.replicas.values()) >= 1
 
@@ -608,13 +644,13 @@ def test_equal_answers_are_written_to_the_new_set_before_they_are_returned():
     new = moved(b, b.core.map)
     joined(b, new)
     old_row, new_row = new.write_sets(METADATA, b.partition)
-    data = b.replicas[b.me].serve(0, b.core.map.epoch, (MINT, b.row, b"", b"v"))[0]
+    data, *_ = b.replicas[b.me].serve(0, b.core.map.epoch, (MINT, b.row, b"", b"v"))
     for node in old_row:
         b.replicas[node].serve(0, b.core.map.epoch, (MERGE, b.row, data))
     for replica in b.replicas.values():
         replica.registers.follow(new)
     b.restart(b.me, new)
-    assert b.result(b.get())[0] == (b"v",)
+    assert b.result(b.get()).values == (b"v",)
     assert sum(b.held(n) == (b"v",) for n in new_row) >= 2
 
 
@@ -640,53 +676,61 @@ def test_a_map_in_the_middle_of_a_write_starts_its_quorums_again():
 
 def test_the_pending_retry_of_a_read_does_not_receive_the_mint():
     core, effects = superseding_put()
-    by_node = {e[1]: e for e in effects if e[0] == SEND}
+    by_node = {e.node: e for e in sends(effects)}
     others = [n for n in by_node if n != 0]
-    effects = core.on_reply(0.0, by_node[others[0]][4], Busy("full up"))
-    more = [e for e in effects if e[0] == SEND]
-    effects = core.on_reply(0.0, by_node[0][4], b"")
+    effects = core.on_reply(0.0, by_node[others[0]].ticket, Busy("full up"))
+    more = sends(effects)
+    effects = core.on_reply(0.0, by_node[0].ticket, b"")
     for effect in more:
-        effects += core.on_reply(0.0, effect[4], b"")
-    assert [(e[1], e[3][0]) for e in effects if e[0] == SEND] == [(0, MINT)]
+        effects += core.on_reply(0.0, effect.ticket, b"")
+    assert [(e.node, kind_of(e.request)) for e in sends(effects)] == [(0, MINT)]
     for now in (0.1, 0.2, 0.5):
-        assert not [e for e in core.tick(now) if e[0] == SEND]
+        assert not sends(core.tick(now))
+
+
+def start_same_put(core, *, now, token, deadline):
+    """Start a put that always has the same request ID, and return the effects."""
+    options = QuorumOptions({"request": REQUEST_ID})
+    return core.start_put(now, token, row_of(0, b"key"), b"", b"v", options, deadline)
 
 
 def test_a_put_that_ran_out_of_time_while_it_was_minted_is_not_minted_again():
     cluster = make_map(3)
     core = KvCoordinator(0, cluster)
-    row, options = row_of(0, b"key"), QuorumOptions({"request": b"r" * 16})
-    ((_, _, _, _, ticket),) = core.start_put(0.0, 1, row, b"", b"v", options, 1.0)
-    assert [e[0] for e in core.tick(1.1)] == [DONE]
+    (mint,) = start_same_put(core, now=0.0, token=1, deadline=1.0)
+    ticket = SendEffect(*mint).ticket
+    assert [kind_of(e) for e in core.tick(1.1)] == [DONE]
     core.tick(1.2)
     with pytest.raises(Busy):
-        core.start_put(1.2, 2, row, b"", b"v", options, 3.0)
-    register = versions.put(versions.EMPTY, (), b"actor 12", 5, b"v")
-    context = versions.encode_context(register[0])
+        start_same_put(core, now=1.2, token=2, deadline=3.0)
+    register = first_write(b"actor 12", hlc=5, value=b"v")
+    context = versions.encode_context(vector_of(register))
     assert core.on_reply(1.3, ticket, (versions.encode(register), context, 1)) == []
-    effects = core.start_put(1.4, 3, row, b"", b"v", options, 3.0)
-    assert {e[3][0] for e in effects} == {MERGE}
-    assert {e[3][2] for e in effects} == {versions.encode(register)}
+    effects = start_same_put(core, now=1.4, token=3, deadline=3.0)
+    requests = [SendEffect(*effect).request for effect in effects]
+    assert {kind_of(request) for request in requests} == {MERGE}
+    assert {register_of(request) for request in requests} == {versions.encode(register)}
 
 
 def test_a_put_whose_late_mint_failed_is_tried_anew():
     core = KvCoordinator(0, make_map(3))
-    row, options = row_of(0, b"key"), QuorumOptions({"request": b"r" * 16})
-    ((_, _, _, _, ticket),) = core.start_put(0.0, 1, row, b"", b"v", options, 1.0)
+    (mint,) = start_same_put(core, now=0.0, token=1, deadline=1.0)
+    ticket = SendEffect(*mint).ticket
     core.tick(1.1)
     assert core.on_reply(1.3, ticket, DiskFull("no room")) == []
-    (effect,) = core.start_put(1.4, 3, row, b"", b"v", options, 3.0)
-    assert effect[3][0] == MINT
+    (effect,) = start_same_put(core, now=1.4, token=3, deadline=3.0)
+    assert kind_of(SendEffect(*effect).request) == MINT
 
 
 def superseding_put():
+    """A coordinator on node 0, and the first effects of a put that reads before it writes."""
     core = KvCoordinator(0, make_map(3))
     return core, core.start_put(0.0, 1, row_of(0, b"key"), None, b"v", DEFAULTS, 5.0)
 
 
 def test_a_finished_operation_leaves_no_timer():
     b = Bench(make_map(3))
-    b.result(b.put(b"v", None))
+    b.result(b.put(b"v", context=None))
     b.result(b.get())
     assert b.core.next_tick() == float("inf")
 
@@ -700,7 +744,7 @@ def test_a_timer_outlives_another_operation_that_was_due_at_the_same_time():
     b.result(b.get())
     assert waiting not in b.results
     b.advance(1)
-    assert b.result(waiting)[0] == ()
+    assert b.result(waiting).values == ()
     assert b.core.hedges == 1
 
 
@@ -708,7 +752,7 @@ def test_old_puts_are_forgotten_although_no_timer_fires(monkeypatch):
     monkeypatch.setattr("dfs.metadata.kv.coordinator.MEMORY_COUNT", 3)
     b = Bench(make_map(3))
     for number in range(10):
-        b.result(b.put(b"v", None, request=number.to_bytes(16)))
+        b.result(b.put(b"v", context=None, request=number.to_bytes(16)))
     assert b.core.statistics()["remembered"] == 3
 
 

@@ -1,5 +1,10 @@
-"""The replica: batches with an overlay, the fence, actors and times that never repeat (K2)."""
+"""The replica: batches with an overlay, the fence, actors and times that never repeat (K2).
 
+To *mint* is to give a new write its *dot*: the replica's *actor* (its name as a writer) and a time.
+The *fence* refuses requests whose map epoch is older than the last change of the partition.
+"""
+
+from collections import namedtuple
 from functools import cache
 
 import pytest
@@ -22,10 +27,22 @@ from dfs.metadata.kv.replica import (
     row_of,
 )
 from tests.support.clusters.smallkv import Dict, KeepsHints, make_map, member
+from tests.support.protocol.registers import siblings_of, values_of
 
 HOUR = 3600 * 1_000_000
 ROW = row_of(0, b"key")
 PARTITION = partition_of_row(ROW)
+
+MintReply = namedtuple("MintReply", "register context sibling_count")
+Dot = namedtuple("Dot", "actor hlc")
+
+
+def mint_request(value, context=b"", row=ROW):
+    return (MINT, row, context, value)
+
+
+def hint_request(register, *, target, written=0):
+    return (HINT, ROW, register, target, written)
 
 
 class Node:
@@ -63,10 +80,10 @@ class Node:
         return replies
 
     def mint(self, value=b"v", context=b"", row=ROW):
-        (reply,) = self.run((MINT, row, context, value))
+        (reply,) = self.run(mint_request(value, context, row))
         if isinstance(reply, Exception):
             raise reply
-        return reply
+        return MintReply(*reply)
 
     def check_digests(self):
         """A2: the stored digests equal a recomputation."""
@@ -84,24 +101,25 @@ def finish(steps):
 
 
 def dot(register):
-    return versions.decode(register)[1][0][:2]
+    """The dot of the newest value in an encoded register."""
+    actor, hlc, _value = siblings_of(versions.decode(register))[0]
+    return Dot(actor, hlc)
 
 
 def test_a_batch_sees_itself_and_is_one_write_of_a_row():
     n = Node()
-    replies = n.run(
-        (GET, ROW), (MINT, ROW, b"", b"1"), (GET, ROW), (MINT, ROW, b"", b"2"), (GET, ROW)
-    )
-    assert replies[0] == b""
-    assert replies[1][0] == replies[2]
-    assert replies[3][0] == replies[4] == n.table[ROW]
-    assert replies[3][2] == 2
+    replies = n.run((GET, ROW), mint_request(b"1"), (GET, ROW), mint_request(b"2"), (GET, ROW))
+    before, first, between, second, after = replies
+    assert before == b""
+    assert MintReply(*first).register == between
+    assert MintReply(*second).register == after == n.table[ROW]
+    assert MintReply(*second).sibling_count == 2
     n.check_digests()
 
 
 def test_unsettled_writes_are_not_read():
     n = Node()
-    ops, _ = n.registers.apply(n.now, [(1, (MINT, ROW, b"", b"v"))])
+    ops, _ = n.registers.apply(n.now, [(1, mint_request(b"v"))])
     assert n.registers.unstored
     assert n.registers.read(1, ROW) is None
     with pytest.raises(AssertionError, match="not stored"):
@@ -113,9 +131,9 @@ def test_unsettled_writes_are_not_read():
 
 def test_a_batch_that_the_store_refused_did_not_happen():
     n = Node()
-    first = n.mint(b"1")[0]
+    first = n.mint(b"1").register
     totals = n.digests.total(REGISTERS, PARTITION)
-    ops, _ = n.registers.apply(n.now, [(1, (MINT, ROW, b"", b"2"))])
+    ops, _ = n.registers.apply(n.now, [(1, mint_request(b"2"))])
     n.registers.abandon(ops)
     assert n.registers.read(1, ROW) == first
     assert n.digests.total(REGISTERS, PARTITION) == totals
@@ -123,16 +141,21 @@ def test_a_batch_that_the_store_refused_did_not_happen():
     n.mint(b"3")
     n.check_digests()
     assert n.table[CEILING_ROW]
-    assert dot(n.table[ROW])[1] > dot(first)[1] + 1
+    assert dot(n.table[ROW]).hlc > dot(first).hlc + 1
 
 
 def test_one_bad_request_leaves_the_others_alone():
     n = Node()
-    other = Node(number=n.map.read_replicas(METADATA, PARTITION)[1]).mint()[0]
+    other = Node(number=n.map.read_replicas(METADATA, PARTITION)[1]).mint().register
     replies = n.run(
-        (MERGE, b"x" + ROW, other), (MERGE, ROW, b"junk"), ("?", ROW), (MERGE, ROW), (MERGE, ROW, other),
-        (MERGE, ROW[:4], other), (MERGE, b"r\xff\xff\x00k", other),
-    )  # fmt: skip
+        (MERGE, b"x" + ROW, other),  # not the row of a register
+        (MERGE, ROW, b"junk"),
+        ("?", ROW),
+        (MERGE, ROW),  # no register
+        (MERGE, ROW, other),  # the valid one
+        (MERGE, ROW[:4], other),  # an empty key
+        (MERGE, b"r\xff\xff\x00k", other),  # no such partition
+    )
     kinds = [type(r) for r in replies]
     assert kinds == [
         InvalidArgument,
@@ -148,7 +171,7 @@ def test_one_bad_request_leaves_the_others_alone():
 
 def test_merging_a_known_value_changes_nothing():
     n = Node()
-    register = n.mint()[0]
+    register = n.mint().register
     ops, replies = n.registers.apply(n.now, [(1, (MERGE, ROW, register))])
     assert (ops, replies) == ([], [None])
 
@@ -161,7 +184,7 @@ def test_timestamps_increase_whatever_the_clock_does():
     seen = []
     for step in (0, HOUR, -2 * HOUR, 0, 1, -50 * HOUR, 3 * HOUR):
         n.now += step
-        seen.append(dot(n.mint()[0])[1])
+        seen.append(dot(n.mint().register).hlc)
         if step == 1:
             n.start()  # a restart with the clock set back
         n.table.pop(ROW)  # purged: nothing but the node's own state remembers the time
@@ -169,25 +192,27 @@ def test_timestamps_increase_whatever_the_clock_does():
 
 
 def test_a_write_is_later_than_a_context_from_a_fast_clock():
-    ahead, n = Node(number=make_map(3).read_replicas(METADATA, PARTITION)[1]), Node()
+    ahead = Node(number=make_map(3).read_replicas(METADATA, PARTITION)[1])
+    n = Node()
     ahead.now = n.now + HOUR
-    n.run((MERGE, ROW, ahead.mint(b"ahead")[0]))
-    assert [x[2] for x in versions.decode(n.mint(b"mine")[0])[1]] == [b"mine", b"ahead"]
+    n.run((MERGE, ROW, ahead.mint(b"ahead").register))
+    assert values_of(versions.decode(n.mint(b"mine").register)) == [b"mine", b"ahead"]
 
 
 def test_a_clock_days_ahead_is_merged_but_not_followed():
-    ahead, n = Node(number=make_map(3).read_replicas(METADATA, PARTITION)[1]), Node()
+    ahead = Node(number=make_map(3).read_replicas(METADATA, PARTITION)[1])
+    n = Node()
     ahead.now = n.now + MAX_AHEAD + HOUR
-    assert n.run((MERGE, ROW, ahead.mint(b"ahead")[0])) == [None]
-    mine = dot(n.mint(b"mine", row=row_of(0, b"other"))[0])[1]
+    assert n.run((MERGE, ROW, ahead.mint(b"ahead").register)) == [None]
+    mine = dot(n.mint(b"mine", row=row_of(0, b"other")).register).hlc
     assert mine < n.now + HOUR
-    values = [x[2] for x in versions.decode(n.mint(b"mine")[0])[1]]
+    values = values_of(versions.decode(n.mint(b"mine").register))
     assert values == [b"ahead", b"mine"]
 
 
 def test_a_forged_context_from_the_end_of_time_is_refused():
     n = Node()
-    actor = dot(n.mint()[0])[0]
+    actor = dot(n.mint().register).actor
     forged = versions.encode_context(((actor, versions.MAX_HLC),))
     n.mint(b"v", forged)  # a dot of this node that it does not know: a new actor
     actor = n.registers.actors.actor(PARTITION)
@@ -201,7 +226,7 @@ def test_an_unknown_dot_of_this_replica_causes_a_new_actor():
     old = dict(n.table)
     n.mint(b"0")
     backup = Dict(n.table)
-    newest = n.mint(b"1", n.mint(b"0b")[1])[0]
+    newest = n.mint(b"1", n.mint(b"0b").context).register
     lost = Node(table=backup)  # restored from a backup
     before = lost.registers.actors.actor(PARTITION)
     lost.run((MERGE, ROW, newest))
@@ -285,15 +310,15 @@ def test_state_of_another_version_is_refused():
 
 def test_requests_older_than_the_last_change_are_refused_with_the_map():
     n = Node(make_map(4))
-    register = n.mint()[0]
+    register = n.mint().register
     new = moving(n)[0]
     assert new.last_change(METADATA, PARTITION) == new.epoch
     n.registers.follow(new)
     for request in (
         (GET, ROW),
         (MERGE, ROW, register),
-        (MINT, ROW, b"", b"v"),
-        (HINT, ROW, register, 1, 0),
+        mint_request(b"v"),
+        hint_request(register, target=1),
     ):
         (error,) = n.run(request, epoch=1)
         assert isinstance(error, StaleEpoch)
@@ -304,7 +329,8 @@ def test_requests_older_than_the_last_change_are_refused_with_the_map():
         n.registers.scan(1, PARTITION, ROW[:4], b"", 10)
     assert n.run((GET, ROW)) == [register]
     calm = next(p for p in range(4096) if new.last_change(METADATA, p) == 1)
-    other = next(r for i in range(100_000) if partition_of_row(r := row_of(0, b"%d" % i)) == calm)
+    rows = (row_of(0, b"%d" % i) for i in range(100_000))
+    other = next(row for row in rows if partition_of_row(row) == calm)
     assert n.run((GET, other), epoch=1) == [b""]
     (error,) = n.run((GET, ROW), epoch=new.epoch + 1)
     assert isinstance(error, Busy)
@@ -314,9 +340,9 @@ def test_a_fallback_answers_with_its_hints_unless_they_may_be_ghosts():
     four = make_map(4)
     replicas = four.read_replicas(METADATA, PARTITION)
     (spare,) = {0, 1, 2, 3}.difference(replicas)
-    one, other = (Node(number=n, cluster_map=four).mint(b"%d" % n)[0] for n in replicas[:2])
+    one, other = (Node(number=n, cluster_map=four).mint(b"%d" % n).register for n in replicas[:2])
     n = Node(number=spare, cluster_map=four)
-    assert n.run((HINT, ROW, one, 2, 0), (HINT, ROW, other, 2, 0)) == [None, None]
+    assert n.run(hint_request(one, target=2), hint_request(other, target=2)) == [None, None]
     (both,) = n.run((GET, ROW))
     assert both == versions.encode(versions.merge(versions.decode(one), versions.decode(other)))
     assert n.registers.read(1, ROW) == both
@@ -329,7 +355,7 @@ def test_only_the_exact_tombstone_is_purged():
     first, context, _ = n.mint(b"v")
     (error,) = n.run((PURGE, ROW, digest(first)))
     assert isinstance(error, InvalidArgument)
-    tombstone = n.mint(None, context)[0]
+    tombstone = n.mint(None, context).register
     assert n.run((PURGE, ROW, digest(b"something else"))) == [False]
     assert n.run((PURGE, ROW, digest(tombstone))) == [True]
     assert ROW not in n.table
@@ -348,7 +374,7 @@ def test_raw_operations_are_built_in_queue_order():
         seen.append(n.registers.unstored)
         return [(b"x", b"1")]
 
-    assert n.run((MINT, ROW, b"", b"v"), (RAW, make), (RAW, ((b"y", b"2"),)))[1:] == [None, None]
+    assert n.run(mint_request(b"v"), (RAW, make), (RAW, ((b"y", b"2"),)))[1:] == [None, None]
     assert (n.table[b"x"], n.table[b"y"], seen) == (b"1", b"2", [True])
 
 

@@ -1,4 +1,8 @@
-"""Registers: limits, what contexts supersede, and the format on disk."""
+"""Registers: limits, what contexts supersede, and the format on disk.
+
+The third argument of `put` is the actor. The second is its *context*: a version vector of the writes
+that it has seen, and therefore replaces. A value of None deletes.
+"""
 
 from pathlib import Path
 
@@ -17,15 +21,16 @@ from dfs.metadata.kv.versions import (
     merge,
     put,
 )
+from tests.support.protocol.registers import first_write, siblings_of, values_of, vector_of
 
 A, B = b"actor-a!", b"actor-b!"
 GOLDEN = Path(__file__).parents[3] / "data" / "register-v1.txt"
 
 
 def golden():
-    first = put(EMPTY, (), A, 1_700_000_000_000_000, b"first")
-    both = merge(first, put(EMPTY, (), B, 1_700_000_000_000_001, b"second"))
-    deleted = put(both, both[0], A, 1_700_000_000_000_002, None)
+    first = first_write(A, hlc=1_700_000_000_000_000, value=b"first")
+    both = merge(first, first_write(B, hlc=1_700_000_000_000_001, value=b"second"))
+    deleted = put(both, vector_of(both), A, hlc=1_700_000_000_000_002, value=None)
     return {"one": first, "siblings": both, "tombstone": deleted}
 
 
@@ -34,58 +39,60 @@ def test_the_stored_format_is_unchanged():
     for name, register in golden().items():
         assert encode(register).hex() == lines[name]
         assert decode(bytes.fromhex(lines[name])) == register
-    assert encode_context(golden()["siblings"][0]).hex() == lines["context"]
+    assert encode_context(vector_of(golden()["siblings"])).hex() == lines["context"]
 
 
 def test_a_put_supersedes_what_its_context_covers_and_nothing_else():
-    r = put(put(EMPTY, (), A, 1, b"1"), (), A, 2, b"2")
-    assert [x[2] for x in r[1]] == [b"2", b"1"]  # newest first
-    r = put(r, ((A, 1),), A, 3, b"3")
-    assert [x[2] for x in r[1]] == [b"3", b"2"]
-    r = put(r, ((A, 3), (B, 7)), B, 8, None)
-    assert r == (((A, 3), (B, 8)), ())
+    register = put(first_write(A, hlc=1, value=b"1"), (), A, hlc=2, value=b"2")
+    assert values_of(register) == [b"2", b"1"]  # newest first
+    register = put(register, ((A, 1),), A, hlc=3, value=b"3")
+    assert values_of(register) == [b"3", b"2"]
+    register = put(register, ((A, 3), (B, 7)), B, hlc=8, value=None)
+    assert register == (((A, 3), (B, 8)), ())
 
 
 def test_an_old_copy_does_not_restore_a_deleted_value():
-    old = put(EMPTY, (), A, 1, b"1")
-    deleted = put(old, old[0], B, 2, None)
+    old = first_write(A, hlc=1, value=b"1")
+    deleted = put(old, vector_of(old), B, hlc=2, value=None)
     assert merge(deleted, old) == deleted == merge(old, deleted)
 
 
 def test_the_number_of_siblings_is_limited():
-    r = EMPTY
+    register = EMPTY
     for i in range(32):
-        r = put(r, (), A, i + 1, b"")
+        register = put(register, (), A, hlc=i + 1, value=b"")
     with pytest.raises(TooManySiblings, match="32 concurrent values"):
-        put(r, (), A, 33, b"")
-    assert len(put(r, r[0], A, 33, b"")[1]) == 1
-    assert put(r, (), A, 33, None)[1] == r[1]  # a delete never makes more
-    other = put(EMPTY, (), B, 1, b"")
-    assert len(merge(r, other)[1]) == 33  # a merge never refuses
+        put(register, (), A, hlc=33, value=b"")
+    assert len(siblings_of(put(register, vector_of(register), A, hlc=33, value=b""))) == 1
+    deleted = put(register, (), A, hlc=33, value=None)
+    assert siblings_of(deleted) == siblings_of(register)  # a delete never makes more
+    other = first_write(B, hlc=1, value=b"")
+    assert len(siblings_of(merge(register, other))) == 33  # a merge never refuses
 
 
 def test_the_size_of_siblings_is_limited_unless_there_is_one():
     big = bytes(versions.MAX_VALUE)
-    r = put(EMPTY, (), A, 1, big)
+    register = first_write(A, hlc=1, value=big)
     with pytest.raises(TooManySiblings, match="bytes"):
-        put(r, (), A, 2, b"x")
-    assert put(r, r[0], A, 2, big)[1][0][2] == big
+        put(register, (), A, hlc=2, value=b"x")
+    assert values_of(put(register, vector_of(register), A, hlc=2, value=big))[0] == big
 
 
 @pytest.mark.parametrize(
     "body",
     [
-        ((), ()),
-        (((A, 1), (A, 2)), ()),
-        (((B, 1), (A, 1)), ()),
-        (((A, 0),), ()),
-        (((A, MAX_HLC + 1),), ()),
-        (((b"short", 1),), ()),
-        (((A, 1),), ((A, 2, b""),)),
-        (((A, 2),), ((A, 1, b""), (A, 2, b""))),
-        (((A, 2),), ((A, 2, b""), (A, 2, b""))),
-        (((A, 1),), ((A, 1, "text"),)),
-        (((A, 1),),),
+        # A valid body is (((actor, hlc), ...), ((actor, hlc, value), ...)): vector and siblings.
+        ((), ()),  # an empty vector
+        (((A, 1), (A, 2)), ()),  # an actor twice
+        (((B, 1), (A, 1)), ()),  # actors out of order
+        (((A, 0),), ()),  # a time too low
+        (((A, MAX_HLC + 1),), ()),  # a time too high
+        (((b"short", 1),), ()),  # an actor of the wrong length
+        (((A, 1),), ((A, 2, b""),)),  # a sibling that the vector does not cover
+        (((A, 2),), ((A, 1, b""), (A, 2, b""))),  # siblings out of order
+        (((A, 2),), ((A, 2, b""), (A, 2, b""))),  # a sibling twice
+        (((A, 1),), ((A, 1, "text"),)),  # a value that is not bytes
+        (((A, 1),),),  # no field for siblings
         7,
     ],
 )
@@ -100,7 +107,7 @@ def test_another_format_is_refused_by_name():
 
 
 def test_contexts():
-    vector = golden()["siblings"][0]
+    vector = vector_of(golden()["siblings"])
     assert decode_context(encode_context(vector)) == vector
     assert decode_context(b"") == ()
     assert encode_context(()) == b""

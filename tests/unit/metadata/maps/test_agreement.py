@@ -17,13 +17,15 @@ from tests.unit.metadata.maps.map_proposals import partition, propose, run_clust
 
 
 def relabelled(old, rack):
+    """A successor of the map that only changes the rack of node 1."""
     return old.begin([replace(n, rack=rack) if n.number == 1 else n for n in old.nodes])
 
 
 def test_the_genesis_is_a_function_of_the_first_map():
     one = first_map(3)
     assert genesis_of(one) == genesis_of(ClusterMap.decode(one.encode()))
-    assert decode_entry(genesis_of(one))[2] == one
+    _stamp, _note, decoded = decode_entry(genesis_of(one))
+    assert decoded == one
     with pytest.raises(InvalidArgument):
         genesis_of(relabelled(one, "q"))
     two = relabelled(one, "q")
@@ -46,7 +48,8 @@ async def test_a_map_is_agreed_once_and_known_everywhere():
                 assert await machine.keeper.wait_for(2) == new
         (history,), _ = await client.call(cluster.machines[2].address, "map.history", timeout=5)
         assert [(e, d) for e, d, _, _ in history] == [(1, old.digest), (2, new.digest)]
-        assert history[1][3] == "why"
+        _epoch, _digest, _stamp, note = history[1]
+        assert note == "why"
         (data,), _ = await client.call(cluster.machines[2].address, "map.get", (1,), timeout=5)
         assert data == old.encode()
         with pytest.raises(NotFound):
@@ -56,6 +59,8 @@ async def test_a_map_is_agreed_once_and_known_everywhere():
 
 
 class AnyFollows(MapService):
+    """A mutant that accepts any map as the successor of the newest one."""
+
     def rule_follows(self, newest, new):
         return True
 
@@ -68,7 +73,8 @@ def test_only_the_first_of_two_successors_counts(kind, expected):
     for seq, rack in enumerate("qp", 2):
         service._count(seq, encode_entry(0, "", relabelled(old, rack).encode()))
     assert len(service._counted) == expected
-    assert service._counted[1][3] == relabelled(old, "q")
+    _seq, _stamp, _note, successor = service._counted[1]
+    assert successor == relabelled(old, "q")
 
 
 @pytest.mark.full
@@ -134,9 +140,8 @@ async def test_volumes_are_not_created_while_their_replicas_move():
         old = cluster.newest
         new = old.begin([*old.nodes, member(4)])
         await propose(client, cluster.machines[1], new)
-        moving = next(
-            v for i in range(99) if new.old_replicas(METADATA, partition(v := bytes([i + 1]) * 16))
-        )
+        volumes = (bytes([i + 1]) * 16 for i in range(99))
+        moving = next(v for v in volumes if new.old_replicas(METADATA, partition(v)))
         entry = entries.encode(entries.GENESIS, 1, {}, 1, new.volume_replicas(moving))
         for number in (1, 2, 3):
             await cluster.machines[number].keeper.wait_for(2)
@@ -159,14 +164,14 @@ def four():
 @pytest.mark.parametrize(
     "break_it",
     [
-        lambda m, new: replace(new, prev_hash=b"x" * 32),
-        lambda m, new: replace(new, epoch=m.epoch + 2),
-        lambda m, new: replace(new, voters=(1,)),
-        lambda m, new: replace(new, params=replace(m.params, r=3)),
-        lambda m, new: replace(new, banned=((77, b"b" * 16),)),
-        lambda m, new: replace(new, transition=None),
-        lambda m, new: replace(new, changes=m.changes),
-        lambda m, new: replace(new, transition=replace(new.transition, phase=2)),
+        lambda old, new: replace(new, prev_hash=b"x" * 32),
+        lambda old, new: replace(new, epoch=old.epoch + 2),
+        lambda old, new: replace(new, voters=(1,)),
+        lambda old, new: replace(new, params=replace(old.params, r=3)),
+        lambda old, new: replace(new, banned=((77, b"b" * 16),)),
+        lambda old, new: replace(new, transition=None),
+        lambda old, new: replace(new, changes=old.changes),
+        lambda old, new: replace(new, transition=replace(new.transition, phase=2)),
     ],
 )
 def test_illegal_steps_are_refused(break_it):
