@@ -1,4 +1,8 @@
-"""The order of turns, the statistics and the checks of the benchmarks that compare systems."""
+"""The order of turns, the statistics and the checks of the benchmarks that compare systems.
+
+A turn is one system running one step, which is a group of workloads. In a round, each system has
+one turn at each step. A series is a set of rounds that are measured together.
+"""
 
 import importlib
 import itertools
@@ -30,8 +34,11 @@ def saved(workload, *rounds, series=1, round_trip=0):
 
 
 def test_three_rounds_give_each_system_each_position_after_the_local_disk(bench):
-    turns = list(bench.rivals.schedule({"a": ["a"], "b": ["b"]}, ["local", *NAMES], 3, set()))
-    orders = [tuple(name for _, _, name in turns[i : i + 4]) for i in range(0, len(turns), 4)]
+    turns = list(
+        bench.rivals.schedule({"a": ["a"], "b": ["b"]}, ["local", *NAMES], runs=3, done=set())
+    )
+    systems = [system for _round, _step, system in turns]
+    orders = [tuple(systems[i : i + 4]) for i in range(0, len(systems), 4)]
     assert sorted(orders) == [("local", *order) for order in itertools.permutations(NAMES)]
     for of_one_step in orders[::2], orders[1::2]:
         for position in 1, 2, 3:
@@ -39,20 +46,23 @@ def test_three_rounds_give_each_system_each_position_after_the_local_disk(bench)
 
 
 def test_resuming_repeats_only_the_rounds_that_lack_a_workload(bench):
-    done = {("a", 0), ("b", 0), ("a", 1)}
+    done = {("a", 0), ("b", 0), ("a", 1)}  # (workload, round)
     steps = {"a,b": ["a", "b"], "unwanted": []}
-    assert list(bench.rivals.schedule(steps, ["dfs"], 2, done)) == [(1, "a,b", "dfs")]
+    assert list(bench.rivals.schedule(steps, ["dfs"], runs=2, done=done)) == [(1, "a,b", "dfs")]
 
 
 def test_the_groups_have_every_workload_once_in_the_order_of_execution(bench):
-    groups, order = [group.split(",") for group in bench.rivals.GROUPS], bench.rivals.SINGLE
+    groups = [group.split(",") for group in bench.rivals.GROUPS]
+    order = bench.rivals.SINGLE
     assert sorted(itertools.chain(*groups)) == sorted(order)
     assert groups == [sorted(group, key=order.index) for group in groups]
     assert bench.rivals.needed("untar,cp_r,rm_rf", {"cp_r"}) == ["untar", "cp_r"]
 
 
 def test_a_machine_that_slows_down_between_two_turns_favours_no_version(bench, capsys):
-    this, other = ([(140, 1)] * fast + [(100, 1)] * (21 - fast) for fast in (11, 10))
+    fast, slow = (140, 1), (100, 1)  # (rate, CPU time)
+    this = [fast] * 11 + [slow] * 10
+    other = [fast] * 10 + [slow] * 11
     bench.turns.show({("w", "u"): {"this": this, "other": other}}, "this", "other")
     assert "| 140 | 100 | 1.02 (0.98 to 1.05) |" in capsys.readouterr().out
 

@@ -5,11 +5,15 @@ import json
 import pytest
 from click.testing import CliRunner
 
+from dfs.base.ids import USER_SPACE
 from dfs.cli.commands import cli
 from dfs.cli.runner import run as run_to_end
 from dfs.errors import ConfigError, InvalidArgument, NoQuorum, NotFound, UnknownMethod, Unreachable
 from dfs.metadata.kv.format_switch import NEWEST
 from tests.support.clusters.fakecluster import FakeCluster
+from tests.support.protocol.kv_calls import named_args, put_reply
+
+USAGE_ERROR = 2  # an exit code
 
 
 @pytest.fixture
@@ -31,13 +35,18 @@ def run(*args, stdin=None, fails=None):
     return result
 
 
+def last_request(cluster):
+    _address, method, args = cluster.asked[-1]
+    return named_args(method, args)
+
+
 def shown_context(result):
     return result.stderr.split("--context ")[1].split()[0]
 
 
 def test_put_get_delete(cluster):
     assert run("kv", "put", "colour", "blue").stdout == "ok: durable on 3 nodes\n"
-    assert cluster.registers[0, b"colour"] == (b"blue",)
+    assert cluster.registers[USER_SPACE, b"colour"] == (b"blue",)
     assert run("kv", "get", "colour").stdout == "blue"
     assert run("kv", "delete", "colour").stdout == "ok: durable on 3 nodes\n"
     error = run("kv", "get", "colour", fails=NotFound)
@@ -56,7 +65,7 @@ def test_a_missing_key_is_one_line_and_status_one(cluster, capsys):
 
 
 def test_hinted_writes_are_reported(cluster):
-    cluster.answers["kv.put"] = (b"c", 1, {"acked": (1, 2), "hinted": (3,)})
+    cluster.answers["kv.put"] = put_reply(context=b"c", acked=(1, 2), hinted=(3,))
     assert run("kv", "put", "k", "v").stdout == "ok: durable on 2 nodes, a hint for 1 node\n"
     report = json.loads(run("kv", "put", "k", "v", "--json").stdout)
     assert report["info"] == {"acked": [1, 2], "hinted": [3]}
@@ -69,12 +78,13 @@ def test_siblings_are_shown_with_a_context_that_resolves_them(cluster):
     assert found.stdout == "two\none\n"
     assert "2 siblings; resolve: dfs kv put k VALUE --context " in found.stderr
     run("kv", "put", "k", "both", "--context", shown_context(found))
-    assert cluster.registers[0, b"k"] == (b"both",)
-    assert cluster.asked[-1][2][3] == b"seen 2"
+    assert cluster.registers[USER_SPACE, b"k"] == (b"both",)
+    assert last_request(cluster).context == b"seen 2"
     again = json.loads(run("kv", "get", "k", "--json").stdout)
     assert (again["key"], again["values"]) == ("k", ["both"])
     run("kv", "delete", "k", "--context", again["context"])
-    assert cluster.asked[-1][2][2:4] == (None, b"seen 1")
+    delete = last_request(cluster)
+    assert (delete.value, delete.context) == (None, b"seen 1")
 
 
 def test_contexts_of_other_keys_and_garbage_are_refused(cluster):
@@ -87,14 +97,14 @@ def test_contexts_of_other_keys_and_garbage_are_refused(cluster):
             assert f"is not a context of the key {key}: use the one that `dfs kv get` shows" in str(
                 error.exception
             )
-    assert cluster.registers[0, b"k"] == (b"two", b"one")
+    assert cluster.registers[USER_SPACE, b"k"] == (b"two", b"one")
     error = run("kv", "put", "k", "v", "--blind", "--context", context, fails=InvalidArgument)
     assert "--blind and --context cannot be used together" in str(error.exception)
 
 
 def test_binary_keys_and_values(cluster):
     run("kv", "put", "--hex", "00ff", "fe01")
-    assert cluster.registers == {(0, b"\0\xff"): (b"\xfe\x01",)}
+    assert cluster.registers == {(USER_SPACE, b"\0\xff"): (b"\xfe\x01",)}
     assert run("kv", "get", "--hex", "00ff").stdout == "fe01\n"
     report = json.loads(run("kv", "get", "--hex", "00FF", "--json").stdout)
     assert (report["key"], report["values"]) == ({"hex": "00ff"}, [{"hex": "fe01"}])
@@ -105,9 +115,9 @@ def test_binary_keys_and_values(cluster):
     assert found.stdout == "02\nfe01\n"
     assert "dfs kv put --hex 00ff VALUE --context " in found.stderr
     run("kv", "put", "--hex", "00ff", "-", stdin=b"\x80raw")
-    assert cluster.registers[0, b"\0\xff"] == (b"\x80raw",)
+    assert cluster.registers[USER_SPACE, b"\0\xff"] == (b"\x80raw",)
     run("kv", "delete", "--hex", "00ff")
-    assert cluster.registers[0, b"\0\xff"] == ()
+    assert cluster.registers[USER_SPACE, b"\0\xff"] == ()
     for command, what in (
         (("get", "--hex", "xy"), "the key 'xy'"),
         (("put", "--hex", "00", "0"), "the value '0'"),
@@ -142,13 +152,13 @@ def test_scan(cluster):
 
 def test_options_reach_the_coordinator(cluster):
     run("kv", "put", "k", "v", "--level", "all", "--w", "2", "--pw", "0", "--eventual")
-    options = dict(cluster.asked[-1][2][4])
+    options = dict(last_request(cluster).options)
     assert len(options.pop("request")) == 16
     assert options == {"level": "all", "w": 2, "pw": 0, "eventual": True}
     run("kv", "get", "k", "--r", "1", "--n", "3", "--pr", "0")
-    assert cluster.asked[-1][2][2] == {"r": 1, "n": 3, "pr": 0}
-    assert CliRunner().invoke(cli, ["kv", "get", "k", "--level", "most"]).exit_code == 2
-    assert CliRunner().invoke(cli, ["kv", "get", "k", "--r", "-1"]).exit_code == 2
+    assert last_request(cluster).options == {"r": 1, "n": 3, "pr": 0}
+    assert CliRunner().invoke(cli, ["kv", "get", "k", "--level", "most"]).exit_code == USAGE_ERROR
+    assert CliRunner().invoke(cli, ["kv", "get", "k", "--r", "-1"]).exit_code == USAGE_ERROR
 
 
 def test_errors_of_the_cluster_come_through(cluster):
@@ -231,6 +241,7 @@ def test_lsm_reports_damage_full_disks_and_unresponsive_nodes(cluster):
 
 
 def kept(node, count, **more):
+    """A row of `hints.list`: the writes that are kept for a node that has missed them."""
     return {
         "node": node, "count": count, "bytes": 2048 * count, "age": 12.0, "dirty": False,
         "stored": 5, "delivered": 2, "dropped": 1, "lasting": True, **more,
@@ -239,7 +250,7 @@ def kept(node, count, **more):
 
 def test_hints_list(cluster):
     held = {
-        cluster.address("node1"): (kept(3, 2), kept(17, 0, dirty=True)),
+        cluster.address("node1"): (kept(node=3, count=2), kept(node=17, count=0, dirty=True)),
         cluster.address("node2"): (),
         cluster.address("node3"): (),
     }
@@ -264,15 +275,16 @@ def test_hints_list(cluster):
 
 def test_hints_drop(cluster):
     held = {
-        cluster.address("node1"): (kept(3, 2), kept(17, 1)),
-        cluster.address("node2"): (kept(3, 3),),
+        cluster.address("node1"): (kept(node=3, count=2), kept(node=17, count=1)),
+        cluster.address("node2"): (kept(node=3, count=3),),
         cluster.address("node3"): (),
     }
     dropped = []
 
     def drop(address, args):
-        dropped.append((address, args[0]))
-        return (next(t["count"] for t in held[address] if t["node"] == args[0]),)
+        (target,) = args
+        dropped.append((address, target))
+        return (next(t["count"] for t in held[address] if t["node"] == target),)
 
     cluster.answers["hints.list"] = lambda address, _args: (held[address],)
     cluster.answers["hints.drop"] = drop
@@ -294,8 +306,8 @@ def test_hints_drop(cluster):
 
 
 def test_hints_drop_says_what_it_keeps_and_what_an_older_node_may_lose(cluster):
-    held = {cluster.address("node1"): (kept(3, 2),)}
-    held[cluster.address("node2")] = (kept(3, 1, lasting=None),)
+    held = {cluster.address("node1"): (kept(node=3, count=2),)}
+    held[cluster.address("node2")] = (kept(node=3, count=1, lasting=None),)
     cluster.answers["hints.list"] = lambda address, _args: (held.get(address, ()),)
     cluster.answers["hints.drop"] = lambda address, _args: (address == cluster.address("node2"),)
     found = run("hints", "drop", "node3")
@@ -303,22 +315,36 @@ def test_hints_drop_says_what_it_keeps_and_what_an_older_node_may_lose(cluster):
     assert "node2 runs an older release" in found.stderr
 
 
+def lists_as_doubtful(value):
+    """An answer to `hints.doubtful`, which pages through values that may have been deleted."""
+
+    def answer(_address, args):
+        (after,) = args
+        page = () if after else (value,)
+        return (page,)
+
+    return answer
+
+
 def test_a_doubtful_value_is_exported_and_restored_once(cluster):
     value = {"id": b"i" * 12, "key": b"k", "type": "plain", "value": b"\xff", "written": 10**15}
-    name, resolved = value["id"].hex(), []
+    name = value["id"].hex()
+    restore_flags = []
 
     def resolve(_address, args):
-        resolved.append(args[1])
+        _ids, restore = args
+        restore_flags.append(restore)
         return (1,)
 
-    cluster.answers["hints.doubtful"] = lambda _address, args: (() if args[0] else (value,),)
+    cluster.answers["hints.doubtful"] = lists_as_doubtful(value)
     cluster.answers["hints.resolve"] = resolve
     assert run("hints", "doubtful").stdout.count(name) == 3
     exported = json.loads(run("hints", "doubtful", "node2", "--json").stdout)
     assert (exported["id"], exported["key"], exported["value"]) == (name, "k", {"hex": "ff"})
     assert run("hints", "restore", name).stdout == "restored 1 value\n"
     assert run("hints", "discard", "--all").stdout == "discarded 1 value\n"
-    assert resolved == [True] + [False] * 5
+    # Both commands reach all three nodes, but only the first request restores the value.
+    assert restore_flags == [True] + [False] * 5
     run("hints", "restore", "00", fails=NotFound)
     run("hints", "restore", "no ID", fails=InvalidArgument)
     cluster.down.add(cluster.address("node1"))
@@ -327,7 +353,7 @@ def test_a_doubtful_value_is_exported_and_restored_once(cluster):
 
 def test_a_doubtful_record_of_the_cluster_can_only_be_discarded(cluster):
     value = {"id": b"i" * 12, "key": b"user/a", "type": "system", "value": b"", "written": 10**15}
-    cluster.answers["hints.doubtful"] = lambda _address, args: (() if args[0] else (value,),)
+    cluster.answers["hints.doubtful"] = lists_as_doubtful(value)
     cluster.answers["hints.resolve"] = lambda _address, _args: (1,)
     restored = run("hints", "restore", "--all")
     assert restored.stdout == "restored 0 values\n"

@@ -1,4 +1,8 @@
-"""`dfs cluster node|plan|apply|wait|map` and `dfs node members` over a cluster of dicts."""
+"""`dfs cluster node|plan|apply|wait|map` and `dfs node members` over a cluster of dicts.
+
+`dfs cluster node` stages an edit in a register of the cluster. `apply --epoch N` turns the staged
+edits into version N of the cluster map. Each test begins with four nodes at epoch 1.
+"""
 
 import contextlib
 import errno
@@ -35,7 +39,13 @@ from dfs.errors import (
 from tests.support.clusters.fakecluster import FakeCluster
 
 REGISTER = (CLUSTER_SPACE, STAGED)
-FAR = ("--metadata", "tcp://10.0.0.9:7400", "--chunk", "tcp://10.0.0.9:7401")
+# The addresses of a new node on another machine.
+FAR_METADATA = "tcp://10.0.0.9:7400"
+FAR_CHUNK = "tcp://10.0.0.9:7401"
+FAR = ("--metadata", FAR_METADATA, "--chunk", FAR_CHUNK)
+NEW_NUMBER = 5  # of the first node that a test adds
+USAGE_ERROR = 2  # an exit code
+GIB = 1 << 30
 
 
 @pytest.fixture
@@ -77,6 +87,12 @@ def run(*args, fails=None):
 
 def node(*args, **more):
     return run("cluster", "node", *args, **more)
+
+
+def partitions_of(cluster, role, *, number):
+    """Count the partitions of which the node with this number is a replica."""
+    table = cluster.map.tables[ROLES.index(role)]
+    return sum(number in replicas for replicas in table)
 
 
 def staged(cluster):
@@ -135,7 +151,10 @@ def test_edits_that_cannot_be_staged_are_refused_with_a_reason(cluster):
             ("add", "a", "--chunk", "10.0.0.9:1"),
             "'10.0.0.9:1' is not a valid address: write tcp://HOST:PORT",
         ),
-        (("add", "a", FAR[0], FAR[1], "--chunk", FAR[1]), f"{FAR[1]} is given twice, to a: each"),
+        (
+            ("add", "a", "--metadata", FAR_METADATA, "--chunk", FAR_METADATA),
+            f"{FAR_METADATA} is given twice, to a: each",
+        ),
         (("add", "a", *FAR, "--weight", "nan"), "weights must be floats >= 0"),
     ):
         assert words in node(*command, fails=ConfigError)
@@ -143,7 +162,7 @@ def test_edits_that_cannot_be_staged_are_refused_with_a_reason(cluster):
     for usage in (("add",), ("weight", "node1", "1"), ("weight", "--role", "x", "node1", "1"),
                   ("weight", "--role", "chunk", "node1", "--", "-1"),
                   ("add", "a", *FAR, "--weight", "-1")):  # fmt: skip
-        assert CliRunner().invoke(cli, ["cluster", "node", *usage]).exit_code == 2
+        assert CliRunner().invoke(cli, ["cluster", "node", *usage]).exit_code == USAGE_ERROR
 
 
 @pytest.mark.full
@@ -153,14 +172,14 @@ def test_a_node_of_another_machine_is_described_by_options(cluster):
     new = edit.node
     assert len(new.node_id) == 16
     assert (new.name, new.zone, new.rack, new.host) == ("far", "z", "r", "h")
-    assert (new.metadata_addr, new.chunk_addr) == (FAR[1], FAR[3])
+    assert (new.metadata_addr, new.chunk_addr) == (FAR_METADATA, FAR_CHUNK)
     assert (new.metadata_weight, new.chunk_weight) == (2.0, 2.0)
     node("reset")
-    node("add", "chunks", "--chunk", FAR[3])
+    node("add", "chunks", "--chunk", FAR_CHUNK)
     (edit,) = staged(cluster)
     new = edit.node
     assert (new.zone, new.rack, new.host) == ("chunks", "", "10.0.0.9")
-    assert (new.metadata_addr, new.chunk_addr) == ("", FAR[3])
+    assert (new.metadata_addr, new.chunk_addr) == ("", FAR_CHUNK)
 
 
 @pytest.mark.full
@@ -209,7 +228,8 @@ def test_on_a_local_cluster_ports_and_zones_are_chosen(cluster, local, monkeypat
             return None
 
         def bind(self, address):
-            if address[1] in taken:
+            _host, port = address
+            if port in taken:
                 raise OSError("in use")
 
     kernel = SimpleNamespace(socket=Probe, SOL_SOCKET=1, SO_REUSEADDR=2)
@@ -264,7 +284,7 @@ def test_the_plan_shows_shares_bytes_and_warnings(cluster):
     assert "metadata role" in text
     assert "chunk role" in text
     rows = [line.split() for line in text.splitlines() if line.startswith("node1 ")]
-    before = str(sum(1 in row for row in cluster.map.tables[0]))
+    before = str(partitions_of(cluster, METADATA, number=1))
     assert [row[:5] for row in rows] == [["node1", "0", before, "0", "0"]] * 2
     assert all(row[-1] == "-" for row in rows), "a node without weight has no ideal share"
     assert "moves " in text
@@ -307,15 +327,22 @@ def test_apply_begins_a_change_that_continues_by_itself(cluster):
         "epoch 2: the change has begun\nthe change continues in the background; `dfs cluster status` shows its progress\n"
     )
     assert cluster.map.transition is not None
-    assert cluster.proposed[0][0] == "drain node1"
+    note, _map = cluster.proposed[0]
+    assert note == "drain node1"
 
 
 def test_a_change_is_amended_and_then_cancelled(cluster):
     assert "no change is under way" in run("cluster", "cancel", fails=ConfigError)
-    cluster.moves, maps = False, {1: cluster.map}
-    cluster.answers["map.get"] = lambda _, args: (
-        (maps[args[0]] if args else cluster.map).encode(),
-    )
+    cluster.moves = False
+    maps = {1: cluster.map}  # by epoch
+
+    def get_map(_address, args):
+        if not args:
+            return (cluster.map.encode(),)
+        epoch, *_ = args
+        return (maps[epoch].encode(),)
+
+    cluster.answers["map.get"] = get_map
     for epoch, edit in ((2, ("remove", "node1")), (3, ("weight", "--role", "chunk", "node2", 2))):
         node(*edit)
         run("cluster", "apply", "--epoch", epoch)
@@ -328,7 +355,7 @@ def test_a_change_is_amended_and_then_cancelled(cluster):
 
 @pytest.mark.full
 def test_a_move_that_would_reach_backfill_is_refused(cluster):
-    disk = {"used": 9 << 30, "disk_total": 100 << 30, "disk_free": 11 << 30}
+    disk = {"used": 9 * GIB, "disk_total": 100 * GIB, "disk_free": 11 * GIB}
     cluster.answers["node.status"] = (disk,)
     node("drain", "node1")
     assert "has room for 1.0 GiB" in run("cluster", "apply", "--epoch", 2, fails=ConfigError)
@@ -364,7 +391,7 @@ def test_apply_is_refused_for_another_epoch_and_without_edits(cluster):
     cluster.answers["map.propose"] = NoQuorum("1 of 3 voters answered")
     assert run("cluster", "apply", "--epoch", 2, fails=NoQuorum) == "1 of 3 voters answered"
     assert staged(cluster) == (Drain("node1"),)
-    assert CliRunner().invoke(cli, ["cluster", "apply"]).exit_code == 2
+    assert CliRunner().invoke(cli, ["cluster", "apply"]).exit_code == USAGE_ERROR
 
 
 @pytest.mark.parametrize(
@@ -377,7 +404,7 @@ def test_apply_is_refused_for_another_epoch_and_without_edits(cluster):
 )
 def test_a_new_node_is_weighed_by_its_disk_unless_a_weight_is_given(cluster, edit, weights):
     def status(address, _args):
-        size = (400 if address in FAR else 100) << 30
+        size = (400 if address in FAR else 100) * GIB
         return ({"used": 0, "disk_total": size, "disk_free": size},)
 
     cluster.answers["node.status"] = status
@@ -398,25 +425,25 @@ def test_a_new_node_elsewhere_joins_and_takes_its_share_once_it_answers(cluster)
         "the change continues in the background; `dfs cluster status` shows its progress",
     ]
     pinged = [address for address, method, _ in cluster.asked if method == "ping"]
-    assert pinged == [FAR[1], FAR[3]]
-    assert any(5 in row for row in cluster.map.tables[0])
+    assert pinged == [FAR_METADATA, FAR_CHUNK]
+    assert partitions_of(cluster, METADATA, number=NEW_NUMBER) > 0
 
 
 def test_nothing_moves_to_a_node_that_does_not_answer(cluster):
-    cluster.down.add(FAR[3])
+    cluster.down.add(FAR_CHUNK)
     node("add", "far", *FAR)
     message = run("cluster", "apply", "--epoch", 2, "--start-timeout", 0.2, fails=DfsError)
     assert message == (
-        f"far does not answer: {FAR[3]}: connection refused. No data has moved yet; when the new nodes "
+        f"far does not answer: {FAR_CHUNK}: connection refused. No data has moved yet; when the new nodes "
         "are running, run: dfs cluster apply --epoch 3"
     )
     assert (cluster.map.epoch, cluster.map.transition) == (2, None)
-    assert not any(5 in row for table in cluster.map.tables for row in table)
+    assert not any(NEW_NUMBER in row for table in cluster.map.tables for row in table)
     assert run("cluster", "apply", "--epoch", 3, "--start-timeout", 0.2, fails=DfsError) == message
     assert (cluster.map.epoch, cluster.map.transition) == (2, None)
     cluster.down.clear()
     assert run("cluster", "apply", "--epoch", 3).startswith("epoch 3: the change has begun\n")
-    assert any(5 in row for row in cluster.map.tables[1])
+    assert partitions_of(cluster, CHUNK, number=NEW_NUMBER) > 0
 
 
 @pytest.mark.full
@@ -485,6 +512,7 @@ def test_wait_continues_until_the_change_is_complete(cluster):
 
 
 def test_wait_says_what_the_driver_waits_for(cluster):
+    """The voters agree on each map. The driver is the voter that advances a change."""
     cluster.moves = False
     node("drain", "node1")
     run("cluster", "apply", "--epoch", 2)
@@ -497,11 +525,15 @@ def test_wait_says_what_the_driver_waits_for(cluster):
         f"after 0.02 s the change is still under way (epoch 2): no node reports a cause. {end}"
     )
     driver = cluster.address("node2")
-    cluster.answers["map.waiting"] = lambda address, _args: (
-        (2, (1, 1), ("node4 has 7 partitions to get",), True)
-        if address == driver
-        else (2, (1, 1), ("zzz: what a mere voter says",), False)
-    )
+
+    def waiting(address, _args):
+        epoch = 2
+        phases = (1, 1)  # of the metadata and of the chunks
+        drives = address == driver
+        reason = "node4 has 7 partitions to get" if drives else "zzz: what a mere voter says"
+        return epoch, phases, (reason,), drives
+
+    cluster.answers["map.waiting"] = waiting
     assert reported() == (
         "after 0.02 s the change is still under way (epoch 2): node4 has 7 partitions to get. "
         + end
@@ -531,10 +563,10 @@ def test_the_map_is_shown(cluster, tmp_path):
     assert first == f"epoch 1, digest {cluster.map.digest.hex()[:16]}"
     assert voters == "voters: node1, node2, node3, node4"
     assert len(nodes) == 4
-    share = sum(1 in row for row in cluster.map.tables[0])
+    share = partitions_of(cluster, METADATA, number=1)
     assert nodes[0] == (
         f"     1  node1  zone zone1: {share} metadata partitions, "
-        f"{sum(1 in row for row in cluster.map.tables[1])} chunk partitions"
+        f"{partitions_of(cluster, CHUNK, number=1)} chunk partitions"
     )
     report = json.loads(run("cluster", "map", "--json"))
     assert (report["epoch"], report["digest"]) == (1, cluster.map.digest.hex())
@@ -583,7 +615,9 @@ def test_any_voter_can_serve_the_map_history(cluster):
     assert [line.split()[0] for line in lines] == ["1", "2", str(cluster.map.epoch)]
     assert lines[0].endswith(" -  the cluster was made")
     assert lines[1].endswith("  set the chunk weight of node1 to 2")
-    assert lines[1].split()[1] == cluster.proposed[0][1].digest.hex()[:16]
+    _epoch, shown_digest, *_ = lines[1].split()
+    _note, proposed_map = cluster.proposed[0]
+    assert shown_digest == proposed_map.digest.hex()[:16]
     assert "2001-09-0" in lines[1]
     assert lines[2].endswith("  next phase")
     report = json.loads(run("cluster", "map", "--history", "--json"))
@@ -612,7 +646,7 @@ def member(number, role=METADATA, **more):
 
 def test_members_as_a_node_sees_them(cluster):
     vitals = {
-        "heartbeat": 9, "map_epoch": 1, "disk_total": 2 << 30, "disk_free": 1 << 30, "load": 0.5
+        "heartbeat": 9, "map_epoch": 1, "disk_total": 2 * GIB, "disk_free": 1 * GIB, "load": 0.5
     }  # fmt: skip
     rows = (member(2, **vitals), member(3, CHUNK, status="dead"), member(77, status="left"))
     cluster.answers["node.members"] = lambda _address, _args: (rows,)
@@ -747,7 +781,9 @@ def test_settings_are_shown_set_and_kept_for_other_versions(cluster):
     assert "is re-replicated: never\n" in run("cluster", "set", "--out-after", "never")
     (value,) = cluster.registers[register]
     assert codec.unpack(value) == (settings.FORMAT, {"colour": "blue", "out_after": 0.0})
-    assert CliRunner().invoke(cli, ["cluster", "set", "--out-after", "soon"]).exit_code == 2
+    assert (
+        CliRunner().invoke(cli, ["cluster", "set", "--out-after", "soon"]).exit_code == USAGE_ERROR
+    )
 
 
 def test_settings_include_the_repair_rate(cluster):
@@ -758,7 +794,7 @@ def test_settings_include_the_repair_rate(cluster):
     assert json.loads(run("cluster", "set", "--json"))["repair_rate"] is None
     for bad in ("0", "200", "none", "-1M", "fast"):
         refused = CliRunner().invoke(cli, ["cluster", "set", "--repair-rate", bad])
-        assert refused.exit_code == 2
+        assert refused.exit_code == USAGE_ERROR
         assert "is not a repair rate" in refused.output
 
 
@@ -773,7 +809,9 @@ def test_settings_that_cannot_be_read_are_set_again(cluster):
     run("cluster", "set", "--out-after", "2h", fails=WrongVersion)
 
 
-SAME = ("--metadata", "tcp://127.0.0.1:7400", "--chunk", "tcp://127.0.0.1:7401")  # as node1 has
+NODE1_METADATA = "tcp://127.0.0.1:7400"
+NODE1_CHUNK = "tcp://127.0.0.1:7401"
+SAME = ("--metadata", NODE1_METADATA, "--chunk", NODE1_CHUNK)
 
 
 def test_a_replacement_at_the_old_address_gets_a_join_command(cluster):
@@ -787,7 +825,7 @@ def test_a_replacement_at_the_old_address_gets_a_join_command(cluster):
 
 
 def test_a_replacement_at_the_old_address_is_waited_for(cluster):
-    cluster.down.add(SAME[3])
+    cluster.down.add(NODE1_CHUNK)
     node("replace", "node1", "new", *SAME)
     message = run("cluster", "apply", "--epoch", 2, "--start-timeout", 0.1, fails=DfsError)
     assert message.startswith("new does not answer")

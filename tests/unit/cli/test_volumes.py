@@ -1,5 +1,6 @@
 """Volumes on the command line: the list, and refused writes to a full cluster."""
 
+import errno
 from types import SimpleNamespace
 
 import pytest
@@ -23,8 +24,11 @@ def entry(name, state="created"):
 def test_the_list_shows_usage_and_quota():
     lines = table(
         [
-            (entry("limited"), VolumeUsage(1536, 12, 10 << 30, 1000)),
-            (entry("free"), VolumeUsage(0, 1, 0, 0)),
+            (
+                entry("limited"),
+                VolumeUsage(bytes=1536, inodes=12, quota_bytes=10 << 30, quota_inodes=1000),
+            ),
+            (entry("free"), VolumeUsage(bytes=0, inodes=1, quota_bytes=0, quota_inodes=0)),
             (entry("silent-one"), None),
             (entry("gone", "deleting"), None),
         ]
@@ -35,10 +39,14 @@ def test_the_list_shows_usage_and_quota():
     assert rows[2][:7] == ["free", "3", "0", "B", "-", "1", "-"]
     assert rows[3][:6] == ["silent-one", "3", "?", "?", "?", "?"]
     assert lines[4].endswith("  (deleting)")
-    assert lines[0].index("size") + 4 == lines[1].index("KiB") + 3 == lines[3].index("?") + 1
+    header, limited, _free, silent, *_ = lines
+    right_edge = header.index("size") + len("size")
+    assert limited.index("KiB") + len("KiB") == right_edge
+    assert silent.index("?") + len("?") == right_edge
 
 
 def test_the_list_shows_the_claim_for_which_a_volume_was_created():
+    """A claim is a PersistentVolumeClaim of Kubernetes, as namespace/name."""
     record = {"name": "pvc-1", "claim": "shop/data"}
     records = {
         "pvc-1": record,
@@ -56,11 +64,14 @@ def test_the_list_shows_the_claim_for_which_a_volume_was_created():
 
 
 def test_usage_in_json_always_has_the_same_fields():
-    assert usage_as_dict(VolumeUsage(5, 2, 10, 0)) == {
+    assert usage_as_dict(VolumeUsage(bytes=5, inodes=2, quota_bytes=10, quota_inodes=0)) == {
         "bytes": 5, "inodes": 2, "quota_bytes": 10, "quota_files": None
     }  # fmt: skip
     assert set(usage_as_dict(None).values()) == {None}
-    assert usage_as_dict(None).keys() == usage_as_dict(VolumeUsage(0, 0, 0, 0)).keys()
+    assert (
+        usage_as_dict(None).keys()
+        == usage_as_dict(VolumeUsage(bytes=0, inodes=0, quota_bytes=0, quota_inodes=0)).keys()
+    )
 
 
 class Refusing:
@@ -79,11 +90,11 @@ async def test_a_capacity_watch_reports_full_disks_from_its_start():
     nodes, fs = Nodes(), Refusing()
     for server in ("c1", "c2"):
         nodes.status[server]["disk_room"] = MIN_FREE_BYTES - 1
-    async with watching(cluster_of(nodes, [Map(2)])) as watch:
+    async with watching(cluster_of(nodes, [Map(epoch=2)])) as watch:
         await watch.tell_now(fs.session.volume, fs.refuse)
-        ((everything, data),) = fs.notified
-        assert everything == ""
-        assert "1 of 3 chunkservers have free space, but 2 must" in data
+        ((why_no_changes, why_no_data),) = fs.notified
+        assert why_no_changes == ""
+        assert "1 of 3 chunkservers have free space, but 2 must" in why_no_data
         nodes.status["c2"]["disk_room"] = MIN_FREE_BYTES
         await trio.sleep(60)
         assert fs.notified[1:] == [("", "")]
@@ -97,17 +108,17 @@ async def test_a_capacity_watch_skips_unresponsive_servers_and_propagates_errors
 
     async def block():
         began = trio.current_time()
-        async with watching(cluster_of(Silent(), [Map(2)])) as watch:
+        async with watching(cluster_of(Silent(), [Map(epoch=2)])) as watch:
             await watch.tell_now(b"", Refusing().refuse)
             assert trio.current_time() - began <= 0.6
-            raise FsError("of the block", 5)
+            raise FsError("of the block", errno.EIO)
 
     with pytest.raises(FsError, match="of the block"):
         await block()
 
 
 def write_back_error():
-    error = FsError("write-back of inode 1: chunk 2: not written", 28)
+    error = FsError("write-back of inode 1: chunk 2: not written", errno.ENOSPC)
     error.__cause__ = DiskFull("chunk 2: not written")
     return error
 
@@ -115,17 +126,20 @@ def write_back_error():
 @pytest.mark.parametrize(
     ("error", "expected"),
     [
-        (fs_error(28, "any other reason"), "v:/x: no space left: any other reason"),
+        (fs_error(errno.ENOSPC, "any other reason"), "v:/x: no space left: any other reason"),
         (
             write_back_error(),
             "v:/x: no space left: too few chunkservers have free space for a replica; delete",
         ),
         (
-            fs_error(28, "1 of 3 x have room; add capacity (`dfs cluster status`)"),
+            fs_error(errno.ENOSPC, "1 of 3 x have room; add capacity (`dfs cluster status`)"),
             "v:/x: no space left: 1 of 3 x have room; add capacity (`dfs cluster status`)",
         ),
         (
-            FsError("no space left: 3 of 3; make room (`dfs cluster status`), then it goes on", 28),
+            FsError(
+                "no space left: 3 of 3; make room (`dfs cluster status`), then it goes on",
+                errno.ENOSPC,
+            ),
             "v:/x: no space left: 3 of 3; make room (`dfs cluster status`), then it goes on",
         ),
     ],
@@ -135,7 +149,7 @@ def test_lack_of_space_is_reported_once_with_its_cause(error, expected):
         raise error
     assert str(raised.value).startswith(expected)
     assert str(raised.value).count("pace left") == 1
-    assert raised.value.errno == 28
+    assert raised.value.errno == errno.ENOSPC
 
 
 @pytest.mark.parametrize(

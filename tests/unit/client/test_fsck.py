@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client import fsck as module
 from dfs.client.check.losses import chunk_uses, list_restore_points
 from dfs.client.fsck import fsck
@@ -23,19 +24,26 @@ from dfs.volume.trees import tree
 from tests.unit.client.history.support import past
 
 SALT = bytes(16)
+ORPHAN = 9  # the inode number of a file that no directory lists
+CORRECTED = 1  # an exit status of fsck
 
 
 def wide(count):
     """A directory of `count` entries with a wrong size, and an orphan of `count` extents."""
-    state = {items.inode_key(1): Inode(DIR, 0o755, nlink=2 + count // 2, parent=1).encode()}
-    state[items.inode_key(9)] = Inode(REG, 0, size=2 * count, nlink=0).encode()
+    root = Inode(DIR, 0o755, nlink=2 + count // 2, parent=ROOT_INO)
+    state = {items.inode_key(ROOT_INO): root.encode()}
+    state[items.inode_key(ORPHAN)] = Inode(REG, 0, size=2 * count, nlink=0).encode()
     for ino in range(10, 10 + count):
-        name, kind = b"%d" % ino, DIR if ino % 2 else REG
-        state[items.inode_key(ino)] = Inode(kind, 0, nlink=1 + ino % 2, parent=1).encode()
-        state[items.entry_key(1, items.name_hash(SALT, name))] = items.encode_entries(
+        name = b"%d" % ino
+        kind = DIR if ino % 2 else REG
+        nlink = 2 if kind == DIR else 1
+        state[items.inode_key(ino)] = Inode(kind, 0, nlink=nlink, parent=ROOT_INO).encode()
+        state[items.entry_key(ROOT_INO, items.name_hash(SALT, name))] = items.encode_entries(
             ((name, ino, kind),)
         )
-        state[items.extent_key(9, ino)] = items.encode_chunk(1, ino.to_bytes(32), 0, 1)
+        state[items.extent_key(ORPHAN, ino)] = items.encode_chunk(
+            length=1, chunk_id=ino.to_bytes(32), chunk_offset=0, chunk_length=1
+        )
     return state
 
 
@@ -49,17 +57,21 @@ def scan_of(state):
 
 
 async def test_a_scan_merges_the_changes_and_can_skip_inodes():
-    scan, found, some = scan_of(state := wide(200)), [], []
-    scan.changes.delete_range(items.extent_key(9, 20), items.extent_key(9, 150))
-    for key in (items.USAGE_KEY, items.extent_key(9, 70), items.inode_key(999)):
+    state = wide(200)
+    scan = scan_of(state)
+    found = []
+    some = []
+    scan.changes.delete_range(items.extent_key(ORPHAN, 20), items.extent_key(ORPHAN, 150))
+    for key in (items.USAGE_KEY, items.extent_key(ORPHAN, 70), items.inode_key(999)):
         scan.changes.put(key, b"new")
     scan.changes.put(items.inode_key(50), None)
     await scan.read(found.extend)
     assert found == list(scan.changes.merge(sorted(state.items()), b"", None))
-    for ino in (0, 9, *range(40, 80), 999):
+    for ino in (0, ORPHAN, *range(40, 80), 999):
         some.clear()
         await scan.read(some.extend, inodes=[ino])
-        assert {item for item in found if item[0][:8] == ino.to_bytes(8)} <= set(some)
+        of_inode = {(key, value) for key, value in found if key.startswith(ino.to_bytes(8))}
+        assert of_inode <= set(some)
         assert len(some) < len(found) / 2
 
 
@@ -69,16 +81,19 @@ async def test_the_memory_of_check_and_repair_does_not_follow_the_volume(monkeyp
     monkeypatch.setattr(tree_scan, "FETCH", 4)
     peaks = []
     for count in (400, 400, 2400):  # The first run loads modules.
-        scan, checker = scan_of(wide(count)), VolumeChecker(SALT, scratch.Scratch())
+        scan = scan_of(wide(count))
+        checker = VolumeChecker(SALT, scratch.Scratch())
         tracemalloc.start()
         try:
             await scan.check(checker)
-            planned = await scan.plan_repair(checker, 0, int)
-            peaks.append(tracemalloc.get_traced_memory()[1])
+            planned = await scan.plan_repair(checker, now=0, mint=int)
+            _current, peak = tracemalloc.get_traced_memory()
+            peaks.append(peak)
         finally:
             tracemalloc.stop()
         assert len(planned.effects) == 4  # the usage, the root, the orphan and its extents
-    assert peaks[2] - peaks[1] < 2000 * 100
+    _first, small, large = peaks
+    assert large - small < (2400 - 400) * 100  # under 100 bytes for each further entry
 
 
 async def test_chunks_are_counted_once_across_batches_and_beyond_the_list(monkeypatch):
@@ -90,22 +105,30 @@ async def test_chunks_are_counted_once_across_batches_and_beyond_the_list(monkey
                 await v.write_bytes(f"f{number}", bytes([1 + number % 3]) * 100_000)
         root = (await p.keep()).root
         content = await (await p.session()).read_tree(root, lambda txn: list(txn.view.scan()))
-        drop = partial(p.world.nodes(CHUNK)[1].store.drop, [*dict(chunk_uses(content))])
-        await drop()
+        chunk_ids = list(dict(chunk_uses(content)))  # The nine files share three chunks.
+        drop_one_replica = partial(p.world.nodes(CHUNK)[1].store.drop, chunk_ids)
+        await drop_one_replica()
         report = await fsck(p.cluster, "v", all_copies=True)
         assert (report.chunks, report.copies, len(report.problems)) == (3, 6, 1)
         assert report.lines()[0].endswith("3 problems (2 not listed)")
         await trio.sleep(10)
-        await drop()
+        await drop_one_replica()
         report = await fsck(p.cluster, "v", all_copies=True, repair=True)
-        assert (report.status, report.copies, report.unlisted_repairs) == (1, 9, 2)
+        assert (report.status, report.copies, report.unlisted_repairs) == (CORRECTED, 9, 2)
 
 
 @pytest.mark.parametrize("case", ["large", "collected", "interrupted", "forbidden"])
 async def test_a_state_is_pinned_only_while_it_is_checked(monkeypatch, case):
+    """A pin is a temporary snapshot, which protects a tree from garbage collection.
+
+    `fsck` pins a large tree at once, and a small one only after it has missed a node.
+    """
+
     async def take_unless_collected(session, names):
-        pinned.append([s.root for s in await list_restore_points(p.cluster, volume)] == names)
-        if not pinned[-1]:
+        kept_roots = [state.root for state in await list_restore_points(p.cluster, volume)]
+        is_pinned = kept_roots == names
+        pinned.append(is_pinned)
+        if not is_pinned:
             raise tree.Missing(*names)
         if case == "interrupted":
             scope.cancel()
@@ -117,7 +140,8 @@ async def test_a_state_is_pinned_only_while_it_is_checked(monkeypatch, case):
     monkeypatch.setattr(module, "take_nodes", take_unless_collected)
     monkeypatch.setattr(module, "PIN_LEVEL", 0 if case == "large" else 9)
     async with past() as p:
-        volume, pinned = (await p.session()).volume, []
+        volume = (await p.session()).volume
+        pinned = []  # for each read of the tree
         await force_checkpoint(p.cluster, volume)
         if case == "forbidden":
             monkeypatch.setattr(module.pins, "pin", refuse)

@@ -1,4 +1,9 @@
-"""The client of the key-value store, against coordinators that a test scripts."""
+"""The client of the key-value store, against coordinators that a test scripts.
+
+A coordinator is the node that takes a request and asks the key's replicas, its `homes`.
+`world(answer)` starts nodes that reply with `answer(node, method, args)`. The client binds each
+causal context to its key with `seal`.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -6,6 +11,7 @@ from typing import Any
 import pytest
 import trio
 
+from dfs.base.ids import USER_SPACE
 from dfs.client.kv import BLIND, KV, MAX_VALUE, Entry, partition_of_key
 from dfs.client.kv_contexts import seal
 from dfs.cluster.map import METADATA
@@ -19,11 +25,13 @@ from dfs.errors import (
     TooManySiblings,
     Unreachable,
 )
+from tests.support.protocol.kv_calls import GetArgs, PutArgs, ScanArgs, get_reply, put_reply
 from tests.unit.client.fake_kv import world
 
 
 async def test_a_request_goes_to_a_replica_and_carries_the_epoch() -> None:
-    async with world(lambda *_: ((b"blue", b"red", b"blue"), b"ctx", {"acked": (1, 2)})) as w:
+    reply = get_reply(b"blue", b"red", b"blue", context=b"ctx", acked=(1, 2))
+    async with world(lambda *_: reply) as w:
         entry = await w.kv.get(b"colour", level="all")
         assert entry == Entry(
             b"colour", (b"blue", b"red"), seal(b"colour", b"ctx"), {"acked": (1, 2)}
@@ -31,29 +39,32 @@ async def test_a_request_goes_to_a_replica_and_carries_the_epoch() -> None:
         assert entry.value == b"blue"
         ((node, method, args, epoch),) = w.asked
         assert node == w.homes(b"colour")[0]
-        assert (method, args, epoch) == ("kv.get", (0, b"colour", {"level": "all"}), 1)
+        assert method == "kv.get"
+        assert args == GetArgs(USER_SPACE, b"colour", options={"level": "all"})
+        assert epoch == 1
 
 
 async def test_a_retry_goes_to_another_replica_with_the_same_request_id() -> None:
-    async with world(lambda *_: (b"new", 1, {})) as w:
+    async with world(lambda *_: put_reply(context=b"new")) as w:
         first = w.homes(b"k")[0]
 
         def answer(node: int, *_: Any) -> Any:
             if node == first:
                 raise Busy("not now")
-            return b"new", 1, {}
+            return put_reply(context=b"new")
 
         w.answer = answer
         assert (await w.kv.put(b"k", b"v", context=BLIND, w=1)).context == seal(b"k", b"new")
         assert [node for node, *_ in w.asked] == list(w.homes(b"k")[:2])
-        (one, other) = (args for _, _, args, _ in w.asked)
-        assert other == (*one[:4], {**one[4], "resent": True})
-        assert one[:4] == (0, b"k", b"v", b"")
-        assert len(one[4]["request"]) == 16
+        original, retry = (PutArgs(*args) for _, _, args, _ in w.asked)
+        assert retry == original._replace(options={**original.options, "resent": True})
+        assert (original.space, original.key) == (USER_SPACE, b"k")
+        assert (original.value, original.context) == (b"v", b"")
+        assert len(original.options["request"]) == 16
 
 
 async def test_a_dead_replica_is_asked_last_next_time() -> None:
-    async with world(lambda *_: ((), b"", {})) as w:
+    async with world(lambda *_: get_reply()) as w:
         first = w.homes(b"k")[0]
         w.network.endpoint(f"n{first}")  # no server listens there any more
         assert (await w.kv.get(b"k")).value is None
@@ -64,7 +75,7 @@ async def test_a_dead_replica_is_asked_last_next_time() -> None:
 
 @pytest.mark.parametrize("nodes", [5, 9])
 async def test_a_call_finds_the_only_node_that_is_not_silent(nodes: int) -> None:
-    async with world(lambda *_: ((), b"", {}), serving=tuple(range(1, nodes + 1))) as w:
+    async with world(lambda *_: get_reply(), serving=tuple(range(1, nodes + 1))) as w:
         *silent, last = w.map.preference(METADATA, partition_of_key(b"k"))
         for node in silent:
             w.network.block("client", f"n{node}")
@@ -89,7 +100,7 @@ async def test_one_node_with_a_quorum_is_enough() -> None:
         def answer(node: int, *_: Any) -> Any:
             if node != last:
                 raise NoQuorum("cut off")
-            return (b"v",), b"", {}
+            return get_reply(b"v")
 
         w.answer = answer
         assert (await w.kv.get(b"k")).value == b"v"
@@ -124,7 +135,7 @@ async def test_a_stale_map_is_refreshed_and_the_request_sent_again() -> None:
         def answer(*_: Any) -> Any:
             if not seen:
                 raise StaleEpoch("newer map")
-            return (b"v",), b"", {}
+            return get_reply(b"v")
 
         w.answer = answer
         w.kv._cluster.refresh_map = refresh  # type: ignore[method-assign]  # for one instance
@@ -133,15 +144,20 @@ async def test_a_stale_map_is_refreshed_and_the_request_sent_again() -> None:
 
 
 async def test_scan_follows_the_cursor() -> None:
-    pages = {b"": (((b"a", (b"1",), b"c"), (b"b", (b"2", b"2"), b"c")), b"x"), b"x": ((), b"")}
+    context = b"c"
+    entries = ((b"a", (b"1",), context), (b"b", (b"2", b"2"), context))
+    pages = {b"": (entries, b"x"), b"x": ((), b"")}  # cursor -> (entries, next cursor)
 
     def answer(_node: int, method: str, args: tuple[Any, ...]) -> Any:
-        return pages[args[2]] if method == "kv.scan" else ((b"2", b"2"), b"c", {})
+        if method == "kv.scan":
+            return pages[ScanArgs(*args).cursor]
+        return get_reply(b"2", b"2", context=context)
 
     async with world(answer) as w:
         found = [entry async for entry in w.kv.scan(b"p", r=1)]
         assert [(e.key, e.values) for e in found] == [(b"a", (b"1",)), (b"b", (b"2",))]
-        assert w.asked[0][2] == (0, b"p", b"", 500, {"r": 1})
+        _node, _method, args, _epoch = w.asked[0]
+        assert args == ScanArgs(USER_SPACE, prefix=b"p", cursor=b"", limit=500, options={"r": 1})
 
 
 @pytest.mark.parametrize(
@@ -184,7 +200,7 @@ async def test_another_coordinator_is_tried_after_one_with_a_full_disk() -> None
         def answer(node: int, *_: Any) -> Any:
             if node == first:
                 raise DiskFull("no room here")
-            return b"new", 1, {}
+            return put_reply(context=b"new")
 
         w.answer = answer
         assert (await w.kv.put(b"k", b"v", context=BLIND)).context == seal(b"k", b"new")
@@ -198,7 +214,7 @@ async def test_another_coordinator_is_tried_after_one_with_a_full_disk() -> None
 
 
 async def test_a_context_is_refused_for_another_key_before_anything_is_sent() -> None:
-    async with world(lambda *_: ((b"v",), b"context", {})) as w:
+    async with world(lambda *_: get_reply(b"v", context=b"context")) as w:
         context = (await w.kv.get(b"one")).context
         with pytest.raises(InvalidArgument, match="does not belong to the key b'two'"):
             await w.kv.delete(b"two", context=context)
@@ -208,16 +224,16 @@ async def test_a_context_is_refused_for_another_key_before_anything_is_sent() ->
 async def test_a_plain_put_is_safe_with_nodes_of_release_0_3() -> None:
     def answer(node: int, method: str, args: Any) -> Any:
         if method == "kv.get":
-            return (b"old",), b"read", {}
-        if "resent" in args[4]:
+            return get_reply(b"old", context=b"read")
+        if "resent" in PutArgs(*args).options:
             raise InvalidArgument("unknown option 'resent'")
         if node == w.homes(b"k")[0]:
             raise Busy("not now")
-        return b"covers a concurrent value", 2, {}
+        return put_reply(context=b"covers a concurrent value", siblings=2)
 
     async with world(answer) as w:
         assert (await w.kv.put(b"k", b"v")).context == seal(b"k", b"read")
-        assert [args[3] for _, _, args, _ in w.asked[1:]] == [b"read"] * 3
+        assert [PutArgs(*args).context for _, _, args, _ in w.asked[1:]] == [b"read"] * 3
 
 
 @pytest.mark.parametrize(
@@ -227,15 +243,17 @@ async def test_a_plain_put_is_safe_with_nodes_of_release_0_3() -> None:
 async def test_a_refused_plain_put_reads_again_unless_it_may_be_stored(
     first: Any, reads: int
 ) -> None:
+    """A put without a context reads one. `DiskFull` without details means nothing was written."""
     errors = [TooManySiblings(), first]
 
     def answer(_node: int, method: str, _args: Any) -> Any:
         if method == "kv.get":
-            return (), b"read %d" % len(errors), {}
+            return get_reply(context=b"read %d" % len(errors))
         if errors:
             raise errors.pop()
-        return b"new", 1, {}
+        return put_reply(context=b"new")
 
     async with world(answer) as w:
         await w.kv.put(b"k", b"v")
-        assert len({args[3] for _, method, args, _ in w.asked if method == "kv.put"}) == reads
+        puts = [PutArgs(*args) for _, method, args, _ in w.asked if method == "kv.put"]
+        assert len({put.context for put in puts}) == reads

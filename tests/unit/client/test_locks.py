@@ -1,6 +1,7 @@
 """Locks of a client's open files: among its programs, and what they promise about data."""
 
 import errno
+from collections import namedtuple
 
 import pytest
 import trio
@@ -12,7 +13,23 @@ from dfs.client.session.locking.lock_client import LockMode
 from dfs.errors import FsError
 from dfs.volume.grants.lock_requests import DONE, FREE, QUEUED, TAKE, WAIT, make_request
 from dfs.volume.grants.locks import EXCLUSIVE, LockTarget, RangeLock
+from tests.support.protocol.vol import GrantedReply, LockAsk, LockReply
 from tests.unit.client.support import filesystem, new_leader
+
+# The arguments of `vol.lock`. With `whole`, the client resends all of its locks.
+LockArgs = namedtuple("LockArgs", "volume sid no have whole asks")
+# The arguments of `vol.granted`, which polls for the queued requests with these tickets.
+GrantedArgs = namedtuple("GrantedArgs", "volume sid have tickets wait")
+
+
+def lock_reply(outcomes, *, seq, lease_epoch=0):
+    """A `lease_epoch` above 0 grants the write lease, whose holder may handle locks locally."""
+    return LockReply(outcomes, lease_epoch, seq, entries=(), leader=1)
+
+
+def granted_reply(tickets, *, seq):
+    decided = tuple((ticket, True) for ticket in tickets)
+    return GrantedReply(decided, seq, entries=(), leader=1)
 
 
 async def opened(fs, name=b"file"):
@@ -30,8 +47,8 @@ async def test_an_exclusive_client_locks_without_requests():
     leader = new_leader()
     async with filesystem(leader, mode="rwx") as fs:
         one, two = await opened(fs), await opened(fs)
-        await fs.lock(one, LockSpec(1))
-        await refused(errno.EAGAIN, fs.lock(two, LockSpec(2), wait=False))
+        await fs.lock(one, LockSpec(owner=1))
+        await refused(errno.EAGAIN, fs.lock(two, LockSpec(owner=2), wait=False))
         assert "vol.lock" not in leader.calls
         await fs.release(one)
         await fs.release(two)
@@ -41,96 +58,111 @@ async def test_locks_are_local_if_the_leader_does_not_support_them():
     """This is the behaviour of releases without cluster-wide locks."""
     async with filesystem(new_leader()) as fs:
         one, two = await opened(fs), await opened(fs)
-        await fs.lock(one, LockSpec(1, start=0, end=9))
-        await refused(errno.EAGAIN, fs.lock(two, LockSpec(2), wait=False))
-        found = await fs.find_lock(two, LockSpec(2), shared=True)
-        assert (found.start, found.end, found.owner[1]) == (0, 9, 1)
-        await fs.lock(two, LockSpec(2, flock=True))  # the other kind of lock
+        await fs.lock(one, LockSpec(owner=1, start=0, end=9))
+        await refused(errno.EAGAIN, fs.lock(two, LockSpec(owner=2), wait=False))
+        found = await fs.find_lock(two, LockSpec(owner=2), shared=True)
+        _session, owner = found.owner
+        assert (found.start, found.end, owner) == (0, 9, 1)
+        await fs.lock(two, LockSpec(owner=2, flock=True))  # the other kind of lock
         with trio.move_on_after(5) as scope:
-            await fs.lock(two, LockSpec(2))
+            await fs.lock(two, LockSpec(owner=2))
         assert scope.cancelled_caught
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(fs.lock, two, LockSpec(2))
+            nursery.start_soon(fs.lock, two, LockSpec(owner=2))
             await trio.sleep(1)
-            await fs.unlock(one, LockSpec(1))
-        await refused(errno.EAGAIN, fs.lock(one, LockSpec(1), wait=False))
+            await fs.unlock(one, LockSpec(owner=1))
+        await refused(errno.EAGAIN, fs.lock(one, LockSpec(owner=1), wait=False))
         await fs.release(two)  # ends what was locked through it
-        await fs.lock(one, LockSpec(1), wait=False)
+        await fs.lock(one, LockSpec(owner=1), wait=False)
         await fs.flush(one, owner=1)  # as does a process that closes the file
-        assert await fs.find_lock(one, LockSpec(2)) is None
-        await refused(errno.EINVAL, fs.lock(one, LockSpec(1, start=5, end=4)))
+        assert await fs.find_lock(one, LockSpec(owner=2)) is None
+        await refused(errno.EINVAL, fs.lock(one, LockSpec(owner=1, start=5, end=4)))
         await fs.release(one)
 
 
 async def test_a_local_waiter_is_served_by_an_unlock_recorded_earlier():
     """This happens while the write lease of the client has expired."""
-    here, place = LocalLocks(), LockTarget(1, False)
-    first, second = (RangeLock(0, 9, EXCLUSIVE, (0, owner)) for owner in (1, 2))
-    here.submit(PendingLockRequest(make_request(TAKE, 1, place, first)))
-    waiting = PendingLockRequest(make_request(WAIT, 2, place, second))
+    here = LocalLocks()
+    place = LockTarget(ino=1, flock=False)
+    session = 0
+    first = RangeLock(start=0, end=9, kind=EXCLUSIVE, owner=(session, 1))
+    second = RangeLock(start=0, end=9, kind=EXCLUSIVE, owner=(session, 2))
+    here.submit(PendingLockRequest(make_request(TAKE, ticket=1, place=place, lock=first)))
+    waiting = PendingLockRequest(make_request(WAIT, ticket=2, place=place, lock=second))
     here.submit(waiting)
     here.table.drop(place, first)
-    here.submit(PendingLockRequest(make_request(FREE, 3, place, first)))
+    here.submit(PendingLockRequest(make_request(FREE, ticket=3, place=place, lock=first)))
     assert waiting.outcome == DONE
 
 
 async def test_a_grant_that_arrives_while_the_locks_are_being_resent_is_ignored():
     """The leader forgets the grant, because the resent state does not include it."""
     async with filesystem(new_leader()) as fs:
-        handle, locks = await opened(fs), fs.session.locks
-        router, resending, heard = fs.session._state.router, trio.Event(), trio.Event()
-        asked = router.ask
+        handle = await opened(fs)
+        locks = fs.session.locks
+        router = fs.session._state.router
+        resending = trio.Event()
+        resend_answered = trio.Event()
+        real_ask = router.ask
 
         async def ask(method, args, **kw):
             if method == "vol.granted":
                 await trio.sleep(0.1)
-                turns = tuple((ticket, True) for ticket in args[3]) if resending.is_set() else ()
-                return turns, args[2], (), 1
+                poll = GrantedArgs(*args)
+                tickets = poll.tickets if resending.is_set() else ()
+                return granted_reply(tickets, seq=poll.have)
             if method != "vol.lock":
-                return await asked(method, args, **kw)
-            if args[4]:
+                return await real_ask(method, args, **kw)
+            request = LockArgs(*args)
+            if request.whole:
                 resending.set()
-                await heard.wait()
-                return (), 0, args[3], (), 1
-            return tuple(DONE if heard.is_set() else QUEUED for _ in args[5]), 0, args[3], (), 1
+                await resend_answered.wait()
+                return lock_reply(outcomes=(), seq=request.have)
+            outcome = DONE if resend_answered.is_set() else QUEUED
+            return lock_reply((outcome,) * len(request.asks), seq=request.have)
 
         router.ask = ask
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(fs.lock, handle, LockSpec(1))
+            nursery.start_soon(fs.lock, handle, LockSpec(owner=1))
             await trio.sleep(1)
             locks._report_now()  # as by a watch
             await trio.sleep(2)
             assert resending.is_set()
-            assert not locks.holds(LockTarget(fs.handles.file(handle).file.ino, False), 1)
-            heard.set()
-        assert locks.holds(LockTarget(fs.handles.file(handle).file.ino, False), 1)
-        router.ask = asked
+            assert not locks.holds(
+                LockTarget(fs.handles.file(handle).file.ino, flock=False), owner=1
+            )
+            resend_answered.set()
+        assert locks.holds(LockTarget(fs.handles.file(handle).file.ino, flock=False), owner=1)
+        router.ask = real_ask
 
 
 async def test_the_lock_table_is_not_local_while_a_grant_is_undelivered():
     """Otherwise another local program would get the same lock."""
     async with filesystem(new_leader()) as fs:
-        one, two, locks = await opened(fs), await opened(fs, b"other"), fs.session.locks
+        one, two = await opened(fs), await opened(fs, b"other")
+        locks = fs.session.locks
         router = fs.session._state.router
-        asked = router.ask
+        real_ask = router.ask
 
         async def ask(method, args, **kw):
             if method == "vol.granted":
                 await trio.sleep(0.4)
-                return (), args[2], (), 1
+                return granted_reply(tickets=(), seq=GrantedArgs(*args).have)
             if method != "vol.lock":
-                return await asked(method, args, **kw)
-            waits = any(each[2] == fs.handles.file(one).file.ino for each in args[5])
-            return tuple(QUEUED if waits else DONE for _ in args[5]), 0 if waits else 9, 0, (), 1
+                return await real_ask(method, args, **kw)
+            asks = [LockAsk(*fields) for fields in LockArgs(*args).asks]
+            if any(each.ino == fs.handles.file(one).file.ino for each in asks):
+                return lock_reply((QUEUED,) * len(asks), seq=0)
+            return lock_reply((DONE,) * len(asks), seq=0, lease_epoch=9)
 
         router.ask = ask
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(fs.lock, one, LockSpec(1))
+            nursery.start_soon(fs.lock, one, LockSpec(owner=1))
             await trio.sleep(1)
-            await fs.lock(two, LockSpec(2))
+            await fs.lock(two, LockSpec(owner=2))
             assert locks._mode is LockMode.REMOTE
             nursery.cancel_scope.cancel()
-        router.ask = asked
+        router.ask = real_ask
 
 
 async def test_writes_are_committed_before_the_lock_is_released():
@@ -138,11 +170,11 @@ async def test_writes_are_committed_before_the_lock_is_released():
         handle = await opened(fs)
         file = fs.handles.file(handle).file
         for give_up in (
-            lambda: fs.unlock(handle, LockSpec(1)),
-            lambda: fs.lock(handle, LockSpec(1), shared=True),
+            lambda: fs.unlock(handle, LockSpec(owner=1)),
+            lambda: fs.lock(handle, LockSpec(owner=1), shared=True),
             lambda: fs.release(handle),
         ):
-            await fs.lock(handle, LockSpec(1))
+            await fs.lock(handle, LockSpec(owner=1))
             await fs.write(handle, 0, b"x")
             assert file.buffer
             await give_up()
@@ -153,13 +185,13 @@ async def test_writes_that_fail_to_commit_at_unlock_are_not_committed_later():
     leader = new_leader()
     async with filesystem(leader) as fs:
         handle, other = await opened(fs), await opened(fs)
-        await fs.lock(handle, LockSpec(1, start=0, end=9))
-        await fs.lock(other, LockSpec(2, start=10, end=19))
+        await fs.lock(handle, LockSpec(owner=1, start=0, end=9))
+        await fs.lock(other, LockSpec(owner=2, start=10, end=19))
         await fs.write(handle, 0, b"x" * 10_000)
         leader.chunks.full = True
-        await refused(errno.ENOSPC, fs.unlock(handle, LockSpec(1)))
+        await refused(errno.ENOSPC, fs.unlock(handle, LockSpec(owner=1)))
         leader.chunks.full = False
-        await refused(errno.ENOSPC, fs.unlock(other, LockSpec(2)))  # it may have written, too
+        await refused(errno.ENOSPC, fs.unlock(other, LockSpec(owner=2)))  # it may have written, too
         await refused(errno.ENOSPC, fs.fsync(handle))
         await fs.fsync(handle)
         assert (await fs.getattr(fs.handles.file(handle).file.ino)).size == 0
@@ -170,11 +202,11 @@ async def test_writes_that_fail_to_commit_at_unlock_are_not_committed_later():
 async def test_a_local_downgrade_admits_waiters_and_too_many_locks_are_refused(monkeypatch):
     async with filesystem(new_leader(), mode="rwx") as fs:
         one, two = await opened(fs), await opened(fs)
-        await fs.lock(one, LockSpec(1))
+        await fs.lock(one, LockSpec(owner=1))
         with trio.fail_after(5):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(lambda: fs.lock(two, LockSpec(2), shared=True))
+                nursery.start_soon(lambda: fs.lock(two, LockSpec(owner=2), shared=True))
                 await trio.sleep(1)
-                await fs.lock(one, LockSpec(1), shared=True)
+                await fs.lock(one, LockSpec(owner=1), shared=True)
         monkeypatch.setattr("dfs.volume.grants.locks.MAX_LOCKS", 2)
-        await refused(errno.ENOLCK, fs.lock(two, LockSpec(3), shared=True))
+        await refused(errno.ENOLCK, fs.lock(two, LockSpec(owner=3), shared=True))

@@ -1,5 +1,7 @@
 """Pages of metrics, their text, and the little HTTP server."""
 
+from collections import namedtuple
+
 import pytest
 import trio
 from prometheus_client.parser import text_string_to_metric_families
@@ -17,6 +19,8 @@ from dfs.daemon.metrics import (
 from dfs.errors import ConfigError
 
 pytestmark = pytest.mark.realtime
+
+Response = namedtuple("Response", "status body")
 
 
 def parsed(text):
@@ -68,18 +72,29 @@ async def ask(address, request):
         await stream.send_all(request)
         answer = b"".join([part async for part in stream])
     head, _, body = answer.partition(b"\r\n\r\n")
-    return head.split(b"\r\n")[0].decode(), body
+    status_line, *_headers = head.split(b"\r\n")
+    return Response(status_line.decode(), body)
+
+
+def port_of(address):
+    _host, _, port = address.rpartition(":")
+    return int(port)
+
+
+def healthy():
+    """A health check returns the problem that it finds, or an empty string."""
+    return ""
 
 
 async def test_the_metrics_server_answers_http_requests():
-    wrong = ""
+    problem = ""
     in_loop = []
 
     def fill(page):
         in_loop.append(trio.lowlevel.in_trio_task())  # where it may look at anything
         page.gauge("up", "Here", 1)
 
-    server = MetricsServer(fill, lambda: wrong)
+    server = MetricsServer(fill, health=lambda: problem)
     async with trio.open_nursery() as nursery:
         address = await nursery.start(server.run, "127.0.0.1", 0)
         assert address == server.address
@@ -88,29 +103,27 @@ async def test_the_metrics_server_answers_http_requests():
         assert parsed(body)["dfs_up"].samples[0].value == 1
         assert in_loop == [True]
         assert await ask(address, b"GET /healthz HTTP/1.1\r\n\r\n") == ("HTTP/1.1 200 OK", b"ok\n")
-        wrong = "the disk is full"
+        problem = "the disk is full"
         status, body = await ask(address, b"GET /healthz?x=1 HTTP/1.1\r\n\r\n")
         assert (status, body) == ("HTTP/1.1 503 Service Unavailable", b"the disk is full\n")
-        assert (await ask(address, b"HEAD /healthz HTTP/1.1\r\n\r\n"))[1] == b""
-        assert "404" in (await ask(address, b"GET / HTTP/1.1\r\n\r\n"))[0]
-        assert "405" in (await ask(address, b"POST /metrics HTTP/1.1\r\n\r\n"))[0]
-        assert "405" in (await ask(address, b"\xff" * 8192))[0]
+        assert (await ask(address, b"HEAD /healthz HTTP/1.1\r\n\r\n")).body == b""
+        assert "404" in (await ask(address, b"GET / HTTP/1.1\r\n\r\n")).status
+        assert "405" in (await ask(address, b"POST /metrics HTTP/1.1\r\n\r\n")).status
+        assert "405" in (await ask(address, b"\xff" * 8192)).status
         with pytest.raises(ConfigError, match="--metrics"):
-            await nursery.start(
-                MetricsServer(fill, str).run, "127.0.0.1", int(address.rpartition(":")[2])
-            )
+            await nursery.start(MetricsServer(fill, healthy).run, "127.0.0.1", port_of(address))
         nursery.cancel_scope.cancel()
 
 
 async def test_idle_clients_do_not_block_health_checks():
-    server = MetricsServer(lambda _page: None, str)
+    server = MetricsServer(lambda _page: None, healthy)
     async with trio.open_nursery() as nursery:
         address = await nursery.start(server.run, "127.0.0.1", 0)
-        port = int(address.rpartition(":")[2])
+        port = port_of(address)
         silent = [await trio.open_tcp_stream("127.0.0.1", port) for _ in range(MAX_CONNECTIONS + 1)]
         with trio.fail_after(5):
             assert await silent[0].receive_some() == b""
-            assert (await ask(address, b"GET /healthz HTTP/1.1\r\n\r\n"))[1] == b"ok\n"
+            assert (await ask(address, b"GET /healthz HTTP/1.1\r\n\r\n")).body == b"ok\n"
         for stream in silent:
             await stream.aclose()
         nursery.cancel_scope.cancel()

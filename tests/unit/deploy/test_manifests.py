@@ -36,6 +36,13 @@ def documents(path):
     return [d for d in yaml.safe_load_all(path.read_text()) if d]
 
 
+def host_of(address):
+    """The HOST of tcp://HOST:PORT."""
+    _scheme, host_and_port = address.split("//")
+    host, _port = host_and_port.split(":")
+    return host
+
+
 def everything():
     return [d for p in MANIFESTS for d in documents(p)]
 
@@ -140,12 +147,14 @@ def test_only_pods_that_need_the_api_have_access_and_controllers_elect_a_leader(
     controller = found["Deployment", "csi-controller"]["spec"]
     assert controller["replicas"] == 2
     for container in controller["template"]["spec"]["containers"]:
-        asks = "--leader-election" in container["args"]
-        assert asks == any(m["name"] == "token" for m in container["volumeMounts"])
+        elects_leader = "--leader-election" in container["args"]
+        assert elects_leader == any(m["name"] == "token" for m in container["volumeMounts"])
     (optional,) = found.pop(("Role", "csi-peers"))["rules"]  # of example/several-clusters.yaml
     assert (optional["resourceNames"], optional["verbs"]) == (["dfs-peers"], ["get"])
     for (kind, _), role in found.items():
-        for rule in role["rules"] if kind in ("Role", "ClusterRole") else ():
+        if kind not in ("Role", "ClusterRole"):
+            continue
+        for rule in role["rules"]:
             assert not {"*", "secrets"} & {*rule["resources"], *rule["verbs"]}
 
 
@@ -254,7 +263,7 @@ def test_compose_names_nodes_and_volumes_consistently():
     nodes = yaml.safe_load((DEPLOY / "docker" / "cluster.yaml").read_text())["nodes"]
     for n in nodes:
         for role, key in (("metadata", "metadata_addr"), ("chunkserver", "chunk_addr")):
-            service = compose["services"][n[key].split("//")[1].split(":")[0]]
+            service = compose["services"][host_of(n[key])]
             assert service["command"][2] == role
             assert f"{n['name']}:/data" in service["volumes"]
             assert f"/data/{role}" in service["command"]
@@ -281,4 +290,4 @@ def test_the_host_resolves_every_compose_daemon_to_its_fixed_address():
     assert dict(map(str.split, (docker / "hosts").read_text().splitlines()[1:])) == fixed
     nodes = yaml.safe_load((docker / "cluster.yaml").read_text())["nodes"]
     addresses = [node[key] for node in nodes for key in ("metadata_addr", "chunk_addr")]
-    assert {address.split("//")[1].split(":")[0] for address in addresses} == set(fixed.values())
+    assert {host_of(address) for address in addresses} == set(fixed.values())

@@ -1,10 +1,13 @@
 """The connection's state machine: greeting, roles, refusals."""
 
+from collections import namedtuple
+
 import pytest
 
 from dfs.base.codec import pack
 from dfs.errors import (
     Corrupt,
+    FsError,
     LocalProtocolError,
     NotFound,
     RemoteProtocolError,
@@ -14,6 +17,14 @@ from dfs.errors import (
 from dfs.wire import connection as module
 from dfs.wire.connection import Connection, ConnectionRole, ConnectionState, encode_value
 from dfs.wire.frame import CAST, ERROR, GOODBYE, HELLO, REPLY, REQUEST, encode
+
+# The fields of `connection.Event`. The stream is the number of a request.
+Event = namedtuple("Event", "kind stream priority epoch deadline value data")
+
+
+def hello_meta(*, protocol=module.PROTOCOL, cluster=b"c" * 16, name="n", secret=b""):
+    """The content of a HELLO frame."""
+    return protocol, cluster, name, secret
 
 
 def transfer(source, target):
@@ -27,20 +38,23 @@ def transfer(source, target):
 
 
 def push(target, raw):
+    """Make a connection receive these bytes, and return its events."""
     events = []
     while raw:
         buffer = target.next_buffer()
         n = min(len(buffer), len(raw))
         buffer[:n] = raw[:n]
-        events += target.received(n)
+        events += map(Event._make, target.received(n))
         raw = raw[n:]
     return events
 
 
 def pair(cluster=(b"c" * 16, b"c" * 16), secret=(b"", b"")):
+    client_cluster, server_cluster = cluster
+    client_secret, server_secret = secret
     return (
-        Connection(ConnectionRole.CLIENT, cluster[0], "client", secret[0]),
-        Connection(ConnectionRole.SERVER, cluster[1], "server", secret[1]),
+        Connection(ConnectionRole.CLIENT, client_cluster, "client", client_secret),
+        Connection(ConnectionRole.SERVER, server_cluster, "server", server_secret),
     )
 
 
@@ -54,8 +68,8 @@ def opened():
 def test_greeting_opens_both_sides():
     client, server = pair()
     assert client.state is server.state is ConnectionState.GREETING
-    ((kind, *_, greeting, _),) = transfer(client, server)
-    assert (kind, greeting.name, server.peer.name) == (HELLO, "client", "client")
+    (hello,) = transfer(client, server)
+    assert (hello.kind, hello.value.name, server.peer.name) == (HELLO, "client", "client")
     assert server.state is ConnectionState.OPEN
     assert client.state is ConnectionState.GREETING
     transfer(server, client)
@@ -68,18 +82,25 @@ def test_requests_and_answers():
     client.send(REQUEST, 1, pack(("get", (b"k",))), priority=1, epoch=4, deadline=100)
     client.send(REQUEST, 2, pack(("put", ())), [b"da", b"ta"], priority=1)
     client.send(CAST, 0, pack(("hint", (1,))), priority=1)
-    got = [(*e[:6], bytes(e[6])) for e in transfer(client, server)]
+    got = [e._replace(data=bytes(e.data)) for e in transfer(client, server)]
     assert got == [
-        (REQUEST, 1, 1, 4, 100, ("get", (b"k",)), b""),
-        (REQUEST, 2, 1, 0, 0, ("put", ()), b"data"),
-        (CAST, 0, 1, 0, 0, ("hint", (1,)), b""),
+        Event(
+            REQUEST, stream=1, priority=1, epoch=4, deadline=100, value=("get", (b"k",)), data=b""
+        ),
+        Event(REQUEST, stream=2, priority=1, epoch=0, deadline=0, value=("put", ()), data=b"data"),
+        Event(CAST, stream=0, priority=1, epoch=0, deadline=0, value=("hint", (1,)), data=b""),
     ]
     server.send(REPLY, 2, pack((1, "x")), b"back")
     server.send(ERROR, 1, pack((NotFound.code, "no such key", (b"k",))))
     reply, error = transfer(server, client)
-    assert (reply[0], reply[1], reply[5], bytes(reply[6])) == (REPLY, 2, (1, "x"), b"back")
-    assert isinstance(error[5], NotFound)
-    assert (str(error[5]), error[5].details) == ("no such key", (b"k",))
+    assert (reply.kind, reply.stream, reply.value, bytes(reply.data)) == (
+        REPLY,
+        2,
+        (1, "x"),
+        b"back",
+    )
+    assert isinstance(error.value, NotFound)
+    assert (str(error.value), error.value.details) == ("no such key", (b"k",))
 
 
 def test_another_cluster_is_refused():
@@ -102,7 +123,7 @@ def test_another_secret_is_refused():
 
 def test_a_server_that_lies_about_its_cluster_is_refused_by_the_client():
     client, _ = pair()
-    hello = encode(HELLO, 0, pack((module.PROTOCOL, b"z" * 16, "liar", b"")))
+    hello = encode(HELLO, 0, pack(hello_meta(cluster=b"z" * 16, name="liar")))
     with pytest.raises(WrongCluster, match="liar"):
         push(client, hello)
     assert client.state is ConnectionState.CLOSED
@@ -110,11 +131,11 @@ def test_a_server_that_lies_about_its_cluster_is_refused_by_the_client():
 
 def test_another_protocol_version_is_refused():
     _, server = pair()
-    hello = encode(HELLO, 0, pack((module.PROTOCOL + 1, b"c" * 16, "new", b"", "more")))
+    hello = encode(HELLO, 0, pack((*hello_meta(protocol=module.PROTOCOL + 1, name="new"), "more")))
     with pytest.raises(WrongVersion, match="same release"):
         push(server, hello)
     _, server = pair()
-    extended = encode(HELLO, 0, pack((module.PROTOCOL, b"c" * 16, "new", b"", "more")))
+    extended = encode(HELLO, 0, pack((*hello_meta(name="new"), "more")))
     assert push(server, extended)
     assert server.state is ConnectionState.OPEN
 
@@ -123,7 +144,7 @@ def test_another_wire_format_is_reported_to_both_sides():
     client, server = pair()
     raw = b"".join(client.queue.batch())
     with pytest.raises(WrongVersion):
-        push(server, raw[:2] + b"\x07" + raw[3:])
+        push(server, raw[:2] + b"\x07" + raw[3:])  # Byte 2 is the version of the format.
     with pytest.raises(WrongVersion):
         transfer(server, client)
 
@@ -134,10 +155,10 @@ def test_another_wire_format_is_reported_to_both_sides():
         (),
         5,
         (1,),
-        ("1", b"c", "n", b""),
-        (1, "c", "n", b""),
-        (1, b"c", b"n", b""),
-        (1, b"", "n", 0),
+        hello_meta(protocol="1", cluster=b"c"),
+        hello_meta(protocol=1, cluster="c"),
+        hello_meta(protocol=1, cluster=b"c", name=b"n"),
+        hello_meta(protocol=1, cluster=b"", secret=0),
     ],
 )
 def test_malformed_hello(hello):
@@ -150,10 +171,11 @@ def test_malformed_hello(hello):
 @pytest.mark.parametrize("greeted", [False, True])
 @pytest.mark.parametrize("kind", [HELLO, REQUEST, REPLY, ERROR, CAST])
 def test_only_frames_allowed_by_the_state_table_are_accepted(side, greeted, kind):
-    target = (opened() if greeted else pair())[side]
+    client_and_server = opened() if greeted else pair()
+    target = client_and_server[side]
     allowed = kind in module._RECEIVE[target.role, target.state]
     meta = {
-        HELLO: (module.PROTOCOL, b"c" * 16, "n", b""),
+        HELLO: hello_meta(),
         REQUEST: ("m", ()),
         CAST: ("m", ()),
         REPLY: (1,),
@@ -182,15 +204,17 @@ def test_outgoing_frames_obey_the_state_table(kind):
 
 @pytest.mark.parametrize("meta", [(), ("m",), ("m", 1), (b"m", ()), ("m", (), 3), "m"])
 def test_malformed_requests(meta):
+    """A valid request is (method, arguments)."""
     _, server = opened()
     with pytest.raises(RemoteProtocolError):
         push(server, encode(REQUEST, 1, pack(meta)))
 
 
 @pytest.mark.parametrize(
-    "meta", [(), ("2", "t", ()), (2, b"t", ()), (2, "t", 5), (30, "t", ("x",))]
+    "meta", [(), ("2", "t", ()), (2, b"t", ()), (2, "t", 5), (FsError.code, "t", ("x",))]
 )
 def test_malformed_errors(meta):
+    """A valid error is (code, message, details). The details of `FsError` begin with an errno."""
     client, _ = opened()
     with pytest.raises(RemoteProtocolError):
         push(client, encode(ERROR, 1, pack(meta)))
@@ -199,8 +223,8 @@ def test_malformed_errors(meta):
 def test_events_before_the_bad_frame_come_first():
     _, server = opened()
     good = encode(REQUEST, 1, pack(("m", ())))
-    events = push(server, good + encode(REQUEST, 2, b"\xc1"))
-    assert [e[1] for e in events] == [1]
+    events = push(server, good + encode(REQUEST, 2, b"\xc1"))  # 0xc1 is not valid MessagePack
+    assert [e.stream for e in events] == [1]
     with pytest.raises(RemoteProtocolError):
         server.next_buffer()
     assert server.state is ConnectionState.CLOSED
@@ -223,15 +247,15 @@ def test_no_memory_is_allocated_for_a_peer_before_its_greeting():
         push(server, encode(HELLO, 0, b"x" * (65 << 10)))
     _, server = pair()
     with pytest.raises(RemoteProtocolError, match="over the limits"):
-        push(server, encode(HELLO, 0, b"x", 1))
+        push(server, encode(HELLO, 0, b"x", data_length=1))
 
 
 def test_a_client_may_pipeline_behind_its_hello():
     _, server = pair()
-    hello = encode(HELLO, 0, pack((module.PROTOCOL, b"c" * 16, "eager", b"")))
+    hello = encode(HELLO, 0, pack(hello_meta(name="eager")))
     small = encode(REQUEST, 1, pack(("m", ())))
-    big = encode(REQUEST, 2, pack(("m", ())), 200_000) + bytes(200_000)
-    assert [e[:2] for e in push(server, hello + small + small + big)] == [
+    big = encode(REQUEST, 2, pack(("m", ())), data_length=200_000) + bytes(200_000)
+    assert [(e.kind, e.stream) for e in push(server, hello + small + small + big)] == [
         (HELLO, 0), (REQUEST, 1), (REQUEST, 1), (REQUEST, 2),
     ]  # fmt: skip
 

@@ -1,6 +1,7 @@
 """The frame format: golden bytes, limits, large frames, and broken headers."""
 
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -18,18 +19,42 @@ from dfs.wire.frame import (
     encode,
 )
 
+
+class Frame(NamedTuple):
+    """The fields of a frame, in the order in which the decoder returns them."""
+
+    kind: int
+    stream: int = 0
+    priority: int = 0
+    epoch: int = 0
+    deadline: int = 0
+    meta: bytes | None = b""  # None if the frame was discarded
+    data: bytes = b""
+
+
 GOLDEN = Path(__file__).parents[2] / "data" / "frames-v1.txt"
 FRAMES = {
-    "hello": (HELLO, 0, 0, 0, 0, b"\x94\x01\xc4\x01c\xa1n\xc4\x00", b""),
-    "request": (REQUEST, 7, 1, 12, 2500, b"\x92\xa4ping\x90", b""),
-    "put": (REQUEST, 2**40, 2, 2**33, 60_000, b"\x92\xa9chunk.put\x91\xc4\x02id", b"data"),
-    "reply": (REPLY, 7, 1, 0, 0, b"\x91\x2a", b"0123456789"),
-    "error": (ERROR, 8, 0, 0, 0, b"\x93\x02\xa4gone\x90", b""),
-    "cast": (CAST, 0, 3, 0, 1, b"\x92\xa4jrnl\x90", b""),
+    "hello": Frame(HELLO, meta=b"\x94\x01\xc4\x01c\xa1n\xc4\x00"),
+    "request": Frame(
+        REQUEST, stream=7, priority=1, epoch=12, deadline=2500, meta=b"\x92\xa4ping\x90"
+    ),
+    "put": Frame(
+        REQUEST,
+        stream=2**40,
+        priority=2,
+        epoch=2**33,
+        deadline=60_000,
+        meta=b"\x92\xa9chunk.put\x91\xc4\x02id",
+        data=b"data",
+    ),
+    "reply": Frame(REPLY, stream=7, priority=1, meta=b"\x91\x2a", data=b"0123456789"),
+    "error": Frame(ERROR, stream=8, meta=b"\x93\x02\xa4gone\x90"),
+    "cast": Frame(CAST, priority=3, deadline=1, meta=b"\x92\xa4jrnl\x90"),
 }
 
 
-def whole(kind, stream, priority, epoch, deadline, meta, data):
+def encoded(fields):
+    kind, stream, priority, epoch, deadline, meta, data = fields
     head = encode(kind, stream, meta, len(data), priority=priority, epoch=epoch, deadline=deadline)
     return head + data
 
@@ -51,7 +76,7 @@ def feed(decoder, raw, step=1 << 20):
 def test_golden_frames():
     lines = [line.split() for line in GOLDEN.read_text().splitlines() if line[:1] not in ("", "#")]
     golden = {name: bytes.fromhex(text) for name, text in lines}
-    assert golden == {name: whole(*fields) for name, fields in FRAMES.items()}
+    assert golden == {name: encoded(fields) for name, fields in FRAMES.items()}
     assert feed(FrameDecoder(), b"".join(golden.values())) == list(FRAMES.values())
 
 
@@ -61,26 +86,36 @@ def test_frames_of_all_sizes_in_pieces_of_all_sizes(step):
     if step == 1:
         sizes = sizes[:5]
     sent = [
-        (REQUEST, i, i % 4, 0, 5, b"m" * (i + 1), bytes([i]) * size)
+        Frame(
+            REQUEST,
+            stream=i,
+            priority=i % 4,
+            deadline=5,
+            meta=b"m" * (i + 1),
+            data=bytes([i]) * size,
+        )
         for i, size in enumerate(sizes + sizes[::-1])
     ]
-    assert feed(FrameDecoder(), b"".join(whole(*f) for f in sent), step) == sent
+    assert feed(FrameDecoder(), b"".join(encoded(f) for f in sent), step) == sent
 
 
 def test_large_meta():
-    sent = [(REPLY, 3, 0, 0, 0, b"m" * 300_000, b"")]
-    assert feed(FrameDecoder(), whole(*sent[0]), 50_000) == sent
+    sent = [Frame(REPLY, stream=3, meta=b"m" * 300_000)]
+    assert feed(FrameDecoder(), encoded(sent[0]), step=50_000) == sent
 
 
 def test_a_large_frame_is_received_into_its_own_buffer():
     decoder = FrameDecoder()
-    raw = whole(REPLY, 1, 0, 0, 0, b"meta", b"x" * 100_000)
+    raw = encoded(Frame(REPLY, stream=1, meta=b"meta", data=b"x" * 100_000))
     decoder.next_buffer()[:50] = raw[:50]
     assert decoder.received(50) == []
-    assert decoder.waiting == 100_004
-    assert decoder.head[0] == REPLY
+    body_size = len(b"meta") + 100_000
+    assert decoder.waiting == body_size
+    kind, *_ = decoder.head
+    assert kind == REPLY
     buffer = decoder.next_buffer()
-    assert len(buffer) == 100_004 - 10  # exactly what is missing: nothing of the next frame
+    arrived = 10  # of the 50 bytes, after the header
+    assert len(buffer) == body_size - arrived  # no room for any of the next frame
     assert decoder.waiting == 0
     buffer[:] = raw[50:]
     ((*_, data),) = decoder.received(len(buffer))
@@ -89,26 +124,31 @@ def test_a_large_frame_is_received_into_its_own_buffer():
 
 def test_discarded_frames_keep_the_stream_in_step():
     decoder = FrameDecoder()
-    big = whole(REQUEST, 5, 2, 9, 100, b"meta", b"x" * 500_000)
-    after = whole(REQUEST, 6, 0, 0, 0, b"m", b"")
+    big = encoded(
+        Frame(
+            REQUEST, stream=5, priority=2, epoch=9, deadline=100, meta=b"meta", data=b"x" * 500_000
+        )
+    )
+    after = encoded(Frame(REQUEST, stream=6, meta=b"m"))
     decoder.next_buffer()[:100] = big[:100]
     decoder.received(100)
     assert decoder.waiting
     decoder.discard()
     assert feed(decoder, big[100:] + after) == [
-        (REQUEST, 5, 2, 9, 100, None, b""),
-        (REQUEST, 6, 0, 0, 0, b"m", b""),
+        Frame(REQUEST, stream=5, priority=2, epoch=9, deadline=100, meta=None),
+        Frame(REQUEST, stream=6, meta=b"m"),
     ]
 
 
 def test_limits_are_checked_before_allocation():
     decoder = FrameDecoder(max_meta=100, max_data=1000)
-    feed(decoder, whole(REQUEST, 1, 0, 0, 0, b"m" * 100, b"d" * 1000))
+    feed(decoder, encoded(Frame(REQUEST, stream=1, meta=b"m" * 100, data=b"d" * 1000)))
     for meta, data in [(101, 0), (0, 1001), (2**32 - 1, 2**32 - 1)]:
         fresh = FrameDecoder(max_meta=100, max_data=1000)
-        raw = frame._PREFIX.pack(frame.MAGIC, 1, REQUEST, 0) + frame._REST.pack(
-            0, 0, 0, 1, 0, 0, meta, data
-        )
+        version = stream = 1
+        crc = priority = flags = reserved = epoch = deadline = 0
+        raw = frame._PREFIX.pack(frame.MAGIC, version, REQUEST, crc)
+        raw += frame._REST.pack(priority, flags, reserved, stream, epoch, deadline, meta, data)
         with pytest.raises(RemoteProtocolError, match="over the limits"):
             feed(fresh, raw)
         assert fresh.waiting == 0
@@ -124,19 +164,19 @@ def test_outgoing_frames_obey_the_limits():
 @pytest.mark.parametrize(
     ("offset", "value", "text"),
     [
-        (0, b"GE", "not the start of a frame"),
-        (3, b"\x00", "invalid frame"),
-        (3, b"\x63", "invalid frame"),
-        (8, b"\x04", "invalid frame"),
-        (9, b"\x01", "invalid frame"),
-        (11, b"\x01", "invalid frame"),
-        (15, b"\xee", "checksum"),
-        (4, b"\x01\x02", "checksum"),
-        (40, b"?", "checksum"),
+        (0, b"GE", "not the start of a frame"),  # magic
+        (3, b"\x00", "invalid frame"),  # kind
+        (3, b"\x63", "invalid frame"),  # kind
+        (8, b"\x04", "invalid frame"),  # priority
+        (9, b"\x01", "invalid frame"),  # flags
+        (11, b"\x01", "invalid frame"),  # reserved
+        (15, b"\xee", "checksum"),  # stream
+        (4, b"\x01\x02", "checksum"),  # CRC
+        (40, b"?", "checksum"),  # meta
     ],
 )
 def test_broken_headers(offset, value, text):
-    good = whole(*FRAMES["request"])
+    good = encoded(FRAMES["request"])
     bad = good[:offset] + value + good[offset + len(value) :]
     with pytest.raises(RemoteProtocolError, match=text):
         feed(FrameDecoder(), bad)
@@ -151,15 +191,15 @@ def test_broken_headers(offset, value, text):
 
 
 def test_a_large_frame_is_checked_too():
-    raw = bytearray(whole(REPLY, 1, 0, 0, 0, b"meta", b"x" * 100_000))
-    raw[41] ^= 1
+    raw = bytearray(encoded(Frame(REPLY, stream=1, meta=b"meta", data=b"x" * 100_000)))
+    raw[HEADER_SIZE + 1] ^= 1  # in the meta
     with pytest.raises(RemoteProtocolError, match="checksum"):
-        feed(FrameDecoder(), bytes(raw), 30_000)
+        feed(FrameDecoder(), bytes(raw), step=30_000)
 
 
 def test_another_version():
-    good = whole(*FRAMES["request"])
-    newer = good[:2] + b"\x02" + good[3:]
+    good = encoded(FRAMES["request"])
+    newer = good[:2] + b"\x02" + good[3:]  # Byte 2 is the version.
     with pytest.raises(WrongVersion, match="same release"):
         feed(FrameDecoder(), newer)
     decoder = FrameDecoder()
@@ -169,7 +209,7 @@ def test_another_version():
 
 
 def test_truncation():
-    raw = whole(REPLY, 1, 0, 0, 0, b"meta", b"x" * 50_000)
+    raw = encoded(Frame(REPLY, stream=1, meta=b"meta", data=b"x" * 50_000))
     for cut in (0, 1, HEADER_SIZE, 20_000, len(raw) - 1, len(raw)):
         decoder = FrameDecoder()
         feed(decoder, raw[:cut])

@@ -1,4 +1,10 @@
-"""Policies, runs and restores on whole simulated clusters, with targets in memory."""
+"""Policies, runs and restores on whole simulated clusters, with targets in memory.
+
+A chain is a full backup and the incremental ones that build on it. `make_site` gives a cluster with
+the volume "v" and the policy "p". `site.back_up()` changes the volume and runs that policy.
+`site.restore()` returns the root hash of the restored volume. A store awaits its hook `before`
+ahead of each operation.
+"""
 
 import pyrage
 import pytest
@@ -42,6 +48,8 @@ def small_parts_and_no_threads(monkeypatch):
 
 
 def fail(store, error, where=""):
+    """Make each put fail whose object has `where` in its name."""
+
     async def before(operation, name):
         if operation == "put" and where in name:
             raise error
@@ -84,7 +92,8 @@ async def test_failures_are_recorded_and_do_not_stop_other_policies():
         for name in ("bug", "gone"):
             await site.add(name)
         fail(site.stores["bug"], ZeroDivisionError())
-        disk, site.stores["gone"] = site.stores["gone"], MemoryStore()
+        disk = site.stores["gone"]
+        site.stores["gone"] = MemoryStore()  # empty, like the mount point of an absent disk
         await KV(site.volumes.cluster, space=CLUSTER_SPACE).put(b"backup/junk/policy", b"{")
         assert [run.result for run in await site.runner.run()] == [*["failed"] * 3, "full"]
         statuses = await site.statuses()
@@ -105,7 +114,7 @@ async def test_failures_are_recorded_and_do_not_stop_other_policies():
 async def test_a_full_target_loses_nothing_and_the_backup_resumes():
     async with make_site(keep=1, full_every=1) as site:
         first = await site.back_up()
-        fail(site.store, DiskFull("full"), "/00000004.")
+        fail(site.store, DiskFull("full"), where="/00000004.")
         for _ in range(3):
             assert (await site.back_up()).error == "full"
         assert [backup.name for backup in await site.stored()] == [first.name]
@@ -125,7 +134,7 @@ async def test_a_resumed_backup_still_warns_that_its_site_was_behind(monkeypatch
     monkeypatch.setattr("dfs.admin.backups.snapshots.catch_up", behind)
     async with make_site(keep=1, full_every=1) as site:
         await site.back_up()
-        fail(site.store, DiskFull("full"), "/00000004.")
+        fail(site.store, DiskFull("full"), where="/00000004.")
         assert (await site.back_up()).error == "full"
         del site.store.before
         (resumed,) = await site.runner.run()
@@ -253,11 +262,13 @@ async def test_a_backup_that_expires_during_its_restore_is_not_called_damaged():
 async def test_an_interrupted_restore_resumes_or_takes_an_earlier_backup():
     async with make_site() as site:
         runs = [await site.back_up() for _ in range(3)]
-        part, is_down = (await site.parts(2))[-1], False
+        last_part = (await site.parts(2))[-1]
+        is_down = False
 
         async def time_out(operation, name):
             nonlocal is_down
-            is_down |= (operation, name) == ("get", part)
+            if operation == "get" and name == last_part:
+                is_down = True
             if is_down:
                 raise StoreFailed("no answer")
 
@@ -268,8 +279,8 @@ async def test_an_interrupted_restore_resumes_or_takes_an_earlier_backup():
             is_down = False
             assert name not in await site.volume_names()
         with pytest.raises(AlreadyExists, match="not an interrupted restore of this backup"):
-            await site.restore("early", runs[0].name)
-        assert await site.restore("early", runs[1].name) == runs[1].root
+            await site.restore("early", at=runs[0].name)
+        assert await site.restore("early", at=runs[1].name) == runs[1].root
         del site.store.before
         assert await site.restore("late") == runs[2].root
         assert await site.volume_names() == ["early", "late", "v"]
@@ -279,14 +290,14 @@ async def test_an_interrupted_restore_resumes_or_takes_an_earlier_backup():
 async def test_data_without_a_readable_catalog_is_never_swept():
     async with make_site() as site:
         await site.back_up()
-        objects, data = site.store.objects, await site.parts(0)
+        objects = site.store.objects
+        data = await site.parts(0)
         first, second = (name for name in objects if name.endswith(".json"))
         objects[first] = objects[first].replace(b'"v"', b'"w"')
         assert (await read_catalog(site.store)).volume == "v"
         del objects[second]
-        await PolicyTable(site.volumes.cluster, timeout=10).record(
-            "p", RunRecord()
-        )  # as if restored
+        policies = PolicyTable(site.volumes.cluster, timeout=10)
+        await policies.record("p", RunRecord())  # as if restored
         assert "no copy of the catalog is readable" in (await site.back_up()).error
         del objects[first]
         with pytest.raises(Corrupt, match="has data but no backup catalog"):
@@ -310,7 +321,8 @@ async def test_encryption_hides_names_and_detects_changed_parts(tmp_path):
             await site.restore()
         assert await site.restore(keys=keys) == made.root
         assert await site.problems() == await site.problems(keys) == [""]
-        intact, (_, one, two, *_, last) = dict(objects), await site.parts(0)
+        intact = dict(objects)
+        _, one, two, *_, last = await site.parts(0)
         for damage in (
             {one: intact[two], two: intact[one]},
             {one: intact[one][:-1]},

@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+from collections import namedtuple
 from functools import cache
 from random import Random
 
@@ -19,9 +20,13 @@ from dfs.volume.trees import tree
 from dfs.volume.view import NodeCache, View
 from tests.unit.client.support import PARAMS, VOLUME, filesystem, new_leader
 
-INO, COUNT, SALT = 77, 20_000, PARAMS["salt"]
+INO = 77
+COUNT = 20_000  # extents
+SALT = PARAMS["salt"]
 SIZE = COUNT * MAX_EXTENT
 CACHE = 1 << 20  # bytes; a third of the file's tree nodes
+
+Tree = namedtuple("Tree", "root nodes")
 
 
 @pytest.fixture(autouse=True)
@@ -30,22 +35,23 @@ def read_ahead_that_suits_the_cache(monkeypatch):
 
 
 @cache
-def planted():
+def dense_tree():
     """The tree of a dense file of 78 GiB, whose chunks do not exist."""
-    extent = items.encode_chunk(MAX_EXTENT, b"c" * 32, 0, MAX_EXTENT)
+    extent = items.encode_chunk(MAX_EXTENT, b"c" * 32, chunk_offset=0, chunk_length=MAX_EXTENT)
     inode = items.Inode(items.REG, 0o644, size=SIZE, parent=1, dataver=1)
     data = [(items.extent_key(INO, at), extent) for at in range(0, SIZE, MAX_EXTENT)]
-    return tree.build([(items.inode_key(INO), inode.encode()), *data], SALT)
+    root, nodes = tree.build([(items.inode_key(INO), inode.encode()), *data], SALT)
+    return Tree(root, nodes)
 
 
 class CountedNodes(dict):
-    """Stored tree nodes, of which only `left` more may be fetched."""
+    """Stored tree nodes, of which only `fetches_left` more may be fetched."""
 
-    left = 1000
+    fetches_left = 1000
 
     def __getitem__(self, name):
-        self.left -= 1
-        assert self.left >= 0, "too many tree nodes were fetched"
+        self.fetches_left -= 1
+        assert self.fetches_left >= 0, "too many tree nodes were fetched"
         return super().__getitem__(name)
 
 
@@ -53,7 +59,8 @@ class CountedNodes(dict):
 async def large_file(*, leased=False):
     leader = new_leader()
     leader.delegates = leased
-    leader.volumes[VOLUME].root, leader.blobs.stored = planted()[0], CountedNodes(planted()[1])
+    leader.volumes[VOLUME].root = dense_tree().root
+    leader.blobs.stored = CountedNodes(dense_tree().nodes)
     async with filesystem(leader, delegate=leased) as fs:
         handle = await fs.open(INO, writable=True)
         for _ in range(10):  # A client that keeps writing asks for the lease.
@@ -61,13 +68,14 @@ async def large_file(*, leased=False):
             await trio.sleep(0.05)
         assert fs.session.has_write_lease(INO) == leased
         fs.session.nodes.clear()
-        fs.session.nodes.budget, fs.session.nodes._compress = CACHE, None
+        fs.session.nodes.budget = CACHE
+        fs.session.nodes._compress = None
         yield leader, fs, handle
 
 
 async def test_seeking_a_hole_needs_no_room_for_the_whole_file():
     async with large_file() as (leader, fs, handle):
-        leader.blobs.stored.left = 2 * len(planted()[1])
+        leader.blobs.stored.fetches_left = 2 * len(dense_tree().nodes)
         assert await fs.find_hole(handle, 5) == SIZE
         await fs.clear(handle, 600 * MAX_EXTENT + 1, 600 * MAX_EXTENT + 2)
         assert await fs.find_hole(handle, 5) == 600 * MAX_EXTENT + 1
@@ -75,17 +83,24 @@ async def test_seeking_a_hole_needs_no_room_for_the_whole_file():
 
 async def test_a_comparison_with_a_sparse_file_seeks_through_a_dense_one_once():
     async with large_file() as (leader, fs, handle):
-        leader.blobs.stored.left = 2 * len(planted()[1])
+        leader.blobs.stored.fetches_left = 2 * len(dense_tree().nodes)
         content = _Content(fs, await fs.getattr(INO), handle)
         for at in range(5):
             assert await content.next_data(at) == (at, SIZE)
 
 
 async def test_counting_the_chunks_needs_no_room_for_the_whole_file():
-    others = [extents.in_chunk(n * MAX_EXTENT, 1, b"%32d" % n, 0, 1) for n in (5, 9000, 19_000)]
+    others = [
+        extents.in_chunk(
+            n * MAX_EXTENT, length=1, chunk_id=b"%32d" % n, chunk_offset=0, chunk_length=1
+        )
+        for n in (5, 9000, 19_000)
+    ]
     async with large_file() as (_, fs, _):
         await fs.session.transact(lambda txn: txn.extend([e.put(INO) for e in others]))
-        assert await first_chunks(fs.session, INO, 2) == ([b"c" * 32, others[0].chunk_id], 4)
+        first_ids, total = await first_chunks(fs.session, INO, count=2)
+        assert first_ids == [b"c" * 32, others[0].chunk_id]
+        assert total == 4
 
 
 @pytest.mark.parametrize("size", [3, 9, SIZE // 20 + 1])
@@ -111,19 +126,24 @@ async def test_a_truncation_during_a_seek_ends_it(size, monkeypatch):
 @pytest.mark.parametrize("how", ["truncate", "punch"])
 async def test_neither_a_seek_nor_a_checkpoint_reads_removed_extents(how, leased):
     async with large_file(leased=leased) as (leader, fs, handle):
-        await (fs.setattr(INO, size=9) if how == "truncate" else fs.clear(handle, 9, SIZE))
+        if how == "truncate":
+            await fs.setattr(INO, size=9)
+        else:
+            await fs.clear(handle, 9, SIZE)
         await fs.write(handle, SIZE, b"x")
         await fs.fsync(handle)
-        leader.blobs.stored.left = 40
+        leader.blobs.stored.fetches_left = 40
         assert await fs.find_hole(handle, 0) == 9
         assert await fs.find_data(handle, 9) == SIZE
         log = [e for e in leader.volumes[VOLUME].log if entries.decode(e).kind == entries.DATA]
-        leader.blobs.stored.left = 15
-        root, _ = await build_tree(leader.blobs, planted()[0], SALT, log)
-        assert leader.blobs.stored.keys() - planted()[1].keys() == {root}
-        leader.blobs.stored.left, fs.session.nodes.budget = 1000, 64 << 20
+        leader.blobs.stored.fetches_left = 15
+        root, _ = await build_tree(leader.blobs, dense_tree().root, SALT, log)
+        assert leader.blobs.stored.keys() - dense_tree().nodes.keys() == {root}
+        leader.blobs.stored.fetches_left = 1000
+        fs.session.nodes.budget = 64 << 20
         content = await fs.session.read(lambda txn: list(txn.view.scan()))
-        assert root == tree.build(content, SALT)[0]
+        rebuilt_root, _ = tree.build(content, SALT)
+        assert root == rebuilt_root
 
 
 @pytest.mark.parametrize("leased", [False, True])
@@ -148,21 +168,25 @@ async def test_scattered_writes_are_one_transaction_however_small_the_cache(leas
 @pytest.mark.parametrize("seed", range(10))
 def test_a_lookup_that_is_repeated_sees_later_changes_and_trees(seed, monkeypatch):
     monkeypatch.setattr(contents, "REACH", 100)
-    random, view = Random(seed), View(NodeCache(), b"", 0, SALT)
+    random = Random(seed)
+    view = View(NodeCache(), b"", 0, SALT)
 
     def writes():
+        """Random extents that do not overlap: each takes two neighbours of the sorted offsets."""
         ends = iter(sorted(random.sample(range(1000), 2 * random.randrange(2, 30))))
         return [extents.inline(at, random.randbytes(next(ends) - at)) for at in ends]
 
-    lookup, new = contents.ScatteredLookup(INO), writes()
+    lookup = contents.ScatteredLookup(INO)
+    new = writes()
     for seq in range(1, 20):
-        old, txn = extents.decode(view.scan()), view.begin()
+        old = extents.decode(view.scan())
+        txn = view.begin()
         found, _ = lookup.find(txn, new)
         assert extents.plan_write(INO, found, new) == extents.plan_write(INO, old, new)
         assert items.group(INO, items.EXTENT) in txn.groups
         cut = extents.plan_truncate(INO, old, random.randrange(1000))
         view.apply_effects(seq, extents.plan_write(INO, old, writes()) if seq % 3 else cut)
-        if not seq % 4:
+        if seq % 4 == 0:  # a checkpoint
             root, nodes = tree.build(view.scan(), SALT, 256)
             view.nodes.add(nodes)
             view.rebase(root, seq)
@@ -177,7 +201,7 @@ async def test_many_separate_holes_need_no_room_for_their_old_extents(how):
 
     async with large_file() as (leader, fs, handle):
         await fs.session.transact(punch_separately)
-        leader.blobs.stored.left = 2 * len(planted()[1])
+        leader.blobs.stored.fetches_left = 2 * len(dense_tree().nodes)
         if how == "punch":
             await fs.clear(handle, 0, SIZE - 20 * MAX_EXTENT)
         assert await fs.find_data(handle, 0) == SIZE - 20 * MAX_EXTENT
@@ -185,22 +209,30 @@ async def test_many_separate_holes_need_no_room_for_their_old_extents(how):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_scans_that_skip_replaced_leaves_miss_no_item(seed):
-    random, view = Random(seed), View(NodeCache(), b"", 0, SALT)
-    keys, model = [items.extent_key(INO, at) for at in range(100)], {}
+    random = Random(seed)
+    view = View(NodeCache(), b"", 0, SALT)
+    keys = [items.extent_key(INO, at) for at in range(100)]
+    model = {}  # A deleted key has the value None.
     for seq in range(1, 100):
-        txn, (low, high) = view.begin(), sorted(random.sample(range(100), 2))
-        if how := random.randrange(3):
+        txn = view.begin()
+        low, high = sorted(random.sample(range(100), 2))
+        how = random.choice(("delete range", "put", "delete"))
+        if how == "put":
             for key in keys[low:high]:
-                txn.put(key, b"%d" % seq) if how == 1 else txn.delete(key)
+                txn.put(key, b"%d" % seq)
+        elif how == "delete":
+            for key in keys[low:high]:
+                txn.delete(key)
         else:
             txn.delete_range(keys[low], keys[high])
-        model |= dict.fromkeys(keys[low:high], b"%d" % seq if how == 1 else None)
+        model |= dict.fromkeys(keys[low:high], b"%d" % seq if how == "put" else None)
         view.apply_effects(seq, txn.effects)
-        content = sorted(item for item in model.items() if item[1])
-        if not seq % 5:
+        content = sorted((key, value) for key, value in model.items() if value)
+        if seq % 5 == 0:  # a checkpoint
             root, nodes = tree.build(content, SALT, 100)
             view.nodes.add(nodes)
             view.rebase(root, seq)
         for _ in range(5):
             start, end = sorted(random.sample(keys, 2))
-            assert [*view.scan(start, end)] == [item for item in content if start <= item[0] < end]
+            expected = [(key, value) for key, value in content if start <= key < end]
+            assert [*view.scan(start, end)] == expected

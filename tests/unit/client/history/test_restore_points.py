@@ -10,36 +10,40 @@ from dfs.client.states import State
 from dfs.errors import InvalidArgument, NotFound
 from tests.unit.client.history.support import past
 
-S = 10**9
-DAY = 1_700_000_000  # 2023-11-14 22:13:20 UTC
-HISTORY = [
-    State(5, DAY * S, b"a"),
-    State(9, (DAY + 60) * S + 7, b"b"),
-    State(12, (DAY + 120) * S, b"c"),
-]
-NAMED = [State(7, (DAY + 30) * S, b"d", "monday"), State(10, (DAY + 70) * S, b"e", "release")]
-PIN = State(12, (DAY + 120) * S, b"c", "reading-until-20231115T221320Z-5f2c")
-KEPT = RestorePoints("photos", HISTORY, [*NAMED, PIN])
-NOW = (DAY + 3600) * S
+SECOND = 10**9  # ns
+START = 1_700_000_000  # 2023-11-14 22:13:20 UTC
+OLDEST = State(seq=5, time=START * SECOND, root=b"a")
+MONDAY = State(seq=7, time=(START + 30) * SECOND, root=b"d", name="monday")
+MIDDLE = State(seq=9, time=(START + 60) * SECOND + 7, root=b"b")
+RELEASE = State(seq=10, time=(START + 70) * SECOND, root=b"e", name="release")
+NEWEST = State(seq=12, time=(START + 120) * SECOND, root=b"c")
+HISTORY = [OLDEST, MIDDLE, NEWEST]  # the automatic restore points
+SNAPSHOTS = [MONDAY, RELEASE]
+# A pin is a temporary snapshot that keeps a state for a reader.
+PIN = State(
+    seq=12, time=(START + 120) * SECOND, root=b"c", name="reading-until-20231115T221320Z-5f2c"
+)
+KEPT = RestorePoints("photos", HISTORY, [*SNAPSHOTS, PIN])
+NOW = (START + 3600) * SECOND
 
 
 @pytest.mark.parametrize(
     ("when", "found"),
     [
-        ("2023-11-14 22:13:20", HISTORY[0]),
-        ("2023-11-14 22:13:49", HISTORY[0]),
-        ("2023-11-14 22:13:50", NAMED[0]),
-        ("2023-11-14 22:14:20", HISTORY[1]),  # made in that second
-        ("@1700000060.000000006", NAMED[0]),
-        ("59 min ago", NAMED[0]),
-        ("now", HISTORY[2]),
-        (" release", NAMED[1]),
-        ("snapshot:release", NAMED[1]),
-        ("snapshot:monday", NAMED[0]),
-        ("time:22:14:21", HISTORY[1]),
-        (datetime.fromtimestamp(DAY + 60, UTC), HISTORY[1]),  # made in that microsecond
-        (datetime.fromtimestamp(DAY + 59.999999, UTC), NAMED[0]),
-        (datetime.fromtimestamp(DAY + 61, timezone(timedelta(hours=5))), HISTORY[1]),
+        ("2023-11-14 22:13:20", OLDEST),
+        ("2023-11-14 22:13:49", OLDEST),
+        ("2023-11-14 22:13:50", MONDAY),
+        ("2023-11-14 22:14:20", MIDDLE),  # made in that second
+        ("@1700000060.000000006", MONDAY),
+        ("59 min ago", MONDAY),
+        ("now", NEWEST),
+        (" release", RELEASE),
+        ("snapshot:release", RELEASE),
+        ("snapshot:monday", MONDAY),
+        ("time:22:14:21", MIDDLE),
+        (datetime.fromtimestamp(START + 60, UTC), MIDDLE),  # made in that microsecond
+        (datetime.fromtimestamp(START + 59.999999, UTC), MONDAY),
+        (datetime.fromtimestamp(START + 61, timezone(timedelta(hours=5))), MIDDLE),
     ],
 )  # fmt: skip
 def test_a_time_means_the_newest_state_that_is_not_later(when, found):
@@ -47,7 +51,7 @@ def test_a_time_means_the_newest_state_that_is_not_later(when, found):
 
 
 def test_a_reference_resolves_to_its_restore_point():
-    for state in (*HISTORY, *NAMED):
+    for state in (*HISTORY, *SNAPSHOTS):
         assert KEPT.find(reference(state), NOW) is state
 
 

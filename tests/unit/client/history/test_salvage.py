@@ -1,13 +1,22 @@
-"""Salvaging volumes whose tree has lost nodes on all replicas."""
+"""Salvaging volumes whose tree has lost nodes on all replicas.
+
+A volume's metadata is a tree, which each checkpoint rewrites, plus the journal entries since then.
+`fsck` rebuilds lost tree nodes from the journal, or else from a restore point. Its report lists
+files that went back in time as `older`, and files without any source as `lost`.
+
+`p` is a simulated cluster with the volume "v", and `p.keep()` creates a restore point.
+"""
 
 import contextlib
 import errno
+from collections import namedtuple
 from random import Random
 from unittest.mock import AsyncMock
 
 import pytest
 
 from dfs.base.formatting import local_time
+from dfs.base.ids import ROOT_INO
 from dfs.client.check.losses import lost_files
 from dfs.client.data.contents import scan_extents
 from dfs.client.fsck import fsck
@@ -29,6 +38,11 @@ from tests.support.plugins.tiers import tiered
 from tests.unit.client.history.support import past
 
 NAMES = [f"d/f{number:03}" for number in range(200)]
+SOUND, CORRECTED, PROBLEMS_REMAIN = 0, 1, 4  # the exit statuses of fsck
+SPACING = 8 << 20  # bytes between the numbers in a sparse file
+
+Tree = namedtuple("Tree", "root nodes")
+Seen = namedtuple("Seen", "ino mode nlink size mtime data")  # `data` is an errno if the read failed
 
 
 async def newest(p):
@@ -38,9 +52,14 @@ async def newest(p):
     nodes = NodeCache(1 << 30)
     while True:
         try:
-            return root, dict(tree.reachable(nodes.get, root, set()))
+            return Tree(root, dict(tree.reachable(nodes.get, root, set())))
         except tree.Missing as e:
             nodes.add(await p.cluster.blobs.get_many(e.hashes))
+
+
+def ino_of(key):
+    ino, _type, _suffix = items.split_key(key)
+    return ino
 
 
 def leaf(nodes, key):
@@ -79,7 +98,7 @@ async def contents(v):
             data = await v.read_bytes(path) if attr.is_file else b""
         except FsError as e:
             data = e.errno
-        found[path] = (attr.ino, attr.mode, attr.nlink, attr.size, attr.mtime, data)
+        found[path] = Seen(attr.ino, attr.mode, attr.nlink, attr.size, attr.mtime, data)
     return found
 
 
@@ -100,16 +119,18 @@ async def test_changes_of_the_last_checkpoint_are_recovered_exactly():
         async with p.open() as v:  # lies on top, in the journal
             await write(v, NAMES[80:95], "three ")
             before = await contents(v)
-        await lose(p, root, leaf(nodes, items.inode_key(before["d/f060"][0])))
+        await lose(p, root, leaf(nodes, items.inode_key(before["d/f060"].ino)))
         found = await fsck(p.cluster, "v")
-        assert found.status == 4
-        assert "nothing is lost" in found.problems[0][1]
+        assert found.status == PROBLEMS_REMAIN
+        _kind, problem = found.problems[0]
+        assert "nothing is lost" in problem
         assert (found.older, found.lost, found.planned) == ([], [], [])
         done = await fsck(p.cluster, "v", repair=True)
-        assert done.status == 1, done.lines()
-        assert "rebuilt the volume exactly" in done.repaired[0][1]
+        assert done.status == CORRECTED, done.lines()
+        _kind, repair = done.repaired[0]
+        assert "rebuilt the volume exactly" in repair
         assert len(done.repaired) == 1
-        assert (await fsck(p.cluster, "v")).status == 0
+        assert (await fsck(p.cluster, "v")).status == SOUND
         async with p.open() as v:
             assert await contents(v) == before
             await write(v, ["d/new"], "goes on")
@@ -129,35 +150,35 @@ async def test_items_missing_from_the_journal_come_from_the_newest_restore_point
             await p.keep()
             for number in range(3):  # the journal forgets what came before
                 await write(v, NAMES[-5:], f"{number} ")
-                await p.keep("snap" * (number == 1))
+                await p.keep("snap" if number == 1 else "")
             await v.remove(NAMES[3])
             before = await contents(v)
         _, nodes = await newest(p)
         await forget(p)
-        gone = leaf(nodes, items.inode_key(before["d/f060"][0]))
-        inside = {items.split_key(key)[0] for key in nodes[gone].keys}
+        gone = leaf(nodes, items.inode_key(before["d/f060"].ino))
+        inside = {ino_of(key) for key in nodes[gone].keys}
         await lose(p, gone)
         async with p.open() as v:
             with pytest.raises(FsError):
                 await v.read_bytes("d/f060")
         found = await fsck(p.cluster, "v")
-        assert found.status == 4
+        assert found.status == PROBLEMS_REMAIN
         paths = {older.path.removeprefix("/") for older in found.older}
-        assert paths == {path for path in before if before[path][0] in inside}
+        assert paths == {path for path in before if before[path].ino in inside}
         assert {older.time for older in found.older} == {state.time}
         async with p.open(mode="ro"):
             with pytest.raises(InUse):
                 await fsck(p.cluster, "v", repair=True)
         done = await fsck(p.cluster, "v", repair=True)
-        assert done.status == 1
+        assert done.status == CORRECTED
         assert done.older == found.older
         assert [state.name for state in done.damaged] == ["", "", "snap", ""]
         assert "4 restore points from" in done.lines()[-1]
         assert "including the snapshots snap" in done.lines()[-1]
         assert any(f"as of {local_time(state.time)}" in line for line in done.lines())
         again = await fsck(p.cluster, "v")
-        assert (again.status, len(again.damaged)) == (0, 4)
-        assert (await fsck(p.cluster, "v", all_copies=True)).status == 4
+        assert (again.status, len(again.damaged)) == (SOUND, 4)
+        assert (await fsck(p.cluster, "v", all_copies=True)).status == PROBLEMS_REMAIN
         lost = await lost_files(p.cluster, "v")
         assert [file.snapshots for file in lost] == [(), (), (), ("snap",)]
         assert "v:/.snapshots/snap: a part of the metadata is lost" in str(lost[-1])
@@ -196,26 +217,26 @@ async def test_unrecoverable_data_is_reported_and_never_reads_as_zeros():
             before = await contents(v)
         _, nodes = await newest(p)
         await forget(p)
-        ino = before["large"][0]
+        ino = before["large"].ino
         await lose(
             p,
             leaf(nodes, items.extent_key(ino, 20_000_000)),
-            leaf(nodes, items.inode_key(before["d/f060"][0])),
+            leaf(nodes, items.inode_key(before["d/f060"].ino)),
         )
         found = await fsck(p.cluster, "v")
         done = await fsck(p.cluster, "v", repair=True)
         assert {str(x) for x in found.lost} == {str(x) for x in done.lost}
-        assert done.status == 4
+        assert done.status == PROBLEMS_REMAIN
         async with p.open() as v:
             after = await contents(v)
             assert "more files may be lost" in str(done.lost[0])
             lost = {loss.path.removeprefix("/") for loss in done.lost[1:]}
             missing = before.keys() - after.keys()
             assert "d/f060" in missing
-            assert {p for p, seen in after.items() if seen[-1] == errno.EIO} == lost - missing
+            assert {p for p, seen in after.items() if seen.data == errno.EIO} == lost - missing
             assert "large" in lost
             async with v.open("large", "rb") as file:
-                assert await file.read(100) == before["large"][-1][:100]
+                assert await file.read(100) == before["large"].data[:100]
                 await file.seek(20_000_000)
                 with pytest.raises(FsError):
                     await file.read(100)
@@ -223,7 +244,7 @@ async def test_unrecoverable_data_is_reported_and_never_reads_as_zeros():
             assert after.keys() <= before.keys()
             for path in after.keys() - lost - {"d"}:
                 if f"(/{path}): recreated the inode of a file" in reported:
-                    assert after[path][-1] == before[path][-1]
+                    assert after[path].data == before[path].data
                 else:
                     assert after[path] == before[path]
 
@@ -238,10 +259,10 @@ async def test_a_lost_root_is_recovered_from_a_restore_point_and_the_journal():
             state = await p.keep()
             then = await contents(v)
             await write(v, NAMES[60:61], "two ")
-            roots = [(await newest(p))[0]]
+            roots = [(await newest(p)).root]
             for name in ("a", "b", "c"):
                 await write(v, [name], "lost ")
-                roots.append((await newest(p))[0])
+                roots.append((await newest(p)).root)
         await forget(p)
         async with p.open() as v:  # these are in the journal, and need the root
             await v.rename("d/f007", "moved")
@@ -252,12 +273,12 @@ async def test_a_lost_root_is_recovered_from_a_restore_point_and_the_journal():
             async with p.open():
                 pass
         found = await fsck(p.cluster, "v")
-        assert found.status == 4
+        assert found.status == PROBLEMS_REMAIN
         done = await fsck(p.cluster, "v", repair=True)
         assert done.older == found.older
         assert {older.time for older in done.older} == {state.time}
         assert [older.what for older in done.older if older.path.startswith("/e")] == ["all of it"]
-        assert (await fsck(p.cluster, "v")).status == 0
+        assert (await fsck(p.cluster, "v")).status == SOUND
         async with p.open() as v:
             after = await contents(v)
             assert after.keys() == now.keys() - {"a", "b"}
@@ -267,7 +288,7 @@ async def test_a_lost_root_is_recovered_from_a_restore_point_and_the_journal():
         counts = RefCounts(":memory:")
         for _ in range(5):  # nobody keeps what the volume was made of
             assert not [x for x in (await GcCycle(p.cluster, counts).run()).held_up if "tree" in x]
-        assert (await fsck(p.cluster, "v")).status == 0
+        assert (await fsck(p.cluster, "v")).status == SOUND
 
 
 async def test_nothing_is_repaired_while_an_unresponsive_replica_may_have_the_node():
@@ -280,7 +301,7 @@ async def test_nothing_is_repaired_while_an_unresponsive_replica_may_have_the_no
         with pytest.raises(DfsError, match="n1"):
             await fsck(p.cluster, "v", repair=True)
         await p.world.machines[0].start()
-        assert (await fsck(p.cluster, "v", repair=True)).status == 0
+        assert (await fsck(p.cluster, "v", repair=True)).status == SOUND
 
 
 @pytest.mark.full
@@ -295,13 +316,15 @@ async def test_a_volume_of_which_nothing_is_left_is_not_replaced_by_an_empty_one
             with pytest.raises(Corrupt, match="has no restore point"):
                 await fsck(p.cluster, "v", repair=repair)
         monkeypatch.undo()
-        assert (await fsck(p.cluster, "v", repair=True)).status == 1  # the journal had it
+        assert (await fsck(p.cluster, "v", repair=True)).status == CORRECTED  # the journal had it
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("lost", ["root", "leaf", "leaf, not repeated", "leaf and journal"])
 async def test_a_salvage_holds_only_the_lost_part_of_a_large_file(lost, monkeypatch):
-    step, count, held = items.MAX_EXTENT // 4, 3000, []
+    step = items.MAX_EXTENT // 4
+    count = 3000  # extents
+    held = []  # the numbers of items that the salvage had in memory
 
     class Measured(salvage.GapSalvage):
         def prove(self, salt):
@@ -333,14 +356,15 @@ async def test_a_salvage_holds_only_the_lost_part_of_a_large_file(lost, monkeypa
         root, nodes = await newest(p)
         await lose(p, root if lost == "root" else leaf(nodes, items.extent_key(ino, 1500 * step)))
         done = await fsck(p.cluster, "v", repair=True)
-        assert done.status == 1, done.lines()
+        assert done.status == CORRECTED, done.lines()
         assert max(held) < count / 8
         reverted = lost == "leaf and journal"
-        assert [(x.path, x.what) for x in done.older] == [("/large", "data")] * reverted
+        assert [(x.path, x.what) for x in done.older] == ([("/large", "data")] if reverted else [])
         async with p.open() as v:
             found = await v.fs.session.read(lambda txn: scan_extents(txn, ino, 0, count * step))
         assert len(found) == count
-        assert [e.offset for e in found if e.data != b"old" * 30] == [1500 * step] * (not reverted)
+        changed = [e.offset for e in found if e.data != b"old" * 30]
+        assert changed == ([] if reverted else [1500 * step])
 
 
 @pytest.mark.full
@@ -367,8 +391,8 @@ async def test_a_salvage_does_not_rely_on_nodes_that_a_checkpoint_replaces_meanw
             key, last = [items.extent_key((await v.stat(name)).ino, 0) for name in ("12", "29")]
         _, nodes = await newest(p)
         await lose(p, leaf(nodes, last))
-        assert (await fsck(p.cluster, "v", repair=True)).status == 1
-        assert (await fsck(p.cluster, "v")).status == 0
+        assert (await fsck(p.cluster, "v", repair=True)).status == CORRECTED
+        assert (await fsck(p.cluster, "v")).status == SOUND
 
 
 async def change(v, random, names):
@@ -433,19 +457,20 @@ async def test_every_difference_after_a_salvage_is_reported(seed, monkeypatch):
         except Corrupt:  # nothing is left, and nothing is changed
             return
         done = await fsck(p.cluster, "v", repair=True)
-        assert found.status == 4
-        assert done.status in (1, 4)
+        assert found.status == PROBLEMS_REMAIN
+        assert done.status in (CORRECTED, PROBLEMS_REMAIN)
         assert found.older == done.older
         again = await fsck(p.cluster, "v")
         # Neither version of bytes stored twice is chosen. The report of this is checked below.
         left = {kind for kind, text in again.problems if "overlapping extents" not in text}
-        assert left <= {"C1"}
+        assert left <= {"C1"}  # chunks with too few replicas
         reported = [x.path for x in (*done.older, *done.lost)] + [text for _, text in done.repaired]
         whole = tuple(
             older.path.rstrip("/") + "/" for older in done.older if older.what == "all of it"
         )
 
         def named(path):
+            """Whether the report mentions this path."""
             name = path.rpartition("/")[2]
             return f"/{path}".startswith(whole) or any(
                 f"/{path}" == text or f"/{path})" in text or f"{name.encode()}" in text
@@ -454,17 +479,21 @@ async def test_every_difference_after_a_salvage_is_reported(seed, monkeypatch):
 
         async with p.open() as v:
             after = await contents(v)
-        links = {seen[path][0] for seen in (now, after) for path in seen if named(path)}
-        some = "/" in [loss.path for loss in done.lost]  # the other contents are unknown
-        silent = set()
+        named_inodes = {seen[path].ino for seen in (now, after) for path in seen if named(path)}
+        # A loss at the root says that more files may be lost, whose names are unknown.
+        unknown_losses = "/" in [loss.path for loss in done.lost]
+        silent = set()  # the differences that the report does not explain
         for path in now.keys() | after.keys():
-            was, then = now.get(path), after.get(path)
-            if was == then or named(path) or (was and was[0] in links):
+            old, new = now.get(path), after.get(path)
+            if old == new or named(path):
+                continue
+            if old and old.ino in named_inodes:  # reported under another hard link
                 continue
             above = path.split("/")[:-1]
-            if (was and then and was[0] == then[0]) or not (
-                some or any(named("/".join(above[: i + 1])) for i in range(len(above)))
-            ):
+            parent_named = any(named("/".join(above[: i + 1])) for i in range(len(above)))
+            # A report about a directory explains a changed entry, but not a changed file.
+            same_file = old and new and old.ino == new.ino
+            if same_file or not (unknown_losses or parent_named):
                 silent.add(path)
         assert silent - {"", "a", "a/b", "c", "lost+found"} == set()
 
@@ -474,19 +503,20 @@ async def lose_the_middle_of_a_file(p, *, preallocated=False):
     async with p.open() as v:
         await v.write_bytes("large", b"")
         ino = (await v.stat("large")).ino
-        await v.fs.setattr(ino, size=600 << 23)
+        await v.fs.setattr(ino, size=600 * SPACING)
         if preallocated:
             await p.keep()
-        wanted = [extents.inline(n << 23, b"%100d" % n).put(ino) for n in range(600)]
+        wanted = [extents.inline(n * SPACING, b"%100d" % n).put(ino) for n in range(600)]
         await v.fs.session.transact(lambda txn: txn.extend(wanted))
     _, nodes = await newest(p)
-    await lose(p, gone := leaf(nodes, items.extent_key(ino, 300 << 23)))
-    return [items.suffix_u64(key) >> 23 for key in nodes[gone].keys]
+    gone = leaf(nodes, items.extent_key(ino, 300 * SPACING))
+    await lose(p, gone)
+    return [items.suffix_u64(key) // SPACING for key in nodes[gone].keys]
 
 
 async def number_at(v, path, place):
     async with v.open(path, "rb") as file:
-        await file.seek(place << 23)
+        await file.seek(place * SPACING)
         return await file.read(100)
 
 
@@ -503,7 +533,8 @@ async def test_a_lost_range_that_is_too_long_to_mark_splits_the_file(monkeypatch
             (rest,) = [path async for path, attr in v.walk("lost+found") if attr.is_file]
             for place, number in enumerate(range(lost[-1] + 1, 600)):
                 assert int(await number_at(v, rest, place)) == number
-        assert all(f"from byte {lost[-1] + 1 << 23} " in str(x) for x in (planned, done.repaired))
+        rest_offset = (lost[-1] + 1) * SPACING
+        assert all(f"from byte {rest_offset} " in str(x) for x in (planned, done.repaired))
         again = await fsck(p.cluster, "v")
         assert [loss.path for loss in again.lost] == ["/large"]
 
@@ -525,15 +556,16 @@ async def test_the_released_function_returns_the_whole_volume():
         info = await open_volume_by_name(p.cluster, "v")
         _, exact, outcome, _, _ = await salvage.salvage(p.cluster, info, repair=False)
         assert exact
-        assert sum(key[8] == items.EXTENT for key, _ in outcome.content) == 600
-        assert outcome.findings.path(items.split_key(outcome.content[-1][0])[0]) == "/large"
+        keys = [key for key, _ in outcome.content]
+        assert sum(kind == items.EXTENT for _, kind, _ in map(items.split_key, keys)) == 600
+        assert outcome.findings.path(ino_of(keys[-1])) == "/large"
 
 
 async def test_a_file_that_has_grown_since_its_recovered_inode_stays_usable(monkeypatch):
     monkeypatch.setattr(salvage, "read_backlog", short_backlog)
     async with past() as p:
         async with p.open() as v:
-            attr, handle = await v.fs.create(1, b"log", 0o644)
+            attr, handle = await v.fs.create(ROOT_INO, b"log", 0o644)
             await v.fs.release(handle)
             await p.keep()
             await v.fs.setattr(attr.ino, size=60_000)
@@ -565,6 +597,7 @@ async def test_the_end_of_the_last_lost_extent_does_not_become_a_hole(monkeypatc
             await p.keep()
             await rewrite(200)
         _, nodes = await newest(p)
-        await lose(p, gone := leaf(nodes, items.extent_key(ino, 30_000)))
+        gone = leaf(nodes, items.extent_key(ino, 30_000))
+        await lose(p, gone)
         (loss,) = (await fsck(p.cluster, "v", repair=True)).lost
         assert (loss.offset, loss.length) == (items.suffix_u64(nodes[gone].keys[-1]) + 100, 100)

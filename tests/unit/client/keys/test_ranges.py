@@ -1,4 +1,8 @@
-"""Ordered keyspaces: where their keys are, and what a range reads."""
+"""Ordered keyspaces: where their keys are, and what a range reads.
+
+In the keyspace `q/`, the keys that agree up to the next separator form a group, such as `q/g/`.
+A group lies in one partition, in key order.
+"""
 
 import io
 from collections import Counter
@@ -17,12 +21,16 @@ from dfs.metadata.kv.keyspaces import ranges
 from dfs.metadata.kv.replica import MERGE
 from dfs.metadata.kv.routing import row_in
 from dfs.metadata.store.engine import Store
+from tests.support.protocol.kv_calls import ScanArgs
 from tests.unit.client.keys.world import running, stored
 
+# A stored value begins with the time at which it expires.
 NEVER = b"\xff" * 8
-LIVE = versions.put(versions.EMPTY, (), b"an actor", 1, NEVER + b"v")
-DEAD = versions.put(LIVE, LIVE[0], b"an actor", 2, None)
-EXPIRED = versions.put(versions.EMPTY, (), b"an actor", 1, (1).to_bytes(8) + b"v")
+LONG_AGO = (1).to_bytes(8)
+LIVE = versions.put(versions.EMPTY, context=(), actor=b"an actor", hlc=1, value=NEVER + b"v")
+LIVE_CONTEXT = LIVE[0]
+DEAD = versions.put(LIVE, context=LIVE_CONTEXT, actor=b"an actor", hlc=2, value=None)
+EXPIRED = versions.put(versions.EMPTY, context=(), actor=b"an actor", hlc=1, value=LONG_AGO + b"v")
 QUEUE = Keyspace(b"ordered!", ACTIVE, b"q/", "siblings", separator=b"/")
 
 
@@ -35,13 +43,14 @@ async def define(world, keyspace=QUEUE):
 
 
 async def plant(nodes, numbers, register):
+    """Store the register directly on these nodes, under the keys of `q/g/` with these numbers."""
     data = versions.encode(register)
     for node in nodes:
         await node.kv.submit([(MERGE, row_in(QUEUE, b"q/g/%05d" % n), data) for n in numbers])
 
 
 def numbers(entries):
-    return [int(entry.key[4:]) for entry in entries]
+    return [int(entry.key[len(b"q/g/") :]) for entry in entries]
 
 
 @pytest.fixture
@@ -86,10 +95,11 @@ async def test_a_queue_has_full_pages_behind_dead_keys_and_each_request_is_bound
         assert numbers((await keys.page(b"q/g/", limit=3)).entries) == [420, 421, 422]
         assert numbers((await keys.page(b"q/g/", limit=2, reverse=True)).entries) == [429, 428]
         reads.clear()
-        args = USER_SPACE, b"q/g/", b"", 1, {"keyspace": QUEUE.id, "level": "one"}
+        options = {"keyspace": QUEUE.id, "level": "one"}
+        args = tuple(ScanArgs(USER_SPACE, prefix=b"q/g/", cursor=b"", limit=1, options=options))
         address = keys.cluster.get_map().nodes[0].metadata_addr
         page, _ = await keys.cluster.rpc.call(address, "kv.scan", args, timeout=5)
-        assert page == ((), b">q/g/00099")
+        assert page == ((), b">q/g/00099")  # no entries, and a cursor after 100 rows
         assert reads["rows"] < 200
 
 
@@ -103,8 +113,9 @@ async def test_replicas_that_differ_neither_hide_keys_nor_revive_them(reverse):
         await plant([third], range(0, 40, 4), DEAD)
         found, cursor = [], None
         while cursor != b"":
-            page = await keys.page(b"q/g/", cursor or b"", 3, reverse=reverse, level="all")
-            found, cursor = found + numbers(page.entries), page.cursor
+            page = await keys.page(b"q/g/", cursor or b"", limit=3, reverse=reverse, level="all")
+            found += numbers(page.entries)
+            cursor = page.cursor
         assert found == sorted([*range(2, 40, 4), 1, 21, 39], reverse=reverse)
 
 
@@ -177,7 +188,8 @@ async def test_an_import_brings_back_the_separator_of_a_dropped_keyspace():
         names = [b"counter/g\0\xff" + tail for tail in (b"", b"\0", b"\xff")]
         for name in (*names, b"counter/g", b"counter/"):
             await keys.increment(name)
-        await keys.export_keys(b"", file := io.BytesIO())
+        file = io.BytesIO()
+        await keys.export_keys(b"", file)
         await keys.drop_keyspace(b"counter/")
         await trio.sleep(5)
         assert not any(stored(world))
@@ -199,15 +211,20 @@ async def test_a_client_of_release_0_4_can_use_change_and_drop_an_ordered_keyspa
         addresses = [node.metadata_addr for node in cluster_map.nodes]
 
         async def call(to, method, *args):
-            return (await keys.cluster.rpc.call(to, method, args, timeout=5))[0]
+            reply, _data = await keys.cluster.rpc.call(to, method, args, timeout=5)
+            return reply
 
         with pytest.raises(WrongKeyspace) as refusal:
             await call(addresses[0], "kv.get", USER_SPACE, b"q/g/0", {})
         record = refusal.value.details
         assert len(record) == 9
-        assert (await call(addresses[0], "kv.keyspaces", b""))[0][0][0] == record
+        keyspace_id, *_ = record
+        listed, _time = await call(addresses[0], "kv.keyspaces", b"")
+        listed_record, _usage = listed[0]
+        assert listed_record == record
+        ttl, clock = None, 0
         for n, address in enumerate(addresses):
-            options = {"keyspace": record[0], "write": ("put", None, 0)}
+            options = {"keyspace": keyspace_id, "write": ("put", ttl, clock)}
             await call(address, "kv.put", USER_SPACE, b"q/g/%d" % n, b"v", b"", options)
         assert numbers((await keys.page(b"q/g/")).entries) == [*range(5)]
         changed = KeyspaceCatalog([Keyspace(*record).changed({"quota": 10_000}, 1)])
@@ -216,7 +233,7 @@ async def test_a_client_of_release_0_4_can_use_change_and_drop_an_ordered_keyspa
         assert KeyspaceCatalog.decode(data).overlapping(b"") == [
             QUEUE.changed({"quota": 10_000}, 1)
         ]
-        dropped = KeyspaceCatalog((), [record[0]])
+        dropped = KeyspaceCatalog((), [keyspace_id])
         data, _ = await call(addresses[0], "kv.define", dropped.encode(), b"")
         assert not KeyspaceCatalog.decode(data)
 

@@ -4,6 +4,7 @@ import hashlib
 import io
 import tracemalloc
 from base64 import b64encode
+from collections import namedtuple
 from random import Random
 
 import pytest
@@ -29,6 +30,9 @@ CHUNKED = {PAYLOAD: "STREAMING-UNSIGNED-PAYLOAD-TRAILER"}
 WITH_CRC = {**CHUNKED, "x-amz-trailer": "x-amz-checksum-crc32"}
 
 
+ReadResult = namedtuple("ReadResult", "data body")
+
+
 def base64(hexadecimal):
     return b64encode(bytes.fromhex(hexadecimal)).decode()
 
@@ -43,9 +47,10 @@ def body_of(pieces, headers, seed="", **options):
 
 
 def read(encoded, headers, seed="", *, step=65536, limit=1 << 30, **options):
+    """Decode a body that arrives in pieces of `step` bytes. `seed` is the request's signature."""
     pieces = (encoded[at : at + step] for at in range(0, len(encoded), step))
     body = body_of(pieces, headers, seed, **options)
-    return trio.run(body.read, limit), body
+    return ReadResult(trio.run(body.read, limit), body)
 
 
 def by_botocore(data, chunk_size):
@@ -91,21 +96,21 @@ SIGNED_TRAILER = published(
 @pytest.mark.parametrize("step", [1, 1 << 20])
 @pytest.mark.parametrize("example", [SIGNED, SIGNED_TRAILER])
 def test_published_examples_of_signed_chunks(example, step):
-    assert read(*example, step=step)[0] == b"a" * 66560
+    assert read(*example, step=step).data == b"a" * 66560
 
 
 def test_signed_chunks_cannot_be_changed_dropped_or_stripped():
-    encoded, *rest = SIGNED_TRAILER
+    encoded, headers, seed = SIGNED_TRAILER
     lines = encoded.split(b"\r\n")
     for damaged in (
-        encoded.replace(b"aaaa", b"aaab", 1),
-        encoded.replace(b"sOO8", b"sOO9"),
-        b"\r\n".join(lines[:2] + lines[4:]),
-        b"\r\n".join([b"10000", *lines[1:]]),
-        b"\r\n".join(lines[:6]),
+        encoded.replace(b"aaaa", b"aaab", 1),  # changed data
+        encoded.replace(b"sOO8", b"sOO9"),  # a changed checksum
+        b"\r\n".join(lines[:2] + lines[4:]),  # without the second chunk
+        b"\r\n".join([b"10000", *lines[1:]]),  # without the first chunk's signature
+        b"\r\n".join(lines[:6]),  # without the trailer's signature
     ):
         with refused("SignatureDoesNotMatch"):
-            read(damaged, *rest)
+            read(damaged, headers, seed)
 
 
 @pytest.mark.parametrize("name", checksums.ALGORITHMS)
@@ -120,7 +125,7 @@ def test_checksums_in_headers_and_trailers(name):
         assert (data, body.checksums) == (DIGITS, {name: value})
         with refused("BadDigest", name.upper()):
             read(encoded.replace(b"123", b"321"), headers)
-    assert read(b"<xml/>", {header: f"{value}-2"}, checksums=False)[1].checksums == {}
+    assert read(b"<xml/>", {header: f"{value}-2"}, checksums=False).body.checksums == {}
 
 
 @pytest.mark.parametrize(
@@ -133,7 +138,7 @@ def test_checksums_in_headers_and_trailers(name):
     ],
 )
 def test_plain_bodies(headers, damaged, code):
-    assert read(DIGITS, headers)[0] == DIGITS
+    assert read(DIGITS, headers).data == DIGITS
     with refused(code):
         read(damaged, headers)
 
@@ -150,7 +155,7 @@ def test_botocore_chunks_with_any_boundaries(size, chunk, step):
 
 
 def test_every_truncation_and_every_damaged_byte_is_detected():
-    encoded = by_botocore(DIGITS, 4).rstrip()
+    encoded = by_botocore(DIGITS, chunk_size=4).rstrip()
     for at in range(len(encoded)):
         for damaged in (encoded[:at], encoded[:at] + b"\xff" + encoded[at + 1 :]):
             with pytest.raises(S3Error):
@@ -176,7 +181,7 @@ def test_bad_headers_are_refused_before_the_body_is_read(headers, code):
 
 
 def test_limits():
-    assert read(DIGITS, {}, limit=9)[0] == DIGITS
+    assert read(DIGITS, {}, limit=9).data == DIGITS
     for encoded, headers in ((DIGITS, {}), (b"", {"content-length": "9"})):
         with refused("MaxMessageLengthExceeded"):
             read(encoded, headers, limit=8)
@@ -194,7 +199,8 @@ def test_memory_does_not_depend_on_the_chunk_size():
     tracemalloc.start()
     try:
         assert trio.run(total) == 48 * BLOCK
-        assert tracemalloc.get_traced_memory()[1] < 8 * BLOCK
+        _current, peak = tracemalloc.get_traced_memory()
+        assert peak < 8 * BLOCK
     finally:
         tracemalloc.stop()
 
