@@ -58,15 +58,22 @@ class PoolUpgrade(GrowthRun):
         return ClusterMap.create(CLUSTER_ID, [*map(member, (1, 2, 3)), *servers])
 
     async def add_chunkserver(self, number):
-        await super().add_chunkserver(number + CHUNKS * (self.nodes == 3))
+        if self.nodes == 3:  # In `GrowthThenLoss`, both daemons of a machine are one member.
+            number += CHUNKS
+        await super().add_chunkserver(number)
 
     async def reasons(self, host):
+        """Why a daemon is not ready. The result is empty if it is ready."""
         (status,), _ = await self.operator.call(host.address, "node.status", timeout=5)
         return status["unhealthy"] or status["catching_up"]
 
     async def all_ready(self):
-        hosts, end = [*self.cluster.live(), *self.servers.values()], trio.current_time() + 300
-        while any(reasons := [await self.reasons(host) for host in hosts]):
+        hosts = [*self.cluster.live(), *self.servers.values()]
+        end = trio.current_time() + 300
+        while True:
+            reasons = [await self.reasons(host) for host in hosts]
+            if not any(reasons):
+                return
             if trio.current_time() > end:
                 raise Violation(f"never ready: {reasons}")
             await trio.sleep(0.2)
@@ -104,8 +111,10 @@ class PoolUpgrade(GrowthRun):
             self.cluster.machines.pop(number).crash()
             self.servers[CHUNKS + number].crash()
             await trio.sleep(self.random.uniform(0, 3))
-            old, new = member(number), member(self.cluster.newest.number_for_new())
-            edit = Replace(old.name, NewNode(*astuple(new)[1:]))
+            old = member(number)
+            new = member(self.cluster.newest.number_for_new())
+            _number, *description = astuple(new)
+            edit = Replace(old.name, NewNode(*description))
             await self.propose(lambda m, edit=edit: apply_edits(m, [edit]))
             await self.cluster.add_machine(new.number)
             await self.add_chunkserver(number)
@@ -114,14 +123,18 @@ class PoolUpgrade(GrowthRun):
 
 
 class GrowthThenLoss(PoolUpgrade):
+    """A cluster grows from one machine to three, and then loses the first."""
+
     def __init__(self, seed):
         super().__init__(seed)
-        self.nodes, self.automatic = 1, True
+        self.nodes = 1
+        self.automatic = True
 
     first_map = GrowthRun.first_map
 
     async def disrupt(self):
-        await self.clients[0].kv("kv.put", CLUSTER_SPACE, KEY, ClusterSettings(60.0).encode(), None)
+        settings = ClusterSettings(out_after=60.0)
+        await self.clients[0].kv("kv.put", CLUSTER_SPACE, KEY, settings.encode(), None)
         for number in (2, 3):
             await self.join(number)
         await self.all_ready()
@@ -153,8 +166,10 @@ class InterruptedRefill(PoolUpgrade):
 class ColdStart(PoolUpgrade):
     async def disrupt(self):
         """A node misses writes. After a power cut, their volume has no leader to send them."""
-        machines, writer = self.cluster.machines, DataClient(self, 2)
-        (late := machines[3]).crash()
+        machines = self.cluster.machines
+        writer = DataClient(self, 2)
+        late = machines[3]
+        late.crash()
         async with trio.open_nursery() as load:
             load.start_soon(writer.run)
             load.start_soon(writer.write_data)
@@ -169,7 +184,8 @@ class ColdStart(PoolUpgrade):
             next(w for w in host.node.workers if w.name == "anti-entropy").pause()
         await self.all_ready()
         expected &= contents(machines[2].node)  # It may have lost unsynced entries itself.
-        if missing := expected - contents(late.node):
+        missing = expected - contents(late.node)
+        if missing:
             raise Violation(f"a ready node lacks {missing}")
 
 

@@ -1,6 +1,7 @@
 """Volume states, `ok-to-stop` and readiness, compared with what a client can really do."""
 
 import contextlib
+from collections import namedtuple
 from itertools import count
 from random import Random
 from types import SimpleNamespace
@@ -32,6 +33,8 @@ from tests.support.plugins.tiers import tiered
 CODED = Scheme(2, 1)
 STAGED = ("AUTHENTICATION_OFF", "WORKER_PAUSED")  # the checks that the set-up itself raises
 
+Health = namedtuple("Health", "codes volumes")
+
 
 @pytest.fixture(autouse=True)
 def short_stripes(monkeypatch):
@@ -48,14 +51,17 @@ class Stage:
     """A simulated cluster whose chunkservers can be stopped and emptied."""
 
     def __init__(self, world):
-        self.world, self.files, self.clients = world, {}, count()
+        self.world = world
+        self.files = {}
+        self.clients = count()
 
     def connect(self):
         return self.world.connect(f"client{next(self.clients)}")
 
     async def write(self, volume):
         files = self.files.setdefault(volume, {})
-        name, data = b"f%d" % len(files), self.world.random.randbytes(70_000)
+        name = b"f%d" % len(files)
+        data = self.world.random.randbytes(70_000)
         async with self.world.filesystem(self.connect(), volume) as fs:
             await write_path(fs, name, data)
         files[name] = data
@@ -78,6 +84,7 @@ class Stage:
         return self.world.machines[number - 1].services[CHUNK]
 
     def holders(self):
+        """The numbers of the chunkservers that store any chunk."""
         return [m.number for m in self.world.machines if len(self.server(m.number).store.index)]
 
     def stop(self, *numbers):
@@ -99,12 +106,13 @@ class Stage:
         """Return the subjects by code, and the health by volume, as a new observer sees them."""
         self.report = report = await (monitor or ClusterMonitor(self.connect())).poll()
         codes = {c.code: [*c.details] for c in report.checks if c.code not in STAGED}
-        return codes, {volume.name: volume.health for volume in report.volumes}
+        return Health(codes, {volume.name: volume.health for volume in report.volumes})
 
     def advised(self):
         return [" ".join(advice.argv) for c in self.report.checks for advice in c.commands]
 
     async def costs(self, *numbers, role=CHUNK, erase=False):
+        """The objections of `ok-to-stop` to stopping these nodes, as (cost, subject)."""
         names = [*map(self.world.map.name_of, numbers)]
         found = await objections(self.connect(), names, role=role, erase=erase)
         return {(objection.cost, objection.subject) for objection in found}
@@ -112,8 +120,8 @@ class Stage:
 
 @contextlib.asynccontextmanager
 async def staged(machines=3, seed=1, **volumes):
-    """Each volume has the given redundancy and one file."""
-    schemes = [CODED] * (CODED.redundancy() in volumes.values())
+    """Each volume has the given redundancy and one file: `v=1` has one copy, `v=0` the default."""
+    schemes = [CODED] if CODED.redundancy() in volumes.values() else []
     async with make_whole_cluster(Random(seed), machines=machines, schemes=schemes) as world:
         stage = Stage(world)
         async with open_registry(stage.connect()) as registry:
@@ -185,15 +193,18 @@ async def test_a_long_audit_is_shared_and_no_restart_leaves_it_valid(mutant, mon
     if mutant:
         monkeypatch.setattr(loss_audit, "_basis", lambda _seen: b"ignores restarts")
     async with staged(v=1) as stage:
-        monitor, worker = ClusterMonitor(stage.connect()), loss_audit.LossAudit(stage.connect())
+        monitor = ClusterMonitor(stage.connect())
+        worker = loss_audit.LossAudit(stage.connect())
         codes, health = await stage.health(monitor)
         assert (codes, health["v"].state) == ({"DATA_UNCHECKED": ["v"]}, "unknown")
         await publish()
-        assert (await stage.health(monitor))[0] == {}
+        assert (await stage.health(monitor)).codes == {}
         await stage.restart_all(emptied=stage.holders())
-        assert (await stage.health(monitor))[0] == ({} if mutant else {"DATA_UNCHECKED": ["v"]})
+        assert (await stage.health(monitor)).codes == ({} if mutant else {"DATA_UNCHECKED": ["v"]})
         await publish()
-        assert (await stage.health(monitor))[1]["v"].state == ("healthy" if mutant else "damaged")
+        assert (await stage.health(monitor)).volumes["v"].state == (
+            "healthy" if mutant else "damaged"
+        )
 
 
 @pytest.mark.full
@@ -221,7 +232,7 @@ async def test_an_emptied_server_is_not_relied_on_before_it_has_caught_up(redund
         await stage.restart_all(emptied=[empty])
         server = stage.server(empty)
         assert "catching up" in server.health.catching_up()
-        assert (await stage.health())[0] == {"RECOVERING": [stage.world.map.name_of(empty)]}
+        assert (await stage.health()).codes == {"RECOVERING": [stage.world.map.name_of(empty)]}
         assert await stage.costs(*others, erase=True) == {("data", "v")}
         server.catch_up.resume()
         await trio.sleep(5)
@@ -249,11 +260,13 @@ async def test_readiness_waits_for_stopped_servers_only_when_empty(down, emptied
 @pytest.mark.full
 async def test_a_dead_disk_with_the_only_copy_is_named_and_must_not_be_erased():
     async with staged(v=1) as stage:
-        await (earlier := ClusterMonitor(stage.connect())).poll()
+        earlier = ClusterMonitor(stage.connect())
+        await earlier.poll()
         await earlier.disks.save()
         await stage.restart_all()
         (holder,) = stage.holders()
-        path, name = stage.server(holder).status()["disk_path"], stage.world.map.name_of(holder)
+        path = stage.server(holder).status()["disk_path"]
+        name = stage.world.map.name_of(holder)
         stage.stop(holder)
         codes, health = await stage.health()
         assert (codes["DATA_UNAVAILABLE"], health["v"].state) == (["v"], "unavailable")
@@ -273,15 +286,16 @@ async def test_the_copies_on_a_failed_disk_count_only_while_they_can_be_read():
     async with staged(v=1) as stage:
         server = stage.server(*stage.holders())
         server.health.add(lambda: "it is read-only", code="DISK_FAILED")
-        assert (await stage.health())[1]["v"].state == "degraded"
+        assert (await stage.health()).volumes["v"].state == "degraded"
         server.store.read = unreadable
-        assert (await stage.health())[1]["v"].state == "unavailable"
+        assert (await stage.health()).volumes["v"].state == "unavailable"
 
 
 @pytest.mark.full
 async def test_a_volume_depends_on_its_own_journal_and_tree_nodes():
     async with staged(7, v=0) as stage:
-        world, key = stage.world, (await open_volume_by_name(stage.connect(), "v")).volume_id
+        world = stage.world
+        key = (await open_volume_by_name(stage.connect(), "v")).volume_id
         async with open_registry(stage.connect()) as registry:
             await create_snapshot(registry, "v", "old")
         own, system = (set(world.map.volume_replicas(x)) for x in (key, SYSTEM_VOLUME))
@@ -299,7 +313,7 @@ async def test_a_volume_depends_on_its_own_journal_and_tree_nodes():
         assert await stage.can_read("v")
         for number in own:
             world.machines[number - 1].crash()
-        assert "NO_QUORUM" in (await stage.health())[0]
+        assert "NO_QUORUM" in (await stage.health()).codes
         assert not stage.report.status["available"]
 
 
@@ -322,10 +336,12 @@ async def volume_id(stage, name):
 
 async def hide_root(stage, monkeypatch, hidden):
     """Make the daemons deny the root of volume `one` whenever `hidden(number of the pass)`."""
-    volume, passes = await volume_id(stage, "one"), []
+    volume = await volume_id(stage, "one")
+    passes = []
     root = (await force_checkpoint(stage.connect(), volume, deadline=30)).root
     await trio.sleep(5)
-    held_by, one_pass = CensusTaker._held_by, CensusTaker._pass
+    held_by = CensusTaker._held_by
+    one_pass = CensusTaker._pass
 
     async def counted(self, key):
         passes.append(key)
@@ -350,7 +366,10 @@ async def test_a_lost_tree_node_does_not_allow_erasing_the_only_copy_of_a_file(m
 @pytest.mark.parametrize("current", [False, True])
 async def test_an_audit_finishes_although_a_tree_is_collected_in_every_pass(monkeypatch, current):
     async with staged(one=1) as stage:
-        walk, held_by, walks, collected = CensusTaker._walk, CensusTaker._held_by, [], set()
+        walk = CensusTaker._walk
+        held_by = CensusTaker._held_by
+        walks = []
+        collected = set()
         volume = await volume_id(stage, "one")
         await force_checkpoint(stage.connect(), volume)
         if not current:
@@ -413,7 +432,10 @@ async def test_a_stale_journal_does_not_allow_erasing_the_only_copy_of_a_file():
         await trio.sleep(5)
         world.machines[stale - 1].crash()
         others = set(range(1, 6)).difference(row)
-        while not (holders := [n for n in others if len(stage.server(n).store.index)]):
+        while True:
+            holders = [n for n in others if len(stage.server(n).store.index)]
+            if holders:
+                break
             await stage.write(name)
         for number in current:
             world.machines[number - 1].crash()
@@ -487,13 +509,13 @@ async def test_health_warns_until_a_node_has_compared_its_keys_with_its_peers():
         *peers, node = stage.world.nodes(METADATA)
         node.entropy = AntiEntropyWorker(node._env, node.sync)
         node.entropy.expect_exchanges(stage.world.map)
-        assert "RECOVERING" not in (await stage.health())[0]
+        assert "RECOVERING" not in (await stage.health()).codes
         await trio.sleep(61)
         for other in (node, *peers):  # An exchange fails until both sides have their digests.
-            assert (await stage.health())[0].get("RECOVERING") == ["n3"]
+            assert (await stage.health()).codes.get("RECOVERING") == ["n3"]
             await DigestCheck(other._env, other.sync).run_once()
             await node.entropy.run_once()
-        assert "RECOVERING" not in (await stage.health())[0]
+        assert "RECOVERING" not in (await stage.health()).codes
 
 
 @pytest.mark.full
@@ -504,10 +526,10 @@ async def test_a_clean_audit_does_not_vouch_for_later_writes_in_an_outage():
         stage.stop(3)
         await trio.sleep(5)
         monitor = ClusterMonitor(stage.connect())
-        assert (await stage.health(monitor))[1]["v"].state == "healthy"
+        assert (await stage.health(monitor)).volumes["v"].state == "healthy"
         await stage.write("v")
         await trio.sleep(60)
-        assert (await stage.health(monitor))[1]["v"].state == "degraded"
+        assert (await stage.health(monitor)).volumes["v"].state == "degraded"
 
 
 @pytest.mark.full

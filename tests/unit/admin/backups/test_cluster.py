@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+from collections import namedtuple
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -36,6 +37,8 @@ from tests.unit.admin.backups.cluster_site import cluster, make_target
 
 full = pytest.mark.full
 target = pytest.fixture(make_target)
+
+Write = namedtuple("Write", "key value")
 
 
 async def test_a_new_cluster_gets_everything_and_leaves_the_old_backups_alone(target):
@@ -271,7 +274,8 @@ async def test_things_of_the_same_name_are_neither_replaced_nor_granted(target):
         await old.data.put(b"colour", b"old")
         await old.back_up()
     async with cluster(target, 2, "a") as new:
-        key, roots = await new.add_user("bob"), await new.roots()
+        key = await new.add_user("bob")
+        roots = await new.roots()
         await new.data.put(b"colour", b"new")
         report = await new.restore()
         assert [error.split(":")[0] for error in report.errors] == ["volume a", "user bob"]
@@ -284,15 +288,19 @@ async def test_things_of_the_same_name_are_neither_replaced_nor_granted(target):
 async def test_a_restore_that_dies_after_each_write_completes(target, monkeypatch, revoke):
     async with cluster(target, 1, "a") as old:
         await old.add_policy()
-        alice, bob = await old.add_user("alice", "a"), await old.add_user("bob")
+        alice = await old.add_user("alice", "a")
+        bob = await old.add_user("bob")
         for value in (b"1", b"2", b"3"):
             await old.data.put(b"cart", value, context=BLIND)
         await old.back_up()
-    put, written = KV.put, []
+    put = KV.put
+    written = []
 
     async def put_and_die(self, key, value, **options):
+        """Interrupt the restore after each write that no earlier attempt has made."""
         await put(self, key, value, **options)
-        if (write := (key, b"" if key.startswith(b"backup") else value)) not in written:
+        write = Write(key, b"" if key.startswith(b"backup") else value)
+        if write not in written:
             written.append(write)
             scope.cancel()
             await trio.lowlevel.checkpoint()
@@ -303,9 +311,9 @@ async def test_a_restore_that_dies_after_each_write_completes(target, monkeypatc
             with monkeypatch.context() as patch, trio.CancelScope() as scope:
                 patch.setattr(KV, "put", put_and_die)
                 report = await new.restore()
-            if revoke and written[-1][0] == b"user/bob":
+            if revoke and written[-1].key == b"user/bob":
                 await new.users.revoke("bob", (), ())
-            if revoke and written[-1][0] == f"access-key/{alice.id}".encode():
+            if revoke and written[-1].key == f"access-key/{alice.id}".encode():
                 await new.keys.remove(alice.id)
         assert (report.errors, report.warnings, report.policies) == ([], [], ["all"])
         assert await new.access() == {"alice": ["a"]} | ({} if revoke else {"bob": []})
@@ -468,7 +476,8 @@ async def test_a_second_restore_names_the_policies_and_settings_that_differ(targ
 async def test_an_encrypted_keyspace_hides_its_values_and_is_restored_without_its_key(
     target, tmp_path, monkeypatch
 ):
-    (key := tmp_path / "vault.key").write_text("correct horse battery staple 1234567890")
+    key = tmp_path / "vault.key"
+    key.write_text("correct horse battery staple 1234567890")
     key.chmod(0o600)
     monkeypatch.setenv("DFS_KEY_FILE", str(key))
     async with cluster(target, 1, keyspaces=True) as old, open_store(old.volumes.cluster) as keys:

@@ -23,25 +23,32 @@ from tests.unit.client.backup.stream_samples import (
 from tests.unit.client.backup.streams import reading
 
 
+def last_key(batch):
+    key, _value = batch[-1]
+    return key
+
+
 def joined(*written):
     return b"".join(bytes(buffer) for buffers in written for buffer in buffers)
 
 
 def two_parts():
-    one, two = StreamWriter(), StreamWriter()
+    one = StreamWriter()
+    two = StreamWriter()
     return joined(
         one.head(HEAD),
         one.chunk(CHUNK_ID, b"".join(ENCODED)),
         one.items(FIRST),
         one.end(last=False),
-        two.head(replace(HEAD, part=2, after=FIRST[-1][0])),
+        two.head(replace(HEAD, part=2, after=last_key(FIRST))),
         two.items(SECOND),
         two.end(last=True),
     )
 
 
 async def frames(data):
-    reader, found = reading(data), []
+    reader = reading(data)
+    found = []
     while not (found and isinstance(found[-1], PartEnd) and found[-1].last):
         found.append(await reader.next())
     return found
@@ -54,9 +61,9 @@ async def test_the_golden_stream_is_written_and_read():
     assert isinstance(chunk, StreamChunk)
     assert chunks.decode(chunk.encoded, chunk.chunk_id) == b"snow " * 100
     assert (first, second) == (FIRST, SECOND)
-    assert end == (False, 1, 1, FIRST[-1][0])
-    assert last == (True, 0, 2, SECOND[-1][0])
-    assert (again.part, again.after) == (2, FIRST[-1][0])
+    assert end == PartEnd(last=False, chunks=1, items=1, key=last_key(FIRST))
+    assert last == PartEnd(last=True, chunks=0, items=2, key=last_key(SECOND))
+    assert (again.part, again.after) == (2, last_key(FIRST))
 
 
 async def test_every_byte_that_changes_is_found():
@@ -78,16 +85,20 @@ async def test_every_truncation_is_detected():
 
 async def test_frames_that_are_left_out_or_exchanged_are_found():
     one = StreamWriter()
-    parts = [
-        joined(one.head(HEAD)),
-        joined(one.items(FIRST)),
-        joined(one.items(SECOND)),
-        joined(one.end(last=True)),
-    ]
-    assert len(await frames(b"".join(parts))) == 4
-    for order in ((0, 2, 3), (0, 1, 3), (0, 2, 1, 3), (0, 1, 1, 2, 3), (1, 2, 3)):
+    head = joined(one.head(HEAD))
+    first = joined(one.items(FIRST))
+    second = joined(one.items(SECOND))
+    end = joined(one.end(last=True))
+    assert len(await frames(head + first + second + end)) == 4
+    for damaged in (
+        head + second + end,
+        head + first + end,
+        head + second + first + end,
+        head + first + first + second + end,
+        first + second + end,
+    ):
         with pytest.raises(Corrupt):
-            await frames(b"".join(parts[i] for i in order))
+            await frames(damaged)
 
 
 @pytest.mark.parametrize(
@@ -140,7 +151,7 @@ async def test_keys_of_a_later_head_are_ignored():
         ((items.inode_key(5), None), (items.inode_key(4), None)),
         ((items.volume_key(b"photos"), None),),
         ((items.xattr_key(items.REGISTRY_INO, b"dfs.receiving"), None),),
-        ((items.extent_key(5, 0), items.encode_chunk(10, b"i" * 32, 0, 5)),),
+        ((items.extent_key(5, 0), items.encode_chunk(10, b"i" * 32, 0, chunk_length=5)),),
     ],
 )
 async def test_invalid_items_are_refused(changed):
@@ -168,11 +179,12 @@ async def test_invalid_heads_are_refused(head):
 
 
 async def test_no_memory_is_allocated_for_the_claimed_size_of_a_frame():
+    answers = (stream.START.pack(MAGIC, 1), b"\xff\xff\xff\xff\1")  # then a frame's size and kind
     asked = []
 
     async def read(length):
         asked.append(length)
-        return (stream.START.pack(MAGIC, 1), b"\xff\xff\xff\xff\1")[len(asked) - 1]
+        return answers[len(asked) - 1]
 
     with pytest.raises(Corrupt, match="kind 1 with 4294967295 bytes"):
         await stream.StreamReader(read, "test", None).next()
@@ -189,7 +201,9 @@ async def test_a_chunk_of_another_volume_is_refused():
 
 def test_the_end_is_found_from_the_end_of_a_file():
     data = two_parts()
-    assert PartEnd.of_tail(data[-stream.TAIL :]) == (True, 0, 2, SECOND[-1][0])
+    assert PartEnd.of_tail(data[-stream.TAIL :]) == PartEnd(
+        last=True, chunks=0, items=2, key=last_key(SECOND)
+    )
     assert PartEnd.of_tail(data[-stream.TAIL - 1 : -1]) is None
     assert PartEnd.of_tail(b"") is None
 

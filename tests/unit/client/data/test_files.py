@@ -6,12 +6,14 @@ import random
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.data import contents
 from dfs.client.data.rewriting import compaction
 from dfs.client.data.writing import writeback
 from dfs.client.posix.attributes import get_inode
 from dfs.errors import FsError
 from dfs.volume import extents, items
+from dfs.volume.effects import PUT
 from tests.support.plugins.pinned import violates
 from tests.unit.client.support import (
     VOLUME,
@@ -34,7 +36,7 @@ async def test_a_small_file_is_inline_and_costs_two_commits():
     leader = new_leader()
     async with filesystem(leader) as fs:
         before = leader.calls["vol.commit"]
-        ino = await write_file(fs, 1, b"a", b"x" * 4096)
+        ino = await write_file(fs, ROOT_INO, b"a", b"x" * 4096)
         await fs.files.writeback.flush_all()
         assert leader.calls["vol.commit"] - before == 2
         assert leader.chunks.puts == 0
@@ -46,7 +48,7 @@ async def test_a_small_file_is_inline_and_costs_two_commits():
 async def test_small_appends_do_not_pile_up_as_items():
     leader = new_leader()
     async with filesystem(leader) as fs:
-        attr, fh = await fs.create(1, b"log", 0o644)
+        attr, fh = await fs.create(ROOT_INO, b"log", 0o644)
         for n in range(200):
             await fs.write(fh, n * 100, b"%0100d" % n)
             await fs.fsync(fh)
@@ -59,12 +61,12 @@ async def test_small_appends_do_not_pile_up_as_items():
 async def test_whole_windows_are_uploaded_before_a_sync():
     leader = new_leader()
     async with filesystem(leader) as fs:
-        _, fh = await fs.create(1, b"a", 0o644)
+        _, fh = await fs.create(ROOT_INO, b"a", 0o644)
         for n in range(13):
             await fs.write(fh, n * MIB, bytes([n]) * MIB)
         await trio.sleep(0.1)
         assert leader.chunks.puts == 3
-        assert (await fs.getattr((await fs.lookup(1, b"a")).ino)).size == 13 * MIB
+        assert (await fs.getattr((await fs.lookup(ROOT_INO, b"a")).ino)).size == 13 * MIB
         await fs.fsync(fh)
         assert leader.chunks.puts == 4
         assert leader.chunks.durable == set(leader.chunks.stored)
@@ -77,18 +79,24 @@ async def test_a_commit_never_names_a_chunk_that_is_not_durable():
         seen = []
         real = leader.handle
 
+        def note_put(key, value):
+            _ino, item_type, _suffix = items.split_key(key)
+            if item_type == items.EXTENT:
+                _length, is_in_chunk, chunk_id, *_ = items.decode_extent(value)
+                seen.append(chunk_id in leader.chunks.durable if is_in_chunk else True)
+
         async def handle(method, args):
             if method == "vol.commit":
-                for _, _, effects in args[5]:
-                    for effect in effects:
-                        if effect[0] == 0 and effect[1][8] == items.EXTENT:
-                            fields = items.decode_extent(effect[2])
-                            seen.append(fields[2] in leader.chunks.durable if fields[1] else True)
+                _volume, _sid, _no, _base, _have, txns, *_ = args
+                for _, _, effects in txns:
+                    for kind, *fields in effects:
+                        if kind == PUT:
+                            note_put(*fields)
             return await real(method, args)
 
         leader.handle = handle
         for n in range(5):
-            await write_file(fs, 1, b"f%d" % n, bytes([n]) * (5 * MIB + n * 1000))
+            await write_file(fs, ROOT_INO, b"f%d" % n, bytes([n]) * (5 * MIB + n * 1000))
         assert seen
         assert all(seen)
 
@@ -98,11 +106,12 @@ async def test_scattered_writes_share_chunks_and_read_back():
     async with filesystem(leader) as fs:
         rng = random.Random(1)
         whole = bytearray(rng.randbytes(6 * MIB))
-        ino = await write_file(fs, 1, b"a", bytes(whole))
+        ino = await write_file(fs, ROOT_INO, b"a", bytes(whole))
         puts = leader.chunks.puts
         fh = await fs.open(ino, writable=True)
         for _ in range(100):
-            at, data = rng.randrange(6 * MIB - 9000), rng.randbytes(rng.randrange(1, 9000))
+            at = rng.randrange(6 * MIB - 9000)
+            data = rng.randbytes(rng.randrange(1, 9000))
             whole[at : at + len(data)] = data
             await fs.write(fh, at, data)
             got = await fs.read(fh, at - 50 if at > 50 else 0, 10_000)
@@ -118,7 +127,7 @@ async def test_writes_during_a_commit_are_kept():
     leader = new_leader()
     leader.chunks.delay = 0.05
     async with filesystem(leader) as fs:
-        attr, fh = await fs.create(1, b"a", 0o644)
+        attr, fh = await fs.create(ROOT_INO, b"a", 0o644)
         await fs.write(fh, 0, b"a" * 100_000)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(fs.fsync, fh)
@@ -138,7 +147,7 @@ async def test_data_overwritten_during_its_commit_is_committed_in_its_earlier_fo
     leader = new_leader()
     leader.chunks.delay = 0.05
     async with filesystem(leader) as fs:
-        attr, fh = await fs.create(1, b"a", 0o644)
+        attr, fh = await fs.create(ROOT_INO, b"a", 0o644)
         await fs.write(fh, 0, b"a" * 100_000)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(fs.fsync, fh)
@@ -156,7 +165,7 @@ async def test_equal_bytes_written_again_elsewhere_survive_a_commit():
     leader.chunks.delay = 0.05
     data = b"abcd" * 2000
     async with filesystem(leader) as fs:
-        attr, fh = await fs.create(1, b"a", 0o644)
+        attr, fh = await fs.create(ROOT_INO, b"a", 0o644)
         await fs.write(fh, 0, data)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(fs.fsync, fh)
@@ -169,7 +178,7 @@ async def test_equal_bytes_written_again_elsewhere_survive_a_commit():
 async def test_dirty_data_is_committed_after_a_second():
     leader = new_leader()
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
-        attr, fh = await fs.create(1, b"a", 0o644)
+        attr, fh = await fs.create(ROOT_INO, b"a", 0o644)
         await fs.write(fh, 0, b"hello")
         await trio.sleep(2)
         assert await read_file(other, attr.ino) == b"hello"
@@ -179,7 +188,7 @@ async def test_dirty_data_is_committed_after_a_second():
 async def test_a_write_back_error_is_reported_once_and_the_data_is_kept():
     leader = new_leader()
     async with filesystem(leader) as fs:
-        attr, fh = await fs.create(1, b"a", 0o644)
+        attr, fh = await fs.create(ROOT_INO, b"a", 0o644)
         leader.chunks.broken = True
         await fs.write(fh, 0, b"x" * 10_000)
         await trio.sleep(3)
@@ -197,7 +206,7 @@ async def test_a_write_back_error_is_reported_once_and_the_data_is_kept():
 async def test_a_full_cluster_is_enospc_at_close():
     leader = new_leader()
     async with filesystem(leader) as fs:
-        attr, fh = await fs.create(1, b"a", 0o644)
+        attr, fh = await fs.create(ROOT_INO, b"a", 0o644)
         leader.chunks.full = True
         await fs.write(fh, 0, b"x" * 10_000)
         with pytest.raises(FsError) as caught:
@@ -211,7 +220,7 @@ async def test_a_full_cluster_is_enospc_at_close():
 async def test_holes_read_as_zeros_and_truncation_discards_data():
     leader = new_leader()
     async with filesystem(leader) as fs:
-        ino = await write_file(fs, 1, b"a", b"end", at=9 * MIB)
+        ino = await write_file(fs, ROOT_INO, b"a", b"end", at=9 * MIB)
         assert (await fs.getattr(ino)).size == 9 * MIB + 3
         assert await read_file(fs, ino) == bytes(9 * MIB) + b"end"
         await fs.setattr(ino, size=9 * MIB + 1)
@@ -229,9 +238,10 @@ async def test_holes_read_as_zeros_and_truncation_discards_data():
 async def test_a_deleted_open_file_is_readable_until_its_last_close():
     leader = new_leader()
     async with filesystem(leader) as fs:
-        ino = await write_file(fs, 1, b"a", b"x" * 10_000)
-        one, two = await fs.open(ino, writable=True), await fs.open(ino)
-        await fs.unlink(1, b"a")
+        ino = await write_file(fs, ROOT_INO, b"a", b"x" * 10_000)
+        one = await fs.open(ino, writable=True)
+        two = await fs.open(ino)
+        await fs.unlink(ROOT_INO, b"a")
         assert (await fs.getattr(ino)).nlink == 0
         await fs.write(one, 5, b"yyy")
         await fs.release(one)
@@ -246,9 +256,9 @@ async def test_a_deleted_open_file_is_readable_until_its_last_close():
 async def test_orphans_of_a_dead_client_are_purged_by_the_next_only_writer():
     leader = new_leader()
     async with filesystem(leader, flush=False) as fs:
-        ino = await write_file(fs, 1, b"a", b"x" * 10_000)
+        ino = await write_file(fs, ROOT_INO, b"a", b"x" * 10_000)
         await fs.open(ino)
-        await fs.unlink(1, b"a")
+        await fs.unlink(ROOT_INO, b"a")
         leader.fence(VOLUME, fs.session.sid)
         fs.rpc.down = {1, 2, 3}
     async with filesystem(leader, seed=1) as other:
@@ -259,7 +269,7 @@ async def test_orphans_of_a_dead_client_are_purged_by_the_next_only_writer():
 async def test_a_sequential_reader_reads_ahead_and_fetches_everything_once():
     leader = new_leader()
     async with filesystem(leader) as fs:
-        ino = await write_file(fs, 1, b"a", random.Random(1).randbytes(20 * MIB))
+        ino = await write_file(fs, ROOT_INO, b"a", random.Random(1).randbytes(20 * MIB))
     leader.chunks.delay = 0.010
     async with filesystem(leader, seed=1) as fs:
         fh = await fs.open(ino)
@@ -275,7 +285,7 @@ async def test_a_sequential_reader_reads_ahead_and_fetches_everything_once():
 async def test_readers_of_one_chunk_share_a_fetch():
     leader = new_leader()
     async with filesystem(leader) as fs:
-        ino = await write_file(fs, 1, b"a", b"z" * MIB)
+        ino = await write_file(fs, ROOT_INO, b"a", b"z" * MIB)
         fh = await fs.open(ino)
         async with trio.open_nursery() as nursery:
             for n in range(8):
@@ -287,7 +297,7 @@ async def test_readers_of_one_chunk_share_a_fetch():
 async def test_a_scattered_reader_does_not_fetch_whole_megabytes():
     leader = new_leader()
     async with filesystem(leader) as fs:
-        ino = await write_file(fs, 1, b"a", bytes(64 * MIB))
+        ino = await write_file(fs, ROOT_INO, b"a", bytes(64 * MIB))
     async with filesystem(leader, seed=1, cache_bytes=8 * MIB) as fs:
         lengths = []
         real = fs.files.cache._chunks.read
@@ -310,7 +320,7 @@ async def test_a_scattered_reader_does_not_fetch_whole_megabytes():
 async def test_close_to_open_between_two_clients():
     leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
-        ino = await write_file(a, 1, b"f", b"0" * 100_000)
+        ino = await write_file(a, ROOT_INO, b"f", b"0" * 100_000)
         for n in range(1, 10):
             writer, reader = (a, b) if n % 2 else (b, a)
             fh = await writer.open(ino, writable=True)
@@ -324,7 +334,7 @@ async def test_close_to_open_between_two_clients():
 async def test_dirty_files_do_not_notice_a_lost_session():
     leader = new_leader()
     async with filesystem(leader) as fs:
-        attr, fh = await fs.create(1, b"a", 0o644)
+        attr, fh = await fs.create(ROOT_INO, b"a", 0o644)
         await fs.write(fh, 0, b"hello")
         leader.fence(VOLUME, fs.session.sid)
         await trio.sleep(0.05)
@@ -344,7 +354,7 @@ async def remove_at_once(fs, name):
 async def test_a_file_that_an_older_program_removed_is_stale():
     leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
-        ino = await write_file(a, 1, b"f", b"0")
+        ino = await write_file(a, ROOT_INO, b"f", b"0")
         fh = await a.open(ino, writable=True)
         await remove_at_once(b, b"f")
         await a.write(fh, 0, b"1")
@@ -362,7 +372,7 @@ async def test_a_writer_that_is_faster_than_the_cluster_waits():
     leader = new_leader()
     leader.chunks.delay = 0.5
     async with filesystem(leader) as fs:
-        attr, fh = await fs.create(1, b"a", 0o644)
+        attr, fh = await fs.create(ROOT_INO, b"a", 0o644)
         data = bytes(MIB)
         for n in range(200):
             await fs.write(fh, n * MIB, data)
@@ -376,11 +386,12 @@ async def test_a_fragmented_file_is_compacted_without_changing_its_content():
     async with filesystem(leader) as fs:
         rng = random.Random(2)
         whole = bytearray(rng.randbytes(6 * MIB))
-        ino = await write_file(fs, 1, b"a", bytes(whole))
+        ino = await write_file(fs, ROOT_INO, b"a", bytes(whole))
         mtime = 0
         fh = await fs.open(ino, writable=True)
         for n in range(500):
-            at, data = rng.randrange(6 * MIB - 9000), rng.randbytes(8192)
+            at = rng.randrange(6 * MIB - 9000)
+            data = rng.randbytes(8192)
             whole[at : at + len(data)] = data
             await fs.write(fh, at, data)
             if n % 10 == 9:
@@ -399,13 +410,16 @@ async def test_compaction_never_undoes_concurrent_writes(monkeypatch):
     monkeypatch.setattr(extents, "MAX_PATCHED", 0)
     leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
-        ino = await write_file(a, 1, b"a", bytes(MIB))
-        one, two = await a.open(ino, writable=True), await b.open(ino, writable=True)
-        whole, rng = bytearray(MIB), random.Random(3)
+        ino = await write_file(a, ROOT_INO, b"a", bytes(MIB))
+        one = await a.open(ino, writable=True)
+        two = await b.open(ino, writable=True)
+        whole = bytearray(MIB)
+        rng = random.Random(3)
         leader.chunks.delay = 0.02  # compaction takes long
         for n in range(150):
-            fs, fh = ((a, one), (b, two))[n % 2]
-            at, data = rng.randrange(MIB - 100), bytes([n]) * 100
+            fs, fh = (a, one) if n % 2 == 0 else (b, two)
+            at = rng.randrange(MIB - 100)
+            data = bytes([n]) * 100
             whole[at : at + 100] = data
             await fs.write(fh, at, data)
             await fs.fsync(fh)
@@ -418,7 +432,8 @@ async def test_compaction_never_undoes_concurrent_writes(monkeypatch):
 
 async def test_a_compaction_that_does_not_recheck_is_detected(monkeypatch):
     def replace(self, txn, ino, seen, new):
-        start, end = seen[0].offset, seen[-1].end
+        start = seen[0].offset
+        end = seen[-1].end
         old = contents.scan_extents(txn, ino, start, end)
         txn.extend(extents.plan_write(ino, old, new))
         return True
@@ -432,7 +447,7 @@ async def test_two_first_contents_of_a_file_conflict():
     """The first write to a file reads no extents, and relies on being the first."""
     leader = new_leader()
     async with filesystem(leader) as fs:
-        attr, fh = await fs.create(1, b"a", 0o644)
+        attr, fh = await fs.create(ROOT_INO, b"a", 0o644)
         await fs.release(fh)
         content = contents.FileContents(fs.namespace, clear_privileges=True)
 
@@ -463,7 +478,7 @@ async def test_a_file_is_never_seen_half_truncated():
     """The committed and the uncommitted data are truncated together."""
     leader = new_leader()
     async with filesystem(leader) as fs:
-        ino = await write_file(fs, 1, b"a", b"a" * 20_000)
+        ino = await write_file(fs, ROOT_INO, b"a", b"a" * 20_000)
         fh = await fs.open(ino, writable=True)
         await fs.write(fh, 0, b"b" * 10_000)
         fs.rpc.delay = 0.1
@@ -487,7 +502,7 @@ async def test_a_file_is_never_seen_half_truncated():
 async def test_a_write_beyond_a_running_truncation_is_ordered_after_it():
     leader = new_leader()
     async with filesystem(leader) as fs:
-        ino = await write_file(fs, 1, b"a", b"a" * 20_000)
+        ino = await write_file(fs, ROOT_INO, b"a", b"a" * 20_000)
         fh = await fs.open(ino, writable=True)
         fs.rpc.delay = 0.1
         want = b"a" * 5000 + bytes(3000) + b"c"
@@ -507,7 +522,7 @@ async def test_data_below_a_truncation_is_committed_with_it(append, size):
     """Zeros in its place would match neither the old nor the new content."""
     leader = new_leader()
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
-        attr, handle = await fs.create(1, b"f", 0o644)
+        attr, handle = await fs.create(ROOT_INO, b"f", 0o644)
         await (fs.append(handle, b"abcdef") if append else fs.write(handle, 0, b"abcdef"))
         await fs.setattr(attr.ino, size=size)
         await other.session.refresh()  # and fs may die now
@@ -518,7 +533,7 @@ async def test_data_below_a_truncation_is_committed_with_it(append, size):
 async def test_a_failed_truncation_keeps_the_written_data():
     leader = new_leader()
     async with filesystem(leader, deadline=2.0) as fs:
-        ino = await write_file(fs, 1, b"a", b"a" * 100)
+        ino = await write_file(fs, ROOT_INO, b"a", b"a" * 100)
         fh = await fs.open(ino, writable=True)
         await fs.write(fh, 50, b"b" * 100)
 
@@ -540,7 +555,7 @@ async def test_a_failed_truncation_keeps_the_written_data():
 async def test_a_truncation_that_cuts_unstorable_writes_and_then_fails_reports_their_loss():
     leader = new_leader()
     async with filesystem(leader, deadline=2.0) as fs:
-        ino = await write_file(fs, 1, b"a", b"a" * 100)
+        ino = await write_file(fs, ROOT_INO, b"a", b"a" * 100)
         fh = await fs.open(ino, writable=True)
         await fs.write(fh, 50, b"b" * 50_000)
         leader.chunks.full = True
@@ -557,7 +572,7 @@ async def test_fsync_beside_a_truncation_waits_for_it():
     """What was written before is durable then, or durably cut."""
     leader = new_leader()
     async with filesystem(leader) as fs:
-        ino = await write_file(fs, 1, b"a", b"a" * 20_000)
+        ino = await write_file(fs, ROOT_INO, b"a", b"a" * 20_000)
         fh = await fs.open(ino, writable=True)
         await fs.write(fh, 0, b"b" * 20_000)
         fs.rpc.delay = 0.1
@@ -576,7 +591,7 @@ async def test_fsync_beside_a_truncation_waits_for_it():
 async def test_an_open_during_a_truncation_does_not_see_the_removed_data_later():
     leader = new_leader()
     async with filesystem(leader) as fs:
-        ino = await write_file(fs, 1, b"a", b"a" * 20_000)
+        ino = await write_file(fs, ROOT_INO, b"a", b"a" * 20_000)
         fs.rpc.delay = 0.1
         opened = []
 
@@ -599,7 +614,7 @@ async def test_an_open_during_a_truncation_does_not_see_the_removed_data_later()
 async def test_earlier_writes_do_not_set_back_the_time_of_a_truncation():
     leader = new_leader()
     async with filesystem(leader) as fs:
-        attr, fh = await fs.create(1, b"a", 0o644)
+        attr, fh = await fs.create(ROOT_INO, b"a", 0o644)
         await fs.write(fh, 0, b"a" * 100)
         await fs.setattr(attr.ino, size=50)
         cut = (await fs.getattr(attr.ino)).mtime
@@ -613,9 +628,9 @@ async def test_data_discarded_during_its_upload_is_not_committed():
     leader = new_leader()
     leader.delegates = True
     async with filesystem(leader, delegate=True, flush=False) as fs:
-        ino = await write_file(fs, 1, b"a", b"a" * 50_000)
+        ino = await write_file(fs, ROOT_INO, b"a", b"a" * 50_000)
         for n in range(5):
-            await write_file(fs, 1, b"f%d" % n, b"")
+            await write_file(fs, ROOT_INO, b"f%d" % n, b"")
             await trio.sleep(0.2)
         assert fs.session.commits_locally
         fh = await fs.open(ino, writable=True)
@@ -643,7 +658,7 @@ async def test_data_discarded_during_its_upload_is_not_committed():
 async def test_close_and_chmod_do_not_consume_the_error_that_fsync_must_report(how):
     leader = new_leader()
     async with filesystem(leader) as fs:
-        attr, fh = await fs.create(1, b"a", 0o644)
+        attr, fh = await fs.create(ROOT_INO, b"a", 0o644)
         other = await fs.open(attr.ino, writable=True)
         await fs.write(fh, 0, b"hello")
         fs.files.errors.record(attr.ino, "a test")
@@ -663,10 +678,10 @@ async def test_close_and_chmod_do_not_consume_the_error_that_fsync_must_report(h
 async def test_a_file_that_is_closed_while_its_last_name_is_removed_is_purged():
     leader = new_leader()
     async with filesystem(leader) as fs:
-        ino = await write_file(fs, 1, b"a", b"x" * 10_000)
+        ino = await write_file(fs, ROOT_INO, b"a", b"x" * 10_000)
         fh = await fs.open(ino)
         fs.rpc.delay = 0.1
-        await meanwhile(lambda: fs.unlink(1, b"a"), lambda: fs.release(fh))
+        await meanwhile(lambda: fs.unlink(ROOT_INO, b"a"), lambda: fs.release(fh))
         fs.rpc.delay = 0.0
         await fs.session.refresh()
         assert (await fs.statfs())[2:4] == (0, 1)
@@ -675,13 +690,13 @@ async def test_a_file_that_is_closed_while_its_last_name_is_removed_is_purged():
 async def test_an_unmount_commits_all_files_though_one_cannot_be():
     leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
-        stale = await write_file(a, 1, b"gone", b"0")
+        stale = await write_file(a, ROOT_INO, b"gone", b"0")
         fh = await a.open(stale, writable=True)
         await remove_at_once(b, b"gone")
         await a.write(fh, 0, b"1")
         handles = []
         for n in range(100):
-            attr, handle = await a.create(1, b"f%d" % n, 0o644)
+            attr, handle = await a.create(ROOT_INO, b"f%d" % n, 0o644)
             await a.write(handle, 0, b"%d" % n)
             handles.append((attr.ino, handle))
         with pytest.raises(FsError) as caught:
@@ -698,7 +713,7 @@ async def test_a_file_that_is_written_over_and_over_does_not_fill_the_memory():
     leader = new_leader()
     leader.chunks.delay = 0.5
     async with filesystem(leader) as fs:
-        _, fh = await fs.create(1, b"a", 0o644)
+        _, fh = await fs.create(ROOT_INO, b"a", 0o644)
         data = bytes(4 * MIB)
         for _ in range(60):
             await fs.write(fh, 0, data)
@@ -711,9 +726,9 @@ async def test_an_error_of_one_file_is_not_reported_to_the_writer_of_another(mon
         monkeypatch.setattr(f"dfs.client.data.writing.{module}.MAX_DIRTY", 100_000)
     leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
-        stale = await write_file(a, 1, b"gone", b"0")
+        stale = await write_file(a, ROOT_INO, b"gone", b"0")
         one = await a.open(stale, writable=True)
-        _, two = await a.create(1, b"b", 0o644)
+        _, two = await a.create(ROOT_INO, b"b", 0o644)
         await remove_at_once(b, b"gone")
         await a.write(one, 0, bytes(90_000))
         # While the writer's own file is being committed, there is no room for the other either.
@@ -731,7 +746,7 @@ async def test_an_error_of_one_file_is_not_reported_to_the_writer_of_another(mon
 async def test_a_client_that_ends_commits_no_chunk_that_was_not_stored():
     leader = new_leader()
     async with filesystem(leader) as fs:
-        attr, fh = await fs.create(1, b"a", 0o644)
+        attr, fh = await fs.create(ROOT_INO, b"a", 0o644)
         real = fs._chunks.put_prepared
         broken = trio.Event()
 
@@ -762,7 +777,7 @@ async def test_a_client_that_ends_commits_no_chunk_that_was_not_stored():
 @pytest.mark.parametrize("many", [True, False])
 async def test_many_pieces_are_committed_early(many):
     async with filesystem(new_leader()) as fs:
-        attr, fh = await fs.create(1, b"a", 0o644)
+        attr, fh = await fs.create(ROOT_INO, b"a", 0o644)
         await trio.sleep(2 * writeback.MAX_AGE)
         for n in range(writeback.MAX_SEGMENTS + 1 if many else writeback.MAX_SEGMENTS // 2):
             await fs.write(fh, n * 9000, b"%d" % n)
@@ -777,7 +792,7 @@ async def test_many_pieces_are_committed_early(many):
 async def test_many_pieces_that_cannot_be_stored_are_not_tried_again_at_once():
     leader = new_leader()
     async with filesystem(leader) as fs:
-        _, fh = await fs.create(1, b"a", 0o644)
+        _, fh = await fs.create(ROOT_INO, b"a", 0o644)
         leader.chunks.full = True
         tried = []
         real = fs.files.commits.commit
@@ -802,7 +817,7 @@ LAST = items.MAX_OFFSET
 async def test_offsets_at_the_limits():
     leader = new_leader()
     async with filesystem(leader) as fs:
-        attr, fh = await fs.create(1, b"a", 0o644)
+        attr, fh = await fs.create(ROOT_INO, b"a", 0o644)
         for at, length, code in [
             (-1, 1, errno.EINVAL),
             (-5, 0, errno.EINVAL),
@@ -844,7 +859,7 @@ async def test_offsets_at_the_limits():
 async def test_an_open_that_cannot_truncate_leaves_nothing_open():
     leader = new_leader()
     async with filesystem(leader, deadline=2.0) as fs:
-        ino = await write_file(fs, 1, b"a", b"a" * 100)
+        ino = await write_file(fs, ROOT_INO, b"a", b"a" * 100)
         real = fs.files.truncator.truncate
 
         async def truncate(ino, size):
@@ -866,7 +881,7 @@ async def test_a_file_may_be_closed_and_opened_while_it_waits_for_compaction(mon
     monkeypatch.setattr(contents, "FRAGMENTED", 2)
     leader = new_leader()
     async with filesystem(leader) as fs:
-        ino = await write_file(fs, 1, b"a", b"a" * MIB)
+        ino = await write_file(fs, ROOT_INO, b"a", b"a" * MIB)
         for _ in range(3):
             fh = await fs.open(ino, writable=True)
             for n in range(40):
@@ -886,7 +901,7 @@ async def test_a_file_may_be_closed_and_opened_while_it_waits_for_compaction(mon
 async def test_a_failed_fetch_does_not_shorten_a_read(length):
     leader = new_leader()
     async with filesystem(leader) as fs:
-        ino = await write_file(fs, 1, b"a", b"a" * length)
+        ino = await write_file(fs, ROOT_INO, b"a", b"a" * length)
         fh = await fs.open(ino)
         cache = fs.files.cache
         found = []

@@ -1,4 +1,8 @@
-"""The rules of each type, expiry and quotas. The scenario `keyspaces` adds faults."""
+"""The rules of each type, expiry and quotas. The scenario `keyspaces` adds faults.
+
+`running("set")` gives a cluster with the keyspace `set/` of that type. "lww" is last writer wins.
+On the simulated network, the metadata nodes are m1, m2 and so on.
+"""
 
 import contextlib
 import math
@@ -18,7 +22,11 @@ from dfs.metadata.sync.tombstones import GRACE
 from tests.unit.client.keys.world import running, stored
 
 full = pytest.mark.full
-LEADERLESS = TYPES[:-1]
+LEADERLESS = TYPES[:-1]  # all but "strict"
+
+
+def size_of(rows):
+    return sum(len(row) + len(data) for row, data in rows.items())
 
 
 def live(world):
@@ -33,7 +41,9 @@ async def write(keys, key, **options):
     """Give a key the value 1 in the way of its type."""
     if key.startswith(b"counter/"):
         return await keys.increment(key, **options)
-    return await (keys.add if key.startswith(b"set/") else keys.put)(key, b"1", **options)
+    if key.startswith(b"set/"):
+        return await keys.add(key, b"1", **options)
+    return await keys.put(key, b"1", **options)
 
 
 async def test_both_sides_of_a_partition_write_and_then_converge():
@@ -107,13 +117,15 @@ async def test_an_increment_whose_reply_is_lost_counts_once_and_says_so():
 @full
 async def test_an_increment_with_a_request_id_is_resent_until_a_reply_arrives():
     async with running("counter", machines=4) as (world, keys):
-        attempt, asked = keys._attempt, []
+        attempt = keys._attempt
+        asked = []
 
         async def first_is_cut_off(node, method, *rest):
             if method == "kv.put":
                 asked.append(node)
-                for other in ("client", "m1", "m2", "m3", "m4") if len(asked) == 1 else ():
-                    world.network.block(f"m{node}", other)
+                if len(asked) == 1:
+                    for other in ("client", "m1", "m2", "m3", "m4"):
+                        world.network.block(f"m{node}", other)
             return await attempt(node, method, *rest)
 
         keys._attempt = first_is_cut_off
@@ -164,8 +176,8 @@ async def test_tombstones_count_towards_a_quota_only_beyond_their_own_limit(monk
         with pytest.raises(QuotaExceeded, match="of their tombstones count; wait"):
             await churn()
         await trio.sleep(5)
-        assert [status[1:] for status in await keys.keyspaces()] == [(0, 0)]
-        assert 5000 < sum(len(row) + len(data) for row, data in stored(world)[0].items()) <= 6000
+        assert [(status.used, status.entries) for status in await keys.keyspaces()] == [(0, 0)]
+        assert 5000 < size_of(stored(world)[0]) <= 6000
 
 
 @full
@@ -256,7 +268,8 @@ async def test_a_node_with_few_partitions_does_not_overestimate_a_large_value():
 @full
 async def test_a_write_during_an_exchange_of_sums_is_not_counted_twice(monkeypatch):
     async with running("lww") as (world, keys):
-        exchange, writes = KeyspaceKeeper._exchange, [b"lww/k"]
+        exchange = KeyspaceKeeper._exchange
+        writes = [b"lww/k"]
 
         async def write_after_the_own_count(keeper):
             if writes:
@@ -267,10 +280,11 @@ async def test_a_write_during_an_exchange_of_sums_is_not_counted_twice(monkeypat
                     await exchange(keeper)
                 sizes.append(keeper.usage(keyspace.id).size)
 
-        sizes, keyspace = [], await keys.keyspace_of(b"lww/k")
+        sizes = []
+        keyspace = await keys.keyspace_of(b"lww/k")
         monkeypatch.setattr(KeyspaceKeeper, "_exchange", write_after_the_own_count)
         await trio.sleep(5)
-        assert sizes == [sum(len(row) + len(data) for row, data in stored(world)[0].items())]
+        assert sizes == [size_of(stored(world)[0])]
 
 
 @full
@@ -279,8 +293,9 @@ async def test_a_restart_keeps_the_usage():
         for n in range(20):
             await keys.put(b"lww/%d" % n, bytes(n * 100), level="all")
         await trio.sleep(5)
-        (rows, *_), (status,) = stored(world), await keys.keyspaces()
-        assert status[1:] == (sum(len(row) + len(data) for row, data in rows.items()), 20)
+        rows, *_ = stored(world)
+        (status,) = await keys.keyspaces()
+        assert (status.used, status.entries) == (size_of(rows), 20)
         for machine in world.machines:
             machine.crash()
             await machine.start()
@@ -294,7 +309,7 @@ async def test_a_nearly_full_disk_is_kept_for_volumes_and_the_clusters_own_keys(
         await keys.put(b"plain", b"v", level="all")
         for machine in world.machines:
             watch = machine.services["metadata"]._disk_watch
-            watch._usage = lambda: (100 << 30, 14 << 30)
+            watch._usage = lambda: (100 << 30, 14 << 30)  # (total, free)
             assert watch.level().label == "near"
         monkeypatch.setattr(routing, "LAST_TOMBSTONES", 100)  # room for one
         for key in (b"new", b"lww/new"):
@@ -316,6 +331,7 @@ async def test_a_coordinator_with_room_does_not_fill_a_majority_of_the_replicas(
         watches = [node._disk_watch for node in world.nodes("metadata")]
 
         async def accepted(*free):
+            """Count the puts out of ten that succeed while the disks have `free` GiB of 100."""
             for watch, gib in zip(watches, free, strict=True):
                 watch._usage = lambda gib=gib: (100 << 30, gib << 30)
                 watch.level()

@@ -28,13 +28,19 @@ def command(*args):
     return result.stdout
 
 
+def add_key(user):
+    """Return the ID and the secret of a new access key, which are printed as NAME=VALUE."""
+    return tuple(line.split("=")[1] for line in command("key", "add", user).split())
+
+
 class Site:
     """A cluster with the user alice and her key, and a gateway whose clock is `now`."""
 
     def __init__(self, cluster):
-        self.cluster, self.now = cluster, 0.0
+        self.cluster = cluster
+        self.now = 0.0
         self.set_grants()
-        self.key = tuple(line.split("=")[1] for line in command("key", "add", "alice").split())
+        self.key = add_key("alice")
         client = cluster.client()
         client.clock.monotonic = lambda: self.now
         self.audit = AuditLog(Path("audit"), client.clock)
@@ -194,7 +200,7 @@ def test_the_stored_format():
 
 
 def test_the_gateway_forgets_keys_that_are_no_longer_used(site):
-    other = tuple(line.split("=")[1] for line in command("key", "add", "alice").split())
+    other = add_key("alice")
     site.caller(other)
     site.now += 60
     site.caller()

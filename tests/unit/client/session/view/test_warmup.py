@@ -2,6 +2,7 @@
 
 import contextlib
 import random
+from collections import namedtuple
 
 import pytest
 import trio
@@ -17,7 +18,11 @@ from tests.unit.client.support import VOLUME, new_leader
 
 pytestmark = pytest.mark.full
 
+FIRST_INO = 1000
 COUNT = 400
+
+Read = namedtuple("Read", "found fetches")
+Timing = namedtuple("Timing", "total slowest_read")
 
 
 def fill(first, count=COUNT, size=3):
@@ -25,13 +30,15 @@ def fill(first, count=COUNT, size=3):
 
     def op(txn):
         for ino in range(first, first + count):
-            txn.put(items.inode_key(ino), items.Inode(8, 0o644, size=size).encode())
+            txn.put(items.inode_key(ino), items.Inode(items.REG, 0o644, size=size).encode())
             txn.put(items.xattr_key(ino, b"a"), items.encode_xattr(bytes(2000)))
 
     return op
 
 
 def sizes(first, count=COUNT):
+    """An operation that returns the set of the sizes of these inodes."""
+
     def op(txn):
         values = [txn.get(items.inode_key(ino)) for ino in range(first, first + count)]
         return {items.Inode.decode(value).size for value in values if value is not None}
@@ -58,33 +65,35 @@ async def filled(count=COUNT):
     """A fake leader whose volume is all in the tree."""
     leader = new_leader()
     async with opened(leader, warm=False) as session:
-        await session.transact(fill(1000, count))
+        await session.transact(fill(FIRST_INO, count))
     leader.checkpoint(VOLUME)
     return leader
 
 
-async def gets(leader, session, op):
+async def read(leader, session, op):
     """What the operation returns, and how often it had to ask for nodes."""
     before = leader.blobs.gets
-    return await session.read(op), leader.blobs.gets - before
+    found = await session.read(op)
+    return Read(found, fetches=leader.blobs.gets - before)
 
 
 async def test_a_volume_that_was_just_opened_is_read_without_a_wait():
     leader = await filled()
     async with opened(leader, warm=False) as session:
-        assert (await gets(leader, session, sizes(1000)))[1] > 3
+        assert (await read(leader, session, sizes(FIRST_INO))).fetches > 3
     async with opened(leader) as session:
-        assert await gets(leader, session, sizes(1000)) == ({3}, 0)
+        assert await read(leader, session, sizes(FIRST_INO)) == Read({3}, fetches=0)
         assert session.statistics()["warmed"] == session.statistics()["fetched"]
 
 
 async def test_a_long_journal_is_applied_without_a_round_trip_for_each_entry():
     leader = await filled()
     rng = random.Random(1)
-    inos = rng.sample(range(1000, 1000 + COUNT), 150)
+    chmod = (items.F_MODE, fx.SET, 0o600)
+    inos = rng.sample(range(FIRST_INO, FIRST_INO + COUNT), 150)
     async with opened(leader) as session:
         for ino in inos:
-            await session.transact(lambda txn, ino=ino: patch_inode(txn, ino, (2, fx.SET, 0o600)))
+            await session.transact(lambda txn, ino=ino: patch_inode(txn, ino, chmod))
     before = leader.blobs.gets
     async with opened(leader, warm=False, budget=0) as session:
         assert leader.blobs.gets - before < 10
@@ -95,22 +104,23 @@ async def test_a_long_journal_is_applied_without_a_round_trip_for_each_entry():
 async def test_unused_nodes_are_dropped_after_a_while():
     leader = await filled()
     async with opened(leader) as session:
-        await gets(leader, session, sizes(1000, 100))
+        await read(leader, session, sizes(FIRST_INO, count=100))
         held = len(session.nodes)
         await trio.sleep(DROP_UNUSED_AFTER + 1)
         assert 10 < len(session.nodes) < held / 2
         assert session.nodes.used == sum(
             session.nodes.get(name).cost for name in leader.blobs.stored if name in session.nodes
         )
-        assert await gets(leader, session, sizes(1000, 100)) == ({3}, 0)
-        found, asked = await gets(leader, session, sizes(1000))
+        assert await read(leader, session, sizes(FIRST_INO, count=100)) == Read({3}, fetches=0)
+        found, asked = await read(leader, session, sizes(FIRST_INO))
         assert found == {3}
         assert asked > 0
 
 
 async def test_a_sequential_reader_waits_only_for_the_next_nodes():
     leader = await filled(4 * COUNT)
-    real, asked = leader.blobs.get_many, []
+    real = leader.blobs.get_many
+    asked = []
 
     async def slow(hashes, *, timeout=10):
         asked.extend(hashes)
@@ -123,17 +133,19 @@ async def test_a_sequential_reader_waits_only_for_the_next_nodes():
             session.nodes.clear()
             leader.blobs.get_many = slow
             asked.clear()
-            began, latest = trio.current_time(), 0.0
-            for ino in range(1000, 1000 + 4 * COUNT):
+            began = trio.current_time()
+            slowest = 0.0
+            for ino in range(FIRST_INO, FIRST_INO + 4 * COUNT):
                 before = trio.current_time()
-                assert await session.read(sizes(ino, 1)) == {3}
-                latest = max(latest, trio.current_time() - before)
+                assert await session.read(sizes(ino, count=1)) == {3}
+                slowest = max(slowest, trio.current_time() - before)
                 await trio.sleep(0.001)  # the reader has something to do, too
-            took.append((trio.current_time() - began, latest))
+            took.append(Timing(trio.current_time() - began, slowest))
             leader.blobs.get_many = real
             assert len(asked) == len(set(asked))  # nothing twice
-    assert took[1][0] < took[0][0] * 0.9
-    assert took[1][1] < took[0][1] / 2
+    cold, warmed = took
+    assert warmed.total < cold.total * 0.9
+    assert warmed.slowest_read < cold.slowest_read / 2
 
 
 async def test_nodes_beyond_the_budget_are_fetched_on_demand():
@@ -141,8 +153,9 @@ async def test_nodes_beyond_the_budget_are_fetched_on_demand():
     budget = len(b"".join(leader.blobs.stored.values())) // 2
     async with opened(leader, budget=budget) as session:
         assert budget / CACHE_DIVISOR / 2 < session.nodes.used < budget
-        assert (await gets(leader, session, sizes(1000 + 4 * COUNT - 20, 20)))[1] == 0  # the newest
-        found, asked = await gets(leader, session, sizes(1000, 60))
+        newest = sizes(FIRST_INO + 4 * COUNT - 20, count=20)
+        assert (await read(leader, session, newest)).fetches == 0
+        found, asked = await read(leader, session, sizes(FIRST_INO, count=60))
         assert found == {3}
         assert asked > 0
 
@@ -151,12 +164,12 @@ async def test_nodes_beyond_the_budget_are_fetched_on_demand():
 async def test_a_checkpoint_delays_no_read(warm):
     leader = await filled()
     async with opened(leader, warm=warm) as session:
-        await session.transact(fill(1000, size=4))
+        await session.transact(fill(FIRST_INO, size=4))
         leader.checkpoint(VOLUME)
         await trio.sleep(2)
         assert session.view.root == leader.volumes[VOLUME].root
         assert session.view.statistics()["overlay"] == 0
-        found, asked = await gets(leader, session, sizes(1000))
+        found, asked = await read(leader, session, sizes(FIRST_INO))
         assert found == {4}
         assert (asked == 0) is warm
 
@@ -164,7 +177,7 @@ async def test_a_checkpoint_delays_no_read(warm):
 async def test_a_view_eventually_switches_trees_even_if_prefetching_fails():
     leader = await filled()
     async with opened(leader) as session:
-        await session.transact(fill(1000, size=4))
+        await session.transact(fill(FIRST_INO, size=4))
         real = leader.blobs.get_many
 
         async def hang(hashes, *, timeout=10):
@@ -174,11 +187,11 @@ async def test_a_view_eventually_switches_trees_even_if_prefetching_fails():
         leader.checkpoint(VOLUME)
         await trio.sleep(WARMUP_TIMEOUT / 2)
         assert session.view.root != leader.volumes[VOLUME].root
-        assert await session.read(sizes(1000)) == {4}  # of the old tree, and what came since
+        assert await session.read(sizes(FIRST_INO)) == {4}  # of the old tree, and what came since
         await trio.sleep(WARMUP_TIMEOUT)
         leader.blobs.get_many = real
         assert session.view.root == leader.volumes[VOLUME].root
-        assert await session.read(sizes(1000)) == {4}
+        assert await session.read(sizes(FIRST_INO)) == {4}
 
 
 async def test_a_volume_that_changes_all_the_time_is_not_held_up():
@@ -186,7 +199,7 @@ async def test_a_volume_that_changes_all_the_time_is_not_held_up():
     async with opened(leader) as session:
         roots = []
         for n in range(round(WARMUP_TIMEOUT / 0.2) + 5):
-            await session.transact(fill(1000 + n, count=1, size=4))
+            await session.transact(fill(FIRST_INO + n, count=1, size=4))
             if n in (0, 20):
                 leader.checkpoint(VOLUME)
                 roots.append(leader.volumes[VOLUME].root)
@@ -206,7 +219,7 @@ async def test_a_busy_client_follows_frequent_checkpoints_with_a_warm_cache():
     leader = await filled()
     async with opened(leader) as session:
         for n in range(30):
-            await session.transact(fill(1000 + n, count=1, size=4))
+            await session.transact(fill(FIRST_INO + n, count=1, size=4))
             if n % 5 == 0:
                 leader.checkpoint(VOLUME)
             await trio.sleep(0.2)
@@ -224,18 +237,17 @@ async def test_nodes_of_former_trees_do_not_stay(pause, every):
     async with opened(leader) as session:
         held = []
         for n in range(16):
-            await session.transact(fill(1000, 4 * COUNT, size=n))
+            await session.transact(fill(FIRST_INO, 4 * COUNT, size=n))
             leader.checkpoint(VOLUME)
             for _ in range(round(every / pause)):
                 await session.transact(fill(9000, count=1, size=n))
                 await trio.sleep(pause)
-            assert await session.read(sizes(1000 + n % 4 * COUNT, COUNT // 2)) == {n}
+            assert await session.read(sizes(FIRST_INO + n % 4 * COUNT, COUNT // 2)) == {n}
             await trio.sleep(0.1)  # The read-ahead arrives in the background.
             held.append(session.nodes.used)
         assert max(held) < 1.1 * max(held[:4])  # The reads repeat after four rounds.
-        if (
-            every < WARMUP_TIMEOUT
-        ):  # reads meet the journal, and the next tree is there before they do not
+        if every < WARMUP_TIMEOUT:
+            # The journal answers the reads, because the view is always a checkpoint behind.
             assert held[-1] < held[0] / 10
 
 
@@ -245,16 +257,17 @@ async def test_nodes_that_are_lost_end_the_warm_up_not_the_session():
     leader.blobs.stored.clear()
     async with opened(leader) as session:
         with pytest.raises(FsError, match="tree"):
-            await session.read(sizes(1000))
+            await session.read(sizes(FIRST_INO))
         leader.blobs.stored.update(lost)
-        assert await session.read(sizes(1000)) == {3}
+        assert await session.read(sizes(FIRST_INO)) == {3}
 
 
 async def test_another_session_does_not_move_to_the_tree_that_the_one_before_waited_for():
     leader = await filled()
     async with opened(leader) as session:
-        await session.transact(fill(1000, size=4))
-        gate, real = trio.Event(), leader.blobs.get_many
+        await session.transact(fill(FIRST_INO, size=4))
+        gate = trio.Event()
+        real = leader.blobs.get_many
 
         async def wait(hashes, *, timeout=10):
             await gate.wait()
@@ -271,11 +284,11 @@ async def test_another_session_does_not_move_to_the_tree_that_the_one_before_wai
         await trio.sleep(1)
         assert session.statistics()["opens"] == 2
         assert session.view.root == leader.volumes[VOLUME].root == first
-        await session.transact(fill(1000, size=5))
+        await session.transact(fill(FIRST_INO, size=5))
         leader.checkpoint(VOLUME)
         await trio.sleep(1)
         assert session.view.root == leader.volumes[VOLUME].root != first
-        assert await session.read(sizes(1000)) == {5}
+        assert await session.read(sizes(FIRST_INO)) == {5}
 
 
 async def test_the_cache_keeps_encoded_nodes_within_its_budget():
