@@ -129,7 +129,10 @@ class JournalHandle:
     def config_version(self) -> int:
         """Version of the config in force; a CONFIG entry must name the next one."""
         configs = self.replica.state.configs
-        return configs[-1][1] if configs else 0
+        if not configs:
+            return 0
+        _, version, _ = configs[-1]
+        return version
 
     @property
     def leader(self) -> int | None:
@@ -173,7 +176,7 @@ class JournalHandle:
         found = []
         size = 0
         for seq in range(after + 1, state.chosen + 1):
-            payload = state.read(seq)[1]
+            _, payload = state.read(seq)
             found.append((seq, payload))
             size += len(payload)
             if size >= limit_bytes:
@@ -192,7 +195,7 @@ class JournalHandle:
 
     def unsubscribe(self, fn: Callable[[int, bytes], None]) -> None:
         """Stop calling `fn`."""
-        self._subscribers = [s for s in self._subscribers if s[0] != fn]
+        self._subscribers = [(other, reset) for other, reset in self._subscribers if other != fn]
 
     # ---------------------------------------------------------------------------------- operations
 
@@ -323,24 +326,31 @@ class JournalHandle:
                 for effect in effects:
                     kind = effect[0]
                     if kind == SEND:
-                        host.send(effect[1], self.volume, effect[2])
+                        _, to, message = effect
+                        host.send(to, self.volume, message)
                     elif kind == PERSIST:
-                        self._batch = host.log.append(self.volume, effect[1])
+                        _, record = effect
+                        self._batch = host.log.append(self.volume, record)
                     elif kind == REPLY:
-                        self._reply_when_durable(effect[1], effect[2])
+                        _, to, message = effect
+                        self._reply_when_durable(to, message)
                     elif kind == CHOSEN:
+                        _, seq, payload = effect
                         for fn, _ in self._subscribers:
-                            fn(effect[1], effect[2])
+                            fn(seq, payload)
                     elif kind == OUTCOME:
-                        self._finish(effect[1], effect[2])
+                        _, ticket, result = effect
+                        self._finish(ticket, result)
                     elif kind == RESET:
+                        _, base = effect
                         for _, on_reset in self._subscribers:
                             if on_reset is not None:
-                                on_reset(effect[1])
-                    else:
-                        host.report(f"volume {self.volume.hex()}: {effect[1]}")
-                        if effect[2] is not None:
-                            host.forks.add([Fork(self.volume, *sorted((host.number, effect[2])))])
+                                on_reset(base)
+                    else:  # ALARM
+                        _, text, peer = effect
+                        host.report(f"volume {self.volume.hex()}: {text}")
+                        if peer is not None:
+                            host.forks.add([Fork(self.volume, *sorted((host.number, peer)))])
                 effects = self._queue
                 self._queue = []
         finally:

@@ -4,7 +4,18 @@ from array import array
 from collections.abc import Mapping
 
 from dfs.env import DiskFile
-from dfs.metadata.journal.records import ENTRY, NO_BALLOT, PROMISED, Ballot, Record
+from dfs.metadata.journal.records import (
+    ENTRY,
+    F_BALLOT,
+    F_CHOSEN,
+    F_KIND,
+    F_PROMISED_BALLOT,
+    F_SEQ,
+    NO_BALLOT,
+    PROMISED,
+    Ballot,
+    Record,
+)
 
 
 class JournalSegment:
@@ -23,7 +34,11 @@ class JournalSegment:
 
 
 class JournalIndex:
-    """The locations of one journal's entries from seq `first` on, last promise and last base."""
+    """The locations of one journal's entries from seq `first` on, last promise and last base.
+
+    `segments`, `starts` and `ends` are parallel arrays, in which entry `seq` is at `seq - first`.
+    `records.py` describes the three kinds of records.
+    """
 
     __slots__ = (
         "base", "base_at", "ends", "first", "live", "promise_at", "promised", "segments", "starts",
@@ -54,11 +69,13 @@ class JournalIndex:
 
         `segments` maps numbers to segments. `loose` allows entries to come out of order.
         """
-        kind = record[0]
+        kind = record[F_KIND]
         if kind == ENTRY:
-            if not record[5] and record[2] >= self.promised:
-                self.promised, self.promise_at = record[2], segment.number
-            at = record[1] - self.first
+            # An accepted entry also promises its ballot.
+            if not record[F_CHOSEN] and record[F_BALLOT] >= self.promised:
+                self.promised = record[F_BALLOT]
+                self.promise_at = segment.number
+            at = record[F_SEQ] - self.first
             if at < 0:
                 return
             while loose and at > len(self.segments):  # an old segment's entries were copied here
@@ -71,19 +88,25 @@ class JournalIndex:
                 self.ends.append(end)
             else:
                 self._release(at, segments)
-                self.segments[at], self.starts[at], self.ends[at] = segment.number, start, end
+                self.segments[at] = segment.number
+                self.starts[at] = start
+                self.ends[at] = end
             segment.live += end - start
             self.live += end - start
         elif kind == PROMISED:
-            if record[1] >= self.promised:
-                self.promised, self.promise_at = record[1], segment.number
-        elif self.base is None or record[1] >= self.base[1]:
-            self.base, self.base_at = record, segment.number
-            drop = min(record[1] + 1 - self.first, len(self.segments))
+            ballot = record[F_PROMISED_BALLOT]
+            if ballot >= self.promised:
+                self.promised = ballot
+                self.promise_at = segment.number
+        elif self.base is None or record[F_SEQ] >= self.base[F_SEQ]:
+            # A BASE record replaces all entries up to its seq.
+            self.base = record
+            self.base_at = segment.number
+            drop = min(record[F_SEQ] + 1 - self.first, len(self.segments))
             for at in range(drop):
                 self._release(at, segments)
             del self.segments[:drop], self.starts[:drop], self.ends[:drop]
-            self.first = record[1] + 1
+            self.first = record[F_SEQ] + 1
 
     def places(self) -> set[int]:
         """Numbers of the segments that hold something which is needed."""

@@ -36,7 +36,19 @@ from dfs.metadata.journal.format import (
     record_at,
 )
 from dfs.metadata.journal.index import JournalIndex, JournalSegment
-from dfs.metadata.journal.records import ENDED, ENTRY, PROMISED, Record, RecoveredState, replay
+from dfs.metadata.journal.records import (
+    ENDED,
+    ENTRY,
+    F_CHOSEN,
+    F_KIND,
+    F_PAYLOAD,
+    F_PREV_HASH,
+    F_SEQ,
+    PROMISED,
+    Record,
+    RecoveredState,
+    replay,
+)
 
 SEGMENT_BYTES = 64 << 20
 PREALLOCATED_BYTES = 1 << 20  # bytes of zeros after the last record, at most 1/4 of a segment
@@ -150,8 +162,8 @@ class JournalLog:
                     self._note_end(volume, segment, stop - start)
                     continue
                 size_of_entries += stop - start
-                postponed = record[0] == ENTRY and size_of_entries > RECOVERY_BYTES
-                kept = (*record[:4], None, record[5]) if postponed else record
+                postponed = record[F_KIND] == ENTRY and size_of_entries > RECOVERY_BYTES
+                kept = (*record[:F_PAYLOAD], None, record[F_CHOSEN]) if postponed else record
                 records.setdefault(volume, []).append(kept)
                 self._indexed(volume).enter(record, segment, start, stop, segments, loose=True)
             if end < size:
@@ -222,8 +234,8 @@ class JournalLog:
     def read(self, volume: bytes, seq: int) -> tuple[bytes, bytes]:
         """(prev_hash, payload) of an entry; raises `StoreFailed` when it is damaged."""
         for owner, record, _ in reversed(self._buffer):
-            if owner == volume and record[0] == ENTRY and record[1] == seq:
-                return record[3], record[4]
+            if owner == volume and record[F_KIND] == ENTRY and record[F_SEQ] == seq:
+                return record[F_PREV_HASH], record[F_PAYLOAD]
         index = self._index[volume]
         at = seq - index.first
         segment = self._segments[index.segments[at]]
@@ -234,7 +246,7 @@ class JournalLog:
         if found is None or found[:2] != (ENTRY, volume):
             raise self._fail(segment.name, f"at offset {start}: entry {seq} is damaged")
         record = decode(ENTRY, data[RECORD.size :])
-        return record[3], record[4]
+        return record[F_PREV_HASH], record[F_PAYLOAD]
 
     # ---------------------------------------------------------------------------------- writing
 
@@ -514,7 +526,7 @@ class JournalLog:
         index = self._index.pop(volume, None)
         if index is None:
             return
-        fresh = {(v, r[1]) for v, r, _ in self._buffer if v == volume and r[0] == ENTRY}
+        fresh = {(v, r[F_SEQ]) for v, r, _ in self._buffer if v == volume and r[F_KIND] == ENTRY}
         places = sorted(index.places())
         if len(places) + any(v == volume for v, _, _ in self._buffer) > 1:
             for number in places:
@@ -534,7 +546,7 @@ class JournalLog:
                 break
             # An entry that gathers in the buffer supersedes the one in the segment: copying that
             # one behind it would undo an acceptance.
-            fresh = {(v, r[1]) for v, r, _ in self._buffer if r[0] == ENTRY}
+            fresh = {(v, r[F_SEQ]) for v, r, _ in self._buffer if r[F_KIND] == ENTRY}
             for volume, index in list(self._index.items()):
                 self._carry(volume, index, oldest.number, fresh)
             await self._carry_ends(oldest.number)

@@ -4,11 +4,13 @@ Its `role` is IDLE, PREPARING (it collects promises) or LEADING (a majority has 
 proposes one entry at a time). It calls the local acceptor directly. `PaxosReplica` reports the
 actions of other proposers through `outbid` and `learned`.
 
+A ticket identifies a call that waits for its outcome. `messages.py` lists messages and effects.
 Each `rule_*` method decides one protocol rule, so that a mutant can override it.
 """
 
 from collections import deque
 from collections.abc import Callable, Collection
+from typing import Final
 
 from dfs.errors import DfsError, InvalidArgument, NoQuorum, NotHome
 from dfs.metadata.journal.acceptor import Acceptor
@@ -36,6 +38,11 @@ IDLE, PREPARING, LEADING = range(3)
 HEDGE = 0.02  # seconds until all members are asked; see `ThriftySelector`
 BACKOFF = 0.05  # seconds before preparing again after a higher ballot was met; doubles, with jitter
 BACKOFF_MAX = 1.0
+
+# Fields of `Proposer.current`, the entry in flight.
+_SEQ: Final = 0
+_PAYLOAD: Final = 1
+_TICKET: Final = 3
 
 
 class Proposer:
@@ -71,6 +78,7 @@ class Proposer:
         self.is_leader = False
         self.ballot: Ballot = NO_BALLOT
         self.refused: Ballot = NO_BALLOT  # the highest ballot for which an acceptor refused ours
+        # member -> (its last chosen seq, the ballot and payload that it has accepted on top)
         self.promises: dict[int, tuple[int, tuple[Ballot, bytes] | None]] = {}
         # (seq, payload, hash, ticket) of the entry in flight
         self.current: tuple[int, bytes, bytes, Ticket | None] | None = None
@@ -119,7 +127,10 @@ class Proposer:
 
     def rule_recover(self, found: list[tuple[Ballot, bytes]]) -> bytes | None:
         """The entry accepted at the highest ballot may be chosen: it must be proposed again."""
-        return max(found)[1] if found else None
+        if not found:
+            return None
+        _, payload = max(found)
+        return payload
 
     # -------------------------------------------------------------- operations; see `PaxosReplica`
 
@@ -159,9 +170,10 @@ class Proposer:
         if ticket in self.acquiring:
             self.acquiring.remove(ticket)
         self.confirmer.abandon(ticket)
-        self.queue = deque(item for item in self.queue if item[0] != ticket)
-        if self.current and self.current[3] == ticket:
-            self.current = (*self.current[:3], None)
+        self.queue = deque((other, payload) for other, payload in self.queue if other != ticket)
+        if self.current and self.current[_TICKET] == ticket:
+            seq, payload, entry_hash, _ = self.current
+            self.current = (seq, payload, entry_hash, None)
 
     # ----------------------------------------------------------------------------- other proposers
 
@@ -174,19 +186,24 @@ class Proposer:
         """An acceptor refused a ballot, because it has promised a higher one."""
         self.refused = max(self.refused, promised)
         if self.role != IDLE and ballot == self.ballot and promised > ballot:
-            self._step_down(f"node {promised[1]} prepared a higher ballot")
+            _, rival = promised
+            self._step_down(f"node {rival} prepared a higher ballot")
 
     def learned(self) -> None:
         """This replica learned from another one what is chosen."""
         state = self.state
         current = self.current
-        if current and state.chosen >= current[0]:
-            mine = state.head if state.chosen == current[0] else None
-            if mine is None and current[0] >= state.base.seq:
-                mine = state.read(current[0] + 1)[0]
-            if mine == current[2] and current[3] is not None:
-                self._outcome(current[3], current[0])
-                self.current = (*current[:3], None)
+        if current and state.chosen >= current[_SEQ]:
+            # Another proposer may have completed our entry. Its caller has then succeeded.
+            seq, payload, entry_hash, ticket = current
+            chosen_hash = None  # stays unknown if the entry is trimmed
+            if state.chosen == seq:
+                chosen_hash = state.head
+            elif seq >= state.base.seq:
+                chosen_hash, _ = state.read(seq + 1)
+            if chosen_hash == entry_hash and ticket is not None:
+                self._outcome(ticket, seq)
+                self.current = (seq, payload, entry_hash, None)
         if self.role == LEADING:
             self.rule_learned()
         elif self.role == PREPARING:
@@ -218,7 +235,8 @@ class Proposer:
             self.acquiring.clear()
             return
         self.role = PREPARING
-        self.ballot = (self.highest[0] + 1, me)
+        highest_round, _ = self.highest
+        self.ballot = (highest_round + 1, me)
         self.send_pause = RESEND
         self.send_at = self.step.now + RESEND
         self.acceptor.on_prepare(me, self.ballot, self.state.chosen)
@@ -241,10 +259,16 @@ class Proposer:
             return
         # A promise counts once everything its acceptor knew to be chosen is known here.
         chosen = self.state.chosen
-        ready = {m: p for m, p in self.promises.items() if p[0] <= chosen}
+        ready = {
+            member: (known, pending)
+            for member, (known, pending) in self.promises.items()
+            if known <= chosen
+        }
         if not self.quorum.rule_majority(ready, self.quorum.asked):
             return
-        found = [p[1] for p in ready.values() if p[0] == chosen and p[1] is not None]
+        found = [
+            pending for known, pending in ready.values() if known == chosen and pending is not None
+        ]
         payload = self.rule_recover(found)
         if payload is not None and self.rule_disturbed():
             self._resign("another proposer's entry came first")
@@ -268,8 +292,8 @@ class Proposer:
     def _step_down(self, reason: str) -> None:
         """Stop proposing. Proposals fail, and callers of `acquire` try again after a backoff."""
         self.role = IDLE
-        if self.current is not None and self.current[3] is not None:
-            self._outcome(self.current[3], self._not_leader(reason))
+        if self.current is not None and self.current[_TICKET] is not None:
+            self._outcome(self.current[_TICKET], self._not_leader(reason))
         self.current = None
         self._resign(reason)
         self.send_at = self.step.now + self.backoff * (0.5 + self.jitter())
@@ -289,15 +313,15 @@ class Proposer:
     def _next(self) -> None:
         while self.queue and not self.current:
             ticket, payload = self.queue.popleft()
-            found = config_of(payload)
-            if found is not None and not (
-                found[0] == CONFIG and self.quorum.rule_config_is_next(found[1])
-            ):
-                known = self.state.configs[-1][1]
-                error = InvalidArgument(f"config {found[1]} does not follow config {known}")
-                self._outcome(ticket, error)
-            else:
-                self._accept(payload, ticket)
+            config = config_of(payload)
+            if config is not None:
+                kind, version, _ = config
+                if kind != CONFIG or not self.quorum.rule_config_is_next(version):
+                    _, known, _ = self.state.configs[-1]
+                    error = InvalidArgument(f"config {version} does not follow config {known}")
+                    self._outcome(ticket, error)
+                    continue
+            self._accept(payload, ticket)
 
     def _accept(self, payload: bytes, ticket: Ticket | None) -> None:
         state = self.state
@@ -320,11 +344,11 @@ class Proposer:
     def on_ack(self, sender: int, ballot: Ballot, seq: int) -> None:
         """An acceptor accepted an entry, durably; a majority of them chooses it."""
         current = self.current
-        if self.role != LEADING or current is None or ballot != self.ballot or seq != current[0]:
+        if self.role != LEADING or current is None or ballot != self.ballot or seq != current[_SEQ]:
             return
         if sender not in self.acks:
             self.acks.append(sender)
-        if not self.quorum.rule_majority(self.acks, self.quorum.rule_voters(current[1])):
+        if not self.quorum.rule_majority(self.acks, self.quorum.rule_voters(current[_PAYLOAD])):
             return
         _, payload, entry_hash, ticket = current
         self.current = None
@@ -370,7 +394,9 @@ class Proposer:
             self.abandon(ticket)
             self._outcome(ticket, error)
         if late and not self.acquiring and not self.is_leader:
-            self.role, self.current = IDLE, None  # no caller waits for leadership any more
+            # No caller waits for leadership any more.
+            self.role = IDLE
+            self.current = None
         if now >= self.send_at:
             self._resend()
         self.confirmer.tick()
@@ -389,7 +415,8 @@ class Proposer:
             out.extend((REPLY, m, message) for m in missing)
         elif self.role == LEADING and self.current:
             self.send_at = now + self.send_pause
-            missing = [m for m in self.quorum.rule_voters(self.current[1]) if m not in self.acks]
+            voters = self.quorum.rule_voters(self.current[_PAYLOAD])
+            missing = [m for m in voters if m not in self.acks]
             self.thrifty.ask_all()
             out.extend((SEND, m, self.message) for m in missing if m != self.state.me)
         elif self.role == IDLE and self.acquiring:
@@ -416,7 +443,7 @@ class Proposer:
             what = f"promise ballot {self.ballot}"
             answered = self.promises
         elif self.current:
-            what = f"accept entry {self.current[0]}"
+            what = f"accept entry {self.current[_SEQ]}"
             answered = self.acks
         else:
             what = "answer"

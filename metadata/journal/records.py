@@ -31,6 +31,14 @@ PROMISED, ENTRY, BASE = 1, 2, 3
 NO_BALLOT: Ballot = (0, 0)
 NO_HASH = bytes(32)
 
+# The fields of records. ENTRY and BASE share `F_SEQ`.
+F_KIND, F_SEQ, F_BALLOT, F_PREV_HASH, F_PAYLOAD, F_CHOSEN = range(6)  # of ENTRY
+F_PROMISED_BALLOT = 1  # of PROMISED
+F_BASE_GENESIS = 5
+F_BASE_PROMISED = 6
+
+_SHORT_ARRAY = 0x90  # the upper four bits that begin a msgpack array of fewer than 16 fields
+
 
 class JournalBase(NamedTuple):
     """The start of a trimmed journal: `seq` (0 if untrimmed), its chain hash, and the config."""
@@ -70,13 +78,16 @@ def config_of(payload: bytes) -> tuple[int, int, tuple[int, ...]] | None:
     Looks at three bytes first: an entry is a msgpack array of less than 16 fields that starts with
     its format version and kind, both under 128.
     """
-    if len(payload) < 3 or payload[0] & 0xF0 != 0x90 or payload[1] != entries.VERSION:
+    if len(payload) < 3 or payload[0] & 0xF0 != _SHORT_ARRAY or payload[1] != entries.VERSION:
         return None
     if payload[2] not in (entries.GENESIS, entries.CONFIG):
         return None
     try:
         kind, _, body = entries.decode(payload)
-        version, members = body[1:3] if kind == entries.GENESIS else body
+        if kind == entries.GENESIS:
+            _params, version, members = body[:3]
+        else:
+            version, members = body
     except (Corrupt, RemoteProtocolError, ValueError, TypeError):
         return None
     if not isinstance(version, int) or not isinstance(members, tuple) or not members:
@@ -114,8 +125,12 @@ def apply_config(
     kind, version, members = found
     if (kind == entries.GENESIS) != (seq == 1):
         return None
-    if kind == entries.CONFIG and (not configs or version != configs[-1][1] + 1):
-        return None
+    if kind == entries.CONFIG:
+        if not configs:
+            return None
+        _, current_version, _ = configs[-1]
+        if version != current_version + 1:
+            return None
     configs.append((seq, version, members))
     return members
 
@@ -133,19 +148,20 @@ def replay(
     state = RecoveredState()
     found: dict[int, Record] = {}
     for record in records:
-        kind = record[0]
+        kind = record[F_KIND]
         if kind == ENTRY:
-            found[record[1]] = record
-            if not record[5] and record[2] > state.promised:
-                state.promised = record[2]
+            found[record[F_SEQ]] = record
+            if not record[F_CHOSEN] and record[F_BALLOT] > state.promised:
+                state.promised = record[F_BALLOT]
         elif kind == PROMISED:
-            state.promised = max(state.promised, record[1])
+            state.promised = max(state.promised, record[F_PROMISED_BALLOT])
         else:
-            state.promised = max(state.promised, record[6])
-            if record[1] > state.base.seq:
-                state.base = JournalBase(*record[1:6])
+            state.promised = max(state.promised, record[F_BASE_PROMISED])
+            if record[F_SEQ] > state.base.seq:
+                state.base = JournalBase(*record[F_SEQ:F_BASE_PROMISED])
     base = state.base
-    state.chosen, state.head = base.seq, base.hash
+    state.chosen = base.seq
+    state.head = base.hash
     if base.seq:
         state.configs.append((base.seq, base.version, base.members))
     live = sorted(seq for seq in found if seq > base.seq)
@@ -156,7 +172,7 @@ def replay(
         if prev_hash != state.head:
             raise Corrupt(f"entry {seq} does not continue the hash chain")
         if payload is None and read is not None:
-            payload = read(seq)[1]
+            _, payload = read(seq)
             state.log.clear()
         entry_hash = chain(prev_hash, seq, payload)
         if seq == live[-1] and not chosen:

@@ -44,7 +44,7 @@ class ReplicaState:
         self.chosen = state.chosen  # last seq known to be chosen
         self.head = state.head  # its chain hash
         self.pending: AcceptedEntry | None = state.pending  # accepted at chosen + 1
-        self.configs = state.configs
+        self.configs = state.configs  # (seq, version, members), the oldest first
         self.fetch = fetch
         self.tail: deque[tuple[bytes, bytes]] = deque()  # (prev_hash, payload) up to chosen
         self.tail_size = 0
@@ -55,7 +55,10 @@ class ReplicaState:
     @property
     def members(self) -> tuple[int, ...]:
         """The nodes that decide the next entry; empty in a blank replica."""
-        return self.configs[-1][2] if self.configs else ()
+        if not self.configs:
+            return ()
+        _, _, members = self.configs[-1]
+        return members
 
     @property
     def blank(self) -> bool:
@@ -71,7 +74,10 @@ class ReplicaState:
         """Whether entry `seq` is chosen here with another chain hash; False if it is trimmed."""
         if seq == self.chosen:
             return chain_hash != self.head
-        return self.base.seq <= seq < self.chosen and chain_hash != self.read(seq + 1)[0]
+        if not self.base.seq <= seq < self.chosen:
+            return False
+        own_hash, _ = self.read(seq + 1)  # An entry holds the hash of its predecessor.
+        return chain_hash != own_hash
 
     def choose(self, payload: bytes, here: bytes) -> None:
         """Record the next entry as chosen; `here` is its chain hash."""
@@ -95,7 +101,9 @@ class ReplicaState:
     def install(self, base: JournalBase) -> None:
         """Replace the entries up to `base.seq` by a snapshot."""
         self.base = base
-        self.chosen, self.head, self.pending = base.seq, base.hash, None
+        self.chosen = base.seq
+        self.head = base.hash
+        self.pending = None
         self.configs = [(base.seq, base.version, base.members)]
         self.tail.clear()
         self.tail_size = 0
@@ -105,13 +113,20 @@ class ReplicaState:
     def trim(self, seq: int) -> None:
         """Drop the entries up to `seq`, all of them chosen."""
         if self.base.seq < seq <= self.chosen:
-            head = self.head if seq == self.chosen else self.read(seq + 1)[0]
-            while len(self.configs) > 1 and self.configs[1][0] <= seq:
+            if seq == self.chosen:
+                head = self.head
+            else:
+                head, _ = self.read(seq + 1)
+            while len(self.configs) > 1:
+                replaced_at, _, _ = self.configs[1]
+                if replaced_at > seq:
+                    break
                 del self.configs[0]
             _, version, members = self.configs[0]
             self.base = JournalBase(seq, head, version, members, self.base.genesis)
             while len(self.tail) > self.chosen - seq:
-                self.tail_size -= len(self.tail.popleft()[1])
+                _, dropped = self.tail.popleft()
+                self.tail_size -= len(dropped)
             self.step.out.append((PERSIST, (BASE, *self.base, self.promised)))
 
     def _remember(self, prev_hash: bytes, payload: bytes) -> None:
@@ -119,4 +134,5 @@ class ReplicaState:
         self.tail_size += len(payload)
         # `fetch` cannot read the entries of this event before the caller has stored their records.
         while self.tail_size > self.tail_limit and len(self.tail) > max(1, self.step.chosen):
-            self.tail_size -= len(self.tail.popleft()[1])
+            _, dropped = self.tail.popleft()
+            self.tail_size -= len(dropped)

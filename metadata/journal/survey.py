@@ -6,7 +6,15 @@ from typing import NamedTuple
 from dfs.base.ids import MAP_JOURNAL
 from dfs.errors import Corrupt
 from dfs.metadata.journal.format import HEADER, parse
-from dfs.metadata.journal.records import BASE, ENDED, ENTRY
+from dfs.metadata.journal.records import (
+    BASE,
+    ENDED,
+    ENTRY,
+    F_BASE_GENESIS,
+    F_KIND,
+    F_PAYLOAD,
+    F_SEQ,
+)
 from dfs.volume import entries
 
 
@@ -24,7 +32,7 @@ def survey(directory: Path) -> dict[bytes, JournalEnd]:
     Raises `Corrupt` if the log is damaged, and `OSError`.
     """
     names: dict[bytes, str] = {}
-    newest: dict[bytes, tuple[int, bytes]] = {}
+    newest: dict[bytes, tuple[int, bytes]] = {}  # (seq, payload)
     ended: set[bytes] = {MAP_JOURNAL}
     paths = sorted((directory / "journals").glob("*.log"))
     for path in paths:
@@ -38,13 +46,16 @@ def survey(directory: Path) -> dict[bytes, JournalEnd]:
         for volume, record, _, _ in records:
             if record == ENDED or volume in ended:
                 ended.add(volume)
-            elif record[0] == BASE:
-                names[volume] = _name(record[5])
-            elif record[0] == ENTRY:
-                if record[1] == 1:
-                    names[volume] = _name(record[4])
-                if record[1] >= newest.get(volume, (0,))[0]:
-                    newest[volume] = record[1], record[4]
+            elif record[F_KIND] == BASE:
+                names[volume] = _name(record[F_BASE_GENESIS])
+            elif record[F_KIND] == ENTRY:
+                seq = record[F_SEQ]
+                payload = record[F_PAYLOAD]
+                if seq == 1:
+                    names[volume] = _name(payload)
+                newest_seq, _ = newest.get(volume, (0, b""))
+                if seq >= newest_seq:
+                    newest[volume] = seq, payload
     return {
         volume: JournalEnd(names.get(volume, ""), seq, entries.decode(payload).stamp)
         for volume, (seq, payload) in newest.items()
@@ -53,4 +64,5 @@ def survey(directory: Path) -> dict[bytes, JournalEnd]:
 
 
 def _name(genesis: bytes) -> str:
-    return str(entries.decode(genesis).body[0].get("name", ""))
+    params = entries.decode(genesis).body[0]
+    return str(params.get("name", ""))

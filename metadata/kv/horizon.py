@@ -32,7 +32,7 @@ from dfs.metadata.kv import receipts, versions
 from dfs.metadata.kv.keyspaces import datatypes
 from dfs.metadata.kv.keyspaces.datatypes import STAMP
 from dfs.metadata.kv.receipts import CallReceipt, Logs, Sibling
-from dfs.metadata.kv.versions import Register, Vector
+from dfs.metadata.kv.versions import F_ACTOR, F_HLC, F_SIBLINGS, F_VECTOR, Register, Vector
 
 SPACE = 254
 KEEP = 23 * 3600_000_000  # us: grace of tombstones less an hour of clock skew
@@ -43,7 +43,7 @@ SINCE_ROW = b"nhorizon"
 _CALL = b"\xff\xff\xff\xfe"  # followed by half of a tag
 _ANY_RESEND = b"\xff" * 7 + b"\xfc"
 _ANYONE = b"\xff" * 7 + b"\xfd"
-_MARK = b"\xff" * 7 + b"\xfe"
+_MARK = b"\xff" * 7 + b"\xfe"  # the actor of the constant sibling
 _SIBLINGS = ((_MARK, versions.MAX_HLC, b""),)
 
 
@@ -83,7 +83,7 @@ def _entry_of(actor: bytes) -> bytes:
 
 def joined(horizon: Register, other: Vector) -> Register:
     """The horizon that also covers another one. The order of such steps does not matter."""
-    newest = dict(versions.join(horizon[0], other))
+    newest = dict(versions.join(horizon[F_VECTOR], other))
     newest.pop(_MARK, None)
     entries = [(_MARK, versions.MAX_HLC)]
     if stamp := newest.pop(STAMP, 0):
@@ -105,7 +105,11 @@ def _folded(newest: dict[bytes, int], rest: bytes, limit: int) -> list[tuple[byt
 
 def has_old_value(register: Register, now: int) -> bool:
     """Whether a sibling is old enough to be a ghost. A new one beside it proves nothing."""
-    return bool(register[1]) and register[1][-1][1] < now - KEEP
+    siblings = register[F_SIBLINGS]
+    if not siblings:
+        return False
+    oldest = siblings[-1]
+    return oldest[F_HLC] < now - KEEP
 
 
 def has_copies(view: OrderedRows) -> bool:
@@ -130,13 +134,13 @@ def with_unrecorded(horizon: Register, view: OrderedRows, now: int) -> Register:
 
 def doubtful(copy: Register, known: Register, horizon: Register, now: int) -> tuple[Sibling, ...]:
     """The siblings of a copy that may be ghosts, given what a read quorum of replicas has."""
-    seen = dict(known[0])
-    purged = dict(horizon[0])
+    seen = dict(known[F_VECTOR])
+    purged = dict(horizon[F_VECTOR])
     merged = versions.merge(copy, known)
     kept_since = _kept_since(copy, known, purged)
     # A dot's own receipt follows the one that it has added for a replaced call, and overrides it.
     calls = {(each.actor, each.hlc): each for each in receipts.entries(versions.logs_of(copy))}
-    forgotten = dict(versions.join(horizon[0], _trimmed_calls(versions.logs_of(known))))
+    forgotten = dict(versions.join(horizon[F_VECTOR], _trimmed_calls(versions.logs_of(known))))
 
     def may_be_deleted(sibling: Sibling) -> bool:
         actor, hlc, _ = sibling
@@ -144,19 +148,20 @@ def doubtful(copy: Register, known: Register, horizon: Register, now: int) -> tu
             return False
         if _beats_kept_value(sibling, copy, known):
             return False
-        if (call := calls.get((actor, hlc))) and _may_repeat(call, forgotten):
+        call = calls.get((actor, hlc))
+        if call and _may_repeat(call, forgotten):
             return True
         if _covers(purged, sibling):
             return True
         return _may_have_lost(sibling, merged, purged.get(STAMP, 0))
 
-    suspects = tuple(filter(may_be_deleted, merged[1]))
-    if len(without(merged, suspects)[1]) == len(merged[1]) - len(suspects):
+    suspects = tuple(filter(may_be_deleted, merged[F_SIBLINGS]))
+    if len(without(merged, suspects)[F_SIBLINGS]) == len(merged[F_SIBLINGS]) - len(suspects):
         return suspects
     # A resent call has several dots, and removing one removes all (`receipts.py`). If one of them
     # is no ghost, the call was never deleted.
-    cleared = set(merged[1]).difference(suspects)
-    return tuple(s for s in suspects if cleared.issubset(without(merged, (s,))[1]))
+    cleared = set(merged[F_SIBLINGS]).difference(suspects)
+    return tuple(s for s in suspects if cleared.issubset(without(merged, (s,))[F_SIBLINGS]))
 
 
 def _covers(purged: dict[bytes, int], sibling: Sibling) -> bool:
@@ -174,18 +179,22 @@ def _kept_since(copy: Register, known: Register, purged: dict[bytes, int]) -> in
     covers the value. It would cover it if the successor had been purged, and the successor is known
     if the copy's only news is one write.
     """
-    news = [dot for dot in copy[0] if dot[0] != STAMP and not versions.covers(known[0], *dot)]
-    live = {sibling[:2] for sibling in copy[1]}
+    news = [
+        dot
+        for dot in copy[F_VECTOR]
+        if dot[F_ACTOR] != STAMP and not versions.covers(known[F_VECTOR], *dot)
+    ]
+    live = {(actor, hlc) for actor, hlc, _ in copy[F_SIBLINGS]}
     has_one_write = len(news) == 1 and news[0] in live
     since = versions.MAX_HLC
-    for sibling in known[1]:
+    for sibling in known[F_SIBLINGS]:
         actor, hlc, _ = sibling
-        if (actor, hlc) in live or not versions.covers(copy[0], actor, hlc):
+        if (actor, hlc) in live or not versions.covers(copy[F_VECTOR], actor, hlc):
             continue
         if _covers(purged, sibling):
             since = min(since, hlc)
         elif has_one_write:
-            since = min(since, news[0][1])
+            since = min(since, news[0][F_HLC])
     return since
 
 
@@ -200,7 +209,8 @@ def _may_repeat(call: CallReceipt, forgotten: dict[bytes, int]) -> bool:
 
 def _may_have_lost(sibling: Sibling, merged: Register, purged: int) -> bool:
     """Whether a last-writer-wins value would win now, but not against the timestamp `purged`."""
-    return 0 < dict(merged[0]).get(STAMP, 0) <= datatypes.stamp_of(sibling) <= purged
+    winning = dict(merged[F_VECTOR]).get(STAMP, 0)
+    return 0 < winning <= datatypes.stamp_of(sibling) <= purged
 
 
 def _beats_kept_value(sibling: Sibling, copy: Register, known: Register) -> bool:
@@ -209,14 +219,19 @@ def _beats_kept_value(sibling: Sibling, copy: Register, known: Register) -> bool
     A delete of this value would have beaten that one too, so the key was not purged. The timestamp
     in the copy's vector removes the earlier value in any case, and a doubt would empty the key.
     """
-    if STAMP not in dict(copy[0]):
+    if STAMP not in dict(copy[F_VECTOR]):
         return False
     stamp = datatypes.stamp_of(sibling)
-    winning = dict(known[0]).get(STAMP, 0)  # A value that has lost may have come after a purge.
-    return any(s[1] <= sibling[1] and winning <= datatypes.stamp_of(s) <= stamp for s in known[1])
+    # Only the winner counts, because a value that has lost may have come after a purge.
+    winning = dict(known[F_VECTOR]).get(STAMP, 0)
+    return any(
+        kept[F_HLC] <= sibling[F_HLC] and winning <= datatypes.stamp_of(kept) <= stamp
+        for kept in known[F_SIBLINGS]
+    )
 
 
 def without(register: Register, siblings: tuple[Sibling, ...]) -> Register:
     """The register without some siblings. Its vector still covers them."""
-    dots = {sibling[:2] for sibling in siblings}
-    return versions.keeping(register, tuple(s for s in register[1] if s[:2] not in dots))
+    dots = {(actor, hlc) for actor, hlc, _ in siblings}
+    kept = tuple(s for s in register[F_SIBLINGS] if (s[F_ACTOR], s[F_HLC]) not in dots)
+    return versions.keeping(register, kept)

@@ -24,6 +24,10 @@ from dfs.metadata.kv.operation import Ticket
 from dfs.metadata.kv.replica import GET, Request
 from dfs.rpc.budget import WriteBudget, WriteCharge
 
+# Fields of a request (`replica.py`). Only writes have a register.
+_KIND = 0
+_REGISTER = 2
+
 BATCH_REQUESTS = 256
 BATCH_READS = 16  # so that the reply fits into one message, even if all registers are large
 BATCH_BYTES = 4 << 20
@@ -76,16 +80,18 @@ class Outbox:
 
     def put(self, node: int, epoch: int, request: Request, ticket: Ticket) -> None:
         """Queue or send a request. If it is refused, `on_reply` may run before this returns."""
-        lane = self._lanes.get((node, epoch, request[0] == GET))
+        lane = self._lanes.get((node, epoch, request[_KIND] == GET))
         if lane is None:
-            lane = self._lanes[node, epoch, request[0] == GET] = ([], [])
-        lane[0].append(request)
-        lane[1].append(ticket)
+            lane = self._lanes[node, epoch, request[_KIND] == GET] = ([], [])
+        requests, tickets = lane
+        requests.append(request)
+        tickets.append(ticket)
         if self._is_sequential():
             # The messages that arrived together with the current one may start more operations.
             if not self._rpc.later(self._flush):
                 self._flush()
-        elif (flusher := self._flusher) is not None:
+        elif self._flusher is not None:
+            flusher = self._flusher
             self._flusher = None
             reschedule(flusher)
 
@@ -108,20 +114,20 @@ class Outbox:
         return Abort.SUCCEEDED
 
     def _send(self, node: int, epoch: int, requests: list[Request], tickets: list[Ticket]) -> None:
-        if node in self._held and requests[0][0] != GET:
+        if node in self._held and requests[0][_KIND] != GET:
             self._held[node].append((epoch, requests, tickets))
             self.inflight.has_room(node, BATCH_BYTES, self._clock.monotonic())  # still wanted
             self._refuse_if_slow(node)
             return
         start = 0
-        most = BATCH_READS if requests[0][0] == GET else BATCH_REQUESTS
+        most = BATCH_READS if requests[0][_KIND] == GET else BATCH_REQUESTS
         while start < len(requests):
             end = start
             size = 0
             while end < len(requests) and end - start < most and size < BATCH_BYTES:
                 request = requests[end]
-                if len(request) > 2:
-                    size += len(request[2])
+                if len(request) > _REGISTER:
+                    size += len(request[_REGISTER])
                 end += 1
             if size and not self.inflight.has_room(node, size, self._clock.monotonic()):
                 held = epoch, requests[start:], tickets[start:]
@@ -144,8 +150,8 @@ class Outbox:
 
     def _release(self, node: int) -> None:
         """Send the waiting requests for which a reply has freed budget."""
-        if self._held and (held := self._held.pop(node, None)) is not None:
-            for epoch, requests, tickets in held:
+        if node in self._held:
+            for epoch, requests, tickets in self._held.pop(node):
                 self._send(node, epoch, requests, tickets)
 
     def _send_one(
@@ -192,7 +198,8 @@ class Outbox:
             for ticket in tickets:
                 on_reply(now, ticket, answer)
             return
-        replies = answer[0][0] if answer[0] else ()
+        result, _ = answer
+        replies = result[0] if result else ()
         if len(replies) != len(tickets):
             name = self._get_map().name_of(node)
             error = ProtocolError(f"{name} gave {len(replies)} replies to {len(tickets)}")

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from dfs.cluster.keyspaces import COUNTER, SIBLINGS
 from dfs.metadata.kv import versions
 from dfs.metadata.kv.keyspaces import counters, datatypes
-from dfs.metadata.kv.versions import Register
+from dfs.metadata.kv.versions import F_SIBLINGS, F_VECTOR, Register
 
 
 class RegisterReadout(NamedTuple):
@@ -29,12 +29,13 @@ class RegisterReadout(NamedTuple):
 
 def of_plain_key(register: Register) -> RegisterReadout:
     """The result for a key outside all keyspaces, which has no `expires`."""
-    values = tuple([sibling[2] for sibling in register[1]])
-    context = versions.encode_context(register[0])
+    values = tuple([value for _, _, value in register[F_SIBLINGS]])
+    context = versions.encode_context(register[F_VECTOR])
     calls = []
     if len(values) > 1:
         calls = [(values.index(value), 0) for _, _, value in versions.one_per_call(register)]
-    return RegisterReadout(values, context, (), tuple(calls) if len(calls) > len({*calls}) else ())
+    has_equal_values = len(calls) > len({*calls})
+    return RegisterReadout(values, context, (), tuple(calls) if has_equal_values else ())
 
 
 def of_typed_key(kind: str, register: Register) -> RegisterReadout:
@@ -42,10 +43,9 @@ def of_typed_key(kind: str, register: Register) -> RegisterReadout:
     values, expires = datatypes.contents(kind, register)
     if kind == COUNTER:
         return RegisterReadout(values, counters.context_of(register), expires, ())
-    context = versions.encode_context(register[0])
+    context = versions.encode_context(register[F_VECTOR])
     calls = []
-    if kind == SIBLINGS and len(register[1]) > len(values):
+    if kind == SIBLINGS and len(register[F_SIBLINGS]) > len(values):
         calls = [(values.index(value), time) for value, time in datatypes.calls(register)]
-    return RegisterReadout(
-        values, context, expires, tuple(calls) if len(calls) > len(values) else ()
-    )
+    has_equal_values = len(calls) > len(values)
+    return RegisterReadout(values, context, expires, tuple(calls) if has_equal_values else ())

@@ -13,6 +13,10 @@ Between `apply` and `stored`, the batch's rows are *unstored*. The store may the
 a power failure could undo, which would let a later read go backwards. `read` returns None for such
 a row, and the reader queues behind the batch.
 
+To *mint* is to turn a client's write into a new version of a register (`versions.py`). A write is
+*lone* if the node accepts it although it reaches no replica. A *hint* is a register that this node
+keeps for another node. A partition is *regained* if this node has become its replica again.
+
 The epoch fence is checked when a request is applied, however long it has waited. A request older
 than the last change of its partition's replicas is refused.
 
@@ -45,12 +49,15 @@ from dfs.metadata.kv.keyspaces import counters, datatypes, ledger
 from dfs.metadata.kv.keyspaces.datatypes import KeyspaceWrite
 from dfs.metadata.kv.receipts import WriteOrigin
 from dfs.metadata.kv.regained import RegainedPartitions
+from dfs.metadata.kv.versions import F_ACTOR, F_SIBLINGS, F_VECTOR
 
 PREFIX = b"r"
 SEALED_ROW = b"nsealed"
 KEEP = horizon.KEEP
 MAX_KEY = 1024  # bytes of a user's key
 HEAD = 4  # bytes of a row before the key: prefix, partition, space
+_PARTITION_AT = 1  # the offset of the partition in a row, a big-endian u16
+_SPACE_AT = 3  # the offset of the space, one byte
 
 # Requests, of peers or of this node itself, and their replies (a `DfsError` is one, too)
 GET = "g"  # row -> register bytes, b"" if there is none
@@ -69,6 +76,7 @@ CLEARED_BYTES = 8 << 20  # the same for their values
 
 Request = tuple[Any, ...]
 Reply = Any
+_KIND, _ROW, _OPERAND = range(3)  # the first fields of a request
 
 
 class DigestUpdater(Protocol):
@@ -124,19 +132,17 @@ def partition_of_row(row: Any) -> int:
     """The partition in a row's name; raises `InvalidArgument`."""
     if row.__class__ is not bytes or row[:1] != PREFIX or not HEAD < len(row) <= HEAD + MAX_KEY:
         raise InvalidArgument(f"not the row of a KV entry: {row!r:.60}")
-    partition: int = unpack_from(">H", row, 1)[0]
+    partition: int = unpack_from(">H", row, _PARTITION_AT)[0]
     if partition >= PARTITIONS:
         raise InvalidArgument(f"there is no partition {partition}")
     return partition
 
 
 def _has_row(request: Request) -> bool:
-    return (
-        len(request) > 1
-        and request[1].__class__ is bytes
-        and request[1][:1] == PREFIX
-        and len(request[1]) > HEAD
-    )
+    if len(request) <= _ROW:
+        return False
+    row = request[_ROW]
+    return row.__class__ is bytes and row[:1] == PREFIX and len(row) > HEAD
 
 
 class KvReplica:
@@ -263,7 +269,11 @@ class KvReplica:
             found = self._table.scan(PREFIX, start, 1, end=end)
         except Corrupt:
             return first  # The scan of each partition finds out whether the damage concerns it.
-        return int(unpack_from(">H", found[0][0], 1)[0]) if found else last + 1
+        if not found:
+            return last + 1
+        row, _ = found[0]
+        (partition,) = unpack_from(">H", row, _PARTITION_AT)
+        return int(partition)
 
     def _check_shown(self, partition: int) -> None:
         """Raise `Busy` until the partition has been compared with its other replicas."""
@@ -281,9 +291,10 @@ class KvReplica:
         register = versions.EMPTY
         now_us = self._now_us()
         for data in filter(None, (found, *self._hints.find(row))):
-            if not horizon.has_old_value(copy := versions.decode(data), now_us):
+            copy = versions.decode(data)
+            if not horizon.has_old_value(copy, now_us):
                 register = versions.merge(register, copy)
-        return versions.encode(register) if register[0] else b""
+        return versions.encode(register) if register[F_VECTOR] else b""
 
     # ------------------------------------------------------------------------------------- writes
 
@@ -325,7 +336,8 @@ class KvReplica:
                 grown += max(0, growth)
                 if new and growth <= 0:
                     smaller.append(new)
-                changes.append((REGISTERS, unpack_from(">H", row, 1)[0], row, old, new))
+                (partition,) = unpack_from(">H", row, _PARTITION_AT)
+                changes.append((REGISTERS, partition, row, old, new))
         # A new value takes its whole size until the next merge, even if it replaces a larger one.
         self.shrinks = self.freed > grown and self.freed > grown + sum(
             len(new) for new in smaller if not versions.is_tombstone(versions.decode(new))
@@ -345,7 +357,7 @@ class KvReplica:
         """
         rows_left = CLEARED_AT_ONCE
         bytes_left = CLEARED_BYTES
-        touched = [unpack_from(">H", r[1], 1)[0] for _, r in work if _has_row(r)]
+        touched = [unpack_from(">H", r[_ROW], _PARTITION_AT)[0] for _, r in work if _has_row(r)]
         for partition in self.regained.take(touched):
             prefix = PREFIX + pack(">H", partition)
             try:
@@ -388,19 +400,19 @@ class KvReplica:
         before: dict[bytes, bytes | None],
         ops: list[Op],
     ) -> Reply:
-        kind = request[0]
+        kind = request[_KIND]
         if kind == RAW:
-            made = request[1]
+            made = request[_ROW]  # RAW has its operations in place of a row.
             ops += made() if callable(made) else made
             return None
-        row = request[1]
+        row = request[_ROW]
         partition = partition_of_row(row)
         self._fence(epoch, partition)
         if partition in self.regained.pending:
             name = self._map.name_of(self._number)
             raise Busy(f"{name} cannot clear partition {partition} of its old rows yet")
         if kind == MERGE:
-            self._merge(now_us, row, partition, request[2], before)
+            self._merge(now_us, row, partition, request[_OPERAND], before)
             return None
         if kind == GET:
             self._check_shown(partition)
@@ -420,7 +432,7 @@ class KvReplica:
             ops += self._hints.add(row, register, target, written)
             return None
         if kind in {PURGE, DISCARD}:
-            return self._purge(kind, row, partition, request[2], before)
+            return self._purge(kind, row, partition, request[_OPERAND], before)
         if kind == SETTLE:
             _, _, wanted, register = request
             return self._replace(row, partition, wanted, register, before)
@@ -448,12 +460,12 @@ class KvReplica:
         self._check_staying()
         self._minting_alone = now_us
         minted = self._mint_any(now_us, partition, request, before)
-        register = minted[0]
+        register, _, _ = minted
         # The push of a moving partition may be over, and its rows do not count as foreign yet. Only
         # a hint makes a removal wait for this write.
         is_moving = bool(self._map.old_replicas(METADATA, partition))
         if register and is_moving and self.regained.holds(partition):
-            ops += self._hints.retain(request[1], register)
+            ops += self._hints.retain(request[_ROW], register)
         return minted
 
     def _mint_any(
@@ -486,12 +498,13 @@ class KvReplica:
         if old == data or self.ledger.discards(row):
             return
         register = versions.decode(data)
-        if row[3] == horizon.SPACE:
-            joined = horizon.joined(versions.decode(old) if old else versions.EMPTY, register[0])
+        if row[_SPACE_AT] == horizon.SPACE:
+            purged = versions.decode(old) if old else versions.EMPTY
+            joined = horizon.joined(purged, register[F_VECTOR])
             self._set(row, old, versions.encode(joined), before)
             return
         own = versions.EMPTY if old is None else versions.decode(old)
-        self.actors.recognise(partition, register[0], own[0])
+        self.actors.recognise(partition, register[F_VECTOR], own[F_VECTOR])
         merged = versions.merge(own, register)
         if merged == own:
             return
@@ -501,10 +514,10 @@ class KvReplica:
                 f"{name} was down and cannot tell yet whether an old value of {row[HEAD:]!r:.60}"
                 " was deleted meanwhile, so it accepts no concurrent value for this key"
             )
-        if len(merged[1]) > self.siblings_max:
-            self.siblings_max = len(merged[1])
+        if len(merged[F_SIBLINGS]) > self.siblings_max:
+            self.siblings_max = len(merged[F_SIBLINGS])
         self.merges += 1
-        if row[3] == ledger.SPACE:
+        if row[_SPACE_AT] == ledger.SPACE:
             self.ledger.expect_expiry(merged)
         self._set(row, old, versions.encode(merged), before)
 
@@ -524,26 +537,26 @@ class KvReplica:
         origin = WriteOrigin(tag, resent, replaces) if tag or resent or replaces else None
         if value is not None and (value.__class__ is not bytes or len(value) > versions.MAX_VALUE):
             raise InvalidArgument(f"a value must be at most {versions.MAX_VALUE} bytes")
-        if row[3] == USER_SPACE and self.ledger.catalog.find(row[HEAD:]) is not None:
+        if row[_SPACE_AT] == USER_SPACE and self.ledger.catalog.find(row[HEAD:]) is not None:
             raise Busy(f"a keyspace was just created for {row[HEAD:]!r:.60}: try again")
         old = self._current(row)
         own = versions.EMPTY if old is None else versions.decode(old)
         actor = self._actor(partition, seen, own)
-        hlc = self.actors.tick(now_us, actor, versions.join(own[0], seen))
+        hlc = self.actors.tick(now_us, actor, versions.join(own[F_VECTOR], seen))
         register = versions.put(own, seen, actor, hlc, value, origin)
-        if len(register[1]) > self.siblings_max:
-            self.siblings_max = len(register[1])
+        if len(register[F_SIBLINGS]) > self.siblings_max:
+            self.siblings_max = len(register[F_SIBLINGS])
         self.mints += 1
         data = versions.encode(register)
         self._set(row, old, data, before)
         after = versions.context_after(register, context, value, tag, (actor, hlc))
-        return data, after, len(register[1])
+        return data, after, len(register[F_SIBLINGS])
 
     def _actor(self, partition: int, seen: versions.Vector, own: versions.Register) -> bytes:
         if self._minting_alone is not None:
             return self.actors.guest(partition, self._minting_alone)
         if seen:
-            self.actors.recognise(partition, seen, own[0])
+            self.actors.recognise(partition, seen, own[F_VECTOR])
         actor = self.actors.actor(partition)
         if actor is None:
             replicas = self._map.read_replicas(METADATA, partition)
@@ -576,7 +589,8 @@ class KvReplica:
         stored = versions.EMPTY if old is None else versions.decode(old)
         own = datatypes.settle(kind, stored, write.now)
         actor = self._actor(partition, seen, own)
-        known = tuple(entry for entry in versions.join(own[0], seen) if entry[0] != datatypes.STAMP)
+        joined = versions.join(own[F_VECTOR], seen)
+        known = tuple(entry for entry in joined if entry[F_ACTOR] != datatypes.STAMP)
         hlcs: list[int] = []
 
         def tick() -> int:
@@ -588,17 +602,19 @@ class KvReplica:
         data = versions.encode(register)
         if not hlcs:  # A repeated increment only has to reach its quorum.
             after = datatypes.context_after(write, own, context, tag, (actor, 0))
-            return old or b"", after, len(stored[1])
-        counted = bool(stored[1]) or (write.removes and bool(old))  # A tombstone takes no quota.
-        growth = len(data) - (len(old or b"") if counted else -len(row))
+            return old or b"", after, len(stored[F_SIBLINGS])
+        # A tombstone takes no quota, so a value that replaces one counts as a new row.
+        counted = bool(stored[F_SIBLINGS]) or (write.removes and bool(old))
+        old_size = len(old or b"")
+        growth = len(data) - old_size if counted else len(row) + len(data)
         if write.room < growth and datatypes.size(register) < datatypes.size(stored):
-            growth = (
-                0  # Only the receipts have grown, which must not stop a write that frees space.
-            )
+            # Only the receipts have grown, which must not stop a write that frees space.
+            growth = 0
         if not write.removes or not datatypes.has_removed(kind, stored, register):
-            idle = write.removes and not replaces and versions.join(own[0], seen) == own[0]
+            # A removal is idle if it takes nothing out, and has seen nothing that is unknown here.
+            idle = write.removes and not replaces and joined == own[F_VECTOR]
             if idle and kind != LWW:
-                return old or b"", context, len(stored[1])
+                return old or b"", context, len(stored[F_SIBLINGS])
             # A last-writer-wins delete also beats values that neither side has seen, so it is
             # stored or refused. Renewing the timestamp of a row needs no room.
             if growth > write.room and not (idle and old):
@@ -607,7 +623,7 @@ class KvReplica:
         self.ledger.expect_expiry(register)
         self._set(row, old, data, before)
         after = datatypes.context_after(write, register, context, tag, (actor, hlcs[-1]))
-        return data, after, len(register[1])
+        return data, after, len(register[F_SIBLINGS])
 
     def rule_unjudged(self, now_us: int, partition: int, own: versions.Register) -> bool:
         """Refuse a merge into a row that the pull has yet to validate."""
@@ -626,8 +642,8 @@ class KvReplica:
             return False
         if data:
             register = versions.decode(data)
-            self.actors.recognise(partition, register[0], versions.decode(old)[0])
-            if row[3] == ledger.SPACE:
+            self.actors.recognise(partition, register[F_VECTOR], versions.decode(old)[F_VECTOR])
+            if row[_SPACE_AT] == ledger.SPACE:
                 self.ledger.expect_expiry(register)
         self._set(row, old, data or None, before)
         return True
@@ -644,7 +660,8 @@ class KvReplica:
         if old is None or digest(old) != wanted:
             return False
         if kind == PURGE:
-            if not versions.is_tombstone(tombstone := versions.decode(old)):
+            tombstone = versions.decode(old)
+            if not versions.is_tombstone(tombstone):
                 raise InvalidArgument(f"only tombstones are purged, and {row!r:.60} has a value")
             self._raise_horizon(horizon.row_for(partition), tombstone, before)
         self.actors.end_guest(partition)
@@ -656,7 +673,7 @@ class KvReplica:
     ) -> None:
         old = self._current(row)
         purged = versions.decode(old) if old else versions.EMPTY
-        raised = horizon.raised(purged, tombstone[0], versions.logs_of(tombstone))
+        raised = horizon.raised(purged, tombstone[F_VECTOR], versions.logs_of(tombstone))
         self._set(row, old, versions.encode(raised), before)
 
     # -------------------------------------------------------------------------------------- fence

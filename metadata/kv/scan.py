@@ -153,8 +153,9 @@ class Scanner:
                 continue
             register = versions.decode(answers[0])
             if within is None:
-                context = versions.encode_context(register[0])
-                agreed[row] = tuple([x[2] for x in register[1]]), context
+                context = versions.encode_context(register[versions.F_VECTOR])
+                siblings = register[versions.F_SIBLINGS]
+                agreed[row] = tuple([value for _, _, value in siblings]), context
             elif datatypes.settle(within.keyspace.type, register, within.now) is register:
                 agreed[row] = tuple(readout.of_typed_key(within.keyspace.type, register))
             else:  # A get makes the expiry permanent.
@@ -241,7 +242,8 @@ class Scanner:
         chosen: dict[tuple[Requirement, ...], list[int]] = {}  # many partitions share replicas
         for partition in range(first, last):
             reads = core.plan(partition, options).reads
-            if (asked := chosen.get(reads)) is None:
+            asked = chosen.get(reads)
+            if asked is None:
                 asked = chosen[reads] = self._readers(partition, reads, failed)
             for node in asked:
                 wanted.setdefault(node, []).append(partition)
@@ -299,7 +301,8 @@ def _join(
     sources: dict[int, list[Rows]] = {}
     for node, partitions in wanted.items():
         for partition in partitions:
-            sources.setdefault(partition, []).append(replies[node][0])
+            rows, _ = replies[node]
+            sources.setdefault(partition, []).append(rows)
     found: dict[bytes, list[bytes]] = {}
     for rows, _ in replies.values():
         for row in rows:
@@ -340,7 +343,8 @@ async def scan_rows(
             if size >= PAGE_BYTES:
                 break
         if rows and (len(rows) >= limit or size >= PAGE_BYTES):
-            return tuple(rows), rows[-1][0]
+            last_row, _ = rows[-1]
+            return tuple(rows), last_row
     return tuple(rows), b""
 
 

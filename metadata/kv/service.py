@@ -440,7 +440,8 @@ class KvService:
                 answer.answer(result if isinstance(result, DfsError) else (result, b""))
             else:
                 self._offer(effect[1])
-        if (due := core.next_tick()) != self._alarm_due:
+        due = core.next_tick()
+        if due != self._alarm_due:
             self._set_alarm(due)
 
     def _on_own(self, ticket: Ticket, replies: list[Any]) -> None:
@@ -493,7 +494,9 @@ class KvService:
 def _answer_by(now: float, deadline: float) -> float:
     """The deadline of an operation, early enough for its error to reach the caller."""
     left = deadline - now
-    return now + min(left - min(MARGIN[0], left * MARGIN[1]), MAX_TIMEOUT)
+    most_seconds, share = MARGIN
+    margin = min(most_seconds, left * share)
+    return now + min(left - margin, MAX_TIMEOUT)
 
 
 def _encoded(replies: list[Any]) -> tuple[Any, ...]:

@@ -1,10 +1,13 @@
 """Registers: KV values with a dotted version vector, their merge and their encoding.
 
-A dot (actor, hlc) identifies one write forever. A version vector covers the writes that were seen:
-each write of the actor up to that hlc is present or superseded. A register is `(vv, siblings)`, as
-plain tuples in canonical order, so equal registers have equal bytes. See Almeida et al., "Scalable
-and accurate causality tracking for eventually consistent stores", DAIS 2014, and Kulkarni et al.
-2014 for hybrid logical clocks.
+An actor is the name under which a replica writes (`actors.py`), and an hlc is a time of its hybrid
+logical clock. A dot (actor, hlc) identifies one write forever. A version vector (vv) covers the
+writes that were seen: each write of the actor up to that hlc is present or superseded. A sibling
+(actor, hlc, value) is a write that is still present. A context tells which writes a client saw.
+
+A register is `(vv, siblings)`, as plain tuples in canonical order, so equal registers have equal
+bytes. See Almeida et al., "Scalable and accurate causality tracking for eventually consistent
+stores", DAIS 2014, and Kulkarni et al. 2014 for hybrid logical clocks.
 
 The encoding is a format byte and a codec tuple. Format 1 is (vv, siblings), format 2 adds the
 receipts of `receipts.py`, and format 3 the marks of `marks.py`. A register has the lowest format
@@ -13,7 +16,7 @@ format 1 encodes a vv. One of format 2 has the tag of a call, whose value it als
 of a context of format 1. Format 3 is that of `keyspaces/counters.py`.
 """
 
-from typing import Any
+from typing import Any, Final
 
 from dfs.base import codec
 from dfs.errors import Corrupt, InvalidArgument, RemoteProtocolError, TooManySiblings
@@ -26,6 +29,16 @@ Siblings = tuple[Sibling, ...]  # the newest dot first
 Register = (
     tuple[Vector, Siblings] | tuple[Vector, Siblings, Logs] | tuple[Vector, Siblings, Logs, Marks]
 )
+
+# The fields of a register. Only the first two are always present.
+F_VECTOR: Final = 0
+F_SIBLINGS: Final = 1
+F_LOGS: Final = 2
+F_MARKS: Final = 3
+# The fields of a sibling. A dot and an entry of a vector have the first two.
+F_ACTOR: Final = 0
+F_HLC: Final = 1
+F_VALUE: Final = 2
 
 EMPTY: Register = ((), ())  # never written; has no encoded form but absence
 FORMAT = b"\x01"
@@ -69,7 +82,8 @@ def _joined(vector: Vector, dots: Vector) -> Vector:
 
 
 def _newest_first(sibling: Sibling) -> tuple[int, bytes]:
-    return (-sibling[1], sibling[0])
+    actor, hlc, _ = sibling
+    return (-hlc, actor)
 
 
 def merge(a: Register, b: Register) -> Register:
@@ -78,37 +92,41 @@ def merge(a: Register, b: Register) -> Register:
     A sibling stays if both have it, or if the other has not seen its dot, unless the receipts show
     that its call was superseded.
     """
-    if a == b or not b[0]:
+    if a == b or not b[F_VECTOR]:
         return a
-    if not a[0]:
+    if not a[F_VECTOR]:
         return b
-    if _follows(a[0], b[0], b[1]):
-        vector = b[0]
-        siblings = b[1]
-    elif _follows(b[0], a[0], a[1]):
-        vector = a[0]
-        siblings = a[1]
+    if _follows(a[F_VECTOR], b[F_VECTOR], b[F_SIBLINGS]):
+        vector = b[F_VECTOR]
+        siblings = b[F_SIBLINGS]
+    elif _follows(b[F_VECTOR], a[F_VECTOR], a[F_SIBLINGS]):
+        vector = a[F_VECTOR]
+        siblings = a[F_SIBLINGS]
     else:
-        vector, siblings = _merged(a[0], a[1], b[0], b[1])[:2]
+        concurrent = _merged(a[F_VECTOR], a[F_SIBLINGS], b[F_VECTOR], b[F_SIBLINGS])
+        vector = concurrent[F_VECTOR]
+        siblings = concurrent[F_SIBLINGS]
     merged = _with_receipts(vector, siblings, receipts.join(logs_of(a), logs_of(b)))
-    if len(a) == 4 or len(b) == 4:
+    if len(a) > F_MARKS or len(b) > F_MARKS:
         return marked(merged, marks.join(marks_of(a), marks_of(b)))
     return merged
 
 
 def logs_of(register: Register) -> Logs:
     """The receipts of a register."""
-    return register[2] if len(register) > 2 else ()
+    return register[F_LOGS] if len(register) > F_LOGS else ()
 
 
 def marks_of(register: Register) -> Marks:
     """The marks of a register."""
-    return register[3] if len(register) == 4 else ()
+    return register[F_MARKS] if len(register) > F_MARKS else ()
 
 
 def marked(register: Register, known: Marks) -> Register:
     """The register with these marks, which include any that it had."""
-    return (register[0], register[1], logs_of(register), known) if known else register
+    if not known:
+        return register
+    return (register[F_VECTOR], register[F_SIBLINGS], logs_of(register), known)
 
 
 def one_per_call(register: Register, start: int = 0) -> Siblings:
@@ -116,7 +134,7 @@ def one_per_call(register: Register, start: int = 0) -> Siblings:
 
     Equal values without receipts may be attempts of one call, so they count as one too.
     """
-    siblings = register[1]
+    siblings = register[F_SIBLINGS]
     if len({value[start:] for _, _, value in siblings}) == len(siblings):
         return siblings
     tags = receipts.tags_by_dot(logs_of(register))
@@ -137,16 +155,18 @@ def assemble(vector: Vector, siblings: Siblings, logs: Logs) -> Register:
 
 def keeping(register: Register, siblings: Siblings) -> Register:
     """The register with only these of its siblings. Every merge then drops the others too."""
-    if len(siblings) == len(register[1]):
+    if len(siblings) == len(register[F_SIBLINGS]):
         return register
-    return marked(_with_receipts(register[0], siblings, logs_of(register)), marks_of(register))
+    return marked(
+        _with_receipts(register[F_VECTOR], siblings, logs_of(register)), marks_of(register)
+    )
 
 
 def _follows(seen_a: Vector, seen_b: Vector, in_b: tuple[Sibling, ...]) -> bool:
     """Whether b is a later write, by an actor that a knows, on top of all that a has seen.
 
-    What almost every copy of a replaced value finds.  Nothing of a is left then: its siblings are
-    covered, and b's only one is another.
+    This is the usual case when a value is replaced. Nothing of a is left then: b's vector covers
+    the siblings of a, and b's only sibling is new.
     """
     if len(in_b) != 1 or len(seen_a) != len(seen_b):
         return False
@@ -162,10 +182,17 @@ def _merged(
 ) -> Register:
     by_a = dict(seen_a)
     by_b = dict(seen_b)
-    dots_a = {(x[0], x[1]) for x in in_a}
-    dots_b = {(x[0], x[1]) for x in in_b}
-    kept = [x for x in in_a if x[1] > by_b.get(x[0], 0) or (x[0], x[1]) in dots_b]
-    kept += [x for x in in_b if x[1] > by_a.get(x[0], 0) and (x[0], x[1]) not in dots_a]
+    dots_a = {(actor, hlc) for actor, hlc, _ in in_a}
+    dots_b = {(actor, hlc) for actor, hlc, _ in in_b}
+    kept = []
+    for sibling in in_a:
+        actor, hlc, _ = sibling
+        if hlc > by_b.get(actor, 0) or (actor, hlc) in dots_b:
+            kept.append(sibling)
+    for sibling in in_b:
+        actor, hlc, _ = sibling
+        if hlc > by_a.get(actor, 0) and (actor, hlc) not in dots_a:
+            kept.append(sibling)
     if len(kept) > 1:
         kept.sort(key=_newest_first)
     return join(seen_a, seen_b), tuple(kept)
@@ -186,26 +213,28 @@ def put(
     `TooManySiblings` when another value does not fit beside those that the write has not seen.
     `limits` replaces the usual number and bytes of siblings.
     """
-    seen = register[0]
-    siblings = register[1]
+    seen = register[F_VECTOR]
+    siblings = register[F_SIBLINGS]
     logs = logs_of(register)
     if origin is not None and (origin.tag or origin.replaces):
         logs = receipts.record(logs, actor, hlc, origin, siblings)
     if context:
         by_context = dict(context)
-        siblings = tuple([x for x in siblings if x[1] > by_context.get(x[0], 0)])
-        if context[0][0].startswith(_ALIAS):
-            siblings = tuple(x for x in siblings if _alias(x[0], x[1]) not in context)
+        siblings = tuple([s for s in siblings if s[F_HLC] > by_context.get(s[F_ACTOR], 0)])
+        if context[0][F_ACTOR].startswith(_ALIAS):  # Aliases sort before all actors.
+            siblings = tuple(s for s in siblings if _alias(s[F_ACTOR], s[F_HLC]) not in context)
             context = _without_aliases(context)
     if value is not None:
         siblings = ((actor, hlc, value), *siblings)
-        if len(siblings) > 1 and hlc <= siblings[1][1]:
+        if len(siblings) > 1 and hlc <= siblings[1][F_HLC]:
             siblings = tuple(sorted(siblings, key=_newest_first))
     written = _with_receipts(_joined(seen, (*context, (actor, hlc))), siblings, logs)
-    if value is not None and len(written[1]) > 1:
+    if value is not None and len(written[F_SIBLINGS]) > 1:
         resent = origin is not None and origin.resent
-        check_room(written[1], *limits or (RESENT_LIMITS if resent else (MAX_SIBLINGS, MAX_VALUE)))
-    return marked(written, register[3]) if len(register) == 4 else written
+        if not limits:
+            limits = RESENT_LIMITS if resent else (MAX_SIBLINGS, MAX_VALUE)
+        check_room(written[F_SIBLINGS], *limits)
+    return marked(written, register[F_MARKS]) if len(register) > F_MARKS else written
 
 
 def _alias(actor: bytes, hlc: int) -> tuple[bytes, int]:
@@ -213,13 +242,13 @@ def _alias(actor: bytes, hlc: int) -> tuple[bytes, int]:
 
 
 def _without_aliases(vector: Vector) -> Vector:
-    return tuple(entry for entry in vector if not entry[0].startswith(_ALIAS))
+    return tuple(entry for entry in vector if not entry[F_ACTOR].startswith(_ALIAS))
 
 
 def check_room(siblings: Siblings, most: int, most_bytes: int) -> None:
     """Raise `TooManySiblings` if the siblings, with a new one, exceed a number or a size."""
     others = len(siblings) - 1
-    size = sum(len(x[2]) for x in siblings)
+    size = sum(len(value) for _, _, value in siblings)
     if others >= most:
         raise TooManySiblings(
             f"the key has {others} concurrent values already: get it, then put with the context"
@@ -236,12 +265,12 @@ def check_room(siblings: Siblings, most: int, most_bytes: int) -> None:
 
 def newest_hlc(register: Register) -> int:
     """The newest dot's time, microseconds since 1970; 0 if it was never written."""
-    return max((hlc for _, hlc in register[0]), default=0)
+    return max((hlc for _, hlc in register[F_VECTOR]), default=0)
 
 
 def is_tombstone(register: Register) -> bool:
     """Whether the register was written, and everything in it deleted."""
-    return bool(register[0]) and not register[1]
+    return bool(register[F_VECTOR]) and not register[F_SIBLINGS]
 
 
 # ------------------------------------------------------------------------------------ encoding
@@ -254,7 +283,7 @@ def encode(register: Register) -> bytes:
 
 def is_encoded_tombstone(data: bytes) -> bool:
     """`is_tombstone` for bytes that are known to be valid."""
-    return not codec.unpack(memoryview(data)[1:])[1]
+    return not codec.unpack(memoryview(data)[1:])[F_SIBLINGS]
 
 
 def decode(data: bytes) -> Register:
@@ -269,10 +298,12 @@ def decode(data: bytes) -> Register:
             by_vector = dict(vector)
         elif form == FORMAT_RECEIPTS:
             vector, siblings, logs = fields
-            receipts.check(logs, by_vector := dict(vector))
+            by_vector = dict(vector)
+            receipts.check(logs, by_vector)
         else:
             vector, siblings, logs, known = fields
-            marks.check(known, by_vector := dict(vector))
+            by_vector = dict(vector)
+            marks.check(known, by_vector)
             if logs != ():
                 receipts.check(logs, by_vector)
         _check_vector(vector)
@@ -297,11 +328,10 @@ def context_after(
     vector that covers the new dot also covers its actor's earlier ones, so the write is then named
     by its `tag`, or else by an alias of its `dot`.
     """
-    siblings = register[1]
-    if all(sibling[2] == value for sibling in siblings) and (
-        len(siblings) < 2 or len(one_per_call(register)) == 1
-    ):
-        return encode_context(register[0])
+    siblings = register[F_SIBLINGS]
+    has_no_other_value = all(sibling[F_VALUE] == value for sibling in siblings)
+    if has_no_other_value and (len(siblings) < 2 or len(one_per_call(register)) == 1):
+        return encode_context(register[F_VECTOR])
     if value is None:
         return context
     _, given = split_context(context)

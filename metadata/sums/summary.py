@@ -1,7 +1,7 @@
 """What one leaf of a tree adds to the sums of its volume.
 
 The attributes of an inode can continue in the next leaf, so the parts at the borders of leaves are
-added up separately.
+added up separately. `dfs.volume.held` defines held bytes and extra bytes.
 """
 
 from collections import Counter, defaultdict
@@ -14,17 +14,26 @@ from dfs.volume import held, holes, items
 from dfs.volume.dead_space import ID_PREFIX
 from dfs.volume.trees.node import TreeNode
 
-LARGEST = (1 << 63) - 1  # integer in SQLite; a writer can put any number into an inode
-MAX_CHUNK = 1 << 26  # bytes; the same for the length of a chunk
+# A client can write any number into an item, so sizes are capped at these limits.
+LARGEST = (1 << 63) - 1  # the largest integer in SQLite
+MAX_CHUNK = 1 << 26  # bytes of a chunk
+_INO_SIZE = 8  # A key begins with the inode number. The next byte is the kind of the item.
 NO_DIRECTORY = LARGEST  # stands for the directory of orphans
 
 Sums = tuple[int, int, int, int]  # file sizes, files, directories and held bytes below a directory
+_SIZE, _FILES, _DIRECTORIES, _HELD = range(4)
 NOTHING = 0, 0, 0, 0
 
 
 def plus(a: Sums, b: Sequence[int], sign: int = 1) -> Sums:
     """Return the sum, or with `sign` -1 the difference."""
-    return a[0] + sign * b[0], a[1] + sign * b[1], a[2] + sign * b[2], a[3] + sign * b[3]
+    size, files, directories, held_bytes = a
+    return (
+        size + sign * b[_SIZE],
+        files + sign * b[_FILES],
+        directories + sign * b[_DIRECTORIES],
+        held_bytes + sign * b[_HELD],
+    )
 
 
 class InodePart(NamedTuple):
@@ -62,7 +71,7 @@ class _Summarizer:
         self.contents[directory] = plus(self.contents[directory], sums)
 
     def add_inode(self, ino: int, value: bytes) -> tuple[int, int]:
-        """Count an INODE item, and return the first two fields of its `InodePart`."""
+        """Count an INODE item, and return the `home` and the `size` of its `InodePart`."""
         inode = items.decode(value, items.INODE_FIELDS)
         kind = inode[items.F_KIND]
         parent = inode[items.F_PARENT]
@@ -75,7 +84,8 @@ class _Summarizer:
             self.add(parent, (size, not is_directory, is_directory, data))
             if is_directory and parent != NO_DIRECTORY:
                 self.directories.append((ino, parent))
-        return ino if is_directory else parent, size
+        home = ino if is_directory else parent
+        return home, size
 
     def add_extent(self, value: bytes) -> None:
         length, in_chunk, *place = items.decode_extent(value)
@@ -90,21 +100,24 @@ def summarize(leaf: TreeNode) -> LeafSummary:
     """Return the summary of a leaf. Raises `Corrupt`."""
     found = _Summarizer()
     borders = []
-    last = leaf.keys[-1][:8] if leaf.keys else b""
-    for prefix, group in groupby(zip(leaf.keys, leaf.values, strict=True), lambda i: i[0][:8]):
+    last = leaf.keys[-1][:_INO_SIZE] if leaf.keys else b""
+    pairs = zip(leaf.keys, leaf.values, strict=True)
+    for prefix, group in groupby(pairs, lambda pair: pair[0][:_INO_SIZE]):
         ino = int.from_bytes(prefix)
         if not ROOT_INO <= ino < NO_DIRECTORY:
             continue
         home = size = attributes = reserved_end = 0
         for key, value in group:
-            if key[8] == items.INODE:
+            kind = key[_INO_SIZE]
+            if kind == items.INODE:
                 home, size = found.add_inode(ino, value)
-            elif key[8] == items.EXTENT:
+            elif kind == items.EXTENT:
                 found.add_extent(value)
-            elif key[8] == items.XATTR and key[items.GROUP_SIZE :] == held.RESERVED:
+            elif kind == items.XATTR and key[items.GROUP_SIZE :] == held.RESERVED:
                 reserved_end = held.decode_reserved(value)
-            elif key[8] == items.XATTR:
+            elif kind == items.XATTR:
                 attributes += held.attribute_bytes(key, value)
+        # All items of an inode are in this leaf if its INODE item is, and another inode follows.
         if home and prefix != last:
             if attributes or reserved_end:
                 found.add(home, (0, 0, 0, held.extra_bytes(size, attributes, reserved_end)))

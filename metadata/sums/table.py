@@ -80,9 +80,11 @@ class SumsTable:
 
     def _sums(self, ino: int) -> Sums:
         if ino == WHOLE_VOLUME:
-            found = plus(self._directory(ROOT_INO)[1], self._directory(NO_DIRECTORY)[1])
+            _, below_root = self._directory(ROOT_INO)
+            _, orphans = self._directory(NO_DIRECTORY)
+            found = plus(below_root, orphans)
         else:
-            found = self._directory(ino)[1]
+            _, found = self._directory(ino)
         size, files, directories, held = found
         return min(size, LARGEST), files, directories, min(held, LARGEST)
 
@@ -154,12 +156,13 @@ class SumsTable:
         levels: dict[int, Counter[bytes]] = defaultdict(Counter)
         for sign, root in ((-1, old), (1, new)):
             if root:
-                levels[self._node(root)[0]][root] += sign
+                root_level, _ = self._node(root)
+                levels[root_level][root] += sign
         for level in range(max(levels, default=-1), -1, -1):
             for name, sign in levels.pop(level, Counter()).items():
                 if not sign:  # both trees have it
                     continue
-                summary = self._node(name)[1]
+                _, summary = self._node(name)
                 if sign < 0:
                     self._db.execute("DELETE FROM node WHERE id = ?", (name,))
                 else:
@@ -211,10 +214,14 @@ class SumsTable:
         old: dict[int, tuple[int, Sums]] = {}
         wanted = [*added, *parents]
         while wanted:
-            if (ino := wanted.pop()) and ino not in old:
+            ino = wanted.pop()
+            if ino and ino not in old:
                 old[ino] = self._directory(ino)
-                wanted += old[ino][0], parents.setdefault(ino, old[ino][0])
+                old_parent, _ = old[ino]
+                new_parent = parents.setdefault(ino, old_parent)
+                wanted += old_parent, new_parent
         new = {ino: plus(sums, added.get(ino, NOTHING)) for ino, (_, sums) in old.items()}
+        # Take each directory out of its old parent. Then add it to its new parent, bottom up.
         for parent, sums in old.values():
             if parent:
                 new[parent] = plus(new[parent], sums, -1)
@@ -234,9 +241,13 @@ class SumsTable:
             raise Corrupt(f"directory {min(new):x} is its own ancestor: run `dfs fsck`")
 
     def _directory(self, ino: int) -> tuple[int, Sums]:
+        """The parent of a directory, or 0, and its sums."""
         query = "SELECT parent, bytes, files, directories, held FROM directory WHERE ino = ?"
         row = self._db.execute(query, (ino,)).fetchone() if ino <= LARGEST else None
-        return (row[0], (int(row[1]), row[2], row[3], int(row[4]))) if row else (0, NOTHING)
+        if not row:
+            return 0, NOTHING
+        parent, size, files, directories, held = row
+        return parent, (int(size), files, directories, int(held))
 
     def _put_directory(self, ino: int, parent: int, sums: Sums) -> None:
         if parent or any(sums):

@@ -44,7 +44,15 @@ from dfs.metadata.kv.keyspaces import increment_ids
 from dfs.metadata.kv.keyspaces.increment_ids import LoggedIncrement
 from dfs.metadata.kv.marks import EXPIRED, REQUESTS, RESET, SHORTENED, Mark
 from dfs.metadata.kv.receipts import Sibling
-from dfs.metadata.kv.versions import Register, Siblings, Vector
+from dfs.metadata.kv.versions import (
+    F_ACTOR,
+    F_SIBLINGS,
+    F_VALUE,
+    F_VECTOR,
+    Register,
+    Siblings,
+    Vector,
+)
 
 _TIME = 8  # bytes of an expiry
 _TUPLE = pack((None, ()))[0]  # the first byte of such a tuple, which begins no decimal number
@@ -94,19 +102,26 @@ class CounterState:
 
     def __init__(self, register: Register) -> None:
         known = versions.marks_of(register)
-        self._siblings = register[1]
+        self._siblings = register[F_SIBLINGS]
         self._deleted = marks.of_kind(known, RESET)
         self._ends = _ends(register)
-        self.runs = [run for run in _runs(register[1]) if not self.has_ended(run.actor, run.last)]
+        runs = _runs(self._siblings)
+        self.runs = [run for run in runs if not self.has_ended(run.actor, run.last)]
         self.logs = {actor: log for actor, (_, log) in marks.of_kind(known, REQUESTS).items()}
         self.surplus = increment_ids.surplus(self.logs, self._counts, self._is_deleted)
 
     def _is_deleted(self, actor: bytes, hlc: int) -> bool:
-        return actor in self._deleted and hlc <= self._deleted[actor][0]
+        if actor not in self._deleted:
+            return False
+        until, _ = self._deleted[actor]
+        return hlc <= until
 
     def has_ended(self, actor: bytes, hlc: int) -> bool:
         """Whether an increment was deleted or has expired."""
-        return actor in self._ends and hlc <= self._ends[actor][0]
+        if actor not in self._ends:
+            return False
+        until, _ = self._ends[actor]
+        return hlc <= until
 
     def _counts(self, actor: bytes, hlc: int) -> bool:
         is_in_run = any(run.actor == actor and run.first <= hlc <= run.last for run in self.runs)
@@ -114,8 +129,8 @@ class CounterState:
 
     def deadlines(self) -> list[CounterDeadline]:
         """The deadlines that still hold."""
-        stored = (unpack(s[2][_TIME:])[0] for s in self._siblings if _has_runs(s))
-        named = (CounterDeadline(*fields) for fields in stored if fields)
+        stored = (unpack(s[F_VALUE][_TIME:]) for s in self._siblings if _has_runs(s))
+        named = (CounterDeadline(*deadline) for deadline, _ in stored if deadline)
         return [each for each in named if not self.has_ended(each.actor, each.hlc)]
 
     def expiry(self) -> int:
@@ -125,12 +140,14 @@ class CounterState:
 
     def shares(self) -> dict[CounterRun, int]:
         """What each run adds, without its deleted and expired increments."""
-        return {
-            run: run.total - int(self._ends[run.actor][1])
-            if self.has_ended(run.actor, run.first)
-            else run.total
-            for run in self.runs
-        }
+        shares = {}
+        for run in self.runs:
+            share = run.total
+            if self.has_ended(run.actor, run.first):
+                _, ended_total = self._ends[run.actor]
+                share -= int(ended_total)
+            shares[run] = share
+        return shares
 
     def total(self) -> int:
         """The value of the counter."""
@@ -138,21 +155,22 @@ class CounterState:
 
 
 def _has_runs(sibling: Sibling) -> bool:
-    return sibling[2][_TIME] == _TUPLE
+    return sibling[F_VALUE][_TIME] == _TUPLE
 
 
 def is_resettable(register: Register) -> bool:
     """Whether the register was written in format 3, which all nodes therefore know."""
-    return bool(versions.marks_of(register)) or any(map(_has_runs, register[1]))
+    return bool(versions.marks_of(register)) or any(map(_has_runs, register[F_SIBLINGS]))
 
 
 def _expiry(sibling: Sibling) -> int:
-    return int.from_bytes(sibling[2][:_TIME])
+    return int.from_bytes(sibling[F_VALUE][:_TIME])
 
 
 def _value(expires: int, deadline: CounterDeadline | None, runs: Iterable[CounterRun]) -> bytes:
     fields = [(run.actor, run.first, run.last, b"%d" % run.total) for run in sorted(runs)]
-    return expires.to_bytes(_TIME) + pack((deadline and tuple(deadline), fields))
+    stored_deadline = None if deadline is None else tuple(deadline)
+    return expires.to_bytes(_TIME) + pack((stored_deadline, fields))
 
 
 def _runs(siblings: Iterable[Sibling]) -> list[CounterRun]:
@@ -173,8 +191,12 @@ def _ends(register: Register) -> dict[bytes, tuple[int, bytes]]:
     known = versions.marks_of(register)
     ends = marks.of_kind(known, RESET)
     for actor, end in marks.of_kind(known, EXPIRED).items():
-        if actor not in ends or ends[actor][0] <= end[0]:
-            ends[actor] = end
+        if actor in ends:
+            deleted_until, _ = ends[actor]
+            expired_until, _ = end
+            if deleted_until > expired_until:
+                continue
+        ends[actor] = end
     return ends
 
 
@@ -187,10 +209,10 @@ def guards_reset(register: Register, now: int) -> bool:
 
 def settle(register: Register, now: int) -> Register:
     """The register without the siblings that have expired, and with their marks."""
-    rest = versions.keeping(register, tuple(s for s in register[1] if now < _expiry(s)))
+    rest = versions.keeping(register, tuple(s for s in register[F_SIBLINGS] if now < _expiry(s)))
     if rest is register or not is_resettable(register):
         return rest
-    runs = _runs(sibling for sibling in register[1] if _expiry(sibling) <= now)
+    runs = _runs(sibling for sibling in register[F_SIBLINGS] if _expiry(sibling) <= now)
     return _with_marks(rest, [(run.actor, EXPIRED, run.last, b"%d" % run.total) for run in runs])
 
 
@@ -208,7 +230,8 @@ def increment(
     Raises `InvalidArgument` for a sum beyond the limit, and for a request ID with another amount.
     """
     state = CounterState(own)
-    if call.tag and (amounts := increment_ids.amounts_of(state.logs, call.tag)):
+    amounts = increment_ids.amounts_of(state.logs, call.tag) if call.tag else None
+    if amounts:
         if call.amount not in amounts:
             raise InvalidArgument(
                 f"the request ID was already used to add {min(amounts)} to this counter, and not"
@@ -225,18 +248,19 @@ def increment(
         log, correction = increment_ids.record(log, actor, entry, state.surplus)
         new_marks.append((actor, REQUESTS, hlc, log))
         amount -= correction
-    expires = state.expiry() if own[1] else call.expires
+    expires = state.expiry() if own[F_SIBLINGS] else call.expires
     deadlines = state.deadlines()
     if call.names_ttl:
         expires = min(expires, call.expires)
         deadlines.append(CounterDeadline(call.expires, actor, hlc))
-    staying, superseded = _split(own[1], expires)
-    if (former := max(map(_expiry, superseded), default=0)) > expires:
+    staying, superseded = _split(own[F_SIBLINGS], expires)
+    former = max(map(_expiry, superseded), default=0)
+    if former > expires:
         _, noted = marks.of_kind(versions.marks_of(own), SHORTENED).get(actor, (0, b""))
         new_marks.append((actor, SHORTENED, hlc, max(noted, former.to_bytes(_TIME))))
     runs = [run for run in _runs(superseded) if not state.has_ended(run.actor, run.last)]
     # A mark has one total for each actor, so only the run of the actor's last write can continue.
-    previous = (actor, dict(own[0]).get(actor))
+    previous = (actor, dict(own[F_VECTOR]).get(actor))
     run = next((run for run in runs if run.first and (run.actor, run.last) == previous), None)
     if run is None:
         runs.append(CounterRun(actor, hlc, hlc, amount))
@@ -257,11 +281,11 @@ def _split(siblings: Siblings, expires: int) -> tuple[Siblings, Siblings]:
 def increment_own_total(call: CounterIncrement, own: Register, actor: bytes, hlc: int) -> Register:
     """COMPAT(0.4): an increment before format 3, which leaves an existing expiry as it is."""
     _check_limit(CounterState(own).total(), call)
-    mine = tuple(sibling for sibling in own[1] if sibling[0] == actor)
-    expires = min(map(_expiry, mine or own[1]), default=call.expires)
+    mine = tuple(sibling for sibling in own[F_SIBLINGS] if sibling[F_ACTOR] == actor)
+    expires = min(map(_expiry, mine or own[F_SIBLINGS]), default=call.expires)
     total = sum(run.total for run in _runs(mine)) + call.amount
     value = b"%b%d" % (expires.to_bytes(_TIME), total)
-    seen = tuple(sibling[:2] for sibling in mine[:1])
+    seen = tuple((actor, newest) for _, newest, _ in mine[:1])
     return versions.put(own, seen, actor, hlc, value, None, versions.UNLIMITED)
 
 
@@ -282,13 +306,13 @@ def reset(own: Register, seen: Vector, totals: SeenTotals, actor: bytes, hlc: in
 
 def context_of(register: Register) -> bytes:
     """The context of a read, with the total of each actor's last write."""
-    context = versions.encode_context(register[0])
+    context = versions.encode_context(register[F_VECTOR])
     if not is_resettable(register):
         return context
-    totals = {(run.actor, run.last): b"%d" % run.total for run in _runs(register[1])}
+    totals = {(run.actor, run.last): b"%d" % run.total for run in _runs(register[F_SIBLINGS])}
     for actor, (hlc, payload) in _ends(register).items():
         totals.setdefault((actor, hlc), payload)
-    seen = [(dot[0], totals[dot]) for dot in register[0] if dot in totals]
+    seen = [(dot[F_ACTOR], totals[dot]) for dot in register[F_VECTOR] if dot in totals]
     return _CONTEXT + pack((context, seen)) if seen else context
 
 
@@ -322,11 +346,14 @@ def joining(copy: Register, known: Register, now: int) -> Register:
     can take that back until the sibling has expired or has left the node. The caller must store the
     result before it sends it, or the old sibling could still expire here.
     """
-    if len(copy[1]) != 1 or _expiry(sibling := copy[1][0]) <= now:
+    if len(copy[F_SIBLINGS]) != 1:
+        return copy
+    (sibling,) = copy[F_SIBLINGS]
+    if _expiry(sibling) <= now:
         return copy
     runs = _runs([sibling])
     state = CounterState(settle(versions.merge(copy, known), now))
-    is_private = not any(versions.covers(known[0], run.actor, run.first) for run in runs)
+    is_private = not any(versions.covers(known[F_VECTOR], run.actor, run.first) for run in runs)
     began = min(run.first for run in runs)
     is_newer = any(run.first < began for run in state.runs)
     if not is_private or not is_newer or state.expiry() <= _expiry(sibling):
@@ -334,7 +361,8 @@ def joining(copy: Register, known: Register, now: int) -> Register:
     actor, hlc, value = sibling
     value = state.expiry().to_bytes(_TIME) + value[_TIME:]
     # A dot stands for one value, so this one gets an actor of its own.
-    return versions.put(copy, copy[0], digest(actor + value)[: versions.ACTOR_SIZE], hlc, value)
+    new_actor = digest(actor + value)[: versions.ACTOR_SIZE]
+    return versions.put(copy, copy[F_VECTOR], new_actor, hlc, value)
 
 
 def split_context(data: bytes) -> tuple[SeenTotals, bytes]:

@@ -42,16 +42,14 @@ from dfs.metadata.kv import receipts, versions
 from dfs.metadata.kv.keyspaces import counters
 from dfs.metadata.kv.keyspaces.counters import CounterIncrement, CounterState, SeenTotals
 from dfs.metadata.kv.receipts import WriteOrigin
-from dfs.metadata.kv.versions import Register, Vector
+from dfs.metadata.kv.versions import F_ACTOR, F_HLC, F_SIBLINGS, F_VALUE, F_VECTOR, Register, Vector
 
 NEVER = (1 << 64) - 1  # the expiry of a value that has none
 STAMP = b"\xff" * versions.ACTOR_SIZE
 STAMP_EPOCH = 946_684_800_000_000  # us from 1970 to 2000
 MAX_ACTORS = 256  # that a context can add; a forged one could otherwise inflate an entry
-_SET_LIMITS = (
-    MERGED_ROOM * MAX_MEMBERS,
-    4 * versions.MAX_VALUE,
-)  # siblings and bytes, with duplicates
+# The number and the bytes of a set's siblings, including duplicates.
+_SET_LIMITS = (MERGED_ROOM * MAX_MEMBERS, 4 * versions.MAX_VALUE)
 _TIME = 8  # bytes of an expiry or a timestamp
 
 
@@ -110,40 +108,40 @@ class KeyspaceWrite(NamedTuple):
 
 def earliest_expiry(register: Register) -> int:
     """When the first sibling expires. One that has lost to a later writer has expired already."""
-    latest = _stamp(register[0])
+    latest = _stamp(register[F_VECTOR])
     earliest = NEVER
-    for sibling in register[1]:
+    for sibling in register[F_SIBLINGS]:
         if latest and stamp_of(sibling) < latest:
             return 0
-        earliest = min(earliest, int.from_bytes(sibling[2][:_TIME]))
+        earliest = min(earliest, int.from_bytes(sibling[F_VALUE][:_TIME]))
     return earliest
 
 
 def stamp_of(sibling: receipts.Sibling) -> int:
     """The timestamp of a last-writer-wins value."""
-    return int.from_bytes(sibling[2][_TIME : 2 * _TIME])
+    return int.from_bytes(sibling[F_VALUE][_TIME : 2 * _TIME])
 
 
 def size(register: Register) -> int:
     """The bytes of all siblings."""
-    return sum(len(sibling[2]) for sibling in register[1])
+    return sum(len(sibling[F_VALUE]) for sibling in register[F_SIBLINGS])
 
 
 def settle(kind: str, register: Register, now: int) -> Register:
     """The register without the values that no read may return any more."""
     if kind == COUNTER:
         return counters.settle(register, now)
-    if not register[1]:
+    if not register[F_SIBLINGS]:
         return register
-    siblings = register[1]
+    siblings = register[F_SIBLINGS]
     time = now.to_bytes(_TIME)
     if kind == LWW:
-        winner = _stamp(register[0]).to_bytes(_TIME)
+        winner = _stamp(register[F_VECTOR]).to_bytes(_TIME)
         for _, _, data in siblings:
             winner = max(winner, data[_TIME:])
-        kept = [s for s in siblings if s[2][_TIME:] == winner and s[2][:_TIME] > time]
+        kept = [s for s in siblings if s[F_VALUE][_TIME:] == winner and s[F_VALUE][:_TIME] > time]
     else:
-        kept = [s for s in siblings if s[2][:_TIME] > time]
+        kept = [s for s in siblings if s[F_VALUE][:_TIME] > time]
     return versions.keeping(register, tuple(kept))
 
 
@@ -152,13 +150,14 @@ def contents(kind: str, register: Register) -> tuple[tuple[bytes, ...], tuple[in
     found: dict[bytes, int] = {}
     if kind != COUNTER:
         start = 2 * _TIME if kind == LWW else _TIME
-        for _, _, data in register[1]:
+        for _, _, data in register[F_SIBLINGS]:
             value = data[start:]
             found[value] = max(found.get(value, 0), int.from_bytes(data[:_TIME]))
-    elif register[1]:
+    elif register[F_SIBLINGS]:
         state = CounterState(register)
         found[b"%d" % state.total()] = state.expiry()
     values = tuple(sorted(found) if kind == SET else found)
+    # The remainder turns NEVER into 0, and leaves every other expiry as it is.
     return values, tuple([found[value] % NEVER for value in values])
 
 
@@ -170,7 +169,7 @@ def calls(register: Register) -> list[tuple[bytes, int]]:
 
 def has_removed(kind: str, before: Register, after: Register) -> bool:
     """Whether a delete or a removal has taken anything out of a register."""
-    if len(before[1]) != len(after[1]):
+    if len(before[F_SIBLINGS]) != len(after[F_SIBLINGS]):
         return True
     return kind == COUNTER and CounterState(before).shares() != CounterState(after).shares()
 
@@ -189,22 +188,23 @@ def apply(
     if another coordinator may succeed.
     """
     operation = write.operation
-    if len(seen) > MAX_ACTORS and len(versions.join(own[0], seen)) > len(own[0]) + MAX_ACTORS:
+    known = own[F_VECTOR]
+    if len(seen) > MAX_ACTORS and len(versions.join(known, seen)) > len(known) + MAX_ACTORS:
         raise InvalidArgument("the context is too long: pass on what a get or a put returned")
-    if operation in (INCREMENT, REMOVE) and versions.join(own[0], seen) != own[0]:
+    if operation in (INCREMENT, REMOVE) and versions.join(known, seen) != known:
         raise Busy("this replica lacks writes that the context covers: get the key again")
     if write.keyspace.type == COUNTER:
         return _change_counter(write, own, seen, origin, actor, tick)
     if operation in (ADD, REMOVE):
         return _change_set(write, own, seen, origin, actor, tick)
-    head = write.expires.to_bytes(_TIME)
+    expiry = write.expires.to_bytes(_TIME)
     if write.keyspace.type != LWW:
-        value = head + write.operands[0] if operation == PUT else None
+        value = expiry + write.operands[0] if operation == PUT else None
         return versions.put(own, seen, actor, tick(), value, origin)
     stamp = max(write.stamp, _stamp(seen) + 1)
     if stamp > versions.MAX_HLC:
         raise InvalidArgument("the context has a timestamp beyond the supported range")
-    value = head + stamp.to_bytes(_TIME) + write.operands[0] if operation == PUT else None
+    value = expiry + stamp.to_bytes(_TIME) + write.operands[0] if operation == PUT else None
     seen = versions.join(seen, ((STAMP, stamp),))
     written = versions.put(own, seen, actor, tick(), value, origin, versions.UNLIMITED)
     return settle(LWW, written, write.now)
@@ -218,9 +218,9 @@ def context_after(
     if write.operation == INCREMENT:
         return b"%d" % CounterState(register).total()
     if kind == COUNTER:
-        return context if register[1] else counters.context_of(register)
+        return context if register[F_SIBLINGS] else counters.context_of(register)
     if kind == LWW:
-        return versions.encode_context(register[0])
+        return versions.encode_context(register[F_VECTOR])
     if write.operation == DELETE or kind == SIBLINGS:
         value = write.expires.to_bytes(_TIME) + write.operands[0] if write.operands else None
         return versions.context_after(register, context, value, tag, dot)
@@ -228,7 +228,10 @@ def context_after(
 
 
 def _stamp(vector: Vector) -> int:
-    return vector[-1][1] if vector and vector[-1][0] == STAMP else 0
+    """The greatest last-writer-wins timestamp, or 0. `STAMP` sorts after all actors."""
+    if vector and vector[-1][F_ACTOR] == STAMP:
+        return vector[-1][F_HLC]
+    return 0
 
 
 def _room(origin: WriteOrigin) -> int:
@@ -274,25 +277,30 @@ def _change_set(
     """Supersede the siblings of these members that the caller has seen, and no others."""
     members = dict.fromkeys(write.operands)
     covered = dict(seen)
-    kept = tuple(s for s in own[1] if s[2][_TIME:] not in members or s[1] > covered.get(s[0], 0))
+    kept = tuple(
+        s
+        for s in own[F_SIBLINGS]
+        if s[F_VALUE][_TIME:] not in members or s[F_HLC] > covered.get(s[F_ACTOR], 0)
+    )
     register = versions.keeping(own, kept)
     if write.operation == REMOVE:
         return versions.put(register, (), actor, tick(), None)
-    present = {sibling[2][_TIME:] for sibling in own[1]}
+    present = {sibling[F_VALUE][_TIME:] for sibling in own[F_SIBLINGS]}
     if len(present.union(members)) > max(_room(origin) * MAX_MEMBERS, len(present)):
         raise InvalidArgument(
             f"the set has {len(present)} members, and the limit is {MAX_MEMBERS}: remove some, or"
             " spread them over several keys"
         )
     # Each member has a tag of its own, because a receipt ties the dots of one tag together.
-    head = write.expires.to_bytes(_TIME)
+    expiry = write.expires.to_bytes(_TIME)
     logs = versions.logs_of(own)
     added = []
     for member in members:
-        added.append((actor, hlc := tick(), head + member))
+        hlc = tick()
+        added.append((actor, hlc, expiry + member))
         call = WriteOrigin(receipts.tag_of(origin.tag + member), origin.resent)
-        logs = receipts.record(logs, actor, hlc, call, (*own[1], *added))
-    vector = versions.join(own[0], ((actor, hlc),))
-    register = versions.assemble(vector, (*register[1], *added), logs)
-    versions.check_room(register[1], *_SET_LIMITS)
+        logs = receipts.record(logs, actor, hlc, call, (*own[F_SIBLINGS], *added))
+    vector = versions.join(own[F_VECTOR], ((actor, hlc),))
+    register = versions.assemble(vector, (*register[F_SIBLINGS], *added), logs)
+    versions.check_room(register[F_SIBLINGS], *_SET_LIMITS)
     return register

@@ -36,12 +36,20 @@ class InFlightBatch:
         self.payload = payload
         self.answers = answers
         self.parts = parts
-        self.control = answers[0][0] if parts is None else None
+        self.control: Request | None = None  # the request behind an entry that is not DATA
+        if parts is None:
+            self.control, _ = answers[0]
 
 
 def accepted_effects(request: Commit, results: CommitResults) -> tuple[Effect, ...]:
     """Effects of the accepted transactions, in order."""
     txns = request.txns
     if len(txns) == 1:
-        return txns[0][2] if results[0] else ()
-    return tuple(effect for txn, ok in zip(txns, results, strict=True) if ok for effect in txn[2])
+        _, _, effects = txns[0]
+        return effects if results[0] else ()
+    return tuple(
+        effect
+        for (_, _, effects), accepted in zip(txns, results, strict=True)
+        if accepted
+        for effect in effects
+    )

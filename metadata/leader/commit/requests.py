@@ -20,6 +20,9 @@ NONCE_SIZE = 16
 EFFECTS_PER_YIELD = 512
 
 Txn = tuple[tuple[bytes, ...], tuple[bytes, ...], tuple[Effect, ...]]  # (keys, groups, effects)
+# Positions in the arguments of a commit: (sid, no, base, have, txns, oldest, epoch).
+_TXNS = 4
+_EPOCH = 6
 
 
 @dataclass(slots=True, eq=False)
@@ -51,13 +54,13 @@ class Commit(Request):
         self.txns = txns
         self.oldest = oldest
         self.epoch = epoch
-        self.writing = any(txn[2] for txn in txns)
-        self.size = sum([size_of(txn[2]) for txn in txns]) if self.writing else 0
+        self.writing = any(effects for _, _, effects in txns)
+        self.size = sum([size_of(effects) for _, _, effects in txns]) if self.writing else 0
 
     @property
     def checked(self) -> bool:
         """Whether the client vouches that the transactions stay out of others' subtree leases."""
-        return bool(self.epoch) or all(txn[0][-1:] == (LEASES_KEY,) for txn in self.txns)
+        return bool(self.epoch) or all(keys[-1:] == (LEASES_KEY,) for keys, _, _ in self.txns)
 
 
 @dataclass(slots=True, eq=False)
@@ -230,18 +233,19 @@ def check_commit(args: tuple[Any, ...]) -> int:
     Raises `InvalidArgument`. A commit that passes this, `check_effects` and `parse_commit` can
     neither make the core fail nor grow its memory by more than `MAX_REQUEST`.
     """
-    txns = args[4]
+    txns = args[_TXNS]
     if not 0 < len(txns) <= MAX_TXNS:
         raise InvalidArgument(f"a commit holds 1 to {MAX_TXNS} transactions")
     count = 0
     for txn in txns:
         if type(txn) is not tuple or len(txn) != 3:
             raise InvalidArgument(f"a transaction is (keys, groups, effects), not {txn!r:.80}")
-        _check_reads(txn[0], MAX_KEY)
-        _check_reads(txn[1], GROUP_SIZE)
-        if type(txn[2]) is not tuple or len(txn[2]) > MAX_EFFECTS:
+        keys, groups, effects = txn
+        _check_reads(keys, MAX_KEY)
+        _check_reads(groups, GROUP_SIZE)
+        if type(effects) is not tuple or len(effects) > MAX_EFFECTS:
             raise InvalidArgument(f"effects must be a tuple of at most {MAX_EFFECTS}")
-        count += len(txn[2])
+        count += len(effects)
     return count
 
 
@@ -251,10 +255,10 @@ def check_effects(args: tuple[Any, ...], *, system: bool) -> Iterator[None]:
     `system` allows the items of the system volume. Raises `InvalidArgument`.
     """
     left = EFFECTS_PER_YIELD
-    for _, _, effects in args[4]:
+    for _, _, effects in args[_TXNS]:
         for at in range(0, len(effects), EFFECTS_PER_YIELD):
             part = effects[at : at + EFFECTS_PER_YIELD]
-            validate(part, system=system, leased=args[6] > 0)
+            validate(part, system=system, leased=args[_EPOCH] > 0)
             left -= len(part)
             if left <= 0:
                 left = EFFECTS_PER_YIELD

@@ -12,7 +12,8 @@ from dfs.volume import items
 from dfs.volume.effects import CHARGE, PATCH, PUT
 
 REMOVALS = 100_000  # files that users may remove from a delete-only volume, per cycle and replica
-_ADMIN = items.ADMIN_INO.to_bytes(8, "big")
+_INO_SIZE = 8  # A key begins with the inode number. The next byte is the kind of the item.
+_ADMIN = items.ADMIN_INO.to_bytes(_INO_SIZE, "big")  # the inode of the volume's settings
 _NAMES = {
     items.DIRECTORY_QUOTAS: "directory quotas",
     items.QUOTA: "quota",
@@ -35,7 +36,8 @@ class DeleteOnlyVolume:
         """Raise `InvalidArgument` for an effect that adds an item."""
         if op != PUT:
             return
-        if key[:8] != _ADMIN or key[8] != items.ORPHAN or not self.removals:
+        is_orphan_marker = key[:_INO_SIZE] == _ADMIN and key[_INO_SIZE] == items.ORPHAN
+        if not is_orphan_marker or not self.removals:
             raise InvalidArgument(self.why, errno.EDQUOT)
         self.removals -= 1
 
@@ -46,8 +48,8 @@ def check_user(txns: tuple[Any, ...], closed: DeleteOnlyVolume | None = None) ->
         for _, _, effects in txns:
             for effect in effects:
                 key = effect[1]
-                if key[:8] == _ADMIN:
-                    _check_setting(key[8], effect[0])
+                if key[:_INO_SIZE] == _ADMIN:
+                    _check_setting(key[_INO_SIZE], effect[0])
                 if closed is not None:
                     closed.check(key, effect[0])
     except (TypeError, ValueError, IndexError, KeyError) as e:

@@ -5,6 +5,7 @@ The cache keeps the journal's own bytes objects, so an entry is encoded once for
 
 from collections import deque
 from itertools import islice
+from typing import Final
 
 from dfs.volume import entries
 
@@ -12,14 +13,17 @@ Numbered = tuple[int, bytes]  # (seq, entry)
 TAIL_BYTES = 2 << 20  # kept in memory; the journal has more
 RESTING_BYTES = 32 << 10  # to which a checkpoint shrinks the cache, so idle volumes cost little
 ANSWER_BYTES = 8 << 20  # of entries in one answer
+_SEQ: Final = 0  # the position of the seq in the pairs that the tail keeps
+_SHORT_ARRAY = 0x90  # the upper four bits that begin a msgpack array of fewer than 16 fields
 
 
 def kind_of(entry: bytes) -> int:
     """The kind of an encoded entry, without decoding it; -1 for an unknown format.
 
     An entry is a msgpack array of fewer than 16 fields that starts with two numbers under 128.
+    Its first three bytes are thus the array's header, the format version and the kind.
     """
-    if len(entry) < 3 or entry[0] & 0xF0 != 0x90 or entry[1] != entries.VERSION:
+    if len(entry) < 3 or entry[0] & 0xF0 != _SHORT_ARRAY or entry[1] != entries.VERSION:
         return -1
     return entry[2]
 
@@ -39,13 +43,14 @@ class JournalTail:
         """Add the next entry. A gap discards the entries before it."""
         cached = self._entries
         size = len(entry)
-        if cached and cached[-1][0] != seq - 1:
+        if cached and cached[-1][_SEQ] != seq - 1:
             cached.clear()
             self._bytes = 0
         cached.append((seq, entry))
         self._bytes += size
         while self._bytes > TAIL_BYTES and len(cached) > 1:
-            self._bytes -= len(cached.popleft()[1])
+            _, dropped = cached.popleft()
+            self._bytes -= len(dropped)
         if kind_of(entry) != entries.CHECKPOINT:
             self._uncovered.append((seq, size))
             self.uncovered_bytes += size
@@ -53,11 +58,13 @@ class JournalTail:
     def cover(self, seq: int) -> None:
         """Record that a checkpoint covers all entries up to `seq`."""
         uncovered = self._uncovered
-        while uncovered and uncovered[0][0] <= seq:
-            self.uncovered_bytes -= uncovered.popleft()[1]
+        while uncovered and uncovered[0][_SEQ] <= seq:
+            _, size = uncovered.popleft()
+            self.uncovered_bytes -= size
         cached = self._entries
-        while self._bytes > RESTING_BYTES and cached[0][0] <= seq:
-            self._bytes -= len(cached.popleft()[1])
+        while self._bytes > RESTING_BYTES and cached[0][_SEQ] <= seq:
+            _, dropped = cached.popleft()
+            self._bytes -= len(dropped)
 
     @property
     def uncovered(self) -> int:
@@ -69,17 +76,21 @@ class JournalTail:
         if upto <= after:
             return ()
         cached = self._entries
-        if not cached or after + 1 < cached[0][0] or upto > cached[-1][0]:
+        if not cached:
             return None
-        first = after + 1 - cached[0][0]
+        oldest = cached[0][_SEQ]
+        newest = cached[-1][_SEQ]
+        if after + 1 < oldest or upto > newest:
+            return None
+        first = after + 1 - oldest
         count = upto - after
-        if count == 1 and upto == cached[-1][0]:
+        if count == 1 and upto == newest:
             return (cached[-1],)
         found = tuple(islice(cached, first, first + count))
         size = 0
         for i, (_, entry) in enumerate(found):
             size += len(entry)
-            if size > ANSWER_BYTES and i:
+            if size > ANSWER_BYTES and i > 0:
                 return found[:i]
         return found
 

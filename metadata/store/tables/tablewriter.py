@@ -21,6 +21,8 @@ from dfs.metadata.store.tables.table import (
 )
 
 WRITE_BYTES = 1 << 20
+# A share counts the items whose keys begin with the same byte. These are its fields.
+_VALUES, _BYTES, _DELETIONS = range(3)
 
 
 def _encode(payload: bytes, offset: int, compressor: zstandard.ZstdCompressor | None) -> bytes:
@@ -55,13 +57,17 @@ def write_table(
     file = disk.open(name, create=True, truncate=True)
     try:
         out = [HEADER.pack(MAGIC, 1, 0)]
-        waiting = at = HEADER.size
+        waiting = HEADER.size  # bytes in `out`
+        at = HEADER.size  # the offset of the next block
         first_keys: list[bytes] = []
         offsets: list[int] = []
         digests = bytearray()
         keys: list[bytes] = []
         values: list[Value] = []
-        entries = tombstones = plain = filled = expiring = expires = 0
+        entries = tombstones = expiring = 0  # numbers of items
+        plain = 0  # bytes of all keys and values before compression
+        filled = 0  # bytes in the current block
+        expires = 0  # the latest expiry
         kinds: dict[int, list[int]] = {}  # first byte of keys -> values, their bytes, deletions
         kind = -1
         share = [0, 0, 0]
@@ -89,25 +95,31 @@ def write_table(
 
         for key, value in items:
             size = len(key)
-            if value is not None:
-                size += len(value) if isinstance(value, bytes) else len(value[0])
-            if keys and filled + size > block_bytes and end_block() >= table_bytes:
-                rest = key
-                break
+            if isinstance(value, bytes):
+                size += len(value)
+            elif value is not None:
+                data, _ = value
+                size += len(data)
+            if keys and filled + size > block_bytes:
+                written = end_block()
+                if written >= table_bytes:
+                    rest = key
+                    break
             if key[:1] != last[:1] or not entries:
                 kind = key[0] if key else 0
                 share = kinds.setdefault(kind, [0, 0, 0])
             if value is None:
-                share[2] += 1
+                share[_DELETIONS] += 1
             else:
-                share[0] += 1
-                share[1] += size
+                share[_VALUES] += 1
+                share[_BYTES] += size
             if not isinstance(value, bytes):
                 if value is None:
                     tombstones += 1
                 else:
                     expiring += 1
-                    expires = max(expires, value[1])
+                    _, expiry = value
+                    expires = max(expires, expiry)
             keys.append(key)
             values.append(value)
             filled += size + 8
@@ -123,15 +135,20 @@ def write_table(
         filters = bloom.build(digests, bits_per_key)
         version = 2 if expiring else 1
         counts = (entries, tombstones, plain)
-        shares = tuple((k, v, b, d) for k, (v, b, d) in kinds.items()) if len(kinds) > 1 else ()
+        shares: Shares = ()
+        if len(kinds) > 1:
+            shares = tuple(
+                (first_byte, counted[_VALUES], counted[_BYTES], counted[_DELETIONS])
+                for first_byte, counted in kinds.items()
+            )
         out.append(_finish(version, first_keys, offsets, last, filters, shares, counts))
         file.append(out)
         file.fdatasync()
         size = file.size()
     finally:
         file.close()
-    disk.sync_dir(name.rpartition("/")[0])
-    short = name.rpartition("/")[2]
+    directory, _, short = name.rpartition("/")
+    disk.sync_dir(directory)
     numbers = (entries, tombstones, plain, first_keys[0], last, expiring, expires)
     return TableMeta(short, size, *numbers, shares), rest
 
