@@ -3,6 +3,7 @@
 `FakeLeader` implements `vol.*` and `jrnl.genesis`.  Its journal is a list, and it validates one
 request at a time.  Each client has its own `FakeRpc`, which can delay calls, drop them, or drop
 only their replies.  Arguments and results pass through `dfs.base.codec`, so only wire types work.
+`dfs.wire.catalogue` names the arguments and the results of each method.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -34,7 +35,7 @@ from dfs.errors import (
 from dfs.metadata.leader.commit.requests import check_commit, parse_commit
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.testing.client.fake_chunks import FakeChunks, FakeChunkStore
-from dfs.testing.client.fake_volume import FakeVolume, chunks_named
+from dfs.testing.client.fake_volume import F_ANSWER, F_MODE, F_NO, FakeVolume, chunks_named
 from dfs.volume import effects as fx
 from dfs.volume import entries
 from dfs.volume.conflict_window import ConflictWindow
@@ -160,7 +161,9 @@ class FakeLeader:
         v.root, nodes = tree.apply(state.node, v.root, sorted(state.edits.items()), salt)
         self.blobs.stored.update(nodes)
         v.covered = upto
-        sessions = tuple((sid, s[2], s[3], "", 0, 0, ()) for sid, s in v.sessions.items())
+        sessions = tuple(
+            (sid, mode, nonce, "", 0, 0, ()) for sid, (_, _, mode, nonce) in v.sessions.items()
+        )
         control = (1, v.params, sessions, v.epoch, v.holder, 0)
         v.append(entries.CHECKPOINT, upto, v.root, control)
         v.window.forget(upto)
@@ -220,9 +223,11 @@ class FakeLeader:
     async def _open(self, v: FakeVolume, mode: str, nonce: bytes, name: str) -> Any:
         if v.deleted:
             raise VolumeDeleted("the volume was deleted")
-        for rival, session in v.sessions.items() if not v.opened(nonce) and mode != "ro" else ():
-            if session[2] != "ro" and "rwx" in (mode, session[2]):
-                raise InUse(f"session {rival:x} has the volume", rival, self.heard_ago)
+        if not v.opened(nonce) and mode != "ro":
+            # An exclusive session ("rwx") conflicts with every other one that writes.
+            for rival, (_, _, rival_mode, _) in v.sessions.items():
+                if rival_mode != "ro" and "rwx" in (mode, rival_mode):
+                    raise InUse(f"session {rival:x} has the volume", rival, self.heard_ago)
         await self._admit(v, v.opened(nonce))
         sid = v.opened(nonce)
         if not sid:
@@ -236,10 +241,15 @@ class FakeLeader:
     async def _succeed(
         self, v: FakeVolume, mode: str, nonce: bytes, name: str, before: tuple[bytes, ...]
     ) -> Any:
-        outcomes = []
+        outcomes: list[tuple[Any, ...]] = []
         for old in map(v.opened, before):
             no, answer, *_ = v.sessions.get(old, [0, None])
-            outcomes.append((no, *answer) if answer else (no, 0, ()) if old else ())
+            if answer:
+                outcomes.append((no, *answer))
+            elif old:  # The session has never committed.
+                outcomes.append((no, 0, ()))
+            else:  # No open session has this nonce.
+                outcomes.append(())
             v.close(old)
         return *await self._open(v, mode, nonce, name), tuple(outcomes)
 
@@ -255,7 +265,7 @@ class FakeLeader:
         session = v.sessions.get(sid)
         if session is None:
             raise Fenced(f"session {sid:x} is over")
-        if session[2] == "ro":
+        if session[F_MODE] == "ro":
             raise InvalidArgument(f"session {sid:x} is read-only")
         if v.holder == sid:
             return v.epoch, v.seq, 0.0, 1
@@ -288,19 +298,20 @@ class FakeLeader:
         check_commit(request)  # the limits of a real leader
         parse_commit(request)
         if sid in v.sessions:
-            old = epoch and (epoch, sid) != (v.epoch, v.holder)
-            if old and no != v.sessions[sid][0]:
+            lease_is_over = epoch and (epoch, sid) != (v.epoch, v.holder)
+            if lease_is_over and no != v.sessions[sid][F_NO]:
                 raise Fenced(f"the delegation of epoch {epoch} is over: {v.epoch} is the present")
             await self._admit(v, sid)
         session = v.sessions.get(sid)
         if session is None:
             raise Fenced(f"session {sid:x} is over")
-        if no != session[0]:
+        if no != session[F_NO]:
             verdicts = []
             accepted: list[Any] = []
             own = ConflictWindow(0)
             for keys, groups, effects in txns:
                 validate(effects, system=v.system)
+                # A commit with an epoch is made under the write lease, so it cannot conflict.
                 ok = bool(epoch) or not (
                     v.window.changed_since(base, keys, groups) or own.changed_since(0, keys, groups)
                 )
@@ -314,10 +325,10 @@ class FakeLeader:
                 part = (sid, no, tuple(verdicts), tuple(accepted))
                 v.window.record(v.seq + 1, accepted)
                 v.append(entries.DATA, (part,))
-                session[0] = no
-            session[1] = (v.seq, tuple(verdicts))
-        seq, verdicts = session[1]
-        news = tuple(e for e in v.after(have) if e[0] <= seq)
+                session[F_NO] = no
+            session[F_ANSWER] = (v.seq, tuple(verdicts))
+        seq, verdicts = session[F_ANSWER]
+        news = tuple((number, entry) for number, entry in v.after(have) if number <= seq)
         return no, seq, verdicts, news, 1, v.delegation
 
     def _check_chunks(self, v: FakeVolume, named: set[bytes], oldest: int) -> None:
@@ -325,7 +336,9 @@ class FakeLeader:
         now = self.chunks.clock.elapsed_ns()
         for chunk_id in named - v.named:
             age = now - self.chunks.stamps.get(chunk_id, now)
-            if chunk_id in self.chunks.stamps and not age - MAX_COMMIT_AGE <= -oldest != 0:
+            reported_age = -oldest
+            is_reported = reported_age != 0 and reported_age >= age - MAX_COMMIT_AGE
+            if chunk_id in self.chunks.stamps and not is_reported:
                 raise AssertionError(
                     f"chunk {chunk_id.hex()[:16]} is {age} ns old, and its commit says {-oldest}"
                 )
@@ -360,7 +373,9 @@ class FakeLeader:
     async def _held(self, v: FakeVolume, sid: int, seq: int) -> Any:
         if self.older:
             raise UnknownMethod("vol.held")
-        sessions = [SessionRecord(each, s[2], s[3], "") for each, s in v.sessions.items()]
+        sessions = [
+            SessionRecord(each, mode, nonce, "") for each, (_, _, mode, nonce) in v.sessions.items()
+        ]
 
         def silence(each: int) -> float:
             return 1e9 if each in self.silent else 0.0
@@ -439,14 +454,16 @@ class FakeRpc:
             await trio.sleep(self.home.latency + self.delay)
             self._maybe_break(to, self.lose_request)
             if method == "node.space":
-                return self.home.status(int(to.rsplit(":", 1)[1])), b""
+                _, number = to.rsplit(":", 1)
+                return self.home.status(int(number)), b""
             result = unpack(pack(await self.home.handle(method, unpack(pack(args)))))
             self._maybe_break(to, self.lose_answer)
             return result, b""
         raise DeadlineExceeded(f"{to} did not answer {method} within {timeout} s")
 
     def _maybe_break(self, to: str, probability: float) -> None:
-        if int(to.rsplit(":", 1)[1]) in self.down or self.random.random() < probability:
+        _, number = to.rsplit(":", 1)
+        if int(number) in self.down or self.random.random() < probability:
             raise Unreachable(f"{to} is down")
 
     def request(

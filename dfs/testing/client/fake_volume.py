@@ -10,14 +10,25 @@ from dfs.volume import effects as fx
 from dfs.volume import entries, items
 from dfs.volume.conflict_window import ConflictWindow
 
+# The fields of a session: the number of its last commit that wrote, the answer to its last commit,
+# and the mode and the nonce with which it was opened.
+F_NO, F_ANSWER, F_MODE, F_NONCE = range(4)
+
 
 def chunks_named(effects: Iterable[fx.Effect]) -> set[bytes]:
-    extents = [
-        items.decode_extent(effect[2])
-        for effect in effects
-        if effect[0] == fx.PUT and items.split_key(effect[1])[1] == items.EXTENT
-    ]
-    return {fields[2] for fields in extents if fields[1]}
+    """The IDs of the chunks to which the effects add references."""
+    named = set()
+    for operation, key, *operands in effects:
+        if operation != fx.PUT:
+            continue
+        _, kind, *_ = items.split_key(key)
+        if kind == items.EXTENT:
+            (value,) = operands
+            _length, in_chunk, *place = items.decode_extent(value)
+            if in_chunk:
+                chunk_id, *_ = place
+                named.add(chunk_id)
+    return named
 
 
 class FakeVolume:
@@ -88,4 +99,4 @@ class FakeVolume:
 
     def opened(self, nonce: bytes) -> int:
         """Return the session that was opened with this nonce, or 0."""
-        return next((sid for sid, session in self.sessions.items() if session[3] == nonce), 0)
+        return next((sid for sid, session in self.sessions.items() if session[F_NONCE] == nonce), 0)

@@ -15,6 +15,9 @@ from dfs.volume.effects import PATCH
 from dfs.volume.gaps import Gaps
 from dfs.volume.view import View
 
+_KEY = 1  # the position of the key in an effect
+_KIND_AT = 8  # the offset of an item's kind in its key, after the inode number
+
 MUTANTS = {
     "notice_paced": "a paced watch delays a notice",
     "rests_with_lock": "a session rests although it has an open file with a lock",
@@ -37,15 +40,19 @@ async def _sleep_through(_real: Any, _self: VolumeReplica, _sid: int, timeout: f
 
 
 def _patch_overtakes(real: Any, self: Gaps, group: bytes) -> Any:
-    return sorted(real(self, group), key=lambda step: step[1][0] != PATCH)
+    def patches_first(step: Any) -> bool:
+        _, (operation, *_) = step
+        return bool(operation != PATCH)
+
+    return sorted(real(self, group), key=patches_first)
 
 
 def _only_names(real: Any, self: Gaps, groups: Any) -> None:
-    real(self, [group for group in groups if group[8] == items.ENTRY])
+    real(self, [group for group in groups if group[_KIND_AT] == items.ENTRY])
 
 
 def _without_orphans(real: Any, *args: Any) -> Any:
-    return tuple(effect for effect in real(*args) if effect[1][8] != items.ORPHAN)
+    return tuple(effect for effect in real(*args) if effect[_KEY][_KIND_AT] != items.ORPHAN)
 
 
 _WRAPPERS: dict[str, Wrapper] = {

@@ -14,9 +14,11 @@ from dfs.base.ids import ROOT_INO
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.volume import effects, entries, items
 from dfs.volume.fsck.check import check
-from dfs.volume.grants.leases import LeaseTable
+from dfs.volume.grants.leases import LeaseStep, LeaseTable
 
 CHECK_EVERY = 16  # entries; a broken state stays broken
+_INO_SIZE = 8  # A key begins with the inode number. The next byte is the kind of the item.
+_SUBTREE_CHANGE = 3  # the optional last field of a DELEGATION entry
 
 Journals = dict[bytes, dict[int, bytes]]  # volume -> sequence number -> entry
 
@@ -67,7 +69,10 @@ class JournalAudit:
             else:
                 self.table.apply(seq, kind, body)
                 self.most_writers = max(self.most_writers, len(self.table.writers))
-                self.read_grants += kind == entries.DELEGATION and len(body) > 3 and body[3][1] == 1
+                if kind == entries.DELEGATION and len(body) > _SUBTREE_CHANGE:
+                    _sid, step, *_ = body[_SUBTREE_CHANGE]
+                    if step == LeaseStep.READ:
+                        self.read_grants += 1
             if self.table.partitioned:
                 yield from self._overlaps(seq)
             if self.items and (seq % CHECK_EVERY == 0 or seq == max(journal)):
@@ -75,17 +80,18 @@ class JournalAudit:
                     yield f"L3: after entry {seq}: {problem}"
 
     def _apply(self, seq: int, sid: int, changes: tuple[effects.Effect, ...]) -> Iterator[str]:
-        inos = {int.from_bytes(change[1][:8]) for change in changes} - {items.ADMIN_INO}
+        inos = {int.from_bytes(key[:_INO_SIZE]) for _, key, *_ in changes} - {items.ADMIN_INO}
         holders = self._holders(inos)
         effects.apply(self, changes)
         if others := (holders | self._holders(inos)) - {sid}:
             yield f"L2: entry {seq} of session {sid:x} changes what {min(others):x} has leased"
-        for change in changes:
-            sharers = self.table.shared.get(int.from_bytes(change[1][:8]))
-            if sharers and sid not in sharers and change[1][8] == items.ENTRY:
+        for operation, key, *operands in changes:
+            sharers = self.table.shared.get(int.from_bytes(key[:_INO_SIZE]))
+            if sharers and sid not in sharers and key[_INO_SIZE] == items.ENTRY:
                 yield f"L4: entry {seq} of session {sid:x} changes a directory that others share"
-            if change[0] == effects.PUT and change[1][8] == items.ENTRY:
-                for name, _, _ in items.decode_entries(change[2]):
+            if operation == effects.PUT and key[_INO_SIZE] == items.ENTRY:
+                (value,) = operands
+                for name, _, _ in items.decode_entries(value):
                     self.created.setdefault(name, seq)
                     self.creator.setdefault(name, sid)
 
@@ -94,8 +100,12 @@ class JournalAudit:
         return {sid for ino in inos for root in self._above(ino) for sid in rows.get(root, ())}
 
     def _above(self, ino: int) -> list[int]:
+        """The inode and its ancestors. An orphan has only its last parent and the root."""
         found = []
-        while (value := self.items.get(items.inode_key(ino))) and ino not in found:
+        while ino not in found:
+            value = self.items.get(items.inode_key(ino))
+            if not value:
+                break
             found.append(ino)
             inode = items.Inode.decode(value)
             if not inode.nlink:

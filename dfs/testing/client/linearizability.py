@@ -20,7 +20,7 @@ import errno
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Final
 
 UNKNOWN = object()  # the result of an operation that did not return one
 OK = "ok"
@@ -29,7 +29,9 @@ NOREPLACE, EXCHANGE = 1, 2
 LIMIT = 100_000  # states that one partition's search may visit
 
 State = tuple[tuple[bytes, tuple[int, int]], ...]  # (name, (token, kind)) of what exists, sorted
-What = tuple[Any, ...]
+_TOKEN: Final = 0
+_KIND: Final = 1
+What = tuple[Any, ...]  # see `RecordedCall`
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +59,11 @@ class RecordedCall:
     @property
     def names(self) -> tuple[bytes, ...]:
         """The names that the call depends on."""
-        return self.what[1:3] if self.what[0] == "rename" else self.what[1:2]
+        if self.what[0] == "rename":
+            _, name, new_name, *_ = self.what
+            return name, new_name
+        _, name, *_ = self.what
+        return (name,)
 
     @property
     def is_blind(self) -> bool:
@@ -89,28 +95,33 @@ class LinearizabilityResult:
 
 def apply(state: State, what: What) -> tuple[State, Any]:
     """Return the state after an operation, and its result. Directories are always empty."""
-    kind, name = what[:2]
+    kind, name, *tokens = what
     have = dict(state)
     old = have.get(name)
     if kind == "lookup":
-        return state, "ENOENT" if old is None else old[0]
+        return state, "ENOENT" if old is None else old[_TOKEN]
     if kind in ("create", "mkdir"):
         if old is not None:
             return state, "EEXIST"
-        have[name] = (what[2], DIRECTORY if kind == "mkdir" else FILE)
+        have[name] = (tokens[0], DIRECTORY if kind == "mkdir" else FILE)
         return _sorted(have), OK
     if kind in ("assign", "swap"):
-        if kind == "swap" and (old is None or old[0] != what[3]):
-            return state, "ESTALE"
+        token = tokens[0]
+        if kind == "swap":
+            _, expected = tokens
+            if old is None or old[_TOKEN] != expected:
+                return state, "ESTALE"
         have.pop(name, None)
-        return _sorted(have if what[2] is None else {**have, name: (what[2], FILE)}), OK
+        if token is not None:
+            have[name] = (token, FILE)
+        return _sorted(have), OK
     if old is None:
         return state, "ENOENT"
     if kind == "rename":
         return _rename(state, have, what)
-    if kind == "unlink" and old[1] == DIRECTORY:
+    if kind == "unlink" and old[_KIND] == DIRECTORY:
         return state, "EISDIR"
-    if kind == "rmdir" and old[1] != DIRECTORY:
+    if kind == "rmdir" and old[_KIND] != DIRECTORY:
         return state, "ENOTDIR"
     if kind not in ("unlink", "rmdir"):
         raise ValueError(f"unknown operation {kind!r}")
@@ -132,8 +143,8 @@ def _rename(state: State, have: dict[bytes, tuple[int, int]], what: What) -> tup
         return state, OK
     elif flags & EXCHANGE:
         have[name] = victim
-    elif old[1] != victim[1]:
-        return state, "ENOTDIR" if old[1] == DIRECTORY else "EISDIR"
+    elif old[_KIND] != victim[_KIND]:
+        return state, "ENOTDIR" if old[_KIND] == DIRECTORY else "EISDIR"
     else:
         del have[name]
     have[new] = old
@@ -166,7 +177,7 @@ def check(history: Iterable[RecordedCall], *, limit: int = LIMIT) -> Linearizabi
 
 def partitions(history: Iterable[RecordedCall]) -> list[list[RecordedCall]]:
     """Group the operations by the names that renames connect, each group in call order."""
-    above: dict[bytes, bytes] = {}
+    above: dict[bytes, bytes] = {}  # a union-find forest: name -> its parent
 
     def top(name: bytes) -> bytes:
         while (parent := above.setdefault(name, name)) != name:
@@ -187,6 +198,7 @@ class _Search:
     """The search in one partition.  A set of operations is an integer with one bit for each."""
 
     def __init__(self, part: Sequence[RecordedCall], limit: int) -> None:
+        # A change that its client may apply again after a loss gets a second, optional call.
         late = {
             id(op): replace(op, result=UNKNOWN, called=op.stranded_at)
             for op in part
@@ -222,7 +234,8 @@ class _Search:
                 return None
             seen.add((left, state))
             done = len(self.part) - left.bit_count()
-            if done > self.best[0]:
+            most_done, _, _ = self.best
+            if done > most_done:
                 self.best = (done, left, state)
             todo += self._losses(left, state)
             todo += reversed(self._steps(left, state))
@@ -234,8 +247,8 @@ class _Search:
         until = math.inf
         rest = left
         while rest:
-            i = (rest & -rest).bit_length() - 1
-            rest &= rest - 1
+            i = (rest & -rest).bit_length() - 1  # the lowest bit that is set
+            rest &= rest - 1  # clears that bit
             op = self.part[i]
             if op.called > until:
                 break  # they are in order of the calls

@@ -3,7 +3,8 @@
 A *diary* is a directory that one session changes in sequence, so the state after each operation is
 known.  Every observation must match one of these states.  It must not be older than the durable
 state, than an earlier observation, or than what was acknowledged before it began, unless that was
-lost (V4, J5).
+lost (V4, J5).  Its operations are ("create", name, token), ("unlink", name), ("rename", name, new
+name), and any other kind with a name and the file's new size.
 
 The *arena* is a directory in which all clients compete for a few names.  Its history is checked for
 linearizability.  Both track lost operations by *lineage*: the operations that one session of one
@@ -73,7 +74,8 @@ class Diary:
 
     def note(self, fs: FileSystem) -> None:
         """Record that the last operation has returned."""
-        if fs.session.generation != self.session[1]:
+        _, generation = self.session
+        if fs.session.generation != generation:
             self.over = True  # either session may have run the operation
             return
         self.acknowledged = len(self.ops)
@@ -83,7 +85,8 @@ class Diary:
     async def sync(self, fs: FileSystem, do: Callable[[], Awaitable[Any]]) -> None:
         count = self.acknowledged
         await do()
-        if fs.session.generation == self.session[1] and not fs.session.over:
+        _, generation = self.session
+        if fs.session.generation == generation and not fs.session.over:
             self.durable = max(self.durable, count)
 
     def judge(self, final: Listing | None) -> list[str]:
@@ -101,7 +104,8 @@ class Diary:
             fits = [n for n in range(oldest, look.attempted + 1) if states[n] == look.found]
             if fits:
                 # The writer sees its uncommitted changes, but other clients need not.
-                own = look.who == self.session[0]
+                writer, _ = self.session
+                own = look.who == writer
                 oldest = max(oldest, min(fits[0], self.acknowledged) if own else fits[0])
             elif not self._rerun(states, look):
                 found.append(
@@ -122,18 +126,21 @@ class Diary:
 
 def _after(state: Listing, op: tuple[Any, ...]) -> Listing:
     have = dict(state)
-    kind = op[0]
-    name = op[1]
+    kind, name, *operands = op
     if kind == "create":
-        have[name] = (op[2], 0)
+        token = operands[0]
+        have[name] = (token, 0)
     elif name not in have:
         return state  # an earlier operation was lost
     elif kind == "unlink":
         del have[name]
     elif kind == "rename":
-        have[op[2]] = have.pop(name)
+        new_name = operands[0]
+        have[new_name] = have.pop(name)
     else:
-        have[name] = (have[name][0], op[2])
+        token, _ = have[name]
+        size = operands[0]
+        have[name] = (token, size)
     return have
 
 
@@ -190,11 +197,11 @@ class Arena:
             lineage.durable = len(lineage.ops)
 
     async def sync(self, fs: FileSystem, client: str, do: Callable[[], Awaitable[Any]]) -> None:
-        session = (client, fs.session.generation)
-        lineage = self._lineages.setdefault(session, _Lineage())
+        generation = fs.session.generation
+        lineage = self._lineages.setdefault((client, generation), _Lineage())
         count = len(lineage.ops)
         await do()
-        if fs.session.generation == session[1] and not fs.session.over:
+        if fs.session.generation == generation and not fs.session.over:
             lineage.durable = max(lineage.durable, count)
 
     def note_fenced(self, fs: FileSystem, client: str) -> None:

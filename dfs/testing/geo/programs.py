@@ -1,7 +1,13 @@
-"""Random local programs for `scenario_merge`, and the oracle's record of what they have done."""
+"""Random local programs for `scenario_merge`, and the oracle's record of what they have done.
+
+`oracle.py` defines writes and choices. *Rivals* are the files that compete for one name after a
+conflict: their names have the same stem. A *capture* is the replication worker's reading of the
+local changes.
+"""
 
 from contextlib import suppress
 from random import Random
+from typing import Final
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.contents import FileContents
@@ -25,6 +31,11 @@ from dfs.volume.items import DIR, LNK, REG
 from dfs.volume.view import Txn
 
 _Entry = tuple[int, bytes, int, int]  # directory, name, inode and kind
+_PARENT: Final = 0
+_NAME: Final = 1
+_INO: Final = 2
+_KIND: Final = 3
+_NO_ENTRY: _Entry = (0, b"none", 0, 0)  # the target of operations in an empty volume
 LABEL = b"user.label"
 ALL_OPERATIONS = (
     *("save", "save", "mkdir", "mkdir", "write", "write", "write", "move", "move", "move", "link"),
@@ -57,11 +68,15 @@ class RandomPrograms:
 
         The volume is `settled` if it shows all that the site has `heard` of, and nothing else.
         """
-        self._now, before, entries = now, self.writes(), {*self._volume.entries()}
+        self._now = now
+        before = self.writes()
+        entries = {*self._volume.entries()}
         self.changes += 1
         with suppress(FsError):  # Many random operations are invalid, and change nothing.
             self._volume.run(lambda txn: self._operate(txn, operation))
-        done, after, remaining = self.done, self.writes(), {*self._volume.entries()}
+        done = self.done
+        after = self.writes()
+        remaining = {*self._volume.entries()}
         for ino, write in after.items() - before.items():
             self._oracle.note_write(self._volume.site, write, before.get(ino))
             done.made.add(write)
@@ -73,7 +88,11 @@ class RandomPrograms:
         named = {ino for _, _, ino, _ in remaining - entries} & before.keys()
         rivals = self._rivals(entries, entries - remaining)
         # A call may undo one that was not captured yet, so that the worker sees neither.
-        firm = named | (rivals if operation == "resolve" else set()) if settled else set()
+        firm: set[int] = set()
+        if settled:
+            firm |= named
+            if operation == "resolve":
+                firm |= rivals
         for ino in (named | rivals) & after.keys():
             done.choices.add(UserChoice(now, after[ino], ino in firm, frozenset(before.values())))
 
@@ -82,7 +101,8 @@ class RandomPrograms:
         if removed := {*self.removed}:
             writes = self.writes()
             for ino in self._rivals({*self._volume.entries(), *removed}, removed) & writes.keys():
-                self.done.choices.add(UserChoice(self._now, writes[ino], False, frozenset()))
+                choice = UserChoice(self._now, writes[ino], firm=False, seen=frozenset())
+                self.done.choices.add(choice)
 
     def writes(self) -> dict[int, Write]:
         """The contents of the volume, by inode."""
@@ -93,11 +113,13 @@ class RandomPrograms:
 
     def _rivals(self, entries: set[_Entry], removed: set[_Entry]) -> set[int]:
         """The inodes in the conflicts that have lost a name, and all below them."""
-        contested = {(e[0], stem_of(e[1])) for e in entries if parse_conflict(e[1])}
-        contested &= {(e[0], stem_of(e[1])) for e in removed}
-        remaining = (e for e in entries if e not in removed or e[3] == DIR)
-        inos = {e[2] for e in remaining if (e[0], stem_of(e[1])) in contested}
-        return inos | {below[2] for ino in inos for below in self._volume.entries(ino)}
+        contested = {
+            (parent, stem_of(name)) for parent, name, _, _ in entries if parse_conflict(name)
+        }
+        contested &= {(parent, stem_of(name)) for parent, name, _, _ in removed}
+        remaining = (e for e in entries if e not in removed or e[_KIND] == DIR)
+        inos = {ino for parent, name, ino, _ in remaining if (parent, stem_of(name)) in contested}
+        return inos | {below[_INO] for ino in inos for below in self._volume.entries(ino)}
 
     def _operate(self, txn: Txn, operation: str) -> None:
         pick = self._random.choice
@@ -106,49 +128,61 @@ class RandomPrograms:
         volume = self._volume
         entries = volume.entries()
         unique = b"%07d\n" % now
-        to = pick([ROOT_INO, *(e[2] for e in entries if e[3] == DIR)]), pick([b"a", b"b", b"c"])
+        directories = [ino for _, _, ino, kind in entries if kind == DIR]
+        to_directory = pick([ROOT_INO, *directories])
+        to = (to_directory, pick([b"a", b"b", b"c"]))
         # Prefer the files that the worker is changing, so that races with it are common.
-        racing = inodes_in(e[1] for e in volume.in_flight.effects) if volume.in_flight else set()
-        targets = [e for e in entries if e[2] in racing and (e[3] == REG or operation != "write")]
-        parent, name, ino, kind = pick(targets or entries or [(0, b"none", 0, 0)])
+        effects = volume.in_flight.effects if volume.in_flight else ()
+        racing = inodes_in(key for _, key, *_ in effects)
+        targets = [
+            e for e in entries if e[_INO] in racing and (e[_KIND] == REG or operation != "write")
+        ]
+        parent, name, ino, kind = pick(targets or entries or [_NO_ENTRY])
         content = pick([unique, unique, unique, COMMON])
         match operation:
             case "save":
-                new = names.create(txn, to[0], unique, REG, 0o644, volume.new_ino(), Caller(), now)
+                new = names.create(
+                    txn, to_directory, unique, REG, 0o644, volume.new_ino(), Caller(), now
+                )
                 self._write(txn, new.ino, content)
-                names.rename(txn, to[0], unique, *to, now, _closed)
+                names.rename(txn, to_directory, unique, *to, now, _closed)
             case "mkdir":
                 names.create(txn, *to, DIR, 0o755, volume.new_ino(), Caller(), now)
             case "symlink":
                 names.create(txn, *to, LNK, 0o777, volume.new_ino(), Caller(), now, target=unique)
             case "write" if kind == REG:
                 self._write(txn, ino, content)
-            case "contend" if files := [e[2] for e in entries if e[3] == REG]:
-                self._write(txn, files[0], unique)  # Other sites take this file too.
+            case "contend":
+                files = [e[_INO] for e in entries if e[_KIND] == REG]
+                if files:
+                    self._write(txn, files[0], unique)  # Other sites take this file too.
             case "compact" if kind == REG:
                 old = extents.decode(txn.scan_range(*extents.bounds(ino, 0, len(unique))))
                 self._contents.replace(txn, ino, old, self._layout(volume.read(ino)))
             case "move":
                 names.rename(txn, parent, name, *to, now, _closed)
             case "invert" if kind == DIR and parent != ROOT_INO:  # a/b becomes b/a
-                above = next(entry[:2] for entry in entries if entry[2] == parent)
-                names.rename(txn, parent, name, above[0], unique, now, _closed)
-                names.rename(txn, *above, ino, unique, now, _closed)
-                names.rename(txn, above[0], unique, *above, now, _closed)
+                grandparent, parent_name, _, _ = next(e for e in entries if e[_INO] == parent)
+                names.rename(txn, parent, name, grandparent, unique, now, _closed)
+                names.rename(txn, grandparent, parent_name, ino, unique, now, _closed)
+                names.rename(txn, grandparent, unique, grandparent, parent_name, now, _closed)
             case "link":
                 names.link(txn, ino, *to, now)
             case "remove" if ino:
                 self._remove(txn, (parent, name, ino, kind))
-            case "resolve" if copies := [e for e in entries if parse_conflict(e[1])]:
-                parent, stem = copies[0][0], stem_of(copies[0][1])  # Other sites take this one too.
-                kept = pick(
-                    rivals := [e for e in entries if (e[0], stem_of(e[1])) == (parent, stem)]
-                )
+            case "resolve":
+                copies = [e for e in entries if parse_conflict(e[_NAME])]
+                if not copies:
+                    return
+                parent, name, _, _ = copies[0]  # Other sites take this one too.
+                stem = stem_of(name)
+                rivals = [e for e in entries if e[_PARENT] == parent and stem_of(e[_NAME]) == stem]
+                kept = pick(rivals)
                 for entry in rivals:
                     if entry != kept:
                         self._remove(txn, entry)
                 if pick([True, False]):
-                    names.rename(txn, *kept[:2], parent, stem, now, _closed)
+                    names.rename(txn, parent, kept[_NAME], parent, stem, now, _closed)
             case "chmod":
                 attributes.set_attr(txn, ino, now, mode=pick([0o755, 0o4700]), uid=pick([None, 5]))
             case "xattr" if content == COMMON:
@@ -164,7 +198,7 @@ class RandomPrograms:
                 self.done.labels.add(unique)
 
     def _remove(self, txn: Txn, top: _Entry) -> None:
-        for parent, name, _, kind in reversed([top, *self._volume.entries(top[2])]):
+        for parent, name, _, kind in reversed([top, *self._volume.entries(top[_INO])]):
             if kind == DIR:
                 self._names.rmdir(txn, parent, name, self._now)
             else:

@@ -11,9 +11,21 @@ from typing import Any, Protocol
 from dfs.base.codec import pack, unpack
 from dfs.errors import Corrupt, DfsError, NotHome
 from dfs.metadata.journal.messages import ALARM, CHOSEN, OUTCOME, PERSIST, REPLY, RESET, SEND
-from dfs.metadata.journal.records import ENTRY, NO_BALLOT, Record, config_of, replay
+from dfs.metadata.journal.records import (
+    ENTRY,
+    F_KIND,
+    F_PAYLOAD,
+    F_PREV_HASH,
+    F_SEQ,
+    NO_BALLOT,
+    Record,
+    config_of,
+    replay,
+)
 from dfs.metadata.journal.replica import PaxosReplica
 from dfs.volume import entries
+
+_SHORT_ARRAY = 0x90  # the upper four bits that begin a msgpack array of fewer than 16 fields
 
 
 class JournalViolation(Exception):
@@ -67,10 +79,10 @@ class JournalSimNode:
     def start(self) -> None:
         """Recover from the records that survived."""
         self.durable = len(self.records)
-        self.replies: list[tuple[int, int, Any]] = []
-        self.waiting: dict[int, tuple[str, Any]] = {}
+        self.replies: list[tuple[int, int, Any]] = []  # (number of records, recipient, message)
+        self.waiting: dict[int, tuple[str, Any]] = {}  # ticket -> (kind of call, its subject)
         self.todo: list[Any] = []  # operations (ints) and config requests (tuples)
-        self.flying: list[Any] = []
+        self.flying: list[Any] = []  # those that are proposed and have no outcome yet
         self.tickets = 0
         try:
             state = replay(self.records)
@@ -93,15 +105,16 @@ class JournalSimNode:
     def fetch(self, seq: int) -> tuple[bytes, bytes]:
         """Read an entry that the replica has evicted from memory."""
         for record in reversed(self.records):
-            if record[0] == ENTRY and record[1] == seq:
-                return record[3], record[4]
+            if record[F_KIND] == ENTRY and record[F_SEQ] == seq:
+                return record[F_PREV_HASH], record[F_PAYLOAD]
         raise JournalViolation(f"node {self.me} lost entry {seq}")
 
     def crash(self, keep: int | None = None) -> None:
         """Lose the records that are not durable, except for a prefix of them."""
-        random = self.world.random
-        loose = len(self.records) - self.durable
-        del self.records[self.durable + (random.randint(0, loose) if keep is None else keep) :]
+        if keep is None:
+            unsynced = len(self.records) - self.durable
+            keep = self.world.random.randint(0, unsynced)
+        del self.records[self.durable + keep :]
         self.start()
 
     def sync(self) -> None:
@@ -139,33 +152,41 @@ class JournalSimNode:
         for effect in effects:
             kind = effect[0]
             if kind == SEND:
-                self.post(effect[1], effect[2])
+                _, to, message = effect
+                self.post(to, message)
             elif kind == PERSIST:
-                self.records.append(effect[1])
+                _, record = effect
+                self.records.append(record)
                 if world.random.random() < world.crash_at_write:
                     raise Crashed
             elif kind == REPLY:
-                own = effect[1] == self.me
+                _, to, message = effect
+                own = to == self.me
                 early = world.mutant == "hasty" or (own and world.mutant == "ownack")
                 if self.durable == len(self.records) or early:
-                    self.post(effect[1], effect[2])
+                    self.post(to, message)
                 else:
-                    self.replies.append((len(self.records), effect[1], effect[2]))
+                    self.replies.append((len(self.records), to, message))
             elif kind == CHOSEN:
-                world.check(self.journal, effect[1], effect[2])
-                self.note(effect[1], effect[2])
+                _, seq, payload = effect
+                world.check(self.journal, seq, payload)
+                self.note(seq, payload)
             elif kind == RESET:
-                for seq in range(1, effect[1] + 1):
+                _, base = effect
+                for seq in range(1, base + 1):
                     self.note(seq, world.history[self.journal][seq])
             elif kind == OUTCOME:
-                self.outcome(effect[1], effect[2])
+                _, ticket, result = effect
+                self.outcome(ticket, result)
             elif kind == ALARM:
-                raise JournalViolation(f"node {self.me} raised the alarm: {effect[1]}")
+                _, text, _ = effect
+                raise JournalViolation(f"node {self.me} raised the alarm: {text}")
 
     def note(self, seq: int, payload: bytes) -> None:
         """Apply an entry; only the first occurrence of an operation counts."""
-        if payload[0] & 0xF0 == 0x90 and config_of(payload) is None:
-            self.places.setdefault(unpack(payload)[0], seq)
+        if payload[0] & 0xF0 == _SHORT_ARRAY and config_of(payload) is None:
+            number = unpack(payload)[0]
+            self.places.setdefault(number, seq)
 
     # --------------------------------------------------------------------------- a minimal leader
 
@@ -185,7 +206,7 @@ class JournalSimNode:
             self.todo.append(item)
         if self.replica.is_leader:
             self.work()
-        elif not any(w[0] == "acquire" for w in self.waiting.values()):
+        elif not any(what == "acquire" for what, _ in self.waiting.values()):
             self.run(self.replica.acquire(*self.ticket("acquire")))
 
     def work(self) -> None:
@@ -200,11 +221,12 @@ class JournalSimNode:
                     continue
                 payload = operation(item)
             else:
-                version, members = item[1:]
+                _, version, members = item
                 if self.world.mutant == "nocas":
                     if members == replica.state.members:
                         continue
-                    version = replica.state.configs[-1][1] + 1
+                    _, current_version, _ = replica.state.configs[-1]
+                    version = current_version + 1
                 payload = entries.encode(entries.CONFIG, 0, version, tuple(members))
             self.flying.append(item)
             ticket, deadline, now = self.ticket("propose", item)

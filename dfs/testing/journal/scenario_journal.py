@@ -457,7 +457,11 @@ class JournalWorld:
             for _, op, _, _, place in mine:
                 if places.get(op) != place:
                     self.fail(f"acknowledged operation {op} is lost or moved")
-            if any(a[3] < b[2] and a[4] > b[4] for a in mine for b in mine):
+            if any(
+                ended < began and place > later
+                for _, _, _, ended, place in mine
+                for _, _, began, _, later in mine
+            ):
                 self.fail("real-time order")
 
     def _check_informed(self, volume: bytes, last: int) -> None:

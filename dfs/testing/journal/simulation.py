@@ -16,13 +16,18 @@ from random import Random
 from typing import Any
 
 from dfs.errors import Corrupt
-from dfs.metadata.journal.records import ENTRY, NO_HASH, chain, config_of, replay
+from dfs.metadata.journal.records import ENTRY, NO_BALLOT, NO_HASH, chain, config_of, replay
 from dfs.testing.journal.mutants import replica_class
 from dfs.testing.journal.node import JournalSimNode, JournalViolation, genesis, operation
 
 STEP = 0.01  # seconds of a node's clock per step of the scheduler
 STEPS = 1200
 CALM_ROUNDS = 120
+_OPERATOR = -1  # the sender of requests for a new config
+_P_AMNESIA = 0.004  # the probability per step that a node loses its disk
+# The fields of an operation: its start time, the members to which a node has redirected it, and
+# the new and the old members in its client's map.
+_BEGAN, _REDIRECT, _MAP = range(3)
 
 
 class JournalSimulation:
@@ -35,32 +40,32 @@ class JournalSimulation:
         self.now = 0.0
         self.journals = range(1 + seed % 2)
         count = 3 if seed % 3 else 5
-        self.old = self.new = tuple(range(count))
+        self.old = self.new = tuple(range(count))  # members; they differ during a change
         self.version = 1
-        self.fresh = count
-        self.young: range = range(0)
-        self.lost: set[int] = set()
-        self.retire: set[int] = set()
-        self.held: list[set[int]] = [set() for _ in self.journals]
+        self.fresh = count  # the next unused node number
+        self.young: range = range(0)  # the nodes that the last change has added
+        self.lost: set[int] = set()  # members that have lost their disks
+        self.retire: set[int] = set()  # former members, which may be wiped
+        self.held: list[set[int]] = [set() for _ in self.journals]  # nodes with the new config
         self.changes = self.amnesias = self.trims = 0
-        self.calm = False
+        self.calm = False  # whether the faults have ended
         self.timeout = random.choice((0.5, 2.0))
         self.crash_at_write = random.choice((0.0, 0.002, 0.01))
         self.p_sync = random.choice((0.1, 0.3, 0.7))
         self.p_power = random.choice((0.0, 0.0, 0.005))
-        self.net: list[tuple[int, int, int, Any]] = []
-        self.late: dict[int, tuple[float, Any]] = {}
-        self.side: dict[int, bool] = {}
-        self.cut: set[tuple[int, int]] = set()
-        self.storm = -1.0
+        self.net: list[tuple[int, int, int, Any]] = []  # (journal, sender, recipient, body)
+        self.late: dict[int, tuple[float, Any]] = {}  # id of a message -> (arrival time, message)
+        self.side: dict[int, bool] = {}  # node -> its side of the network partition
+        self.cut: set[tuple[int, int]] = set()  # links that are down in one direction
+        self.storm = -1.0  # when to cut off the young nodes; negative: never
         self.operations: dict[int, list[Any]] = {}  # number -> [began, where to, map it follows]
-        self.results: dict[int, tuple[float, int]] = {}
+        self.results: dict[int, tuple[float, int]] = {}  # number -> (time of the answer, seq)
         self.answered: list[list[int]] = [[0] for _ in self.journals]
         self.history: list[dict[int, bytes]] = [{} for _ in self.journals]
         self.heads: list[dict[int, bytes]] = [{0: NO_HASH} for _ in self.journals]
-        self.config_at: dict[tuple[int, int], int] = {}
+        self.config_at: dict[tuple[int, int], int] = {}  # (journal, version) -> seq
         first = genesis(self.new)
-        record = (ENTRY, 1, (0, 0), NO_HASH, first, True)
+        record = (ENTRY, 1, NO_BALLOT, NO_HASH, first, True)
         self.nodes = {
             (j, i): JournalSimNode(self, j, i, [record]) for j in self.journals for i in self.new
         }
@@ -75,23 +80,27 @@ class JournalSimulation:
         heads = self.heads[journal]
         if seq not in heads and seq - 1 in heads:
             heads[seq] = chain(heads[seq - 1], seq, payload)
-        found = config_of(payload)
-        if found and found[1] > 1 and (journal, found[1]) not in self.config_at:
-            self.config_at[journal, found[1]] = seq
+        config = config_of(payload)
+        if config is None:
+            return
+        _, version, _ = config
+        if version > 1 and (journal, version) not in self.config_at:
+            self.config_at[journal, version] = seq
             self.storm = self.now + self.random.randrange(10, 80) * STEP
 
     def answer(self, node: JournalSimNode, number: int, place: int) -> None:
         """Deliver a node's answer to a client; some answers are lost."""
         if not self.calm and self.random.random() < 0.15:
             return
-        if self.results.setdefault(number, (self.now, place))[1] != place:
+        _, first_place = self.results.setdefault(number, (self.now, place))
+        if first_place != place:
             raise JournalViolation(f"operation {number} was answered twice, differently")
         self.answered[node.journal].append(place)
 
     def moved(self, item: Any, members: tuple[int, ...]) -> None:
         """Redirect a client to the members that a node has named."""
         if isinstance(item, int):
-            self.operations[item][1] = members or None
+            self.operations[item][_REDIRECT] = members or None
 
     def verify(self) -> None:
         """Check the replicas, the acknowledged operations and their order at the end."""
@@ -104,13 +113,14 @@ class JournalSimulation:
             mine = []
             for number, (ended, place) in self.results.items():
                 if number % len(self.journals) == j:
-                    mine.append((self.operations[number][0], ended, place))
+                    mine.append((self.operations[number][_BEGAN], ended, place))
                     if best.places.get(number) != place:
                         raise JournalViolation(f"acknowledged operation {number} is lost")
-            if len({m[2] for m in mine}) < len(mine):
+            if len({place for _, _, place in mine}) < len(mine):
                 raise JournalViolation("two operations have one place")
-            if any(a[1] < b[0] and a[2] > b[2] for a in mine for b in mine):
-                raise JournalViolation("real-time order")
+            for _, ended, place in mine:
+                if any(ended < began and place > later for began, _, later in mine):
+                    raise JournalViolation("real-time order")
 
     # ------------------------------------------------------------------------------------ actors
 
@@ -119,9 +129,12 @@ class JournalSimulation:
         random = self.random
         state = self.operations[number]
         if random.random() < 0.2:
-            state[2] = (self.new, self.old)
-        to = state[1] or state[2][random.random() < 0.4]
-        state[1] = None
+            state[_MAP] = (self.new, self.old)
+        to = state[_REDIRECT]
+        if not to:
+            new, old = state[_MAP]
+            to = old if random.random() < 0.4 else new
+        state[_REDIRECT] = None
         node = self.nodes.get((number % len(self.journals), random.choice(to)))
         if node is not None:
             node.submit(number)
@@ -134,7 +147,7 @@ class JournalSimulation:
             return
         for j in self.journals:
             to = random.choice(random.choice((self.old, self.new)))
-            self.net.append((j, -1, to, ("config", self.version, self.new)))
+            self.net.append((j, _OPERATOR, to, ("config", self.version, self.new)))
         at = [self.config_at.get((j, self.version)) for j in self.journals]
         done = []
         for j in self.journals:
@@ -145,7 +158,8 @@ class JournalSimulation:
                     self.held[j].add(i)
             majority = len(self.held[j]) > len(self.new) // 2
             done.append(bool(seq) and (self.mutant == "early" or majority))
-        if (any if self.mutant == "onejournal" else all)(done):
+        is_finished = any(done) if self.mutant == "onejournal" else all(done)
+        if is_finished:
             self.retire |= set(self.old) - set(self.new)
             self.old = self.new
 
@@ -189,15 +203,21 @@ class JournalSimulation:
         """Remove a node permanently, and drop some of its messages."""
         for j in self.journals:
             self.nodes.pop((j, me), None)
-        self.net = [m for m in self.net if m[1] != me or self.random.random() < 0.5]
+        kept = []
+        for message in self.net:
+            _, sender, _, _ = message
+            if sender != me or self.random.random() < 0.5:
+                kept.append(message)
+        self.net = kept
 
     def amnesia(self) -> None:
         """Wipe a node, unless a config would then lose its majority."""
         me = self.random.choice(self.old + self.new)
         lost = self.lost | {me}
-        if me in self.lost or any(
-            len(lost & set(c)) > (len(c) - 1) // 2 for c in (self.old, self.new)
-        ):
+        loses_majority = any(
+            len(lost & set(members)) > (len(members) - 1) // 2 for members in (self.old, self.new)
+        )
+        if me in self.lost or loses_majority:
             return
         self.lost.add(me)
         self.amnesias += 1
@@ -211,7 +231,7 @@ class JournalSimulation:
         node = self.nodes.get((journal, to))
         if node is None:
             return
-        if sender < 0:
+        if sender == _OPERATOR:
             node.submit(body)
         else:
             node.handle(sender, body)
@@ -238,19 +258,19 @@ class JournalSimulation:
             if 0 <= self.storm <= now:  # the worst moment: fresh members are cut off
                 self.storm = -1.0
                 self.side = {i: i in self.young for i in range(self.fresh + 9)}
-            x = random.random()
-            if x < p_new:
+            draw = random.random()
+            if draw < p_new:
                 number = len(self.operations)
                 self.operations[number] = [now, None, (self.new, self.old)]
                 self.client(number)
-            elif x < p_new + p_again and self.operations:
+            elif draw < p_new + p_again and self.operations:
                 open_ = [n for n in self.operations if n not in self.results]
                 self.client(random.choice(open_ or list(self.operations)))
-            elif x < p_new + p_again + p_crash:
+            elif draw < p_new + p_again + p_crash:
                 random.choice(list(self.nodes.values())).crash()
-            elif x < p_new + p_again + p_crash + 0.004:
+            elif draw < p_new + p_again + p_crash + _P_AMNESIA:
                 self.amnesia()
-            elif x < p_new + p_again + p_crash + 0.004 + p_operator:
+            elif draw < p_new + p_again + p_crash + _P_AMNESIA + p_operator:
                 self.operator()
                 while self.retire and random.random() < 0.7:
                     self.wipe(self.retire.pop())
@@ -270,10 +290,12 @@ class JournalSimulation:
                     return
                 at = random.randrange(len(net))
                 message = net[at]
-                delay = random.randrange(400) * STEP * (random.random() < p_late)
-                when = self.late.setdefault(id(message), (now + delay, message))[0]
-                sender, to = message[1:3]
-                if when <= now and (sender < 0 or self._linked(sender, to)):
+                delay = random.randrange(400) * STEP
+                if random.random() >= p_late:
+                    delay = 0.0
+                when, _ = self.late.setdefault(id(message), (now + delay, message))
+                _, sender, to, _ = message
+                if when <= now and (sender == _OPERATOR or self._linked(sender, to)):
                     if random.random() > 0.06:
                         net.pop(at)  # else a duplicate stays
                     if random.random() > p_drop:
@@ -289,13 +311,16 @@ class JournalSimulation:
         random = self.random
         nodes = list(self.nodes.values())
         for node in random.sample(nodes, min(3, len(nodes))):
-            node.sync() if random.random() < self.p_sync else node.tick()
+            if random.random() < self.p_sync:
+                node.sync()
+            else:
+                node.tick()
         if random.random() < self.p_power:
             for node in nodes:
-                node.crash(0)
-        owning = [n for n in nodes if n.replica.is_leader]
-        if owning and random.random() < 0.2:
-            random.choice(owning).confirm()
+                node.crash(keep=0)
+        leaders = [n for n in nodes if n.replica.is_leader]
+        if leaders and random.random() < 0.2:
+            random.choice(leaders).confirm()
         node = random.choice(nodes)
         if random.random() < 0.01 and node.replica.state.chosen > node.replica.state.base.seq + 3:
             self.trims += 1

@@ -18,7 +18,7 @@ from dfs.metadata.kv.operation import KvOperation
 from dfs.metadata.kv.quorum import QuorumPlan, Requirement
 from dfs.metadata.kv.regained import RegainedPartitions
 from dfs.metadata.kv.replica import KvReplica
-from dfs.metadata.kv.versions import Register, Vector
+from dfs.metadata.kv.versions import F_ACTOR, F_HLC, F_SIBLINGS, F_VECTOR, Register, Vector
 from dfs.metadata.sync import pull, steps, tombstones
 from dfs.metadata.sync.antientropy import AntiEntropy, members
 from dfs.metadata.sync.handover import Handover, deliver
@@ -216,8 +216,8 @@ def _always_waits(_peer: int, _partition: int, _epoch: int) -> steps.Steps[bool]
 
 
 def _unknown_is_ghost(copy: Register, known: Register, _horizon: Register, now: int) -> Any:
-    old = [s for s in copy[1] if s[1] < now - horizon.KEEP]
-    return tuple(s for s in old if not versions.covers(known[0], s[0], s[1]))
+    old = [s for s in copy[F_SIBLINGS] if s[F_HLC] < now - horizon.KEEP]
+    return tuple(s for s in old if not versions.covers(known[F_VECTOR], s[F_ACTOR], s[F_HLC]))
 
 
 def _by_newest_write(register: Register, now: int) -> bool:
@@ -340,8 +340,8 @@ def _merge_newer(a: Register, b: Register) -> Register:
 
 def _merge_sees(a: Register, b: Register) -> Register:
     vector, siblings = _merge(a, b)[:2]
-    both = {x[:2] for x in a[1]} & {x[:2] for x in b[1]}
-    if a[1] and b[1]:
+    both = {x[:2] for x in a[F_SIBLINGS]} & {x[:2] for x in b[F_SIBLINGS]}
+    if a[F_SIBLINGS] and b[F_SIBLINGS]:
         siblings = tuple(x for x in siblings if x[:2] in both) or siblings
     return vector, siblings
 

@@ -24,9 +24,11 @@ from dataclasses import dataclass, field
 
 from dfs.base.hashing import digest
 from dfs.metadata.kv import horizon, versions
-from dfs.metadata.kv.versions import Register, Vector
+from dfs.metadata.kv.versions import F_SIBLINGS, F_VECTOR, Register, Vector
 
 Seen = tuple[int, int]  # writes that were possibly seen, and those that were certainly seen
+_PARTITION = slice(1, 3)  # the bytes of a row that name its partition
+_SPACE_AT = 3  # the offset of the space in a row
 
 
 class KvViolation(AssertionError):
@@ -102,7 +104,7 @@ class KvOracle:
         number = self._count
         self._count += 1
         may, sure = saw or (0, 0)
-        write = RecordedWrite(number, row, value, may, sure, sure)
+        write = RecordedWrite(number, row, value, saw=may, must=sure, sure=sure)
         if saw is None:
             write.sees = True
             write.must = history.known
@@ -159,17 +161,18 @@ class KvOracle:
 
     def exposed(self, row: bytes, data: bytes) -> None:
         """Check `covered` and `unique` for an entry that leaves a node or becomes durable."""
-        if not data or row[3] == horizon.SPACE or (row, data) in self._judged:
+        if not data or row[_SPACE_AT] == horizon.SPACE or (row, data) in self._judged:
             return
         self._judged[row, data] = None
         history = self.history(row)
         register = self.decode(data)
-        here = {(a, h) for a, h, _ in register[1]}
-        newest = dict(register[0])
+        here = {(actor, hlc) for actor, hlc, _ in register[F_SIBLINGS]}
+        newest = dict(register[F_VECTOR])
         covered = []
         for name, dot in history.dots.items():
-            if name[1] <= newest.get(name[0], 0):
-                if name in here or newest.get(name[0]) == name[1]:
+            actor, hlc = name
+            if hlc <= newest.get(actor, 0):
+                if name in here or newest.get(actor) == hlc:
                     self._expose(history, dot)
                 covered.append((name, dot))
         superseded = history.purged | history.doubted
@@ -184,7 +187,7 @@ class KvOracle:
                     f"covered: a register has seen write {dot.write.number} of {row!r} and "
                     "lost its value"
                 )
-        for actor, hlc, value in register[1]:
+        for actor, hlc, value in register[F_SIBLINGS]:
             dot_here = history.dots.get((actor, hlc))
             if dot_here is None or dot_here.write.value != value:
                 raise KvViolation(f"unique: {row!r} holds a value nobody wrote under that dot")
@@ -194,7 +197,8 @@ class KvOracle:
         if dot.exposed:
             return
         dot.exposed = True
-        if dot.batch[0] >= 0:
+        node, _ = dot.batch
+        if node >= 0:
             for other in history.dots.values():
                 if other.batch == dot.batch:
                     other.exposed = True
@@ -205,10 +209,11 @@ class KvOracle:
         history = self.rows.get(row)
         if history is None:
             return
-        newest = dict(self.decode(data)[0])
+        newest = dict(self.decode(data)[F_VECTOR])
         for (actor, hlc), dot in history.dots.items():
             if hlc <= newest.get(actor, 0):
-                (dot.hints if hint else dot.replicas).add(node)
+                holders = dot.hints if hint else dot.replicas
+                holders.add(node)
 
     def dropped(self, row: bytes, node: int, epoch: int) -> None:
         """Record that a node has durably dropped a row, by the map of `epoch`."""
@@ -221,7 +226,7 @@ class KvOracle:
         """Record that a node has kept a value for the operator. It has known purges `since`."""
         history = self.history(row)
         number = history.dots[actor, hlc].write.number
-        is_covered = hlc <= max(since, self._purged.get((row[1:3], actor), 0))
+        is_covered = hlc <= max(since, self._purged.get((row[_PARTITION], actor), 0))
         if not is_covered and not history.purged & 1 << number:
             raise KvViolation(f"merged: write {number} of {row!r} is set aside without a reason")
         history.doubted |= 1 << number
@@ -241,7 +246,8 @@ class KvOracle:
         bits = 0
         for number in _numbers(history.known & ~history.purged):
             dots = [history.dots[name] for name in history.writes[number].dots]
-            if sum(not any(n in d.replicas for d in dots) for n in nodes) >= quorum:
+            lacking = [n for n in nodes if not any(n in dot.replicas for dot in dots)]
+            if len(lacking) >= quorum:
                 bits |= 1 << number
         return bits
 
@@ -257,7 +263,8 @@ class KvOracle:
         history = self.rows.get(row)
         if history is None or not history.purged:
             return 0
-        live = sum(1 << history.dots[a, h].write.number for a, h, _ in self.decode(data)[1])
+        siblings = self.decode(data)[F_SIBLINGS]
+        live = sum(1 << history.dots[actor, hlc].write.number for actor, hlc, _ in siblings)
         return live & history.purged & ~history.doubled
 
     def purge(self, row: bytes, data: bytes | None, name: bytes) -> None:
@@ -266,11 +273,13 @@ class KvOracle:
             data = next(d for d in self.decoded if digest(d) == name)
         history = self.history(row)
         register = self.decode(data)
-        if register[1]:
+        if register[F_SIBLINGS]:
             raise KvViolation(f"purge: {row!r} still has values and was purged")
-        for actor, hlc in register[0]:
-            self._purged[row[1:3], actor] = max(hlc, self._purged.get((row[1:3], actor), 0))
-        history.purged |= self.past(d.write for d in self.seen_by(history, register[0]))[0]
+        partition = row[_PARTITION]
+        for actor, hlc in register[F_VECTOR]:
+            self._purged[partition, actor] = max(hlc, self._purged.get((partition, actor), 0))
+        possibly_seen, _ = self.past(d.write for d in self.seen_by(history, register[F_VECTOR]))
+        history.purged |= possibly_seen
 
     def returned(self, row: bytes, values: Iterable[bytes], vector: Vector) -> "Seen":
         """Check that a read's values belong to the row, and return their causal past."""
@@ -328,10 +337,10 @@ class KvOracle:
     def final(self, row: bytes, register: Register) -> None:
         """Check the converged entry: it has every acknowledged value and no dead one."""
         history = self.history(row)
-        here = {(a, h) for a, h, _ in register[1]}
+        here = {(actor, hlc) for actor, hlc, _ in register[F_SIBLINGS]}
         superseded = 0
         for name, dot in history.dots.items():
-            if dot.exposed and versions.covers(register[0], *name):
+            if dot.exposed and versions.covers(register[F_VECTOR], *name):
                 superseded |= dot.write.saw
         superseded |= history.purged
         for write in history.writes.values():
@@ -342,7 +351,7 @@ class KvOracle:
             )
             if owed and not write.dots & here:
                 raise KvViolation(f"kept: the acknowledged write {write.number} is lost")
-        live = {self.values[v].number for _, _, v in register[1]}
+        live = {self.values[v].number for _, _, v in register[F_SIBLINGS]}
         back = [n for n in sorted(live) if history.dead & ~history.doubled & 1 << n]
         if back:
             raise KvViolation(f"dead: {row!r} ends with writes {back} back")

@@ -232,7 +232,8 @@ class KvRequestServer:
                 deadline = self.tokens.pop(token)
                 self.world.done(self, token, result, deadline)
             elif effect[0] == OFFER:
-                self.adopt(self.world.map_of(effect[1]))
+                encoded_map = effect[1]
+                self.adopt(self.world.map_of(encoded_map))
         due = self.coordinator.next_tick()
         if due < self.tick_at:
             self.tick_at = due
@@ -320,13 +321,14 @@ class KvRequestServer:
 
     def receive(self, source: int, message: Any) -> None:
         if message[0] == "!":
-            callback = self.calls.pop(message[1], None)
+            _, number, reply = message
+            callback = self.calls.pop(number, None)
             if callback is not None:
-                if isinstance(message[2], Unreachable):
+                if isinstance(reply, Unreachable):
                     self.suspects[source] = self.world.scheduler.now + SUSPECTED
                 else:
                     self.suspects.pop(source, None)
-                callback(message[2])
+                callback(reply)
             return
         _, number, epoch, method, args, sent = message
         if method not in LATE and self.world.scheduler.now > sent + BACKGROUND:

@@ -7,6 +7,9 @@ readable. `oracle` and `checks` have the invariants, apart from these two:
 
     answers     Every operation of a live coordinator ends by its deadline.
     converged   Without faults, all replicas come to hold the same bytes.
+
+Nodes send ("?", call number, ...) as a request and ("!", call number, result) as its reply. Clients
+send ("kv", token, operation, epoch). The address of client n is -1 - n.
 """
 
 from collections.abc import Callable, Iterator
@@ -20,7 +23,7 @@ from dfs.errors import DfsError, NotHome, Unreachable
 from dfs.metadata.digests import bucket_of
 from dfs.metadata.kv import actors, versions
 from dfs.metadata.kv.coordinator import MEMORY_AGE
-from dfs.metadata.kv.replica import LONE_MINT, row_of
+from dfs.metadata.kv.replica import HINT, LONE_MINT, MERGE, PREFIX, row_of
 from dfs.metadata.sync import antientropy, rejoin
 from dfs.metadata.sync.antientropy import members
 from dfs.testing.kv.checks import check_copies, check_quorums, differing, has_copies, verify
@@ -37,6 +40,8 @@ from dfs.testing.kv.protocols import KvProcess
 FORMATS = (versions.FORMAT, versions.FORMAT_RECEIPTS)
 SPLITS = (0, 0, 1, 0, 0, 2, 0, 1, 0, 0)  # long partitions, by the last digit of the seed
 ROUNDS = 60  # of repair without faults
+_DIGEST_SIZE = 32
+_PARTITION = slice(1, 3)  # the bytes of a row that name its partition
 
 
 @contextmanager
@@ -80,7 +85,9 @@ class KvSimulation:
         self._calls = 0
         self._waiting: dict[int, list[Callable[[], None]]] = {}
         self.rows = self._choose_rows()
-        self.touched = tuple(dict.fromkeys(int.from_bytes(row[1:3], "big") for row in self.rows))
+        self.touched = tuple(
+            dict.fromkeys(int.from_bytes(row[_PARTITION], "big") for row in self.rows)
+        )
         first = self.chain.at(1)
         self.nodes = {
             n.number: KvSimNode(self, n.number, first) for n in first.nodes if n.metadata_addr
@@ -126,13 +133,14 @@ class KvSimulation:
             return
         node = self.nodes.get(target)
         process = node.process if node is not None else None
+        kind, call, *_ = message
         if process is None:
-            if message[0] == "?" and self.random.random() < 0.7:
-                self.network.send(target, source, ("!", message[1], Unreachable("nobody there")))
-            elif message[0] == "kv":
-                self.network.send(target, source, (message[1], Unreachable("nobody there")))
+            if kind == "?" and self.random.random() < 0.7:
+                self.network.send(target, source, ("!", call, Unreachable("nobody there")))
+            elif kind == "kv":
+                self.network.send(target, source, (call, Unreachable("nobody there")))
             return
-        if message[0] == "kv":
+        if kind == "kv":
             _, token, operation, epoch = message
             if epoch > process.map.epoch and target not in self.island:
                 process.adopt(self.chain.at(epoch))
@@ -142,23 +150,26 @@ class KvSimulation:
 
     def leaving(self, request: Any) -> None:
         """Report the KV entries in an outgoing message to the oracle as exposed."""
-        if request[0] in ("m", "h"):
-            self.oracle.exposed(request[1], request[2])
-        elif (request[0] == "call" and request[1]) or (
-            request[0] == "reply" and isinstance(request[1], tuple)
-        ):
-            for part in request[1]:
+        kind, body, *_ = request
+        if kind in (MERGE, HINT):
+            _, row, register, *_ = request
+            self.oracle.exposed(row, register)
+        elif (kind == "call" and body) or (kind == "reply" and isinstance(body, tuple)):
+            for part in body:
                 self._expose(part)
 
     def _expose(self, part: Any) -> None:
+        """Report the entries in a part of a message, if it is a list of (row, register, ...)."""
         if not isinstance(part, tuple | list) or not part or not isinstance(part[0], tuple):
             return
         for item in part:
-            if len(item) < 2 or not isinstance(item[0], bytes) or item[0][:1] != b"r":
+            if len(item) < 2:
                 continue
-            data = item[1]
-            if isinstance(data, bytes) and data[:1] in FORMATS and len(data) != 32:
-                self.oracle.exposed(item[0], data)
+            row, data, *_ = item
+            if not isinstance(row, bytes) or row[:1] != PREFIX:
+                continue
+            if isinstance(data, bytes) and data[:1] in FORMATS and len(data) != _DIGEST_SIZE:
+                self.oracle.exposed(row, data)
 
     def next_call(self) -> int:
         """Return a unique call number."""
@@ -183,7 +194,7 @@ class KvSimulation:
     def map_of(self, data: bytes) -> ClusterMap:
         """Find an encoded map by its digest, which is faster than decoding it."""
         for m in self.chain.maps:
-            if m.digest == data[-32:]:
+            if m.digest == data[-_DIGEST_SIZE:]:
                 return m
         raise KvViolation("maps: a map that nobody made")
 
@@ -202,10 +213,11 @@ class KvSimulation:
     def minted(self, process: KvProcess, write: bytes, request: Any, reply: Any) -> None:
         """Check and record the dot that a replica minted for the request ID `write`."""
         found = self.writes[write]
-        partition = int.from_bytes(found.row[1:3], "big")
+        partition = int.from_bytes(found.row[_PARTITION], "big")
         actor = process.registers.actors.actor(partition)
         replicas = process.map.read_replicas(METADATA, partition)
-        if request[0] == LONE_MINT:
+        kind, _, context, *_ = request
+        if kind == LONE_MINT:
             actor = process.registers.actors.guest(partition, 0)
             self.guests.add(actor)
         elif actor is None or process.number not in replicas:
@@ -215,13 +227,16 @@ class KvSimulation:
             raise KvViolation(f"resend: write {found.number} was minted twice by one node")
         process.wrote[write] = None
         if found.sees:
-            self.oracle.seen(found, versions.decode_context(request[2]))
-        hlc = dict(self.oracle.decode(reply[0])[0])[actor]
+            self.oracle.seen(found, versions.decode_context(context))
+        register, _, _ = reply
+        vector = self.oracle.decode(register)[versions.F_VECTOR]
+        hlc = dict(vector)[actor]
         self.oracle.minted(found, actor, hlc, (process.number, process.node.batches))
 
     def done(self, process: KvProcess, token: Any, result: Any, deadline: float) -> None:
         """Check a coordinator's result, and send it to the client."""
-        operation = self.operations[token[0]]
+        operation_id, *_ = token
+        operation = self.operations[operation_id]
         if self.scheduler.now > deadline + 0.1 and not process.late:
             raise KvViolation(
                 f"answers: operation {token} ended {self.scheduler.now - deadline} s late"
@@ -232,7 +247,9 @@ class KvSimulation:
 
     def answer(self, process: KvProcess, token: Any, result: Any) -> None:
         """Send a result to the client; the message may be lost."""
-        self.network.send(process.number, -1 - token[0][0], (token, result))
+        operation_id, *_ = token
+        client, *_ = operation_id
+        self.network.send(process.number, -1 - client, (token, result))
 
     def orphaned(self, token: Any) -> None:
         """Do nothing when an operation's coordinator dies: the client times out."""
@@ -340,17 +357,17 @@ class KvSimulation:
             process = self.nodes[random.choice(numbers)].process
             if process is None or self.network.stopped(process.number):
                 continue
-            x = random.random()
-            if x < 0.35:
+            draw = random.random()
+            if draw < 0.35:
                 peers = [n for n in process.anti.peers(process.map) if n in self.nodes]
                 if peers:
                     process.exchange(random.choice(peers))
-            elif x < 0.6:
+            elif draw < 0.6:
                 if not self.theme.withheld:
                     process.deliver_hints()
-            elif x < 0.7:
+            elif draw < 0.7:
                 process.expire_hints()
-            elif x < 0.8:
+            elif draw < 0.8:
                 for partition, leader in self.leaders():
                     leader.prepare(partition)
                     leader.purge()
@@ -401,9 +418,8 @@ class KvSimulation:
         for partition in self.touched:
             if m.last_change(METADATA, partition) == self.committed:
                 replicas = before.read_replicas(METADATA, partition)
-                self.handoffs[partition] += len(
-                    {*replicas, *m.read_replicas(METADATA, partition)}
-                )  # a node that skips an epoch becomes a replica anew
+                # A node that skips an epoch becomes a replica anew.
+                self.handoffs[partition] += len({*replicas, *m.read_replicas(METADATA, partition)})
         present = [n.number for n in m.nodes if n.metadata_addr]
         for number in present:
             if number not in self.nodes:

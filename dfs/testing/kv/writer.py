@@ -26,6 +26,7 @@ class KvSimWriter:
         self.process = process
         self.node = process.node
         self.world = process.world
+        # (map epoch, request, callback, request ID); `dfs.metadata.kv.replica` lists the requests.
         self.queue: list[tuple[int, Any, Callback, bytes]] = []
         self.writing = False
 
@@ -52,28 +53,34 @@ class KvSimWriter:
         node = self.node
         store = self.node.store
         node.batches += 1
-        before = {r[1]: store.get(r[1]) for _, r, _, _ in work if r[0] == registers.PURGE}
+        before = {
+            row: store.get(row) for _, (kind, row, *_), _, _ in work if kind == registers.PURGE
+        }
         epoch = process.map.epoch
-        ops, replies = process.registers.apply(node.wall_us(), [item[:2] for item in work])
+        requests = [(made_in, request) for made_in, request, _, _ in work]
+        ops, replies = process.registers.apply(node.wall_us(), requests)
         try:
             store.batch(ops)
         except DfsError as e:
             process.registers.abandon(ops)
             self._next_batch()
-            for item in work:
-                item[2](e)
+            for _, _, callback, _ in work:
+                callback(e)
             return
         for (_, request, _, write), reply in zip(work, replies, strict=True):
-            if request[0] in MINTS and not isinstance(reply, DfsError):
+            kind = request[0]
+            if kind in MINTS and not isinstance(reply, DfsError):
                 world.minted(process, write, request, reply)
-            elif request[0] == registers.PURGE and reply is True:
-                world.oracle.purge(request[1], before[request[1]], request[2])
+            elif kind == registers.PURGE and reply is True:
+                _, row, digest = request
+                world.oracle.purge(row, before[row], digest)
         if world.crash_at_write():
             node.end()
             return
         for item, reply in zip(work, replies, strict=True):
             if self._early(item):
-                item[2](reply)
+                _, _, callback, _ = item
+                callback(reply)
         delay = world.random.random() * world.sync_time if not world.calm else 0.001
         world.scheduler.after(delay, lambda: self._durable(epoch, ops, work, replies))
 
@@ -91,7 +98,7 @@ class KvSimWriter:
         for key, value in ops:
             if value is not None:
                 self.kept(key, value)
-            elif key[:1] == b"r":
+            elif key[:1] == registers.PREFIX:
                 world.oracle.dropped(key, self.node.number, epoch)
         if world.crash_at_write():
             self.node.end()
@@ -99,18 +106,20 @@ class KvSimWriter:
         self._next_batch()
         for item, reply in zip(work, replies, strict=True):
             if not self._early(item):
-                item[2](reply)
+                _, _, callback, _ = item
+                callback(reply)
 
     def _early(self, item: Any) -> bool:
         """Whether the mutant answers this request before it is durable."""
         mutant = self.world.mutant
-        return mutant == "hasty" or (mutant == "owncopy" and item[1][0] == "p")
+        _, (kind, *_), _, _ = item
+        return mutant == "hasty" or (mutant == "owncopy" and kind == registers.MINT)
 
     def kept(self, key: bytes, value: bytes) -> None:
         """Report a durable row or hint to the oracle."""
-        if key[:1] == b"r":
+        if key[:1] == registers.PREFIX:
             self.world.oracle.durable(key, value, self.node.number, hint=False)
-        elif key[:1] == b"h":
+        elif key[:1] == hintfile.PREFIX:
             hint = hintfile.decode(key, value)
             self.world.oracle.durable(hint.row, hint.register, self.node.number, hint=True)
         elif key[:1] == doubtful.PREFIX:

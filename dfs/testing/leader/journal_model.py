@@ -3,6 +3,9 @@
 `JournalModel` takes the chosen entries in order, and the replies that clients received.  It replays
 the entries as operations on the model, and raises `Violation` unless every reply follows from one
 of the resulting states.
+
+`sid` is the ID of a session, and `no` numbers its requests. The verdicts of a request say which of
+its transactions were accepted.
 """
 
 from collections.abc import Callable, Iterable
@@ -10,6 +13,7 @@ from random import Random
 from typing import Any, Protocol
 
 from dfs.base.codec import unpack
+from dfs.base.ids import ROOT_INO
 from dfs.metadata.leader.commit.requests import Txn
 from dfs.volume import entries
 from dfs.volume.effects import ADD, DELETE, PATCH, PUT, SET, Effect, apply
@@ -41,7 +45,7 @@ class Violation(Exception):
 
 KIND, MODE, PARENT = F_KIND, F_MODE, F_PARENT
 COUNT = F_NLINK  # here: number of entries of a directory
-Op = tuple[Any, ...]
+Op = tuple[Any, ...]  # the name of an operation in `_OPS`, and its arguments
 State = dict[bytes, bytes]
 Outcome = tuple[Any, list[bytes], list[bytes], list[Effect]]  # result, keys, groups, effects
 
@@ -52,6 +56,13 @@ def _name(parent: int, name: int) -> bytes:
 
 def _entry(ino: int) -> bytes:
     return encode_entries(((b"name", ino, REG),))
+
+
+def _ino_of(entry: Any) -> Any:
+    """The inode in an unpacked ENTRY item, which has only one name in this model."""
+    _version, names = entry
+    _, ino, _ = names[0]
+    return ino
 
 
 def new_inode(kind: int, parent: int) -> bytes:
@@ -71,7 +82,8 @@ def run_op(state: State, op: Op) -> Outcome:
         value = state.get(key)
         return None if value is None else unpack(value)
 
-    result, effects = _OPS[op[0]](read, groups, state, *op[1:])
+    name, *arguments = op
+    result, effects = _OPS[name](read, groups, state, *arguments)
     return result, keys, groups, effects
 
 
@@ -88,14 +100,14 @@ def invent(random: Random, state: State, ino: int) -> Op:
     dirs = directories(state)
     parent = random.choice(dirs)
     name = random.randrange(2)
-    x = random.random()
-    if x < 0.42:
-        return ("create" if x < 0.25 else "mkdir", parent, name, ino)
-    if x < 0.68:
-        return ("unlink" if x < 0.52 else "rmdir", parent, name)
-    if x < 0.82:
+    draw = random.random()
+    if draw < 0.42:
+        return ("create" if draw < 0.25 else "mkdir", parent, name, ino)
+    if draw < 0.68:
+        return ("unlink" if draw < 0.52 else "rmdir", parent, name)
+    if draw < 0.82:
         return ("rename", parent, name, random.choice(dirs), random.randrange(2))
-    if x < 0.92:
+    if draw < 0.92:
         return ("chmod", random.choice(dirs), random.randint(1, 9))
     return ("stat", parent, name)
 
@@ -107,7 +119,7 @@ def _children(state: State, ino: int) -> list[bytes]:
 
 def _stat(read: Any, _groups: Any, _state: State, parent: int, name: int) -> Any:
     found = read(_name(parent, name))
-    return ("ENOENT" if found is None else found[1][0][1]), []
+    return ("ENOENT" if found is None else _ino_of(found)), []
 
 
 def _chmod(read: Any, _groups: Any, _state: State, ino: int, mode: int) -> Any:
@@ -118,9 +130,9 @@ def _chmod(read: Any, _groups: Any, _state: State, ino: int, mode: int) -> Any:
 
 def _make(kind: int) -> Callable[..., Any]:
     def run(read: Any, _groups: Any, _state: State, parent: int, name: int, ino: int) -> Any:
-        up = read(inode_key(parent))
+        directory = read(inode_key(parent))
         found = read(_name(parent, name))
-        if up is None or up[KIND] != DIR:
+        if directory is None or directory[KIND] != DIR:
             return "ENOENT", []
         if found is not None:
             return "EEXIST", []
@@ -145,11 +157,11 @@ def _pin(
 
 def _remove(kind: int) -> Callable[..., Any]:
     def run(read: Any, groups: list[bytes], state: State, parent: int, name: int) -> Any:
-        up = read(inode_key(parent))
+        directory = read(inode_key(parent))
         found = read(_name(parent, name))
-        if up is None or up[KIND] != DIR or found is None:
+        if directory is None or directory[KIND] != DIR or found is None:
             return "ENOENT", []
-        ino = found[1][0][1]
+        ino = _ino_of(found)
         if read(inode_key(ino))[KIND] != kind:
             return "EKIND", []
         if kind == DIR:
@@ -168,11 +180,11 @@ def _remove(kind: int) -> Callable[..., Any]:
 def _rename(
     read: Any, _groups: Any, _state: State, parent: int, name: int, into: int, new: int
 ) -> Any:
-    up = read(inode_key(parent))
+    directory = read(inode_key(parent))
     found = read(_name(parent, name))
-    if up is None or up[KIND] != DIR or found is None:
+    if directory is None or directory[KIND] != DIR or found is None:
         return "ENOENT", []
-    ino = found[1][0][1]
+    ino = _ino_of(found)
     moved = read(inode_key(ino))
     target = read(inode_key(into))
     if target is None or target[KIND] != DIR:
@@ -181,7 +193,7 @@ def _rename(
         return "EEXIST", []
     if moved[KIND] == DIR:
         above = into
-        while above != 1:
+        while above != ROOT_INO:
             if above == ino:
                 return "EINVAL", []
             above = read(inode_key(above))[PARENT]
@@ -227,14 +239,16 @@ def check_state(state: State) -> None:
             continue
         ino = int.from_bytes(key[:8], "big")
         if not is_inode(key):
-            target = decode_entries(value)[0][1]
+            _, target, _ = decode_entries(value)[0]
             if inode_key(target) not in state or inode_key(ino) not in state:
                 raise Violation("dangling name")
-        elif (fields := unpack(value))[KIND] == DIR:
+            continue
+        fields = unpack(value)
+        if fields[KIND] == DIR:
             if fields[COUNT] != len(_children(state, ino)):
                 raise Violation("entry count drifted")
             hops = 0
-            while ino != 1:
+            while ino != ROOT_INO:
                 above = state.get(inode_key(ino))
                 hops += 1
                 if above is None or hops > 50:
@@ -253,7 +267,7 @@ class JournalModel:
     """
 
     def __init__(self, genesis: bytes, *, blind: bool = False) -> None:
-        root = {inode_key(1): new_inode(DIR, 1)}
+        root = {inode_key(ROOT_INO): new_inode(DIR, ROOT_INO)}
         self.blind = blind
         self.log = [genesis]
         self.states: list[State] = [root, root]
@@ -271,7 +285,7 @@ class JournalModel:
     def submit(self, sid: int, no: int, ops: list[tuple[int, Op]], txns: Iterable[Txn]) -> None:
         """Record a request of (id, operation) pairs, with one transaction for each."""
         self.requests[sid, no] = ops
-        self.effects[sid, no] = tuple(bool(txn[2]) for txn in txns)
+        self.effects[sid, no] = tuple(bool(effects) for _, _, effects in txns)
 
     def choose(self, payload: bytes) -> None:
         """Replay and check a chosen entry."""
@@ -286,13 +300,17 @@ class JournalModel:
                 state = self.replay(state, seq, sid, no, verdicts, effects)
             check_state(state)
         elif kind == entries.SESSION:
-            if body[2] in self.nonces:
+            sid, _mode, nonce, *_ = body
+            if nonce in self.nonces:
                 raise Violation("one open made two sessions")
-            self.nonces[body[2]] = body[0]
+            self.nonces[nonce] = sid
         elif ended := entries.closed(entry):
             self.nonces = {n: sid for n, sid in self.nonces.items() if sid not in ended}
-        elif kind == entries.CHECKPOINT and body[0] > self.checkpoints[-1][1]:
-            self.checkpoints = [self.checkpoints[-1], (seq, body[0])]
+        elif kind == entries.CHECKPOINT:
+            covered, *_ = body
+            _, covered_before = self.checkpoints[-1]
+            if covered > covered_before:
+                self.checkpoints = [self.checkpoints[-1], (seq, covered)]
         self.log.append(payload)
         self.states.append(state)
 
@@ -357,11 +375,15 @@ class JournalModel:
 
 def whole(state: State, effect: Effect) -> Effect:
     """Convert a PATCH that sets a field to a PUT of the whole value."""
-    if effect[0] != PATCH or effect[2][0][1] != SET:
+    if effect[0] != PATCH:
+        return effect
+    _, key, changes = effect
+    _field, operation, _operand = changes[0]
+    if operation != SET:
         return effect
     target = ModelState(state)
     apply(target, [effect])
-    return (PUT, effect[1], target[effect[1]])
+    return (PUT, key, target[key])
 
 
 class Stepped(Protocol):

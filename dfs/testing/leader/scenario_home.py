@@ -8,6 +8,9 @@ accepted entry), so thousands of steps take milliseconds.
 Each chosen entry is replayed on a sequential file system.  This detects histories that are not
 serializable, replies out of real-time order, operations applied twice, effects of rejected
 operations, stale replies and watches, and sessions that were closed without a reason.
+
+A message is a dict whose kind is under "k". `sid` is the ID of a session, and `no` identifies one
+of its requests. The address of client n is `~n`, which is negative.
 """
 
 from random import Random
@@ -32,6 +35,7 @@ from dfs.volume.conflict_window import ConflictWindow
 
 NAME = "home"
 STEPS = 2500
+_ID, _OP, _FLOOR, _RESULT = range(4)  # the fields of `ModelClient.ops`
 MUTANTS = {
     "empty_window": "a new leader starts with an empty conflict window",
     "local_floor": "the window forgets by size, which is not a function of the journal",
@@ -73,8 +77,8 @@ class ModelClient:
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.stopped = 0
-        self.guess = 0
+        self.stopped = 0  # the time until which the process is suspended
+        self.guess = 0  # the replica that it takes for the leader
         self.opens = 0
         self.restart()
 
@@ -85,7 +89,7 @@ class ModelClient:
         self.sid = 0
         self.no = 0
         self.seq = 0
-        self.pause = 0
+        self.pause = 0  # the time until which it sends no commit
         self.request: dict[str, Any] | None = None
         self.ops: list[list[Any]] = []  # [id, op, floor at its invocation, result last computed]
         self.watch: tuple[int, int] | None = None  # (token, floor when it was sent)
@@ -122,7 +126,7 @@ class LeaderWorld:
         self.lose(replica)
         replica.ballot = self.ballots
         if self.accepted is not None:
-            payload = self.accepted[1]
+            _, payload = self.accepted
             self.accepted = None
             if self.random.random() < 0.5:
                 self.choose(payload)
@@ -136,7 +140,7 @@ class LeaderWorld:
 
     def rebuild(self) -> LeaderCore:
         """Build a core from the journal, starting at one of the last two checkpoints."""
-        start = self.random.choice(self.ledger.checkpoints)[1]
+        _, start = self.random.choice(self.ledger.checkpoints)
         core = self.core_class()(start)
         for seq in range(start + 1, len(self.ledger.log) + 1):
             core.apply_entry(seq, self.ledger.log[seq - 1])
@@ -197,8 +201,9 @@ class LeaderWorld:
         elif isinstance(answer, DfsError):
             self.reply(request, {"k": "busy"})
         elif isinstance(request, Commit):
-            self.ledger.check_final(request.sid, request.no, answer[1])
-            self.reply(request, {"k": "done", "seq": answer[0], "verdicts": answer[1]})
+            seq, verdicts = answer
+            self.ledger.check_final(request.sid, request.no, verdicts)
+            self.reply(request, {"k": "done", "seq": seq, "verdicts": verdicts})
         elif isinstance(request, Open) and replica.core is not None:
             self.reply(request, {"k": "opened", "new": answer, "seq": replica.core.seq})
 
@@ -227,7 +232,7 @@ class LeaderWorld:
         elif m["k"] == "watch":
             self.confirm(replica, ("watch", m), skip=self.mutant == "watch_unconfirmed")
         else:
-            request = Commit(m["sid"], m["no"], m["base"], m["txns"], 0, m["epoch"])
+            request = Commit(m["sid"], m["no"], m["base"], m["txns"], epoch=m["epoch"])
             request.token = m
             if self.mutant == "dedup_at_arrival":
                 session = core.sessions.get(request.sid)
@@ -265,27 +270,28 @@ class LeaderWorld:
     def turn(self, replica: ModelReplica) -> None:
         """Let a replica do one piece of its own work."""
         core = replica.core
-        r = self.random
+        random = self.random
         if core is None:
             return
-        if replica.confirms and r.random() < 0.6:
-            item = r.choice(replica.confirms)
-            if item[0]:
+        if replica.confirms and random.random() < 0.6:
+            item = random.choice(replica.confirms)
+            is_confirmed, action = item
+            if is_confirmed:
                 replica.confirms.remove(item)
-                self.confirmed(replica, *item[1])
+                self.confirmed(replica, *action)
             elif replica.ballot == self.promised:
                 item[0] = True
             else:
                 self.lose(replica)
             return
-        x = r.random()
-        if x < 0.02 and core.seq > core.covered:
+        draw = random.random()
+        if draw < 0.02 and core.seq > core.covered:
             root = b"r%d" % core.seq
-            core.submit(Checkpoint(r.randint(core.covered + 1, core.seq), root, 0))
-        elif x < 0.03 and self.dead:
-            core.submit(Close((r.choice(sorted(self.dead)),)))
+            core.submit(Checkpoint(random.randint(core.covered + 1, core.seq), root, 0))
+        elif draw < 0.03 and self.dead:
+            core.submit(Close((random.choice(sorted(self.dead)),)))
         if replica.proposing is None and not core.idle:
-            formed = core.form_batch(self.time + r.randint(-20, 20))
+            formed = core.form_batch(self.time + random.randint(-20, 20))
             for request, answer in formed.answers:
                 self.answer(replica, request, answer)
             for request in formed.confirm:
@@ -300,36 +306,36 @@ class LeaderWorld:
 
     def client_turn(self, client: ModelClient) -> None:
         """Let a client act: invoke, send or resend, watch, pause or crash."""
-        r = self.random
+        random = self.random
         if client.stopped > self.time:
             return
-        if r.random() < 0.004:
-            client.stopped = self.time + r.randint(10, 500)
+        if random.random() < 0.004:
+            client.stopped = self.time + random.randint(10, 500)
             return
-        if r.random() < 0.002:
+        if random.random() < 0.002:
             if client.sid:
                 self.dead.add(client.sid)
             client.restart()
             return
-        if r.random() < 0.2:
-            client.guess = r.randrange(3)
+        if random.random() < 0.2:
+            client.guess = random.randrange(3)
         if not client.sid:
-            if r.random() < 0.4:
+            if random.random() < 0.4:
                 self.ask(client, "open", no=client.nonce)
             return
-        if r.random() < 0.1:
+        if random.random() < 0.1:
             self.ids += 1
             client.watch = (self.ids, self.ledger.floor)
             self.ask(client, "watch", no=self.ids)
         if client.pause > self.time:
             return
         if client.request is None:
-            while len(client.ops) < r.choice((1, 1, 2, 3)):
+            while len(client.ops) < random.choice((1, 1, 2, 3)):
                 self.ids += 1
                 client.ops.append([self.ids, self.invent(client), self.ledger.floor, None])
             self.issue(client)
-        elif r.random() < 0.4:
-            if self.mutant == "rerun_unknown" and r.random() < 0.1:
+        elif random.random() < 0.4:
+            if self.mutant == "rerun_unknown" and random.random() < 0.1:
                 client.seq = len(self.ledger.log)
                 self.issue(client)
             if client.request is not None:
@@ -354,8 +360,8 @@ class LeaderWorld:
         txns = []
         ops = []
         for op in list(client.ops):
-            result, keys, groups, effects = run_op(state, op[1])
-            op[3] = result
+            result, keys, groups, effects = run_op(state, op[_OP])
+            op[_RESULT] = result
             if self.mutant == "put_inode":
                 effects = [whole(state, effect) for effect in effects]
             if self.mutant == "no_group_reads":
@@ -365,7 +371,7 @@ class LeaderWorld:
                 self.ledger.finish(op, result)
                 continue
             txns.append((tuple(keys), tuple(groups), tuple(effects)))
-            ops.append((op[0], op[1]))
+            ops.append((op[_ID], op[_OP]))
         client.request = None
         if not txns:
             return
@@ -382,13 +388,17 @@ class LeaderWorld:
             if m["no"] == client.nonce and not client.sid:
                 if self.ledger.nonces.get(client.nonce) != m["new"]:
                     raise Violation("opened without a session in the journal")
-                client.sid, client.seq = m["new"], m["seq"]
+                client.sid = m["new"]
+                client.seq = m["seq"]
             return
         if m["sid"] != client.sid:
             return
         if m["k"] == "watched":
-            if client.watch is not None and m["no"] == client.watch[0]:
-                if m["seq"] < client.watch[1]:
+            if client.watch is None:
+                return
+            token, floor = client.watch
+            if m["no"] == token:
+                if m["seq"] < floor:
                     raise Violation("a watch missed a commit that was answered before it began")
                 client.watch = None
                 client.seq = max(client.seq, m["seq"])
@@ -407,38 +417,33 @@ class LeaderWorld:
         elif m["k"] == "done":
             client.request = None
             client.seq = max(client.seq, m["seq"])
-            verdicts = dict(
-                zip(
-                    (op[0] for op in self.ledger.requests[client.sid, m["no"]]),
-                    m["verdicts"],
-                    strict=True,
-                )
-            )
-            for op in [op for op in client.ops if verdicts.get(op[0])]:
+            op_ids = [op_id for op_id, _ in self.ledger.requests[client.sid, m["no"]]]
+            verdicts = dict(zip(op_ids, m["verdicts"], strict=True))
+            for op in [op for op in client.ops if verdicts.get(op[_ID])]:
                 client.ops.remove(op)
-                self.ledger.finish(op, op[3])
+                self.ledger.finish(op, op[_RESULT])
 
     # ------------------------------------------------------------------------------ schedule
 
     def step(self) -> None:
         self.time += 1
-        r = self.random
-        x = r.random()
-        if x < 0.25:
-            self.client_turn(r.choice(self.clients))
-        elif x < 0.40:
-            self.turn(r.choice(self.replicas))
-        elif x < 0.50:
+        random = self.random
+        draw = random.random()
+        if draw < 0.25:
+            self.client_turn(random.choice(self.clients))
+        elif draw < 0.40:
+            self.turn(random.choice(self.replicas))
+        elif draw < 0.50:
             self.accept()
-        elif x < 0.5 + self.take_overs:
-            self.takeover(r.choice(self.replicas))
+        elif draw < 0.5 + self.take_overs:
+            self.takeover(random.choice(self.replicas))
         elif self.mail:
-            i = r.randrange(len(self.mail)) if r.random() < 0.3 else 0
+            i = random.randrange(len(self.mail)) if random.random() < 0.3 else 0
             to, m = self.mail[i]
-            y = r.random()
-            if y > 0.08:
+            fate = random.random()
+            if fate > 0.08:
                 del self.mail[i]  # else it is delivered and comes again
-            if y < 0.95:
+            if fate < 0.95:  # else it is lost
                 if to >= 0:
                     self.replica_message(self.replicas[to], m)
                 else:
@@ -466,4 +471,5 @@ def play(
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    return play(seed, mutant=mutant)[1]
+    _, violations = play(seed, mutant=mutant)
+    return violations

@@ -23,6 +23,10 @@ from dfs.testing.leader.scenario_exclusion import ExclusionWorld
 from dfs.testing.leader.scenario_home import ModelClient, ModelReplica
 from dfs.volume import entries
 
+# Fields of a DELEGATION entry: the new lease holder, and optionally the session that it closes.
+_HOLDER = 1
+_CLOSED = 2
+
 NAME = "succession"
 STEPS = 4000
 MUTANTS = {
@@ -53,8 +57,8 @@ class _OldEpoch(LeaderCore):
     def _start_batch(
         self, formed: FormedBatch, kind: int, now: int, body: Any, answers: Any
     ) -> None:
-        if kind == entries.DELEGATION and len(body) > 2 and body[1]:
-            body = (self.epoch, *body[1:])
+        if kind == entries.DELEGATION and len(body) > _CLOSED and body[_HOLDER]:
+            body = (self.epoch, *body[_HOLDER:])
         super()._start_batch(formed, kind, now, body, answers)
 
 
@@ -135,7 +139,8 @@ class SuccessionWorld(ExclusionWorld):
         """Check a chosen entry, which may end a session that has a successor."""
         entry = entries.decode(payload)
         if entry.kind == entries.SESSION:
-            before = self.named.get(entry.body[2], ())
+            _sid, _mode, nonce, *_ = entry.body
+            before = self.named.get(nonce, ())
             open_before = {self.ledger.nonces[old] for old in before if old in self.ledger.nonces}
             self.leaving |= open_before
         elif entry.kind == entries.DATA:
@@ -143,8 +148,8 @@ class SuccessionWorld(ExclusionWorld):
                 if sid in self.over:
                     raise Violation("a late request of a dead process was taken")
                 self.last[sid] = (no, len(self.ledger.log) + 1, verdicts)
-        elif entry.kind == entries.DELEGATION and len(entry.body) > 2 and entry.body[1]:
-            if self.holder != entry.body[2]:
+        elif entry.kind == entries.DELEGATION and len(entry.body) > _CLOSED and entry.body[_HOLDER]:
+            if self.holder != entry.body[_CLOSED]:
                 raise Violation("a delegation was handed on by who did not have it")
             self.counts["delegated"] += 1
         self.counts["succeeded"] += len(self.leaving.intersection(entries.closed(entry)))
@@ -238,4 +243,5 @@ def play(seed: int, *, mutant: str | None = None, steps: int = STEPS) -> tuple[A
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    return play(seed, mutant=mutant)[1]
+    _, violations = play(seed, mutant=mutant)
+    return violations
