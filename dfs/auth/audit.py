@@ -31,16 +31,20 @@ def _volume(args: tuple[Any, ...]) -> AuditFields:
 
 def _created(args: tuple[Any, ...]) -> AuditFields:
     try:
-        params = entries.decode(args[1]).body[0]
+        genesis = entries.decode(args[1])
+        params = genesis.body[entries.GENESIS_PARAMS]
     except (DfsError, IndexError):  # the handler refuses it
         params = {}
-    return {"volume": args[0].hex(), "name": params.get("name", "") if params else ""}
+    name = params.get("name", "") if params else ""
+    return {**_volume(args), "name": name}
 
 
 def _nothing(_args: tuple[Any, ...]) -> AuditFields:
     return {}
 
 
+# For each audited RPC method, a function that picks the logged fields from the request's positional
+# arguments. `dfs.wire.catalogue` lists the arguments of each method.
 _CHANGES: dict[str, Callable[[tuple[Any, ...]], AuditFields]] = {
     "map.propose": lambda args: {"epoch": args[0] + 1, "note": "".join(args[2:3])},
     "node.steer": lambda args: {"worker": args[0], "action": args[1]},
@@ -97,11 +101,14 @@ class AuditLog:
 
     def note(self, who: str, source: str, method: str, args: tuple[Any, ...]) -> None:
         """Log a request for one of `methods`; `args` must be validated."""
-        at = _HOPS.get(method)
-        if at is not None and len(args) > at and args[at]:
+        hops_at = _HOPS.get(method)
+        was_forwarded = hops_at is not None and len(args) > hops_at and args[hops_at]
+        if was_forwarded:
             return
-        if method == "kv.put" and args[0] != CLUSTER_SPACE:
-            return
+        if method == "kv.put":
+            space = args[0]
+            if space != CLUSTER_SPACE:
+                return
         self.write(who, source, {"did": method, **self.methods[method](args)})
 
     def refused(self, who: str, source: str, method: str) -> None:
@@ -119,4 +126,5 @@ class AuditLog:
 
 
 def _time(ns: int) -> str:
+    """Format a time as ISO 8601 in UTC, cut to milliseconds."""
     return f"{dt.datetime.fromtimestamp(ns / 1e9, dt.UTC):%Y-%m-%dT%H:%M:%S.%f}"[:-3] + "Z"

@@ -96,6 +96,12 @@ _USER_STATUS_FIELDS = frozenset(
     ]
 )
 _FIRST_SERVER_ARGUMENT = {"chunk.put": 3, "chunk.touch": 2}  # users may not send it
+# Positions in the arguments of requests (`dfs.wire.catalogue`).
+_VOLUME = 0
+_OPEN_MODE = 1
+_MARK_CYCLE = 1
+_LEASE_STEP = 3
+_KV_SPACE, _KV_KEY = 0, 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +124,10 @@ class Grants:
 
     def has_history(self, volume: bytes) -> bool:
         """Whether the user may read the restore points of a volume."""
-        return volume in self.volumes and self.volumes[volume][0] in self.history
+        if volume not in self.volumes:
+            return False
+        name, _ = self.volumes[volume]
+        return name in self.history
 
     def encode(self) -> bytes:
         """Encode the value of the KV entry."""
@@ -150,34 +159,40 @@ class Grants:
             writes = any(writes for _, writes in self.volumes.values())
             return "" if writes and not copies else "the user has no write grant for any volume"
         if method == "vol.usages":
-            refusals = (self.refuses("vol.usage", (volume,)) for volume in args[0])
+            volumes = args[0]
+            refusals = (self.refuses("vol.usage", (volume,)) for volume in volumes)
             return next(filter(None, refusals), "")
         if method in _HISTORY:
             return self._refuses_history(method, args)
         if method in _READS or method in _CHANGES:
-            if args[0] == SYSTEM_VOLUME:
+            if args[_VOLUME] == SYSTEM_VOLUME:
                 return "the volume registry and its history require operator access"
-            name, writes = self.volumes.get(args[0], ("", False))
+            name, writes = self.volumes.get(args[_VOLUME], ("", False))
             if not name:
                 return "the user has no grant for this volume"
-            changes = method in _CHANGES or (method in _OPENS and args[1] != "ro")
-            changes = changes or (method == "vol.lease" and args[3] in _WRITE_LEASES)
+            changes = (
+                method in _CHANGES
+                or (method in _OPENS and args[_OPEN_MODE] != "ro")
+                or (method == "vol.lease" and args[_LEASE_STEP] in _WRITE_LEASES)
+            )
             if changes and not writes:
                 return (
                     f"the user has a read-only grant for volume {name}: ask an operator for write"
                     f" access (`dfs user grant USER {name}:rw`)"
                 )
             return ""
-        if method in _KEYS and args[0] == USER_SPACE:
-            return self.refuses_key(args[1], write=method == "kv.put")
+        if method in _KEYS and args[_KV_SPACE] == USER_SPACE:
+            return self.refuses_key(args[_KV_KEY], write=method == "kv.put")
         return FOR_OPERATORS
 
     def _refuses_history(self, method: str, args: tuple[Any, ...]) -> str:
-        if method == "vol.mark" and args[1] not in _NO_GC_CYCLE:
+        if method == "vol.mark" and args[_MARK_CYCLE] not in _NO_GC_CYCLE:
             return FOR_OPERATORS
-        if (why := self.refuses("vol.usage", args[:1])) or self.has_history(args[0]):
+        if why := self.refuses("vol.usage", args[:1]):
             return why
-        name, writes = self.volumes[args[0]]
+        if self.has_history(args[_VOLUME]):
+            return ""
+        name, writes = self.volumes[args[_VOLUME]]
         return (
             f"the user's grant does not include the history of volume {name}: ask an operator for"
             f" it (`dfs user grant USER {name}:{'rw' if writes else 'ro'}+history`)"

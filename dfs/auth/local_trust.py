@@ -43,6 +43,7 @@ _ANSWER = Struct("=BB2x48x12xII")  # inet_diag_msg: family, state, ..., uid, ino
 _ANY_COOKIE = b"\xff" * 8
 _MAPPED = bytes(10) + b"\xff\xff"
 _CREDENTIALS = Struct("=3I")  # ucred: pid, uid, gid
+_IPV6_LOOPBACK = bytes(15) + b"\x01"
 
 _End = tuple[bytes, int]  # packed address (4 or 16 bytes), port
 _reading = trio.CapacityLimiter(1)  # threads that read tables and user databases
@@ -68,8 +69,8 @@ class LocalTrust:
         for name in names:
             try:
                 if name.startswith("@"):
-                    known = name[1:].isdecimal()
-                    groups.add(int(name[1:]) if known else grp.getgrnam(name[1:]).gr_gid)
+                    group = name.removeprefix("@")
+                    groups.add(int(group) if group.isdecimal() else grp.getgrnam(group).gr_gid)
                 elif name != EVERYBODY:
                     users.add(int(name) if name.isdecimal() else pwd.getpwnam(name).pw_uid)
             except KeyError:
@@ -136,7 +137,8 @@ def find_user(sock: socket.socket) -> int | None:
     """
     if sock.family == socket.AF_UNIX:
         credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-        return int(_CREDENTIALS.unpack(credentials)[1])
+        _, uid, _ = _CREDENTIALS.unpack(credentials)
+        return int(uid)
     ours, theirs = _ends(sock)
     try:
         with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _SOCK_DIAG) as kernel:
@@ -151,11 +153,13 @@ def find_user(sock: socket.socket) -> int | None:
 
 def _ask(kernel: socket.socket, end: _End, other: _End) -> tuple[int, int, int] | None:
     """(state, uid, inode) of the socket at `end` that is connected to `other`."""
-    family = socket.AF_INET if len(end[0]) == 4 else socket.AF_INET6
+    address, port = end
+    other_address, other_port = other
+    family = socket.AF_INET if len(address) == 4 else socket.AF_INET6
     question = _QUESTION.pack(
         family, socket.IPPROTO_TCP, 0, 0xFFFFFFFF,
-        end[1].to_bytes(2, "big"), other[1].to_bytes(2, "big"),
-        end[0], other[0], 0, _ANY_COOKIE,
+        port.to_bytes(2, "big"), other_port.to_bytes(2, "big"),
+        address, other_address, 0, _ANY_COOKIE,
     )  # fmt: skip
     size = _HEAD.size + len(question)
     kernel.send(_HEAD.pack(size, _BY_FAMILY, _REQUEST, 0, 0) + question)
@@ -171,9 +175,12 @@ def _ask(kernel: socket.socket, end: _End, other: _End) -> tuple[int, int, int] 
 
 
 def _established_uid(found: tuple[int, int, int] | None) -> int:
-    if found is None or found[0] != _ESTABLISHED or not found[2]:
+    if found is None:
         raise _gone()
-    return found[1]
+    state, uid, inode = found
+    if state != _ESTABLISHED or not inode:
+        raise _gone()
+    return uid
 
 
 def _search_proc_net(sock: socket.socket) -> int:
@@ -191,7 +198,10 @@ def _search_proc_net(sock: socket.socket) -> int:
         for line in table.splitlines()[1:]:
             fields = line.split()
             if fields[1:3] == wanted:
-                found = int(fields[3], 16), int(fields[7]), int(fields[9])
+                state = int(fields[3], 16)
+                uid = int(fields[7])
+                inode = int(fields[9])
+                found = state, uid, inode
     return _established_uid(found)
 
 
@@ -217,11 +227,12 @@ def _gone() -> ConnectionError:
 
 
 def _end(name: tuple[str, int]) -> _End:
-    host = name[0].partition("%")[0]
+    scoped_host, port = name[:2]  # The name of an IPv6 socket has two more fields.
+    host, _, _ = scoped_host.partition("%")
     if ":" not in host:
-        return socket.inet_pton(socket.AF_INET, host), name[1]
+        return socket.inet_pton(socket.AF_INET, host), port
     address = socket.inet_pton(socket.AF_INET6, host)
-    return address.removeprefix(_MAPPED), name[1]
+    return address.removeprefix(_MAPPED), port
 
 
 def is_loopback(sock: socket.socket) -> bool:
@@ -229,4 +240,8 @@ def is_loopback(sock: socket.socket) -> bool:
     if sock.family == socket.AF_UNIX:
         return True
     # One end is enough, because a client can bind to any address of the machine.
-    return any(a[0] == 127 if len(a) == 4 else a == bytes(15) + b"\x01" for a, _ in _ends(sock))
+    for address, _ in _ends(sock):
+        is_ipv4_loopback = len(address) == 4 and address[0] == 127
+        if is_ipv4_loopback or address == _IPV6_LOOPBACK:
+            return True
+    return False

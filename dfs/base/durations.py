@@ -56,12 +56,16 @@ def parse(text: str) -> Duration:
         rest += "s"
     found = Duration()
     at = 0
-    while (match := _TERM.match(rest, at)) and (unit := _UNITS.get(match[2].lower())):
-        if match[2] == "M":
+    while match := _TERM.match(rest, at):
+        amount, unit_name = match.groups()
+        unit = _UNITS.get(unit_name.lower())
+        if unit is None:
+            break
+        if unit_name == "M":
             raise AmbiguousDuration(
-                f"{text.strip()!r} could mean minutes or months: write {match[1]}m or {match[1]}mo"
+                f"{text.strip()!r} could mean minutes or months: write {amount}m or {amount}mo"
             )
-        times = float(match[1]) if match[1][0].isdigit() else 1
+        times = float(amount) if amount[0].isdigit() else 1  # "a" or "an"
         found = Duration(*(have + times * each for have, each in zip(found, unit, strict=True)))
         at = match.end()
     if not at or at < len(rest) or found.total() > MAX_SECONDS:

@@ -11,6 +11,7 @@ WINDOW = 120.0  # seconds a meter looks back
 LONGEST_STEP = 1.0  # seconds; a longer step counts as this long: it waited for something
 LONGEST_REST = 2.0  # seconds
 MAX_SPEEDUP = 8.0  # a backlog multiplies a bandwidth at most by this
+_START, _ITEMS, _BYTES = range(3)  # positions in a bucket
 
 
 class RateMeter:
@@ -31,20 +32,22 @@ class RateMeter:
         if self._since is None:
             self._since = now
         buckets = self._buckets
-        if not buckets or now - buckets[-1][0] >= BUCKET:
+        if not buckets or now - buckets[-1][_START] >= BUCKET:
             buckets.append([now, 0, 0])
-            while buckets[0][0] <= now - WINDOW:
+            while buckets[0][_START] <= now - WINDOW:
                 buckets.popleft()
-        buckets[-1][1] += items
-        buckets[-1][2] += size
+        buckets[-1][_ITEMS] += items
+        buckets[-1][_BYTES] += size
 
     def rates(self, now: float) -> tuple[float, float]:
         """Return (items, bytes) per second over the window, or since the first item if later."""
         if self._since is None:
             return 0.0, 0.0
-        recent = [b for b in self._buckets if b[0] > now - WINDOW]
+        recent = [bucket for bucket in self._buckets if bucket[_START] > now - WINDOW]
         span = max(1.0, min(WINDOW, now - self._since))
-        return sum(b[1] for b in recent) / span, sum(b[2] for b in recent) / span
+        items = sum(bucket[_ITEMS] for bucket in recent)
+        size = sum(bucket[_BYTES] for bucket in recent)
+        return items / span, size / span
 
 
 class Tranquility:

@@ -58,6 +58,9 @@ __all__ = [
 
 OPERATOR = -1  # in `ClusterMap.banned`, instead of a node's number
 FIRST_OPERATOR = bytes(16)  # id of the credential that a cluster is made with
+# Positions in the pairs that have a value for each of `ROLES`, such as `ClusterMap.tables`.
+# The index `role == CHUNK` selects the same positions.
+OF_METADATA, OF_CHUNKS = 0, 1
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -153,8 +156,8 @@ class ClusterMap(MapContent):
             {p for p, (a, b) in enumerate(zip(old, new, strict=True)) if a != b}
             for old, new in zip(self.tables, tables, strict=True)
         ]
-        stripes = self._next_stripes(members, tables[1])
-        moved[1].update(*(table.changed() for table in stripes))
+        stripes = self._next_stripes(members, tables[OF_CHUNKS])
+        moved[OF_CHUNKS].update(*(table.changed() for table in stripes))
         return replace(
             self,
             epoch=self.epoch + 1,
@@ -164,8 +167,8 @@ class ClusterMap(MapContent):
             banned=AmendmentMarks().written_to(self.banned + gone),
             tables=tables,
             changes=(
-                touch(self.changes[0], moved[0], self.epoch + 1),
-                touch(self.changes[1], moved[1], self.epoch + 1),
+                touch(self.changes[OF_METADATA], moved[OF_METADATA], self.epoch + 1),
+                touch(self.changes[OF_CHUNKS], moved[OF_CHUNKS], self.epoch + 1),
             ),
             transition=None,
             calibrated=calibrated,
@@ -214,7 +217,7 @@ class ClusterMap(MapContent):
         The IDs are stored in `banned` under an unused node number, so that older releases can read
         it.
         """
-        removed = tuple(entry for entry in self.banned if entry[0] != OPERATOR)
+        removed = tuple((number, id_) for number, id_ in self.banned if number != OPERATOR)
         good = tuple((OPERATOR, id_) for id_ in set(ids))
         return replace(
             self,
@@ -254,14 +257,14 @@ class ClusterMap(MapContent):
         widths = self.copies(METADATA), self.copies(CHUNK)
         params = params or self.params
         tables, calibrated = place(members, params, kept, out, bend=bend, narrowest=widths)
-        if self.transition is not None and self._keeps_metadata(members, out[0]):
+        if self.transition is not None and self._keeps_metadata(members, out[OF_METADATA]):
             # Recalibration alone must not restart the move of the metadata.
-            weights = kept_weights(self.nodes, self.calibrated, members)[0]
-            tables = (self.tables[0], tables[1])
-            calibrated = (weights, calibrated[1])
-        stripes = self._next_stripes(members, tables[1], origin)
+            weights = kept_weights(self.nodes, self.calibrated, members)[OF_METADATA]
+            tables = (self.tables[OF_METADATA], tables[OF_CHUNKS])
+            calibrated = (weights, calibrated[OF_CHUNKS])
+        stripes = self._next_stripes(members, tables[OF_CHUNKS], origin)
         if voters is None:
-            voters = next_voters(members, self.voters, going, out[0])
+            voters = next_voters(members, self.voters, going, out[OF_METADATA])
         elif len(set(voters) ^ set(self.voters)) > 1:
             raise ConfigError(
                 f"voters change one per epoch: {sorted(voters)} differ from "
@@ -283,8 +286,8 @@ class ClusterMap(MapContent):
         params: ReplicationParams | None = None,
     ) -> "ClusterMap":
         """The second half of `begin`, for a given placement. Voters repeat it to check a map."""
-        metadata = move_metadata(self, tables[0])
-        chunks = move_chunks(self, tables[1], stripes, leaving)
+        metadata = move_metadata(self, tables[OF_METADATA])
+        chunks = move_chunks(self, tables[OF_CHUNKS], stripes, leaving)
         still = [v for v in self.voters if v in leaving]
         if still and not (metadata.old or chunks.old):  # it would end at once; see `shift_voters`
             names = ", ".join(self.node(v).name for v in still)
@@ -306,7 +309,7 @@ class ClusterMap(MapContent):
     def _keeps_metadata(self, members: Sequence[ClusterNode], out: Collection[int]) -> bool:
         """Whether the same nodes, with the same weights and domains, will store the metadata."""
         after = [x for x in members if x.weight(METADATA) > 0 and x.number not in out]
-        before = named_in(self.tables[0], self.nodes)
+        before = named_in(self.tables[OF_METADATA], self.nodes)
         return candidates(after, METADATA) == candidates(before, METADATA)
 
     def _require_stable(self) -> None:
@@ -470,8 +473,8 @@ class ClusterMap(MapContent):
             banned=banned,
             tables=tables,
             changes=(
-                touch(self.changes[0], moved[0], epoch),
-                touch(self.changes[1], moved[1], epoch),
+                touch(self.changes[OF_METADATA], moved[OF_METADATA], epoch),
+                touch(self.changes[OF_CHUNKS], moved[OF_CHUNKS], epoch),
             ),
             transition=later,
             calibrated=calibrated,
@@ -531,7 +534,7 @@ class ClusterMap(MapContent):
     @property
     def removed(self) -> tuple[tuple[int, bytes], ...]:
         """(number, node id) of the nodes that were removed."""
-        return tuple(entry for entry in self.banned if entry[0] >= 0)
+        return tuple((number, id_) for number, id_ in self.banned if number >= 0)
 
     @property
     def operators(self) -> frozenset[bytes]:
@@ -646,12 +649,12 @@ class ClusterMap(MapContent):
 
     def chunkservers(self) -> tuple[ClusterNode, ...]:
         """The members that accept chunks: those that are neither drained nor out."""
-        return named_in(self.tables[1], self.nodes)
+        return named_in(self.tables[OF_CHUNKS], self.nodes)
 
     def stripe_servers(self, scheme: Scheme) -> tuple[ClusterNode, ...]:
         """The `chunkservers`, and the servers that are out but that the scheme cannot spare."""
         table = self._by_scheme.get(scheme)
-        return named_in(self.tables[1] + (table.rows if table else ()), self.nodes)
+        return named_in(self.tables[OF_CHUNKS] + (table.rows if table else ()), self.nodes)
 
     @property
     def schemes(self) -> tuple[Scheme, ...]:

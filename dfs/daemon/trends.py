@@ -7,13 +7,16 @@ All times are monotonic seconds.
 from collections import deque
 from collections.abc import Mapping
 from itertools import pairwise
-from math import inf
+from math import inf, prod
 from typing import Any
 
 INTERVAL = 3.0  # seconds between samples
 LATENCY_WINDOW = 15.0
 RATE_WINDOW = 120.0
-GROWTH_STEP, MIN_GROWTH_WINDOW, GROWTH_WINDOW = 60.0, 600.0, 6 * 3600.0
+GROWTH_STEP = 60.0  # seconds between samples of the free space
+MIN_GROWTH_WINDOW = 600.0
+GROWTH_WINDOW = 6 * 3600.0
+_TIME = 0  # the position in a sample of (time, free bytes)
 
 
 class Backlog:
@@ -22,16 +25,20 @@ class Backlog:
     def __init__(self, now: float, left: int) -> None:
         self._began = now
         self._left = left
+        # Samples of (time, items done so far).
         self._done = deque([(now, 0)], maxlen=int(RATE_WINDOW / INTERVAL))
 
     def sample(self, now: float, left: int) -> None:
         """Record the number of remaining items."""
-        self._done.append((now, self._done[-1][1] + max(0, self._left - left)))
+        _, done = self._done[-1]
+        newly_done = max(0, self._left - left)
+        self._done.append((now, done + newly_done))
         self._left = left
 
     def progress(self) -> tuple[int, int, float, float]:
         """Return (items done, items left, items per second, age in seconds)."""
-        (then, before), (now, done) = self._done[0], self._done[-1]
+        then, before = self._done[0]
+        now, done = self._done[-1]
         rate = (done - before) / (now - then) if now > then else 0.0
         return done, self._left, rate, now - self._began
 
@@ -55,7 +62,7 @@ class Trends:
     def sample_disk(self, now: float, free: int, syncs: int, sync_seconds: float) -> None:
         """Record the free bytes, and the count and total duration of all syncs so far."""
         self._syncs.append((syncs, sync_seconds))
-        if not self._free or now >= self._free[-1][0] + GROWTH_STEP:
+        if not self._free or now >= self._free[-1][_TIME] + GROWTH_STEP:
             self._free.append((now, free))
 
     def sample_work(self, now: float, epoch: int, backlogs: Mapping[str, int]) -> None:
@@ -77,10 +84,10 @@ class Trends:
         """The fields of `node.status`; empty before the first sample."""
         if not self._syncs:
             return {}
-        first = self._syncs[0]
-        last = self._syncs[-1]
+        syncs_before, seconds_before = self._syncs[0]
+        syncs, seconds = self._syncs[-1]
         return {
-            "recent_syncs": (last[0] - first[0], last[1] - first[1]),
+            "recent_syncs": (syncs - syncs_before, seconds - seconds_before),
             "disk_growth": self._growth(),
             "backlogs": {name: backlog.progress() for name, backlog in self._backlogs.items()},
             "map_age": self._now - self._epoch_at,
@@ -94,9 +101,15 @@ class Trends:
         """
         samples = list(self._free)
         found = [(0.0, 0.0)]
-        while len(samples) > 3 and (span := samples[-1][0] - samples[0][0]) >= MIN_GROWTH_WINDOW:
+        while len(samples) > 3:
+            span = samples[-1][_TIME] - samples[0][_TIME]
+            if span < MIN_GROWTH_WINDOW:
+                break
             points = [samples[(len(samples) - 1) * third // 3] for third in range(4)]
-            rate = min((a[1] - b[1]) / (b[0] - a[0]) for a, b in pairwise(points))
+            rate = min(
+                (free_before - free_after) / (end - start)
+                for (start, free_before), (end, free_after) in pairwise(points)
+            )
             found.append((rate, span))
             samples = samples[len(samples) // 2 :]
-        return max(found, key=lambda trend: trend[0] * trend[1])
+        return max(found, key=prod)  # the largest rate * span, which is the growth in bytes

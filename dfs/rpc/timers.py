@@ -3,6 +3,7 @@
 A trio cancel scope per request costs 7 us, and a heap entry 0.5 us. Most timers are cancelled
 early, so cancelling only marks the entry, and the heap is rebuilt once half of it is dead.
 
+The *alarm* is the time until which the task sleeps.
 Cancelling the earliest timer also moves the task's alarm, which avoids a useless wake-up. That
 costs 5 us, so it is done at most `_ALARMS` times a second. Beyond that rate the alarm stays where
 it is, until a later cancellation finds it about to ring and postpones it.
@@ -19,7 +20,8 @@ from dfs.base.clock import current_clock
 
 # [when, serial, function or None once cancelled or fired, arguments]; compared by (when, serial)
 Timer = list[Any]
-_MIN_DEAD = 512
+_WHEN, _FUNCTION, _ARGUMENTS = 0, 2, 3  # positions in a `Timer`
+_MIN_DEAD = 512  # cancelled timers up to which the heap is not rebuilt
 _ALARMS = 100  # a second, on average
 _BURST = 0.1  # seconds' worth of them at once
 _IMMINENT = 0.005  # seconds before a useless alarm from which it is postponed
@@ -57,37 +59,38 @@ class Timers:
 
     def cancel(self, timer: Timer, now: float | None = None) -> None:
         """Forget a timer; fine if it fired already. A caller that knows the time passes it."""
-        if timer[2] is None:
+        if timer[_FUNCTION] is None:
             return
-        timer[2] = None
-        timer[3] = ()
+        timer[_FUNCTION] = None
+        timer[_ARGUMENTS] = ()
         self._dead = dead = self._dead + 1
         if dead > _MIN_DEAD and dead * 2 > len(self._heap):
-            self._heap = [t for t in self._heap if t[2] is not None]
+            self._heap = [t for t in self._heap if t[_FUNCTION] is not None]
             heapify(self._heap)
             self._dead = 0
         scope = self._scope
         if scope is None:
             return
-        if timer[0] <= self._alarm:
+        if timer[_WHEN] <= self._alarm:
             now = self._now()
+            # A rate limit: each move of the alarm uses up 1 / _ALARMS seconds of credit.
             turn = max(self._next, now - _BURST)
             if turn <= now:
                 self._next = turn + 1 / _ALARMS
                 scope.deadline = self._alarm = self._first()
         elif now is not None and self._alarm < now + _IMMINENT:
             # The next timer will probably be due after this one, and then leaves the alarm alone.
-            alarm = min(self._first(), timer[0])
+            alarm = min(self._first(), timer[_WHEN])
             if alarm > self._alarm:
                 scope.deadline = self._alarm = alarm
 
     def _first(self) -> float:
         """When the first live timer is due; forgets the dead ones before it."""
         heap = self._heap
-        while heap and heap[0][2] is None:
+        while heap and heap[0][_FUNCTION] is None:
             heappop(heap)
             self._dead -= 1
-        return heap[0][0] if heap else inf
+        return heap[0][_WHEN] if heap else inf
 
     def __len__(self) -> int:
         return len(self._heap) - self._dead + len(self._ready)
@@ -103,14 +106,14 @@ class Timers:
                 fn(*args)
             now = self._now()
             # `cancel` may replace the heap while a function runs, hence no local alias.
-            while self._heap and self._heap[0][0] <= now:
+            while self._heap and self._heap[0][_WHEN] <= now:
                 timer = heappop(self._heap)
-                due = timer[2]
+                due = timer[_FUNCTION]
                 if due is None:
                     self._dead -= 1
                 else:
-                    timer[2] = None
-                    due(*timer[3])
+                    timer[_FUNCTION] = None
+                    due(*timer[_ARGUMENTS])
             if self._ready:
                 await trio.lowlevel.checkpoint()
                 continue

@@ -10,7 +10,7 @@ import errno
 from collections.abc import Iterable, Sequence
 
 from dfs.errors import FsError
-from dfs.volume.effects import PUT, Effect
+from dfs.volume.effects import KEY, OP, PUT, VALUE, Effect
 from dfs.volume.items import MAX_ITEM
 from dfs.volume.validation import MAX_EFFECTS
 
@@ -34,9 +34,9 @@ def size_of(effects: Iterable[Effect]) -> int:
     """The approximate encoded size of effects, in bytes."""
     size = 0
     for effect in effects:
-        size += EFFECT_OVERHEAD + len(effect[1])
+        size += EFFECT_OVERHEAD + len(effect[KEY])
         if len(effect) > 2:
-            operand = effect[2]
+            operand = effect[2]  # a value, the end of a range, or a tuple of changes or charges
             size += len(operand) if type(operand) is bytes else EFFECT_OVERHEAD * len(operand)
     return size
 
@@ -54,7 +54,8 @@ def check(effects: Sequence[Effect], reads: int = 0) -> int:
     if size > MAX_REQUEST:
         raise TooLarge(f"{size} bytes of changes", MAX_REQUEST)
     if size > MAX_ITEM:
-        largest = max((len(e[1]) + len(e[2]) for e in effects if e[0] == PUT), default=0)
+        sizes = (len(effect[KEY]) + len(effect[VALUE]) for effect in effects if effect[OP] == PUT)
+        largest = max(sizes, default=0)
         if largest > MAX_ITEM:
             raise TooLarge(f"an item of {largest} bytes", MAX_ITEM)
     return size

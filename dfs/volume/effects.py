@@ -30,7 +30,16 @@ PUT, PATCH, DELETE, DELETE_RANGE, CHARGE = range(5)
 OMITTED = 15  # only in the thin entries of `dfs.volume.thin`
 SET, ADD, LAST = range(3)
 INT_MIN, INT_MAX = -(1 << 63), (1 << 64) - 1
+_SIGNED_MAX = (1 << 63) - 1
 _NO_CHANGE = ((F_USAGE_BYTES, ADD, 0),)
+
+# Positions in an effect, which is a plain tuple for speed. The KEY of a range is its start.
+OP, KEY = 0, 1
+VALUE = CHANGES = RANGE_END = CHARGES = 2  # of PUT, PATCH, DELETE_RANGE and CHARGE
+OMITTED_SID, OMITTED_GROUPS, OMITTED_ENTRY_KEYS = 2, 3, 4
+TYPE_BYTE = 8  # the position of an item's type in its key, after the inode number
+CHARGE_NUMBER = 0  # the position of the operation's number in a `Charge`
+_PART_EFFECTS = 3  # the position of the effects in one session's part of a DATA entry
 
 Effect = tuple[Any, ...]
 Change = tuple[int, int, Any]  # (field, op, operand)
@@ -60,17 +69,17 @@ def apply(target: EffectTarget, effects: Iterable[Effect]) -> None:
     """
     put = target.put
     for effect in effects:
-        op = effect[0]
+        op = effect[OP]
         if op == PUT:
-            put(effect[1], effect[2])
+            put(effect[KEY], effect[VALUE])
         elif op == PATCH:
-            old = target.get(effect[1])
+            old = target.get(effect[KEY])
             if old is not None:
-                put(effect[1], patched(old, effect[2]))
+                put(effect[KEY], patched(old, effect[CHANGES]))
         elif op == DELETE:
-            put(effect[1], None)
+            put(effect[KEY], None)
         elif op == DELETE_RANGE:
-            target.delete_range(effect[1], effect[2])
+            target.delete_range(effect[KEY], effect[RANGE_END])
 
 
 def patched(value: bytes, changes: Sequence[Change]) -> bytes:
@@ -95,7 +104,7 @@ def patched(value: bytes, changes: Sequence[Change]) -> bytes:
 def usage_changes(size: int, inodes: int) -> tuple[Change, ...]:
     """The changes of a PATCH that adds bytes and inodes to the USAGE item."""
     sums = (F_USAGE_BYTES, size), (F_USAGE_INODES, inodes)
-    return tuple((field, ADD, min(max(n, INT_MIN), -INT_MIN - 1)) for field, n in sums if n)
+    return tuple((field, ADD, min(max(n, INT_MIN), _SIGNED_MAX)) for field, n in sums if n)
 
 
 def settle(effects: tuple[Effect, ...], counted: int) -> tuple[Effect, ...]:
@@ -104,13 +113,20 @@ def settle(effects: tuple[Effect, ...], counted: int) -> tuple[Effect, ...]:
     The commits and intents of a lease holder overlap. Final values can be applied twice, but a sum
     must count each operation once.
     """
-    charges = {op: sums for e in effects if e[0] == CHARGE for op, *sums in e[2]}
+    charges = {
+        number: sums
+        for effect in effects
+        if effect[OP] == CHARGE
+        for number, *sums in effect[CHARGES]
+    }
     if not charges:
         return effects
-    due = [sums for op, sums in charges.items() if op > counted]
+    due = [sums for number, sums in charges.items() if number > counted]
     changes = usage_changes(sum(size for size, _ in due), sum(inodes for _, inodes in due))
     # Even an empty PATCH stays, because a request without effects would get no entry.
-    return (*(e for e in effects if e[0] != CHARGE), (PATCH, USAGE_KEY, changes or _NO_CHANGE))
+    patch = (PATCH, USAGE_KEY, changes or _NO_CHANGE)
+    others = (effect for effect in effects if effect[OP] != CHARGE)
+    return (*others, patch)
 
 
 def writes(effects: Iterable[Effect]) -> tuple[list[bytes], list[bytes]]:
@@ -124,8 +140,8 @@ def writes(effects: Iterable[Effect]) -> tuple[list[bytes], list[bytes]]:
     keys: dict[bytes, None] = {}
     groups: dict[bytes, None] = {}
     for effect in effects:
-        op = effect[0]
-        key = effect[1]
+        op = effect[OP]
+        key = effect[KEY]
         if op == PATCH and commutes(effect):
             continue
         groups[key[:GROUP_SIZE]] = None
@@ -136,15 +152,15 @@ def writes(effects: Iterable[Effect]) -> tuple[list[bytes], list[bytes]]:
 
 def commutes(patch: Effect) -> bool:
     """Whether a PATCH is free of conflicts, because `writes` counts none of its operations."""
-    return all(change[1] != SET for change in patch[2])
+    return all(op != SET for _, op, _ in patch[CHANGES])
 
 
 def of_entry(entry: entries.JournalEntry) -> tuple[Effect, ...]:
     """All effects of a journal entry, in order; none for control entries."""
     if entry.kind != entries.DATA:
         return ()
-    parts = entry.body[0]
+    parts = entry.body[entries.DATA_PARTS]
     if len(parts) == 1:
-        only: tuple[Effect, ...] = parts[0][3]
+        only: tuple[Effect, ...] = parts[0][_PART_EFFECTS]
         return only
-    return tuple(effect for part in parts for effect in part[3])
+    return tuple(effect for part in parts for effect in part[_PART_EFFECTS])

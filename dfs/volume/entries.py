@@ -61,6 +61,15 @@ JOURNALED = -3  # like SAME, but without the synced changes that only the intent
 TIMELINE = "timeline"  # the parameter that names the entry by which a volume was rolled back last
 OWNER_SEPARATOR = "\x1f"  # between the name of a session and its user, in the journal
 
+# Positions in the bodies of entries. Another release may have written more fields or fewer.
+DATA_PARTS = 0
+GENESIS_PARAMS = 0
+SESSION_SID, SESSION_NAME = 0, 3
+CLOSE_SIDS, MARK_CYCLE = 0, 1
+CHECKPOINT_COVERED, CHECKPOINT_ROOT, CHECKPOINT_CONTROL = range(3)
+DELEGATION_EPOCH, DELEGATION_HOLDER, DELEGATION_CLOSED, DELEGATION_SUBTREES = range(4)
+CONTROL_PARAMS, CONTROL_SESSIONS = 1, 2  # in the control state of a CHECKPOINT
+
 
 class JournalEntry(NamedTuple):
     """A decoded entry; `body` is the kind's own fields as listed in the module's docstring."""
@@ -85,7 +94,9 @@ def decode(data: Buffer) -> JournalEntry:
     value = unpack(data)
     if not isinstance(value, tuple) or len(value) < 3 or value[0] != VERSION:
         raise Corrupt(f"not a journal entry of version {VERSION}: {bytes(data[:16])!r}...")
-    return JournalEntry(value[1], value[2], value[3:])
+    kind = value[1]
+    stamp = value[2]
+    return JournalEntry(kind, stamp, value[3:])
 
 
 def has_stamp(data: bytes, stamp: int) -> bool:
@@ -96,7 +107,7 @@ def has_stamp(data: bytes, stamp: int) -> bool:
 def marked(entry: JournalEntry) -> int:
     """The GC cycle in a MARK; negative for any other entry."""
     kind, _, body = entry
-    return body[1] if kind == CLOSE and len(body) > 1 else -1
+    return body[MARK_CYCLE] if kind == CLOSE and len(body) > MARK_CYCLE else -1
 
 
 def flushes(entry: JournalEntry) -> bool:
@@ -111,14 +122,17 @@ def surveys(entry: JournalEntry) -> bool:
 
 def rolls_back(entry: JournalEntry, seq: int) -> bool:
     """Whether entry `seq` replaces the volume's state by an older one."""
-    return entry.kind == CHECKPOINT and entry.body[2][1].get(TIMELINE) == seq
+    if entry.kind != CHECKPOINT:
+        return False
+    params: dict[str, Any] = entry.body[CHECKPOINT_CONTROL][CONTROL_PARAMS]
+    return params.get(TIMELINE) == seq
 
 
 def closed(entry: JournalEntry) -> tuple[SessionId, ...]:
     """Sessions that end with this entry."""
     kind, _, body = entry
     if kind == CLOSE:
-        return tuple(body[0])
-    if kind == DELEGATION and len(body) > 2 and body[2]:
-        return (body[2],)
+        return tuple(body[CLOSE_SIDS])
+    if kind == DELEGATION and len(body) > DELEGATION_CLOSED and body[DELEGATION_CLOSED]:
+        return (body[DELEGATION_CLOSED],)
     return ()

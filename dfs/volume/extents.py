@@ -32,6 +32,7 @@ FRAGMENTED = 16  # extents in one window that are still fine
 MAX_PATCHED = 384  # the same for a window that consists mostly of old data around overwrites
 OLD_SHARE = 2 / 3  # "mostly"; a rewrite then costs at most three bytes for each new one
 SMALL_GAP = 4 << 10  # bytes of hole that compaction may fill with zeros
+_START, _END = 0, 1  # positions in a range of bytes
 
 
 class Extent(NamedTuple):
@@ -99,10 +100,13 @@ def decode(items: Iterable[tuple[bytes, bytes]]) -> list[Extent]:
     for key, value in items:
         fields = decode_extent(value)
         offset = suffix_u64(key)
-        if fields[1] == 0:
-            found.append(Extent(offset, fields[0], fields[2]))
+        is_inline = fields[1] == 0
+        if is_inline:
+            length, _, data = fields
+            found.append(Extent(offset, length, data))
         else:
-            found.append(Extent(offset, fields[0], None, fields[2], fields[3], fields[4]))
+            length, _, chunk_id, chunk_offset, chunk_length = fields
+            found.append(Extent(offset, length, None, chunk_id, chunk_offset, chunk_length))
     return found
 
 
@@ -115,7 +119,8 @@ def shared(some: Sequence[Extent], others: Sequence[Extent]) -> int:
         while at < len(others) and others[at].end <= start:
             at += 1
         for index in range(at, len(others)):
-            if (other := others[index]).offset >= end:
+            other = others[index]
+            if other.offset >= end:
                 break
             total += min(end, other.end) - max(start, other.offset)
     return total
@@ -228,11 +233,11 @@ def _cut_out(
     for extent in sorted(extents):
         begin = at = extent.offset
         stop = begin + extent.length
-        while first < count and holes[first][1] <= at:
+        while first < count and holes[first][_END] <= at:
             first += 1
         kept = begin in replaced  # its key needs no DELETE
         hit = False
-        while first < count and holes[first][0] < stop:
+        while first < count and holes[first][_START] < stop:
             start, end = holes[first]
             hit = True
             if start > at:
@@ -312,8 +317,7 @@ def plan_compact(
     for pieces in parts.values():
         if len(pieces) <= limit:
             continue
-        start = pieces[0][0]
-        end = pieces[0][1]
+        start, end = pieces[0]
         count = 1
         for low, high in pieces[1:]:
             if low - end > gap:
@@ -355,7 +359,8 @@ def still_valid(
         copy = _around(copies, extent)
         if original and copy and original.part(extent.offset, extent.end) == extent:
             continues = valid and copy.offset < valid[-1].end == extent.offset
-            valid.append(copy.part(valid.pop().offset if continues else extent.offset, extent.end))
+            start = valid.pop().offset if continues else extent.offset
+            valid.append(copy.part(start, extent.end))
     return valid
 
 

@@ -12,9 +12,20 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from operator import attrgetter
+from typing import Final
 
 from dfs.base.ids import SessionId
-from dfs.volume.effects import DELETE, OMITTED, PUT, Effect
+from dfs.volume.effects import (
+    DELETE,
+    KEY,
+    OMITTED,
+    OMITTED_GROUPS,
+    OMITTED_SID,
+    OP,
+    PUT,
+    TYPE_BYTE,
+    Effect,
+)
 from dfs.volume.items import GROUP_SIZE, INODE
 from dfs.volume.thin import changed_keys
 from dfs.volume.trees.node import Missing
@@ -37,10 +48,11 @@ class OmittedPart:
         """Provide the effects of the full part."""
         self.effects = defaultdict(list)
         for effect in effects:
-            self.effects[effect[1][:GROUP_SIZE]].append(effect)
+            self.effects[effect[KEY][:GROUP_SIZE]].append(effect)
 
 
 Step = tuple[int, OmittedPart | Effect]  # with the number of its entry
+_SEQ: Final = 0  # the position of that number
 
 
 def is_gap(name: bytes) -> bool:
@@ -63,30 +75,34 @@ class Gaps(dict[bytes, list[Step]]):
         later: list[Effect] = []
         omitted: set[bytes] = set()
         for effect in effects:
-            if effect[0] == OMITTED:
-                omitted.update(effect[3])
+            if effect[OP] == OMITTED:
+                omitted.update(effect[OMITTED_GROUPS])
                 later.append(effect)
             else:
-                group = effect[1][:GROUP_SIZE]
-                (later if group in self or group in omitted else now).append(effect)
+                group = effect[KEY][:GROUP_SIZE]
+                if group in self or group in omitted:
+                    later.append(effect)
+                else:
+                    now.append(effect)
         return now, later
 
     def defer(self, seq: int, effects: Iterable[Effect]) -> list[bytes]:
         """Queue effects of entry `seq`, and return the keys and groups that they change."""
         changed: list[bytes] = []
         for effect in effects:
-            op = effect[0]
-            key = effect[1]
+            op = effect[OP]
+            key = effect[KEY]
             if op == OMITTED:
-                step = seq, OmittedPart(seq, effect[2], effect[3])
-                self._parts.append(step[1])
-                for group in effect[3]:
+                part = OmittedPart(seq, effect[OMITTED_SID], effect[OMITTED_GROUPS])
+                step = seq, part
+                self._parts.append(part)
+                for group in part.groups:
                     self.setdefault(group, []).append(step)
                 changed += changed_keys(effect)
                 continue
             steps = self[key[:GROUP_SIZE]]
-            if key[8] == INODE and op in (PUT, DELETE):  # It replaces the group's only item.
-                steps.clear()
+            if key[TYPE_BYTE] == INODE and op in (PUT, DELETE):
+                steps.clear()  # The effect replaces the group's only item.
             steps.append((seq, effect))
             changed.append(key)
         return changed
@@ -104,7 +120,8 @@ class Gaps(dict[bytes, list[Step]]):
         """Further absent parts of the same authors: first the later ones, then the earlier ones."""
         known = self._parts
         authors = {sid for _, sid in parts}
-        at = bisect_left(known, min(parts)[0], key=attrgetter("seq"))
+        first_seq, _ = min(parts)
+        at = bisect_left(known, first_seq, key=attrgetter("seq"))
         found = (
             ((part.seq, part.sid), part)
             for part in chain(known[at:], reversed(known[:at]))
@@ -142,6 +159,6 @@ class Gaps(dict[bytes, list[Step]]):
         left._parts = [part for part in self._parts if part.seq > covered]
         left._floor = max((p.seq for p in self._parts if p.seq <= covered), default=self._floor)
         for group, steps in self.items():
-            if steps[-1][0] > covered:
-                left[group] = [step for step in steps if step[0] > covered]
+            if steps[-1][_SEQ] > covered:
+                left[group] = [step for step in steps if step[_SEQ] > covered]
         return left

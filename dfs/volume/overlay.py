@@ -8,7 +8,7 @@ dropped all older items.
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from dfs.volume import effects
 from dfs.volume.items import GROUP_SIZE, group_end
@@ -18,6 +18,12 @@ if TYPE_CHECKING:
 
 Item = tuple[bytes, bytes]
 Range = tuple[bytes, bytes, int]  # start, end, seq
+# Positions in a `Range`.
+_RANGE_END: Final = 1
+_RANGE_SEQ: Final = 2
+# Positions in a value of `Overlay.items`; a deleted item has None.
+ITEM_SEQ: Final = 0
+ITEM_VALUE: Final = 1
 
 LOOKUP_BATCH = 64  # items that `merge` looks up together where the base has none
 FEW_UNSORTED = 32  # new keys that are inserted one by one; a sort compares all keys of the group
@@ -36,7 +42,7 @@ class Overlay:
         """An empty overlay over items that `base(key)` reads; it may raise `Missing`."""
         self.base = base
         self.seq = seq
-        self.gaps: Gaps | None = None  # of a view that has got thin entries
+        self.gaps: Gaps | None = None  # effects that a view lacks so far (`dfs.volume.gaps`)
         self.items: dict[bytes, tuple[int, bytes | None]] = {}
         self.ranges: dict[bytes, list[Range]] = {}
         # What scans have learned: the overlay replaces or hides all items of the base that lie
@@ -71,17 +77,17 @@ class Overlay:
         # it is dropped later.
         ranges = self.ranges.setdefault(start[:GROUP_SIZE], [])
         low = bisect_left(ranges, (start,))
-        if low and ranges[low - 1][1] > start:
+        if low and ranges[low - 1][_RANGE_END] > start:
             low -= 1
         high = bisect_left(ranges, (end,), low)
         middle = [(start, end, self.seq)]
         if low < high:
-            first = ranges[low]
-            last = ranges[high - 1]
-            if first[0] < start:
-                middle.insert(0, (first[0], start, first[2]))
-            if last[1] > end:
-                middle.append((end, last[1], last[2]))
+            first_start, _, first_seq = ranges[low]
+            _, last_end, last_seq = ranges[high - 1]
+            if first_start < start:
+                middle.insert(0, (first_start, start, first_seq))
+            if last_end > end:
+                middle.append((end, last_end, last_seq))
         ranges[low:high] = middle
 
     def _forget(self, group: bytes, gone: list[bytes]) -> None:
@@ -103,23 +109,26 @@ class Overlay:
 
     def drop(self, covered: int) -> None:
         """Drop the changes up to `covered`, which the base now contains."""
-        kept = {key: item for key, item in self.items.items() if item[0] > covered}
-        ranges = {
-            group: left
-            for group, old in self.ranges.items()
-            if (left := [r for r in old if r[2] > covered])
-        }
+        kept = {key: item for key, item in self.items.items() if item[ITEM_SEQ] > covered}
+        ranges = {}
+        for group, old in self.ranges.items():
+            if left := [each for each in old if each[_RANGE_SEQ] > covered]:
+                ranges[group] = left
         self.clear()
         self.ranges = ranges
         for key, item in kept.items():
-            self.put(key, item[1])
+            self.put(key, item[ITEM_VALUE])
         self.items = kept  # with the sequence numbers they had
         if self.gaps is not None:
             self.gaps = self.gaps.after(covered)
 
     def close_gaps(self, groups: Iterable[bytes]) -> None:
         """Apply the effects that are queued for these groups. Raises `Missing`."""
-        if not (gaps := self.gaps) or not (found := [g for g in groups if g in gaps]):
+        gaps = self.gaps
+        if not gaps:
+            return
+        found = [group for group in groups if group in gaps]
+        if not found:
             return
         gaps.require(found)
         current = self.seq
@@ -143,8 +152,8 @@ class Overlay:
         items = self.items
         for key in keys:
             item = items.get(key)  # a later range may have removed it
-            if item is not None and item[0] == old:
-                items[key] = (new, item[1])
+            if item is not None and item[ITEM_SEQ] == old:
+                items[key] = (new, item[ITEM_VALUE])
         for group in dict.fromkeys(start[:GROUP_SIZE] for start, _ in ranges):
             self.ranges[group] = [
                 (start, end, new if seq == old else seq) for start, end, seq in self.ranges[group]
@@ -166,7 +175,7 @@ class Overlay:
             self.close_gaps((key[:GROUP_SIZE],))
         item = self.items.get(key)
         if item is not None:
-            return item[1]
+            return item[ITEM_VALUE]
         if self.ranges and self.hides(key):
             return None
         return self.base(key)
@@ -177,15 +186,19 @@ class Overlay:
         if ranges is None:
             return False
         after = bisect_left(ranges, (key + b"\0",))
-        return after > 0 and ranges[after - 1][1] > key
+        return after > 0 and ranges[after - 1][_RANGE_END] > key
 
     def next_visible(self, key: bytes, end: bytes | None) -> bytes:
         """Return the first key from `key` on that no removed range hides, or any from `end` on."""
         ranges = self.ranges.get(key[:GROUP_SIZE], [])
-        for at in range(max(bisect_left(ranges, (key + b"\0",)) - 1, 0), len(ranges)):
-            if not ranges[at][0] <= key < ranges[at][1] or (end is not None and key >= end):
+        after = bisect_left(ranges, (key + b"\0",))  # the first range that starts after the key
+        for at in range(max(after - 1, 0), len(ranges)):
+            range_start, range_end, _ = ranges[at]
+            if not range_start <= key < range_end:
                 break
-            key = ranges[at][1]
+            if end is not None and key >= end:
+                break
+            key = range_end
         return key
 
     def indexed(self, group: bytes) -> list[bytes]:
@@ -224,7 +237,7 @@ class Overlay:
         """Merge the base's items in [start, end), given as `base`, with the changes, in order."""
         keys = self.keys(start, end)  # It may close gaps, which can add ranges.
         if self.ranges:
-            base = (item for item in base if not self.hides(item[0]))
+            base = (pair for pair in base if not self.hides(pair[0]))
         if not keys:
             yield from base
             return
@@ -234,12 +247,12 @@ class Overlay:
         for pair in base:
             key = pair[0]
             while at < count and keys[at] < key:
-                value = items[keys[at]][1]
+                value = items[keys[at]][ITEM_VALUE]
                 if value is not None:
                     yield keys[at], value
                 at += 1
             if at < count and keys[at] == key:
-                value = items[key][1]
+                value = items[key][ITEM_VALUE]
                 if value is not None:
                     yield key, value
                 at += 1
@@ -247,7 +260,7 @@ class Overlay:
                 yield pair
         for i in range(at, count, LOOKUP_BATCH):
             part = keys[i : i + LOOKUP_BATCH]
-            yield from [(k, v) for k in part if (v := items[k][1]) is not None]
+            yield from [(k, v) for k in part if (v := items[k][ITEM_VALUE]) is not None]
 
     def __len__(self) -> int:
         return len(self.items)

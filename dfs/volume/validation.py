@@ -24,6 +24,7 @@ from dfs.volume.effects import (
     PATCH,
     PUT,
     SET,
+    TYPE_BYTE,
     Effect,
 )
 from dfs.volume.items import GROUP_SIZE
@@ -37,7 +38,16 @@ _ADMIN = items.ADMIN_INO.to_bytes(8, "big")
 _REGISTRY = items.REGISTRY_INO.to_bytes(8, "big")
 _INT = {int}
 _ID = 16  # bytes of a volume's id
-_LIMITS = ((PUT, items.QUOTA_KEY), *((op, items.DIRECTORY_QUOTAS_KEY) for op in (PUT, DELETE)))
+_LIMITS = (  # the (operation, key) of each effect that changes a quota
+    (PUT, items.QUOTA_KEY),
+    (PUT, items.DIRECTORY_QUOTAS_KEY),
+    (DELETE, items.DIRECTORY_QUOTAS_KEY),
+)
+_MAX_SECRET_FIELD = 256  # bytes of a salt or a sealed key
+_MAX_PARAMS = 8 << 10  # bytes of a volume's encoded parameters
+_MAX_RECEIVED_PARAMS = 60 << 10
+_INLINE, _IN_CHUNK = 0, 1  # where the data of an extent is
+# The types of items that a PATCH may change, each with the number of its fields.
 _PATCHABLE = {items.INODE: items.INODE_FIELDS, items.USAGE: 3, items.VOLUME: 4}
 
 
@@ -62,7 +72,7 @@ def validate(effects: Any, *, system: bool = False, leased: bool = False) -> Non
             if type(effect) is tuple and len(effect) == 3:
                 op, key, value = effect
                 if type(op) is int and op == PUT and type(key) is type(value) is bytes:
-                    _check_put(key, value, system)  # the most by far
+                    _check_put(key, value, system)  # by far the most common effect
                     continue
             _check(effect, system, leased)
         except InvalidArgument:
@@ -83,7 +93,7 @@ def _check(effect: Effect, system: bool, leased: bool) -> None:
             prefix = start[:GROUP_SIZE]
             if len(start) < GROUP_SIZE or len(start) > items.MAX_KEY or len(end) > items.MAX_KEY:
                 raise InvalidArgument(f"bad bounds of a range: {start!r}, {end!r}")
-            if prefix[8] not in RANGES or items.split_key(prefix)[0] == items.ADMIN_INO:
+            if prefix[TYPE_BYTE] not in RANGES or items.split_key(prefix)[0] == items.ADMIN_INO:
                 raise InvalidArgument(f"items of this type are not deleted by range: {start!r}")
             if not start <= end <= items.group_end(prefix):
                 raise InvalidArgument(f"range leaves its group: {start!r} to {end!r}")
@@ -113,8 +123,8 @@ def check_key(key: bytes, system: bool = False) -> int:
     """Type of a well-formed key; raises `InvalidArgument` for others."""
     if not GROUP_SIZE <= len(key) <= items.MAX_KEY:
         raise InvalidArgument(f"key of {len(key)} bytes")
-    kind = key[8]
-    size = len(key) - GROUP_SIZE
+    kind = key[TYPE_BYTE]
+    size = len(key) - GROUP_SIZE  # of the suffix; `dfs.volume.items` lists it for each type
     admin = key.startswith(_ADMIN)
     if kind in (items.INODE, items.SYMLINK):
         good = size == 0 and not admin
@@ -181,44 +191,75 @@ def _name(value: Any) -> bool:
     )
 
 
+# Each function in `_VALUES` says whether the decoded value of one type of item is well formed.
+# The first field is always the version, which `_check_put` has checked.
+
+
 def _inode(_key: bytes, f: Sequence[Any]) -> bool:
-    return len(f) == items.INODE_FIELDS and _integers(f) and f[1] in items.KINDS
+    if len(f) != items.INODE_FIELDS:
+        return False
+    return _integers(f) and f[items.F_KIND] in items.KINDS
 
 
 def _entries(_key: bytes, f: Sequence[Any]) -> bool:
-    if len(f) != 2 or type(f[1]) is not tuple or not f[1]:
+    if len(f) != 2:
         return False
-    for record in f[1]:
+    _, records = f
+    if type(records) is not tuple or not records:
+        return False
+    for record in records:
         if type(record) is not tuple or len(record) != 3:
             return False
         name, ino, kind = record
         if not _name(name) or not _integer(ino) or ino <= 0 or kind not in items.KINDS:
             return False
-    return len(f[1]) == 1 or len({record[0] for record in f[1]}) == len(f[1])
+    if len(records) == 1:
+        return True
+    distinct_names = {name for name, _, _ in records}
+    return len(distinct_names) == len(records)
 
 
 def _symlink(_key: bytes, f: Sequence[Any]) -> bool:
-    return len(f) == 2 and type(f[1]) is bytes and 0 < len(f[1]) <= items.MAX_TARGET
+    if len(f) != 2:
+        return False
+    _, target = f
+    return type(target) is bytes and 0 < len(target) <= items.MAX_TARGET
 
 
 def _xattr(_key: bytes, f: Sequence[Any]) -> bool:
-    return len(f) == 2 and type(f[1]) is bytes
+    if len(f) != 2:
+        return False
+    _, value = f
+    return type(value) is bytes
 
 
 def _backlinks(_key: bytes, f: Sequence[Any]) -> bool:
-    return len(f) == 2 and type(f[1]) is tuple and bool(f[1]) and all(map(_name, f[1]))
+    if len(f) != 2:
+        return False
+    _, names = f
+    return type(names) is tuple and bool(names) and all(map(_name, names))
 
 
 def _extent(key: bytes, f: Sequence[Any]) -> bool:
-    if len(f) < 4 or type(f[1]) is not int or not 0 < f[1] <= items.MAX_EXTENT:
+    if len(f) < 4:
         return False
-    if items.suffix_u64(key) + f[1] > items.MAX_OFFSET + 1:
+    length = f[1]
+    storage = f[2]
+    if type(length) is not int or not 0 < length <= items.MAX_EXTENT:
         return False
-    if f[2] == 0:
-        return len(f) == 4 and type(f[3]) is bytes and len(f[3]) == f[1]
-    if f[2] != 1 or len(f) != 6 or type(f[3]) is not bytes or len(f[3]) != DIGEST_SIZE:
+    if items.suffix_u64(key) + length > items.MAX_OFFSET + 1:
         return False
-    return type(f[4]) is type(f[5]) is int and f[4] >= 0 and f[4] + f[1] <= f[5]
+    if storage == _INLINE:
+        data = f[3]
+        return len(f) == 4 and type(data) is bytes and len(data) == length
+    if storage != _IN_CHUNK or len(f) != 6:
+        return False
+    _, _, _, chunk_id, chunk_offset, chunk_length = f
+    if type(chunk_id) is not bytes or len(chunk_id) != DIGEST_SIZE:
+        return False
+    if type(chunk_offset) is not int or type(chunk_length) is not int:
+        return False
+    return chunk_offset >= 0 and chunk_offset + length <= chunk_length
 
 
 def _orphan(_key: bytes, f: Sequence[Any]) -> bool:
@@ -234,26 +275,34 @@ def _quota(_key: bytes, f: Sequence[Any]) -> bool:
 
 
 def _copies(_key: bytes, f: Sequence[Any]) -> bool:
-    if len(f) != 2 or type(f[1]) is not int:
+    if len(f) != 2:
         return False
-    scheme = scheme_in(f[1])
-    return f[1] == scheme.redundancy() if scheme else 0 <= f[1] <= MAX_COPIES
+    _, redundancy = f
+    if type(redundancy) is not int:
+        return False
+    if scheme := scheme_in(redundancy):  # erasure coding
+        return redundancy == scheme.redundancy()
+    return 0 <= redundancy <= MAX_COPIES
 
 
 def _secret(_key: bytes, f: Sequence[Any]) -> bool:
-    small = len(f) == 4 and all(type(f[i]) is bytes and len(f[i]) <= 256 for i in (1, 3))
-    return small and type(f[2]) is int
+    if len(f) != 4:
+        return False
+    _, salt, cost, sealed = f
+    small = all(type(part) is bytes and len(part) <= _MAX_SECRET_FIELD for part in (salt, sealed))
+    return small and type(cost) is int
 
 
 def _volume_id(value: Any) -> bool:
-    return type(value) is bytes and len(value) == 16
+    return type(value) is bytes and len(value) == _ID
 
 
 def _params(value: Any) -> bool:
     if type(value) is not dict or not all(type(k) is str for k in value):
         return False
     # The record of a received volume holds the directory quotas of its source.
-    return len(pack(value)) < (60 << 10 if "received" in value else 8192)
+    limit = _MAX_RECEIVED_PARAMS if "received" in value else _MAX_PARAMS
+    return len(pack(value)) < limit
 
 
 _VOLUME_FIELDS: dict[int, Callable[[Any], bool]] = {
@@ -272,12 +321,19 @@ def _root(value: Any) -> bool:
 
 
 def _state(_key: bytes, f: Sequence[Any]) -> bool:
-    named = type(f[3]) is tuple and all(type(name) is str for name in f[3])
-    return len(f) == 4 and _integer(f[1]) and _root(f[2]) and named
+    writers = f[3]  # `validate` reports the IndexError of a shorter value.
+    named = type(writers) is tuple and all(type(name) is str for name in writers)
+    if len(f) != 4:
+        return False
+    _, time, root, _ = f
+    return _integer(time) and _root(root) and named
 
 
 def _snapshot(_key: bytes, f: Sequence[Any]) -> bool:
-    return len(f) == 5 and _integers(f[1:3]) and _root(f[3]) and type(f[4]) is str
+    if len(f) != 5:
+        return False
+    _, seq, time, root, made_by = f
+    return _integers((seq, time)) and _root(root) and type(made_by) is str
 
 
 _VALUES: dict[int, Callable[[bytes, Sequence[Any]], bool]] = {

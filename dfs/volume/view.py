@@ -23,10 +23,24 @@ from typing import Protocol
 from dfs.base.codec import Buffer
 from dfs.volume import effects, entries, items
 from dfs.volume.conflict_window import ConflictWindow
-from dfs.volume.effects import DELETE, DELETE_RANGE, OMITTED, PATCH, PUT, Change, Effect
+from dfs.volume.effects import (
+    CHANGES,
+    DELETE,
+    DELETE_RANGE,
+    KEY,
+    OMITTED,
+    OP,
+    PATCH,
+    PUT,
+    RANGE_END,
+    TYPE_BYTE,
+    VALUE,
+    Change,
+    Effect,
+)
 from dfs.volume.gaps import Gaps
 from dfs.volume.items import GROUP_SIZE, group_end
-from dfs.volume.overlay import Item, Overlay
+from dfs.volume.overlay import ITEM_SEQ, ITEM_VALUE, Item, Overlay
 from dfs.volume.trees import tree
 from dfs.volume.trees.node import Missing
 from dfs.volume.trees.nodecache import NodeCache
@@ -104,9 +118,10 @@ class View:
         decoded = entries.decode(entry)
         changed = self.apply_effects(seq, effects.of_entry(decoded))
         if entries.rolls_back(decoded, seq):
-            self.reset(decoded.body[1], seq)
+            self.reset(decoded.body[entries.CHECKPOINT_ROOT], seq)
         elif decoded.kind == entries.CHECKPOINT:
-            self.rebase(decoded.body[1], decoded.body[0])
+            covered, root = decoded.body[:2]
+            self.rebase(root, covered)
         elif entries.marked(decoded) >= 0:
             self.mark(seq)
         return changed
@@ -126,7 +141,7 @@ class View:
         if not later:
             self._window.record(seq, wanted)
             return [*staged.items, *staged.ranges]
-        self._window.record(seq, [effect for effect in wanted if effect[0] != OMITTED])
+        self._window.record(seq, [effect for effect in wanted if effect[OP] != OMITTED])
         return [*staged.items, *staged.ranges, *self.gaps.defer(seq, later)]
 
     def mark(self, seq: int) -> None:
@@ -140,7 +155,7 @@ class View:
     def missing_for(self, wanted: Sequence[Effect]) -> tuple[bytes, ...]:
         """Return the uncached tree nodes that these effects need. Fetching may reveal more."""
         overlay = self._overlay
-        keys = {e[1] for e in wanted if e[0] == PATCH and e[1] not in overlay.items}
+        keys = {e[KEY] for e in wanted if e[OP] == PATCH and e[KEY] not in overlay.items}
         return tree.missing(self.nodes.get, self.root, sorted(keys))
 
     def rebase(self, root: bytes, seq: int) -> None:
@@ -196,9 +211,10 @@ class View:
         overlay = self._overlay
         overlay.close_gaps([key[:GROUP_SIZE] for key in written])
         found: set[bytes] = set()
-        todo = [key for key in seen if key[8] == items.INODE]
+        todo = [key for key in seen if key[TYPE_BYTE] == items.INODE]
         while todo:
-            if (key := todo.pop()) not in self._complete and key not in found:
+            key = todo.pop()
+            if key not in self._complete and key not in found:
                 found.add(key)
                 overlay.close_gaps([key[:8] + kind for kind in _TYPES])
                 if (value := overlay.get(key)) is not None:
@@ -228,7 +244,7 @@ class View:
 
     def changed(self, key: bytes) -> bytes | None:
         """The current value of an item that has changed since the tree."""
-        return self._overlay.items[key][1]
+        return self._overlay.items[key][ITEM_VALUE]
 
     def changed_between(self, start: bytes, end: bytes) -> list[bytes]:
         """Keys in [start, end) of the items that were changed since the tree."""
@@ -237,7 +253,7 @@ class View:
     def journaled(self, key: bytes) -> bool:
         """Whether the view's value of an item is already in the journal."""
         known = self._overlay.items.get(key)
-        return known is None or known[0] < LOCAL
+        return known is None or known[ITEM_SEQ] < LOCAL
 
     def pass_over(self, seq: int) -> None:
         """Advance past the next entry, `seq`, whose changes are already applied locally."""
@@ -359,7 +375,7 @@ class Txn:
         If the item can be deleted by range, its group is recorded, because a range lists no keys.
         """
         self.keys[key] = None
-        if key[8] in RANGES:
+        if key[TYPE_BYTE] in RANGES:
             self.groups[key[:GROUP_SIZE]] = None
         own = self._own
         if own is None:
@@ -442,15 +458,15 @@ class Txn:
     def extend(self, wanted: Sequence[Effect]) -> None:
         """Add effects that a planner made, in order."""
         for effect in wanted:
-            op = effect[0]
+            op = effect[OP]
             if op == PUT:
-                self.put(effect[1], effect[2])
+                self.put(effect[KEY], effect[VALUE])
             elif op == DELETE:
-                self.delete(effect[1])
+                self.delete(effect[KEY])
             elif op == PATCH:
-                self.patch(effect[1], effect[2])
+                self.patch(effect[KEY], effect[CHANGES])
             else:
-                self.delete_range(effect[1], effect[2])
+                self.delete_range(effect[KEY], effect[RANGE_END])
 
     def _overlaid(self) -> Overlay:
         own = self._own

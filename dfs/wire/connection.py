@@ -291,8 +291,10 @@ class Connection:
             raise RemoteProtocolError("HELLO does not say (protocol, cluster id, name, secret)")
         if self.refusal is not None:
             raise self.refusal
-        known = 5 if len(value) > 4 and isinstance(value[4], str) else 4
-        peer, me = Greeting(*value[:known]), self._me
+        has_release = len(value) > 4 and isinstance(value[4], str)  # The field is optional.
+        known_fields = 5 if has_release else 4
+        peer = Greeting(*value[:known_fields])
+        me = self._me
         if peer.protocol != PROTOCOL:
             raise WrongVersion(
                 f"{peer.name!r} speaks protocol {peer.protocol}, {me.name!r} speaks {PROTOCOL}; "

@@ -43,7 +43,15 @@ from dfs.fuse.binding import FUSEError
 from dfs.fuse.handlers.wrapper import resume
 from dfs.fuse.kernel.busy_poll import BusyPoller
 from dfs.fuse.kernel.request_buffer import RequestBuffer
-from dfs.fuse.kernel.requests import INTERRUPTIBLE, NESTING, CallbackHandler, Handler, Head
+from dfs.fuse.kernel.requests import (
+    INTERRUPTIBLE,
+    NESTING,
+    OPCODE,
+    UNIQUE,
+    CallbackHandler,
+    Handler,
+    Head,
+)
 from dfs.fuse.protocol import InitFeature, Opcode
 from dfs.system.scheduling.poller import current_poller
 
@@ -190,7 +198,7 @@ class RequestLoop:
             if self._is_pending(request):
                 left.append(request)
             else:
-                self._requests.answered(wire.HEAD.unpack_from(request)[2])
+                self._requests.answered(wire.HEAD.unpack_from(request)[UNIQUE])
         if left:
             log.info("%d requests are pending from the previous mount process", len(left))
         under_way = set(range(len(left)))
@@ -209,9 +217,9 @@ class RequestLoop:
 
         for number, request in enumerate(left):
             head: Head = wire.HEAD.unpack_from(request)
-            handler = self._handlers[head[1]] if head[1] < wire.OPCODES else None
+            handler = self._handlers[head[OPCODE]] if head[OPCODE] < wire.OPCODES else None
             body = memoryview(request)[wire.HEAD.size :]
-            if handler is None or head[1] in self._interruptible:
+            if handler is None or head[OPCODE] in self._interruptible:
                 under_way.discard(number)
                 self._serve_without_worker(handler, head, bytes(body))
             else:
@@ -297,27 +305,31 @@ class RequestLoop:
             if self._stopped:
                 break
             # A request rarely follows a reply at once, and an empty read costs more than a poll.
-            there = not streak or (
-                self._poll.poll(0) if self._deferred else self._busy_poller.look()
-            )
-            self._size = size = self._read() if there else 0
+            if not streak:
+                worth_reading: object = True
+            elif self._deferred:
+                worth_reading = self._poll.poll(0)
+            else:
+                worth_reading = self._busy_poller.look()
+            self._size = size = self._read() if worth_reading else 0
             if not size:
                 streak = 0
                 if not self._stopped:
                     await self._sleep()
                 continue
             head: Head = unpack(view)
-            handler = handlers[head[1]] if head[1] < wire.OPCODES else None
-            if handler is not None and head[1] not in self._interruptible:
-                begin = self._callback_handlers.get(head[1])
+            opcode = head[OPCODE]
+            handler = handlers[opcode] if opcode < wire.OPCODES else None
+            if handler is not None and opcode not in self._interruptible:
+                begin = self._callback_handlers.get(opcode)
                 if begin is None or not self._defer(begin, handler, head, view[start:size]):
                     serving = self._serve(handler, head, view[start:size], perf_counter())
                     # Unlike `send`, `next` needs no exception to report that no wait was needed.
                     if (wait := next(serving.__await__(), None)) is not None:
-                        self._hand_over_listener(head[1])
+                        self._hand_over_listener(opcode)
                         await resume(serving, wait)
             else:
-                if head[1] != Opcode.INTERRUPT:
+                if opcode != Opcode.INTERRUPT:
                     self._requests.park(size)
                 self._serve_without_worker(handler, head, bytes(view[start:size]))
             self._after_reply()
@@ -366,7 +378,7 @@ class RequestLoop:
     ) -> bool:
         """Try to have a request answered from a callback; return False if it needs its handler."""
         deferred = self._deferred
-        unique = head[2]
+        unique = head[UNIQUE]
         copy = bytes(body)
         began = perf_counter()
 
@@ -375,9 +387,9 @@ class RequestLoop:
                 return  # `stop` has answered it
             if done:
                 deferred.discard(unique)
-                self._counts[head[1]] += 1
+                self._counts[head[OPCODE]] += 1
                 self._reply(unique, b"")
-                self._latencies[head[1]].observe(perf_counter() - began)
+                self._latencies[head[OPCODE]].observe(perf_counter() - began)
                 self._wake_wait_idle()
             elif self._nursery is not None:
                 self._nursery.start_soon(self._serve_deferred, handler, head, copy, began)
@@ -401,43 +413,44 @@ class RequestLoop:
         try:
             await self._serve(handler, head, memoryview(body), began)
         finally:
-            self._deferred.discard(head[2])
+            self._deferred.discard(head[UNIQUE])
             self._wake_wait_idle()
 
     async def _serve(self, handler: Handler, head: Head, body: memoryview, began: float) -> None:
-        self._counts[head[1]] += 1
+        self._counts[head[OPCODE]] += 1
         try:
             reply = await handler(head, body)
         except FUSEError as e:
-            self._reply_error(head[2], e.errno)
+            self._reply_error(head[UNIQUE], e.errno)
         except trio.Cancelled:
             log.warning("request %s was cancelled and gets EIO", wire.RequestHeader(*head))
-            self._reply_error(head[2], errno.EIO)
+            self._reply_error(head[UNIQUE], errno.EIO)
             raise
         except Exception:
             log.exception("request %s failed", wire.RequestHeader(*head))
-            self._reply_error(head[2], errno.EIO)
+            self._reply_error(head[UNIQUE], errno.EIO)
         else:
             if reply is not None:
-                self._reply(head[2], reply)
-        self._latencies[head[1]].observe(perf_counter() - began)
+                self._reply(head[UNIQUE], reply)
+        self._latencies[head[OPCODE]].observe(perf_counter() - began)
 
     def _serve_without_worker(self, handler: Handler | None, head: Head, body: bytes) -> None:
         """Dispatch a request that occupies no worker: INTERRUPT, an unknown one, or a lock wait."""
-        self._counts[min(head[1], wire.OPCODES)] += 1
-        if head[1] == Opcode.INTERRUPT:
+        self._counts[min(head[OPCODE], wire.OPCODES)] += 1
+        if head[OPCODE] == Opcode.INTERRUPT:
+            (interrupted,) = wire.INTERRUPT_IN.unpack_from(body)
             # An unknown request has just been answered.
-            scope = self._cancel_scopes.get(wire.INTERRUPT_IN.unpack_from(body)[0])
+            scope = self._cancel_scopes.get(interrupted)
             if scope is not None:
                 scope.cancel()
         elif handler is None or self._nursery is None:
-            self._reply_error(head[2], errno.ENOSYS)
+            self._reply_error(head[UNIQUE], errno.ENOSYS)
         else:
-            self._cancel_scopes[head[2]] = trio.CancelScope()
+            self._cancel_scopes[head[UNIQUE]] = trio.CancelScope()
             self._nursery.start_soon(self._serve_interruptible, handler, head, body)
 
     async def _serve_interruptible(self, handler: Handler, head: Head, body: bytes) -> None:
-        unique = head[2]
+        unique = head[UNIQUE]
         with self._cancel_scopes[unique]:
             try:
                 reply = await handler(head, memoryview(body))

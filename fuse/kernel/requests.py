@@ -29,6 +29,9 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Head = tuple[int, ...]  # a `protocol.RequestHeader`
+# Positions in a `Head`. UNIQUE is the request's ID. NODE is the inode that the request is about, or
+# the directory if it is about a name. UID, GID and PID describe the calling process.
+OPCODE, UNIQUE, NODE, UID, GID, PID = range(1, 7)
 Handler = Callable[[Head, memoryview], Awaitable[Buffer | None]]  # None: no reply is sent
 # Starts a request that a callback will answer; returns False if the ordinary handler must run.
 CallbackHandler = Callable[[Head, memoryview, Callable[[bool], None]], bool]
@@ -65,7 +68,7 @@ _requester = lru_cache(maxsize=256)(Requester)
 
 
 def _caller(head: Head, umask: int = 0) -> Requester:
-    return _requester(head[4], head[5], head[6], umask)
+    return _requester(head[UID], head[GID], head[PID], umask)
 
 
 def _name(body: memoryview, start: int = 0) -> bytes:
@@ -145,17 +148,19 @@ class RequestDecoder:
 
     async def lookup(self, head: Head, body: memoryview) -> Buffer:
         """Look up a name in a directory."""
-        found = await self._operations.lookup(head[3], _name(body), _caller(head))
+        found = await self._operations.lookup(head[NODE], _name(body), _caller(head))
         return replies.entry(found)
 
     async def forget(self, head: Head, body: memoryview) -> None:
         """Give back references to one inode; there is no reply."""
-        await self._operations.forget([(head[3], wire.FORGET_IN.unpack_from(body)[0])])
+        (references,) = wire.FORGET_IN.unpack_from(body)
+        await self._operations.forget([(head[NODE], references)])
 
     async def batch_forget(self, _head: Head, body: memoryview) -> None:
         """Give back references to several inodes; there is no reply."""
         start = wire.BATCH_FORGET_IN.size
-        end = start + wire.BATCH_FORGET_IN.unpack_from(body)[0] * wire.FORGET_ONE.size
+        count, _ = wire.BATCH_FORGET_IN.unpack_from(body)
+        end = start + count * wire.FORGET_ONE.size
         await self._operations.forget(list(wire.FORGET_ONE.iter_unpack(body[start:end])))
 
     async def mknod(self, head: Head, body: memoryview) -> Buffer:
@@ -163,53 +168,55 @@ class RequestDecoder:
         mode, rdev, umask = wire.MKNOD_IN.unpack_from(body)
         name = _name(body, wire.MKNOD_IN.size)
         caller = _caller(head, umask)
-        return replies.entry(await self._operations.mknod(head[3], name, mode, rdev, caller))
+        return replies.entry(await self._operations.mknod(head[NODE], name, mode, rdev, caller))
 
     async def mkdir(self, head: Head, body: memoryview) -> Buffer:
         """Create a directory."""
         mode, umask = wire.MKDIR_IN.unpack_from(body)
         name = _name(body, wire.MKDIR_IN.size)
         caller = _caller(head, umask)
-        return replies.entry(await self._operations.mkdir(head[3], name, mode, caller))
+        return replies.entry(await self._operations.mkdir(head[NODE], name, mode, caller))
 
     async def symlink(self, head: Head, body: memoryview) -> Buffer:
         """Create a symbolic link."""
         name, target = _names(body)
-        return replies.entry(await self._operations.symlink(head[3], name, target, _caller(head)))
+        return replies.entry(
+            await self._operations.symlink(head[NODE], name, target, _caller(head))
+        )
 
     async def link(self, head: Head, body: memoryview) -> Buffer:
         """Create a hard link."""
         (ino,) = wire.LINK_IN.unpack_from(body)
         name = _name(body, wire.LINK_IN.size)
-        return replies.entry(await self._operations.link(ino, head[3], name, _caller(head)))
+        return replies.entry(await self._operations.link(ino, head[NODE], name, _caller(head)))
 
     async def readlink(self, head: Head, _body: memoryview) -> Buffer:
         """Return the target of a symbolic link."""
-        target: bytes = await self._operations.readlink(head[3], _caller(head))
+        target: bytes = await self._operations.readlink(head[NODE], _caller(head))
         return target
 
     async def unlink(self, head: Head, body: memoryview) -> Buffer:
         """Remove a name."""
-        await self._operations.unlink(head[3], _name(body), _caller(head))
+        await self._operations.unlink(head[NODE], _name(body), _caller(head))
         return _EMPTY
 
     async def rmdir(self, head: Head, body: memoryview) -> Buffer:
         """Remove a directory."""
-        await self._operations.rmdir(head[3], _name(body), _caller(head))
+        await self._operations.rmdir(head[NODE], _name(body), _caller(head))
         return _EMPTY
 
     async def rename(self, head: Head, body: memoryview) -> Buffer:
         """Rename without flags."""
         (parent,) = wire.RENAME_IN.unpack_from(body)
         old, new = _names(body, wire.RENAME_IN.size)
-        await self._operations.rename(head[3], old, parent, new, 0, _caller(head))
+        await self._operations.rename(head[NODE], old, parent, new, 0, _caller(head))
         return _EMPTY
 
     async def rename2(self, head: Head, body: memoryview) -> Buffer:
         """Rename with the flags of renameat2(2)."""
         parent, flags = wire.RENAME2_IN.unpack_from(body)
         old, new = _names(body, wire.RENAME2_IN.size)
-        await self._operations.rename(head[3], old, parent, new, flags, _caller(head))
+        await self._operations.rename(head[NODE], old, parent, new, flags, _caller(head))
         return _EMPTY
 
     # ------------------------------------------------------------------ attributes
@@ -221,14 +228,14 @@ class RequestDecoder:
         if opened and self._operations.enable_writeback_cache:
             await self._operations.admit_attributes(handle)
         try:
-            found = await self._operations.getattr(head[3], _caller(head), opened)
+            found = await self._operations.getattr(head[NODE], _caller(head), opened)
         except FUSEError as e:
             raise FUSEError(errno_through_handle(e.errno) if opened else e.errno) from None
         return replies.attributes(found)
 
     async def statx(self, head: Head, _body: memoryview) -> Buffer:
         """Return an inode's attributes and birth time, regardless of the requested mask."""
-        return replies.statx(*await self._operations.statx(head[3], _caller(head)))
+        return replies.statx(*await self._operations.statx(head[NODE], _caller(head)))
 
     async def setattr(self, head: Head, body: memoryview) -> Buffer:
         """Change attributes; the kernel has already replaced "now" with its own time."""
@@ -245,18 +252,18 @@ class RequestDecoder:
         through = handle if valid & wire.SET_HANDLE else None
         with nullcontext() if through is None else through_handle():
             changed = await self._operations.setattr(
-                head[3], new, _fields(valid), through, _caller(head)
+                head[NODE], new, _fields(valid), through, _caller(head)
             )
         return replies.attributes(changed)
 
     async def statfs(self, head: Head, _body: memoryview) -> Buffer:
         """Return the volume's capacity and usage."""
-        return replies.statfs(await self._operations.statfs(_caller(head), head[3]))
+        return replies.statfs(await self._operations.statfs(_caller(head), head[NODE]))
 
     async def access(self, head: Head, body: memoryview) -> Buffer:
         """Check a mask of access(2)."""
         (mask,) = wire.ACCESS_IN.unpack_from(body)
-        if not await self._operations.access(head[3], mask, _caller(head)):
+        if not await self._operations.access(head[NODE], mask, _caller(head)):
             raise FUSEError(errno.EACCES)
         return _EMPTY
 
@@ -264,12 +271,12 @@ class RequestDecoder:
         """Return the value of an extended attribute, or its length."""
         (size,) = wire.GETXATTR_IN.unpack_from(body)
         name = _name(body, wire.GETXATTR_IN.size)
-        return _fitting(await self._operations.getxattr(head[3], name, _caller(head)), size)
+        return _fitting(await self._operations.getxattr(head[NODE], name, _caller(head)), size)
 
     async def listxattr(self, head: Head, body: memoryview) -> Buffer:
         """Return the NUL-terminated names of all extended attributes, or their length."""
         (size,) = wire.GETXATTR_IN.unpack_from(body)
-        names = await self._operations.listxattr(head[3], _caller(head))
+        names = await self._operations.listxattr(head[NODE], _caller(head))
         return _fitting(b"".join(name + b"\0" for name in names), size)
 
     async def setxattr(self, head: Head, body: memoryview) -> Buffer:
@@ -279,17 +286,18 @@ class RequestDecoder:
         end = len(body) - size
         if self._agreed() & InitFeature.SETXATTR_EXT:
             start = wire.SETXATTR_EXT_IN.size
-            if not wire.SETXATTR_EXT_IN.unpack_from(body)[2] & wire.ACL_KILL_SET_GID:
+            _, _, extended_flags = wire.SETXATTR_EXT_IN.unpack_from(body)
+            if not extended_flags & wire.ACL_KILL_SET_GID:
                 flags |= KEEP_SET_GID
         name = bytes(body[start : end - 1])
         value = bytes(body[end:])
         caller = _caller(head)
-        await self._operations.setxattr(head[3], name, value, caller, flags)
+        await self._operations.setxattr(head[NODE], name, value, caller, flags)
         return _EMPTY
 
     async def removexattr(self, head: Head, body: memoryview) -> Buffer:
         """Remove an extended attribute."""
-        await self._operations.removexattr(head[3], _name(body), _caller(head))
+        await self._operations.removexattr(head[NODE], _name(body), _caller(head))
         return _EMPTY
 
     # ------------------------------------------------------------------ files
@@ -297,20 +305,20 @@ class RequestDecoder:
     async def open(self, head: Head, body: memoryview) -> Buffer:
         """Open a file and return its handle."""
         flags, _ = wire.OPEN_IN.unpack_from(body)
-        return replies.opened(await self._operations.open(head[3], flags, _caller(head)))
+        return replies.opened(await self._operations.open(head[NODE], flags, _caller(head)))
 
     async def create(self, head: Head, body: memoryview) -> Buffer:
         """Create and open a file; return its entry and handle."""
         flags, mode, umask, _ = wire.CREATE_IN.unpack_from(body)
         name = _name(body, wire.CREATE_IN.size)
         caller = _caller(head, umask)
-        info, made = await self._operations.create(head[3], name, mode, flags, caller)
+        info, made = await self._operations.create(head[NODE], name, mode, flags, caller)
         return replies.entry(made) + replies.opened(info)
 
     async def tmpfile(self, head: Head, body: memoryview) -> Buffer:
         """Create and open a file without a name."""
         flags, mode, umask, _ = wire.CREATE_IN.unpack_from(body)
-        info, made = await self._operations.tmpfile(head[3], mode, flags, _caller(head, umask))
+        info, made = await self._operations.tmpfile(head[NODE], mode, flags, _caller(head, umask))
         return replies.entry(made) + replies.opened(info)
 
     async def read(self, _head: Head, body: memoryview) -> Buffer:
@@ -340,7 +348,7 @@ class RequestDecoder:
         finally:
             locks = self._operations.locks
             if locks is not None and not locks.has_no_locks(handle):
-                await self._call_locks(locks.closed(head[3], handle, owner))
+                await self._call_locks(locks.closed(head[NODE], handle, owner))
         return _EMPTY
 
     async def release(self, head: Head, body: memoryview) -> Buffer:
@@ -353,7 +361,7 @@ class RequestDecoder:
             await self._operations.release(handle)
         finally:
             if locks is not None:
-                await self._call_locks(locks.released(head[3], handle, owner))
+                await self._call_locks(locks.released(head[NODE], handle, owner))
         return _EMPTY
 
     def fsync_with_callback(
@@ -396,7 +404,7 @@ class RequestDecoder:
 
     async def opendir(self, head: Head, _body: memoryview) -> Buffer:
         """Open a directory; the reply says whether the kernel may cache its listing."""
-        handle = await self._operations.opendir(head[3], _caller(head))
+        handle = await self._operations.opendir(head[NODE], _caller(head))
         return wire.OPEN_OUT.pack(handle, _LISTING_FLAGS[self._operations.listing_cache(handle)])
 
     async def readdirplus(self, _head: Head, body: memoryview) -> Buffer:
@@ -414,7 +422,8 @@ class RequestDecoder:
 
     async def releasedir(self, _head: Head, body: memoryview) -> Buffer:
         """Close a directory handle."""
-        await self._operations.releasedir(wire.HANDLE_IN.unpack_from(body)[0])
+        (handle,) = wire.HANDLE_IN.unpack_from(body)
+        await self._operations.releasedir(handle)
         return _EMPTY
 
     # ------------------------------------------------------------------ locks
@@ -433,7 +442,7 @@ class RequestDecoder:
         handle, owner, *wanted, _, _ = wire.LOCK_IN.unpack_from(body)
         if (locks := self._operations.locks) is None:
             raise FUSEError(errno.ENOSYS)
-        other = await self._call_locks(locks.test(head[3], handle, owner, KernelLock(*wanted)))
+        other = await self._call_locks(locks.test(head[NODE], handle, owner, KernelLock(*wanted)))
         return wire.LOCK_OUT.pack(*(other or KernelLock(0, 0, fcntl.F_UNLCK, 0)))
 
     async def setlk(self, head: Head, body: memoryview) -> Buffer:
@@ -451,9 +460,9 @@ class RequestDecoder:
         flock = bool(flags & wire.LOCK_FLOCK)
 
         def attempt() -> Coroutine[Any, Any, None]:
-            return locks.set(head[3], handle, owner, KernelLock(*lock), flock=flock, wait=wait)
+            return locks.set(head[NODE], handle, owner, KernelLock(*lock), flock=flock, wait=wait)
 
-        await self._call_locks(wait_for_lock(attempt, head[6]) if wait else attempt())
+        await self._call_locks(wait_for_lock(attempt, head[PID]) if wait else attempt())
         return _EMPTY
 
 

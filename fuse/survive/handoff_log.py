@@ -37,6 +37,9 @@ SMALL = 256  # bytes up to which a record is small
 LARGE = 32 << 10  # bytes from which a system call is cheaper than a fault for each page
 _HEAD = Struct("@QQ")
 _KEY = Struct("@Q")
+_MAGIC_WORD, _VERSION_WORD, _POSITION_WORD = range(3)  # the 64-bit words that begin the file
+_NUMBER_BITS = 56  # of a record's key, below its kind
+_END_BITS = 63  # of the position word, below the space
 
 
 class HandoffLogFull(Exception):
@@ -63,8 +66,8 @@ class HandoffLog:
         self._file = file
         self._words = self._view[:24].cast("Q")
         if new:
-            self._words[1] = VERSION
-            self._words[0] = MAGIC
+            self._words[_VERSION_WORD] = VERSION
+            self._words[_MAGIC_WORD] = MAGIC
         if not readable(file):
             raise ConfigError(
                 "the previous mount process left its state in the format of another dfs version"
@@ -74,7 +77,7 @@ class HandoffLog:
         self.inbox = self._view[INBOX:SPACES]
         self._index: dict[int, tuple[int, int]] = {}  # key -> start and end of the content
         self._live = 0  # bytes of the indexed records
-        self._space, self._end = divmod(self._words[2], 1 << 63)
+        self._space, self._end = divmod(self._words[_POSITION_WORD], 1 << _END_BITS)
         self._load()
 
     def exclude_older_releases(self) -> None:
@@ -83,14 +86,14 @@ class HandoffLog:
         They do not check what the kernel has agreed to. On a mount of this release they would
         apply neither the umask nor ACLs.
         """
-        self._words[1] = OWN_INIT_VERSION
+        self._words[_VERSION_WORD] = OWN_INIT_VERSION
 
     def _load(self) -> None:
         at = self._base()
         stop = self._base() + self._end
         while at < stop:
             size, key = _HEAD.unpack_from(self._view, at)
-            if key >> 56:
+            if key >> _NUMBER_BITS:
                 self._index_record(key, at, size)
             else:
                 for key_at in range(at + _HEAD.size, at + size, _KEY.size):
@@ -109,24 +112,28 @@ class HandoffLog:
         found = self._index.pop(key, None)
         if found is None:
             return False
-        self._live -= found[1] - found[0] + _HEAD.size
+        start, end = found
+        self._live -= end - start + _HEAD.size
         return True
 
     def put(self, kind: RecordKind, number: int, *parts: Buffer) -> None:
         """Write or replace a record; raises `HandoffLogFull`."""
-        key = kind << 56 | number
+        key = kind << _NUMBER_BITS | number
         self._index_record(key, *self._append(key, parts))
 
     def drop(self, kind: RecordKind, *numbers: int) -> None:
         """Remove those of the records that exist."""
-        keys = [key for number in numbers if self._unindex(key := kind << 56 | number)]
+        keys = []
+        for number in numbers:
+            key = kind << _NUMBER_BITS | number
+            if self._unindex(key):
+                keys.append(key)
         if keys:
             self._append(0, [_KEY.pack(key) for key in keys])
             end = self._end
             live = self._live
-            if (end > COMPACT_AFTER and live < end >> 2) or (
-                end > self.allowance.limit and live < end >> 1
-            ):
+            mostly_dropped = end > COMPACT_AFTER and live < end // 4
+            if mostly_dropped or (end > self.allowance.limit and live < end // 2):
                 self._compact()
 
     def shrink(self, size: int) -> None:
@@ -141,12 +148,13 @@ class HandoffLog:
     def records(self, kind: RecordKind) -> Iterator[tuple[int, bytes]]:
         """The number and content of each record of a kind, oldest first."""
         for number in self.numbers(kind):  # the caller may write meanwhile, which can move records
-            start, end = self._index[kind << 56 | number]
+            start, end = self._index[kind << _NUMBER_BITS | number]
             yield number, bytes(self._view[start:end])
 
     def numbers(self, kind: RecordKind) -> list[int]:
         """The number of each record of a kind, oldest first."""
-        return [key & (1 << 56) - 1 for key in self._index if key >> 56 == kind]
+        number_mask = (1 << _NUMBER_BITS) - 1
+        return [key & number_mask for key in self._index if key >> _NUMBER_BITS == kind]
 
     def first(self, kind: RecordKind) -> bytes | None:
         """The content of the oldest record of a kind, or None."""
@@ -165,7 +173,9 @@ class HandoffLog:
     def _append(self, key: int, parts: "list[bytes] | tuple[Buffer, ...]") -> tuple[int, int]:
         """Write a record at the end; returns its offset and size."""
         size = _HEAD.size + sum(map(len, parts))
-        limit = self._space_size - 8 - (0 if size <= SMALL or not key else RESERVE)
+        limit = self._space_size - 8  # leaves room for the padding
+        if size > SMALL and key:  # A drop has the key 0.
+            limit -= RESERVE
         if self._end + size > limit:
             if self._live + size > limit:
                 raise HandoffLogFull(f"{self._live} bytes are waiting to be committed")
@@ -179,7 +189,7 @@ class HandoffLog:
                 view[at : at + len(part)] = part
             at += len(part)
         self._end += size + -size % 8
-        self._words[2] = self._space << 63 | self._end
+        self._words[_POSITION_WORD] = self._space << _END_BITS | self._end
         return start, size
 
     def _write(self, at: int, part: Buffer) -> bool:
@@ -200,7 +210,7 @@ class HandoffLog:
             index[key] = (at + _HEAD.size, at + size)
             at += size + -size % 8
         self._index, self._end = index, at - base
-        self._words[2] = self._space << 63 | self._end
+        self._words[_POSITION_WORD] = self._space << _END_BITS | self._end
         keep = min(RESIDENT, self.allowance.limit)
         self._resident = max(self._resident, keep)
         self._free(self._space ^ 1, keep)

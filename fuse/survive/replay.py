@@ -18,7 +18,7 @@ from dfs.fuse.binding import EntryAttributes, FUSEError
 from dfs.fuse.callers import Requester
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.kernel import replies
-from dfs.fuse.kernel.requests import Handler, Head
+from dfs.fuse.kernel.requests import GID, NODE, OPCODE, PID, UID, Handler, Head
 from dfs.fuse.protocol import Opcode
 
 log = logging.getLogger(__name__)
@@ -58,8 +58,11 @@ async def replay_request(
     ino: int,
     outcome: RequestOutcome,
 ) -> Buffer | None:
-    """Answer an inherited request; `ino` is the inode that it had recorded, or 0."""
-    opcode = head[1]
+    """Answer an inherited request; `ino` is the inode that it had recorded, or 0.
+
+    The empty reply `b""` reports success.
+    """
+    opcode = head[OPCODE]
     if outcome is RequestOutcome.DONE:
         if opcode in REMOVES or opcode in _XATTRS:
             return b""
@@ -69,14 +72,20 @@ async def replay_request(
             return await _answer_written(operations, body)
     if outcome is RequestOutcome.NOT_DONE and (opcode == Opcode.WRITE or opcode in REMOVES):
         return await handler(head, body)  # if the name is gone, another client has removed it
-    if opcode == Opcode.RENAME2 and wire.RENAME2_IN.unpack_from(body)[1] & _KEEPS_OLD_NAME:
-        raise _failure(head, "the names may have been exchanged or moved already")
-    if opcode == Opcode.WRITE and wire.WRITE_IN.unpack_from(body)[5] & os.O_APPEND:
-        raise _failure(head, "the data may have been appended already")
+    # Two kinds of request would do harm if they ran twice.
+    if opcode == Opcode.RENAME2:
+        _, rename_flags = wire.RENAME2_IN.unpack_from(body)
+        if rename_flags & _KEEPS_OLD_NAME:
+            raise _failure(head, "the names may have been exchanged or moved already")
+    if opcode == Opcode.WRITE:
+        _, _, _, _, _, open_flags, _ = wire.WRITE_IN.unpack_from(body)
+        if open_flags & os.O_APPEND:
+            raise _failure(head, "the data may have been appended already")
     try:
         if ino and opcode in REMOVES:
             name = bytes(body[REMOVES[Opcode(opcode)] :]).split(b"\0")[0]
-            if (await _look_up(operations, head, head[3], name)).st_ino != ino:
+            found = await _look_up(operations, head, head[NODE], name)
+            if found.st_ino != ino:  # The recorded inode has lost this name already.
                 return b""
         return await handler(head, body)
     except FUSEError as e:
@@ -86,7 +95,9 @@ async def replay_request(
             if (opcode, e.errno) == (Opcode.SETXATTR, errno.EEXIST):
                 raise _failure(head, "the request itself may have created the attribute") from None
         if opcode in _CREATES and e.errno in _EXISTS:
-            wanted = wire.LINK_IN.unpack_from(body)[0] if opcode == Opcode.LINK else ino
+            wanted = ino
+            if opcode == Opcode.LINK:
+                (wanted,) = wire.LINK_IN.unpack_from(body)
             answer = await _answer_if_created(operations, head, body, wanted) if wanted else None
             if answer is not None:
                 return answer
@@ -94,8 +105,10 @@ async def replay_request(
             return b""
         if opcode in (Opcode.RENAME, Opcode.RENAME2) and e.errno in _GONE:
             layout = wire.RENAME_IN if opcode == Opcode.RENAME else wire.RENAME2_IN
-            name = bytes(body[layout.size :]).split(b"\0")[1]
-            if (await _look_up(operations, head, layout.unpack_from(body)[0], name)).st_ino:
+            new_name = bytes(body[layout.size :]).split(b"\0")[1]
+            new_parent = layout.unpack_from(body)[0]
+            found = await _look_up(operations, head, new_parent, new_name)
+            if found.st_ino:
                 return b""
         raise
 
@@ -104,15 +117,15 @@ def _failure(head: Head, reason: str) -> FUSEError:
     """Log why a request cannot be replayed, and return the error for its program."""
     log.warning(
         "%s on inode %x was interrupted by the end of the previous mount process and gets EIO: %s",
-        Opcode(head[1]).name,
-        head[3],
+        Opcode(head[OPCODE]).name,
+        head[NODE],
         reason,
     )
     return FUSEError(errno.EIO)
 
 
 def _caller(head: Head) -> Requester:
-    return Requester(head[4], head[5], head[6], 0)
+    return Requester(head[UID], head[GID], head[PID], 0)
 
 
 async def _look_up(operations: Operations, head: Head, parent: int, name: bytes) -> EntryAttributes:
@@ -133,12 +146,12 @@ async def _answer_written(operations: Operations, body: memoryview) -> Buffer:
 
 async def _answer_created(operations: Operations, head: Head, body: memoryview, ino: int) -> Buffer:
     """The answer to a completed creation, even if another client has moved or removed the name."""
-    opcode = head[1]
+    opcode = head[OPCODE]
     name = bytes(body[_CREATES[Opcode(opcode)] :]).split(b"\0")[0]
     if opcode == Opcode.CREATE:
         operations.cache.pins.pin(ino)
     try:
-        found = await operations.replayed_entry(head[3], name, ino)
+        found = await operations.replayed_entry(head[NODE], name, ino)
         if opcode != Opcode.CREATE:
             return replies.entry(found)
         return replies.entry(found) + await _open_created(operations, head, body, ino)
@@ -151,7 +164,8 @@ async def _answer_created(operations: Operations, head: Head, body: memoryview, 
 async def _open_created(operations: Operations, head: Head, body: memoryview, ino: int) -> bytes:
     caller = _caller(head)
     operations.cache.sizes.trust(caller.pid)  # a retry would find the name taken
-    flags = wire.CREATE_IN.unpack_from(body)[0] & ~(os.O_CREAT | os.O_EXCL | os.O_TRUNC)
+    flags, _, _, _ = wire.CREATE_IN.unpack_from(body)
+    flags &= ~(os.O_CREAT | os.O_EXCL | os.O_TRUNC)
     return replies.opened(await operations.open(ino, flags, caller))
 
 
@@ -159,9 +173,9 @@ async def _answer_if_created(
     operations: Operations, head: Head, body: memoryview, wanted: int
 ) -> Buffer | None:
     """The answer to a creation if the name refers to the `wanted` inode, otherwise None."""
-    opcode = head[1]
+    opcode = head[OPCODE]
     name = bytes(body[_CREATES[Opcode(opcode)] :]).split(b"\0")[0]
-    found = await _look_up(operations, head, head[3], name)
+    found = await _look_up(operations, head, head[NODE], name)
     if found.st_ino != wanted:
         return None
     if opcode != Opcode.CREATE:

@@ -30,7 +30,9 @@ INSTANCE_CREDENTIALS = "DFS_S3_INSTANCE_CREDENTIALS"
 RETRIES = 8  # with exponential backoff, after a server or connection error
 FIRST_BACKOFF = 0.1  # seconds after a conflict with an upload in progress; doubled each time
 _URL = re.compile(r"s3://([A-Za-z0-9][\w.-]*)((?:/(?!\.\.?(?:/|$))[\w.=+-]+)*)/*", re.ASCII)
-_ENDPOINT = re.compile(r"(?ai)https?://(?:[\w.-]+|\[[\da-f:]+])(?::(\d{1,5}))?(?:/[\w./-]*)?")
+_ENDPOINT = re.compile(
+    r"(?ai)https?://(?:[\w.-]+|\[[\da-f:]+])(?::(?P<port>\d{1,5}))?(?:/[\w./-]*)?"
+)
 _IN_HEADERS = ("AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION")
 _REPLY = re.compile(r"<Code>(\w+)</Code>\s*(?:<Message>([^<]*)</Message>)?")
 _REFUSALS = ("AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken")
@@ -44,7 +46,8 @@ def split_url(url: str) -> tuple[str, str]:
             " prefix; give the server in AWS_ENDPOINT_URL, and the keys in AWS_ACCESS_KEY_ID and"
             " AWS_SECRET_ACCESS_KEY"
         )
-    return match[1], match[2].removeprefix("/")
+    bucket, prefix = match.groups()
+    return bucket, prefix.removeprefix("/")
 
 
 class BucketStore:
@@ -175,7 +178,8 @@ class BucketStore:
                 f"{where}: the request to {self._server} failed ({_summary(error)}); check the"
                 " network, AWS_ENDPOINT_URL and AWS_REGION"
             )
-        code = reply[1]
+        code, message = reply.groups()
+        details = message or "no details"
         if code == "NoSuchKey":
             return NotFound(f"{where} does not exist")
         if code == "NoSuchBucket":
@@ -187,7 +191,7 @@ class BucketStore:
             )
         if code == "NotImplemented":
             return StoreFailed(
-                f"{where}: {self._server} replied {code}: {reply[2] or 'no details'}; if it lacks"
+                f"{where}: {self._server} replied {code}: {details}; if it lacks"
                 " the conditional writes that `dfs send` needs, use `dfs backup`"
             )
         if code in _REFUSALS:
@@ -195,12 +199,14 @@ class BucketStore:
                 f"{where}: {self._server} refused access ({code}); check AWS_ACCESS_KEY_ID,"
                 " AWS_SECRET_ACCESS_KEY and the permissions of the bucket"
             )
-        return StoreFailed(f"{where}: {self._server} replied {code}: {reply[2] or 'no details'}")
+        return StoreFailed(f"{where}: {self._server} replied {code}: {details}")
 
 
 def _summary(error: Exception) -> str:
     """Return the cause in an error of obstore, without the request and the debug output."""
-    return str(error).partition("\n")[0].rpartition(" - ")[2][:200]
+    first_line, _, _ = str(error).partition("\n")
+    _, _, cause = first_line.rpartition(" - ")
+    return cause[:200]
 
 
 def _config(location: str) -> dict[str, Any]:
@@ -219,7 +225,8 @@ def _config(location: str) -> dict[str, Any]:
         )
     for name in ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"):
         if (endpoint := os.environ.get(name)) is not None:
-            if not (match := _ENDPOINT.fullmatch(endpoint)) or int(match[1] or 0) > 65535:
+            match = _ENDPOINT.fullmatch(endpoint)
+            if not match or int(match["port"] or 0) > 65535:
                 raise ConfigError(f"{name} must be a URL such as https://s3.example.com:9000")
             return config | {"endpoint": endpoint}
     return config

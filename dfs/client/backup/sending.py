@@ -22,6 +22,7 @@ from dfs.client.history.tree_paths import TreePaths
 from dfs.client.session.view.fixed import FixedSession
 from dfs.errors import Corrupt, DfsError, FsError, NoQuorum, NotFound
 from dfs.volume import items
+from dfs.volume.effects import TYPE_BYTE
 from dfs.volume.trees.node import Missing
 from dfs.volume.trees.paged_diff import changes
 from dfs.volume.trees.tree import EMPTY, Difference
@@ -169,11 +170,16 @@ class StreamSender:
             await sink.write(writer.items(piece))
             sent.items += len(piece)
             if self._skipped:
-                self.unreadable += [use for use in chunk_uses(piece) if use[1] in self._skipped]
+                self.unreadable += [
+                    (key, chunk_id)
+                    for key, chunk_id in chunk_uses(piece)
+                    if chunk_id in self._skipped
+                ]
             inline = inline_size(piece)
             sent.size += inline
             self._progress(inline)
-            head = replace(head, after=piece[-1][0])
+            last_key, _ = piece[-1]
+            head = replace(head, after=last_key)
             full = sink.full
             await self._alive()
         await sink.write(writer.end(last=True))
@@ -210,7 +216,7 @@ class StreamSender:
                             nursery.start_soon(self._fetch, fetched)
                             await pieces.send(fetched)
                         await pieces.send(changed)
-                    after = found[-1][0]
+                    after, _, _ = found[-1]
             except DfsError as e:
                 await pieces.send(e)
 
@@ -229,14 +235,19 @@ class StreamSender:
         changed: list[Change] = []
         size = waiting = 0
         for key, old, new in found:
-            if key[8] == items.EXTENT:
-                if old is not None and (chunk := chunk_of(old)) is not None:
-                    self._remember(chunk[0])
-                if new is not None and (chunk := chunk_of(new)) is not None:
-                    if chunk[0] not in self._known:
-                        wanted.append((*chunk, items.split_key(key)[0]))
-                        waiting += chunk[1]
-                    self._remember(chunk[0])
+            if key[TYPE_BYTE] == items.EXTENT:
+                old_chunk = None if old is None else chunk_of(old)
+                if old_chunk is not None:
+                    chunk_id, _ = old_chunk
+                    self._remember(chunk_id)
+                new_chunk = None if new is None else chunk_of(new)
+                if new_chunk is not None:
+                    chunk_id, length = new_chunk
+                    if chunk_id not in self._known:
+                        ino, _, _ = items.split_key(key)
+                        wanted.append((chunk_id, length, ino))
+                        waiting += length
+                    self._remember(chunk_id)
             changed.append((key, new))
             size += len(key) + len(new or b"")
             if len(changed) == ITEMS or size >= ITEM_BYTES or waiting >= CHUNK_BYTES:
@@ -286,15 +297,21 @@ async def differences(
 
 def chunk_of(extent: bytes) -> tuple[bytes, int] | None:
     """Return (ID, plain length) of an EXTENT's chunk, or None if the data is inline."""
-    _, where, *chunk = items.decode_extent(extent)
-    return (chunk[0], chunk[2]) if where == 1 else None
+    _, is_in_chunk, *chunk = items.decode_extent(extent)
+    if not is_in_chunk:
+        return None
+    chunk_id, _, length = chunk
+    return chunk_id, length
 
 
 def chunk_uses(changed: Iterable[Change]) -> Iterator[tuple[bytes, bytes]]:
     """Yield the key and the chunk ID of each extent among these items that has a chunk."""
     for key, value in changed:
-        if key[8] == items.EXTENT and value is not None and (chunk := chunk_of(value)):
-            yield key, chunk[0]
+        if key[TYPE_BYTE] != items.EXTENT or value is None:
+            continue
+        if chunk := chunk_of(value):
+            chunk_id, _ = chunk
+            yield key, chunk_id
 
 
 def inline_size(changed: Sequence[Change]) -> int:
@@ -302,6 +319,6 @@ def inline_size(changed: Sequence[Change]) -> int:
     extents = [
         items.decode_extent(value)
         for key, value in changed
-        if key[8] == items.EXTENT and value is not None
+        if key[TYPE_BYTE] == items.EXTENT and value is not None
     ]
-    return sum(extent[0] for extent in extents if extent[1] == 0)
+    return sum(length for length, is_in_chunk, *_ in extents if not is_in_chunk)

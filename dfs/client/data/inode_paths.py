@@ -1,7 +1,15 @@
 """Finds the paths of inodes. An inode records its directory but not its name, so this is a search.
 
-`PathSearch` reads page by page with flat memory, in a session, a restore point or a watch.
-`InodePaths` is for code that cannot wait, or whose names exist only in uncommitted changes.
+There are two searches:
+
+- `PathSearch` is asynchronous. It reads a session, a restore point or the view of a watch page by
+  page, and its memory does not grow with the size of a directory.
+- `InodePaths` is synchronous and works inside a transaction. It raises `Missing` for a tree node
+  that is not cached. It can also find names that exist only in uncommitted changes.
+
+A *link*, or *place*, is a pair of a directory and a name in it. A file with hard links has its
+*first name* in the directory that its inode records, and its other names in BACKLINK items.
+
 Checks of a damaged volume cannot trust an inode's directory, and use `dfs.volume.fsck.inode_names`.
 """
 
@@ -14,6 +22,7 @@ from dfs.errors import NotFound
 from dfs.system.scheduling.pacing import Paced
 from dfs.system.scratch import Scratch, ScratchMap, ScratchSet
 from dfs.volume import items
+from dfs.volume.effects import TYPE_BYTE
 from dfs.volume.fsck.inode_names import Link, climb
 from dfs.volume.items import EntryRecord, Inode
 from dfs.volume.trees.tree import Missing
@@ -22,6 +31,7 @@ from dfs.volume.view import Txn
 T = TypeVar("T")
 
 PAGE = 256  # entries per scan of `InodePaths`
+_NO_PLACE = (0, b"")  # No directory has inode number 0.
 
 
 class ReadableState(Protocol):
@@ -63,7 +73,7 @@ class PathSearch:
         group = items.group(parent, items.ENTRY)
         after = b""
         while page := await self._page(group, after):
-            after = page[-1][0]
+            after, _ = page[-1]
             yield [record for _, value in page for record in items.decode_entries(value)]
 
     async def links(self, ino: int) -> list[Link]:
@@ -72,7 +82,7 @@ class PathSearch:
         group = items.group(ino, items.BACKLINK)
         after = b""
         while page := await self._page(group, after):
-            after = page[-1][0]
+            after, _ = page[-1]
             for key, value in page:
                 found += [(items.suffix_u64(key), name) for name in items.decode_backlinks(value)]
         return found
@@ -93,7 +103,12 @@ class PathSearch:
         found = ScratchMap[int, bytes](Scratch())
         seen = 0
         async with aclosing(self.entries(parent)) as pages:
-            while count and (not most or seen < most) and (page := await anext(pages, None)):
+            while count:  # of the inodes that have no name yet
+                if most and seen >= most:
+                    break
+                page = await anext(pages, None)
+                if not page:
+                    break
                 seen += len(page)
                 async for name, ino, kind in Paced(page):
                     if kind == items.DIR:
@@ -143,38 +158,50 @@ class InodePaths:
     """The paths in one state of a volume. It searches each directory at most once."""
 
     def __init__(self, known: Iterable[tuple[bytes, bytes | None]] = ()) -> None:
-        """`known` are items, oldest first, whose entries name inodes that the state may lack."""
-        self._places: dict[int, tuple[int, bytes]] = {}
+        """Start with the names in `known`, for inodes that the state may lack.
+
+        `known` has (key, value) pairs of items, oldest first. Only ENTRY items count.
+        """
+        self._places: dict[int, Link] = {}  # by inode
         self._keys: dict[int, bytes] = {}  # inode -> the item in which its place was found
         self._searched: dict[int, bytes] = {}  # directory -> the last key that was read
         self._note(known)
 
     def _note(self, found: Iterable[tuple[bytes, bytes | None]]) -> None:
+        """Remember the place of each inode that these items name."""
         for key, value in found:
-            if key[8] == items.ENTRY and value is not None:
+            if key[TYPE_BYTE] == items.ENTRY and value is not None:
+                directory = int.from_bytes(key[:8])
                 for name, ino, _ in items.decode_entries(value):
-                    self._places[ino] = int.from_bytes(key[:8]), name
+                    self._places[ino] = directory, name
                     self._keys[ino] = key
 
     def _is_found_in(self, parent: int, ino: int, txn: Txn) -> bool:
         """Whether the noted place is in this directory, and is not a link that was removed."""
-        if self._places.get(ino, (0,))[0] != parent:
+        noted_parent, noted_name = self._places.get(ino, _NO_PLACE)
+        if noted_parent != parent:
             return False
         value = txn.get(self._keys[ino])
-        wanted = (self._places[ino][1], ino)
-        return value is not None and any(e[:2] == wanted for e in items.decode_entries(value))
+        if value is None:
+            return False
+        entries = items.decode_entries(value)
+        return any(name == noted_name and child == ino for name, child, _ in entries)
 
     def place(self, ino: int, txn: Txn) -> tuple[int, bytes]:
         """Return the directory and name of an inode. Raises `Missing` or `NotFound`."""
         value = txn.get(items.inode_key(ino))
-        if value is not None and (inode := Inode.decode(value)).nlink:
+        inode = None if value is None else Inode.decode(value)
+        if inode is not None and inode.nlink:  # A removed inode can only have a noted place.
             parent = inode.parent
-            group = items.group(inode.parent, items.ENTRY)
-            while not self._is_found_in(parent, ino, txn) and (
-                page := txn.scan(group, self._searched.get(parent, b""), PAGE)
-            ):
+            group = items.group(parent, items.ENTRY)
+            while not self._is_found_in(parent, ino, txn):
+                after = self._searched.get(parent, b"")
+                page = txn.scan(group, after, PAGE)
+                if not page:
+                    break
                 self._note(page)
-                self._searched[parent] = page[-1][0]
+                last_key, _ = page[-1]
+                self._searched[parent] = last_key
         if ino not in self._places:
             raise NotFound(f"inode {ino:x} has no name")
         return self._places[ino]
@@ -195,7 +222,7 @@ class InodePaths:
                     raise
                 return self._places.get(at)
 
-        top, path = climb(ino, link_of)
+        top, path = climb(ino, link_of)  # `top` is the highest ancestor that was reached.
         if top != ROOT_INO:
             return b"(inode %x)" % top + path
         return path or b"/"

@@ -4,6 +4,7 @@ from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Collection, Sequence
 from operator import attrgetter
+from typing import Final
 
 from dfs.base.codec import Buffer
 from dfs.client.data.cache import ChunkCache, join
@@ -27,6 +28,9 @@ NO_SEARCH = 16  # so few extents are used without a binary search
 SMALL_READ = 128 << 10  # a random read up to this size fetches blocks instead of megabytes
 
 _offset = attrgetter("offset")
+# Positions in a read-ahead range and in `OpenFile.cached_extents`.
+_START: Final = 0
+_END: Final = 1
 
 
 class FileReader:
@@ -61,7 +65,7 @@ class FileReader:
             file,
             offset,
             offset + length,
-            reach=offset + length if ahead is None else ahead[1],
+            reach=offset + length if ahead is None else ahead[_END],
             random_access=ahead is None and not handle.sequential_reads,
         )
         if file.truncating_to >= 0:  # It has begun during the lookup.
@@ -73,9 +77,9 @@ class FileReader:
             return b""
         dirty_end = min(offset + length, visible_end)
         dirty = file.buffer.overlapping(offset, dirty_end) if dirty_end > offset else []
-        if ahead is not None and ahead[0] < size:
-            start = ahead[0]
-            end = min(ahead[1], size)
+        if ahead is not None and ahead[_START] < size:
+            start = ahead[_START]
+            end = min(ahead[_END], size)
             coming = extents.plan_read(committed, start, end - start)
             self._prefetch(coming, barely_used(coming))
         plan = extents.plan_read(committed, offset, length)
@@ -138,8 +142,8 @@ class FileReader:
         if (
             cached is None
             or file.size < 0
-            or start < cached[0]
-            or min(reach, max(end, file.size)) > cached[1]
+            or start < cached[_START]
+            or min(reach, max(end, file.size)) > cached[_END]
         ):
             ino = file.ino
             if file.rewritten:  # it may change again before the next read, like a database
@@ -162,7 +166,7 @@ class FileReader:
             if stop == end:
                 return file.size, found
             file.cached_extents = cached = (first, stop, found)
-        found = cached[2]
+        _, _, found = cached
         if len(found) <= NO_SEARCH:
             return file.size, found
         i = max(bisect_right(found, start, key=_offset) - 1, 0)
@@ -181,12 +185,19 @@ class FileReader:
         cached = file.cached_extents
         if cached is None:
             return start, end + LOOKAHEAD, RANDOM_LOOKAHEAD if random_access else 0
-        width = cached[1] - cached[0]
-        if not 0 <= file.size <= MAX_CACHED_SIZE or len(cached[2]) * file.size > MAX_CACHED * width:
-            return (start, end, RANDOM_LOOKAHEAD) if random_access else (start, end + LOOKAHEAD, 0)
+        cached_start, cached_end, found = cached
+        width = cached_end - cached_start
+        # This extrapolates from the extents in the cached range to the whole file.
+        has_many_extents = len(found) * file.size > MAX_CACHED * width
+        if not 0 <= file.size <= MAX_CACHED_SIZE or has_many_extents:
+            if random_access:
+                return start, end, RANDOM_LOOKAHEAD
+            return start, end + LOOKAHEAD, 0
         width *= 4
-        stop = max(-(-end // width) * width, end + LOOKAHEAD)
-        return start // width * width, stop, MAX_CACHED if random_access else 0
+        aligned_start = start // width * width
+        aligned_end = -(-end // width) * width  # rounded up
+        limit = MAX_CACHED if random_access else 0
+        return aligned_start, max(aligned_end, end + LOOKAHEAD), limit
 
     async def fetch(
         self, plan: Sequence[extents.Piece], *, small: bool = False

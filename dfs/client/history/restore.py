@@ -206,7 +206,10 @@ class Restore:
                     " to another path",
                     errno.ENOTDIR,
                 )
-            now = there.ino if there is not None else (await self._add(now, name, then, b""))[1]
+            if there is not None:
+                now = there.ino
+            else:
+                _, now = await self._add(now, name, then, b"")
             await self._commit()
         await self._set_times()
 
@@ -243,7 +246,7 @@ class Restore:
             group = items.group(old, items.ENTRY)
             after = b""
             while page := await self._page(group, after):
-                after = page[-1][0]
+                after, _ = page[-1]
                 for _, value in page:
                     for below, ino, kind in items.decode_entries(value):
                         place = path + b"/" + below
@@ -322,15 +325,16 @@ class Restore:
             self._done.directories += sign
         else:
             self._done.files += sign
-            self._done.bytes += sign * inode.size if inode.kind == REG else 0
+            if inode.kind == REG:
+                self._done.bytes += sign * inode.size
 
     async def _add_items(self, group: bytes, node: _Node, omit: Container[bytes] = ()) -> None:
         """Add an inode's extents or extended attributes, in as many transactions as they need."""
         after = b""
         while page := await self._item_page(group, after, node.inode, node.path):
-            after = page[-1][0]
+            after, _ = page[-1]
             for key, value in page:
-                if key[8] == items.XATTR and key[items.GROUP_SIZE :] == RESERVED:
+                if key[fx.TYPE_BYTE] == items.XATTR and key[items.GROUP_SIZE :] == RESERVED:
                     continue  # Like any copy, the file reserves no space beyond its end.
                 if key[items.GROUP_SIZE :] in omit:
                     continue
@@ -368,7 +372,8 @@ class Restore:
 
         while True:
             lost: dict[bytes, DfsError] = {}
-            chunks = {chunk[0]: chunk[2] for item in batch.items if (chunk := _chunk(*item))}
+            references = (_chunk(key, value) for key, value in batch.items)
+            chunks = {chunk_id: length for chunk_id, _, length in filter(None, references)}
             try:
                 least = self._fs.session.min_gc_epoch
                 oldest = await renew_chunks(
@@ -393,17 +398,21 @@ class Restore:
         What is replaced does not count, and a restore that adds nothing works even over the quota.
         """
         size = attributes + sum(data_bytes(node.inode) for node in nodes)
-        made = self._made[0] + size, self._made[1] + len(nodes)
+        made_bytes, made_inodes = self._made
+        made_bytes += size
+        made_inodes += len(nodes)
         quota = self._fs.namespace.quota
         freed = self._replaced
         if (size or nodes) and quota.limited:
             sizes = [node.inode.size for node in nodes if node.inode.kind == REG]
             quota.admit_size(txn.get, max(sizes, default=0), sum(sizes))
-            more = size if made[0] > freed[0] else 0, len(nodes) if made[1] > freed[1] else 0
-            quota.admit_within(txn, txn.get, *more, freed)
+            freed_bytes, freed_inodes = freed
+            more_bytes = size if made_bytes > freed_bytes else 0
+            more_inodes = len(nodes) if made_inodes > freed_inodes else 0
+            quota.admit_within(txn, txn.get, more_bytes, more_inodes, freed)
             if nodes:
-                quota.admit_in(txn, nodes[0].parent, *more, freed)
-        return made
+                quota.admit_in(txn, nodes[0].parent, more_bytes, more_inodes, freed)
+        return made_bytes, made_inodes
 
     async def _leave_out(self, batch: _Batch, lost: dict[bytes, DfsError]) -> None:
         """Remove the files with unreadable chunks from a batch, and report them.
@@ -413,12 +422,19 @@ class Restore:
         files: dict[int, FsError] = {}
         for key, value in batch.items:
             chunk = _chunk(key, value)
-            if chunk is not None and chunk[0] in lost:
+            if chunk is None:
+                continue
+            chunk_id, _, _ = chunk
+            if chunk_id in lost:
                 ino = int.from_bytes(key[:8], "big")
-                files[ino] = _not_restored(lost[chunk[0]])
-                self._lost[ino] = to_wire(lost[chunk[0]])
+                files[ino] = _not_restored(lost[chunk_id])
+                self._lost[ino] = to_wire(lost[chunk_id])
         self._lost_count += len(files)
-        batch.items = [e for e in batch.items if int.from_bytes(e[0][:8], "big") not in files]
+        batch.items = [
+            (key, value)
+            for key, value in batch.items
+            if int.from_bytes(key[:8], "big") not in files
+        ]
         gone = {node.path: node.ino for node in batch.nodes if node.ino in files}
         gone |= {path: ino for ino, _, _, path in batch.links if ino in files}
         begun = self._begun
@@ -519,7 +535,8 @@ async def _freed_by(fs: FileSystem, top: Attr) -> tuple[int, int]:
             names[attr.ino] = seen = (names.get(attr.ino) or 0) + 1
             if seen != attr.nlink:
                 return
-        size += attr.size - attr.holes if attr.is_file else 0
+        if attr.is_file:
+            size += attr.size - attr.holes
         inodes += 1
         if attr.has_xattrs:
             with_extras.append((attr.ino, attr.size))
@@ -537,17 +554,20 @@ def _attribute_bytes(found: list[tuple[bytes, bytes]]) -> int:
     """The bytes that the XATTR items among these add to the usage."""
     by_inode: Counter[bytes] = Counter()
     for key, value in found:
-        if key[8] == items.XATTR:
+        if key[fx.TYPE_BYTE] == items.XATTR:
             by_inode[key[:8]] += attribute_bytes(key, value)
     return sum(extra_bytes(0, size, 0) for size in by_inode.values())
 
 
 def _chunk(key: bytes, value: bytes) -> tuple[bytes, int, int] | None:
     """Return (ID, offset, length) of the chunk that an item references, if any."""
-    if key[8] != items.EXTENT:
+    if key[fx.TYPE_BYTE] != items.EXTENT:
         return None
-    _, where, *chunk = items.decode_extent(value)
-    return (chunk[0], chunk[1], chunk[2]) if where else None
+    _, is_in_chunk, *chunk = items.decode_extent(value)
+    if not is_in_chunk:
+        return None
+    chunk_id, offset, length = chunk
+    return chunk_id, offset, length
 
 
 def _inode(txn: Txn, ino: int) -> tuple[Inode, list[tuple[bytes, bytes]]]:

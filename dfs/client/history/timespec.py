@@ -41,7 +41,8 @@ def parse(text: str, now: int, zone: tzinfo | None = None) -> int | None:
         if text == "now":
             return now
         if match := _EPOCH.fullmatch(text):
-            return int(match[1]) * SECOND + _fraction(match[2])
+            seconds, decimals = match.groups()
+            return int(seconds) * SECOND + _fraction(decimals)
         if text.endswith(" ago"):
             return _ago(typed[: -len("ago")], now, zone)
         return _dated(text, now, zone)
@@ -84,7 +85,8 @@ def _ago(text: str, now: int, zone: tzinfo | None) -> int | None:
     if days or months:
         there = _local(now, zone)
         year, month = divmod(there.year * 12 + there.month - 1 - months, 12)
-        day = date(year, month + 1, min(there.day, monthrange(year, month + 1)[1]))
+        _, days_in_month = monthrange(year, month + 1)
+        day = date(year, month + 1, min(there.day, days_in_month))
         now = _moment(day - timedelta(days), there.time(), zone) + now % SECOND
     return now - round(seconds * SECOND)
 
@@ -115,16 +117,17 @@ def _dated(text: str, now: int, zone: tzinfo | None) -> int | None:
     match = _CLOCK.match(rest)
     if match is None:
         return None
-    clock = time(int(match[1]), int(match[2]), int(match[3] or 0))
+    hour, minute, second, decimals = match.groups()
+    clock = time(int(hour), int(minute), int(second or 0))
     if rest[match.end() :]:
         offset = _ZONE.fullmatch(rest, match.end())
         if offset is None or not _DATE.match(text):  # a zone needs a full date
             return None
-        return _moment(day, clock, _offset(offset)) + _fraction(match[4])
+        return _moment(day, clock, _offset(offset)) + _fraction(decimals)
     found = _moment(day, clock, zone)
     if latest and found > now:
         found = _moment(day - timedelta(latest), clock, zone)
-    return found + _fraction(match[4])
+    return found + _fraction(decimals)
 
 
 def _offset(match: re.Match[str]) -> tzinfo:

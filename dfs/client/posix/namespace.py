@@ -17,7 +17,7 @@ A directory's `size` is its number of entries, and its link count is 2 plus its 
 
 import errno
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.posix import acl
@@ -45,6 +45,7 @@ MAX_LINKS = 65000
 MAX_DEPTH = 50_000  # of a rename's target; a commit cannot list more ancestors as reads
 COOKIES = 4096  # names whose hashes are remembered
 _SLASH = ord("/")  # `in` finds a number in bytes several times faster than a substring
+_NAME: Final = 0  # the position in an `EntryRecord`
 
 
 class Caller(NamedTuple):
@@ -113,7 +114,8 @@ class Namespace:
         if record is None:
             self._require_directory(txn, parent)
             return None
-        return get_attr(txn, record[1])
+        _, ino, _ = record
+        return get_attr(txn, ino)
 
     def directory(self, txn: Txn, ino: int) -> Inode:
         """The inode of a directory; raises ENOENT when it was removed, ENOTDIR."""
@@ -188,8 +190,9 @@ class Namespace:
                 self.charge(txn, 0, 0, held=extra_of(txn, ino, 0), directory=parent)
         elif kind != LNK:
             mode &= ~umask
+        nlink = 2 if kind == DIR else 1
         inode = Inode(
-            kind, mode & 0o7777, caller.uid, gid, rdev, len(target), 2 if kind == DIR else 1,
+            kind, mode & 0o7777, caller.uid, gid, rdev, len(target), nlink,
             now, now, now, now, parent, flags,
         )  # fmt: skip
         txn.put(items.inode_key(ino), inode.encode())
@@ -289,11 +292,12 @@ class Namespace:
         check_name(name)
         self._require_directory(txn, parent)
         key, bucket, record = self._existing(txn, parent, name)
-        if record[2] == DIR:
+        _, ino, kind = record
+        if kind == DIR:
             raise fs_error(errno.EISDIR, repr(name))
         _remove_from_bucket(txn, key, bucket, record)
         self._touch_directory(txn, parent, now, entries=-1)
-        return Attr(record[1], self._drop_name(txn, parent, record, now, is_open))
+        return Attr(ino, self._drop_name(txn, parent, record, now, is_open))
 
     def rmdir(self, txn: Txn, parent: int, name: bytes, now: int) -> Attr:
         """Remove an empty directory and return its attributes. Raises ENOTEMPTY or ENOTDIR."""
@@ -304,14 +308,15 @@ class Namespace:
         check_name(name)
         self._require_directory(txn, parent)
         key, bucket, record = self._existing(txn, parent, name)
-        if record[2] != DIR:
+        _, ino, kind = record
+        if kind != DIR:
             raise fs_error(errno.ENOTDIR, repr(name))
         self._require_empty(txn, record)
         _remove_from_bucket(txn, key, bucket, record)
-        inode = get_inode(txn, record[1])
-        self._remove_inode(txn, record[1], inode)
+        inode = get_inode(txn, ino)
+        self._remove_inode(txn, ino, inode)
         self._touch_directory(txn, parent, now, entries=-1, subdirectories=-1)
-        return Attr(record[1], inode)
+        return Attr(ino, inode)
 
     def purge(self, txn: Txn, ino: int) -> bool:
         """Delete an orphan. Returns False if the inode is not one."""
@@ -343,9 +348,8 @@ class Namespace:
 
         Returns (inode moved, inode replaced or exchanged or 0).
         """
-        if flags & ~(RENAME_NOREPLACE | RENAME_EXCHANGE) or flags == (
-            RENAME_NOREPLACE | RENAME_EXCHANGE
-        ):
+        both_flags = RENAME_NOREPLACE | RENAME_EXCHANGE
+        if flags & ~both_flags or flags == both_flags:
             raise fs_error(errno.EINVAL, "flags of rename")
         if {name, new_name} & {b".", b".."}:
             raise fs_error(errno.EBUSY)
@@ -356,33 +360,38 @@ class Namespace:
             self._require_directory(txn, new_parent)
         key, bucket, source = self._existing(txn, parent, name)
         new_key, new_bucket = self._bucket(txn, new_parent, new_name)
-        victim = _find_in_bucket(new_bucket, new_name)
+        victim = _find_in_bucket(new_bucket, new_name)  # the entry that has the new name now
         if victim is not None and flags & RENAME_NOREPLACE:
             raise fs_error(errno.EEXIST, repr(new_name))
         if victim is None and flags & RENAME_EXCHANGE:
             raise fs_error(errno.ENOENT, repr(new_name))
         exchange = bool(flags & RENAME_EXCHANGE)
-        if known[0] not in (0, source[1]) or (
-            exchange and victim is not None and known[1] not in (0, victim[1])
-        ):
+        _, source_ino, source_kind = source
+        source_is_dir = source_kind == DIR
+        victim_ino = 0
+        victim_is_dir = False
+        if victim is not None:
+            _, victim_ino, victim_kind = victim
+            victim_is_dir = victim_kind == DIR
+        known_source, known_victim = known
+        source_differs = known_source not in (0, source_ino)
+        victim_differs = exchange and known_victim not in (0, victim_ino)
+        if source_differs or victim_differs:
             raise Misled(f"{name!r} or {new_name!r} was renamed", errno.ESTALE)
         if new_parent != parent:  # a rename within a directory cannot create a loop
-            if source[2] == DIR and source[1] in self._ancestors(txn, new_parent):
+            if source_is_dir and source_ino in self._ancestors(txn, new_parent):
                 raise fs_error(errno.EINVAL, "a directory cannot move into itself")
-            if (
-                victim is not None
-                and victim[2] == DIR
-                and victim[1] in self._ancestors(txn, parent)
-            ):
+            if victim_is_dir and victim_ino in self._ancestors(txn, parent):
                 raise fs_error(errno.EINVAL if exchange else errno.ENOTEMPTY, repr(new_name))
-        if victim is not None and victim[1] == source[1]:
-            return source[1], 0  # two names of one file: POSIX says do nothing
+        if victim is not None and victim_ino == source_ino:
+            return source_ino, 0  # two names of one file: POSIX says do nothing
         if self.quota.by_directory and new_parent != parent:
             # This comes last, because callers respond to EXDEV by copying and deleting.
             self.quota.require_same_quotas(txn, parent, new_parent)
         if victim is None and key != new_key:
             _remove_from_bucket(txn, key, bucket, source)
-            txn.put(new_key, items.encode_entries((*new_bucket, (new_name, *source[1:]))))
+            renamed = (new_name, source_ino, source_kind)
+            txn.put(new_key, items.encode_entries((*new_bucket, renamed)))
             self._update_moved_inode(txn, source, parent, new_parent, new_name, now)
         else:  # the steps change the buckets, so each reads them again
             if victim is not None and not exchange:
@@ -393,25 +402,24 @@ class Namespace:
                 self._move(txn, victim, new_parent, parent, name, now)
             self._move(txn, source, parent, new_parent, new_name, now)
         gone = victim is not None and not exchange
-        came_dir = source[2] == DIR
-        went_dir = victim is not None and victim[2] == DIR
         if new_parent == parent:
             self._touch_directory(
-                txn, parent, now, entries=-int(gone), subdirectories=-int(gone and went_dir)
+                txn, parent, now, entries=-int(gone), subdirectories=-int(gone and victim_is_dir)
             )
         else:
-            shift = int(came_dir) - int(went_dir)
+            # The number of subdirectories that `new_parent` gains.
+            shift = int(source_is_dir) - int(victim_is_dir)
             self._touch_directory(
                 txn,
                 parent,
                 now,
                 entries=0 if exchange else -1,
-                subdirectories=-shift if exchange else -int(came_dir),
+                subdirectories=-shift if exchange else -int(source_is_dir),
             )
             self._touch_directory(
                 txn, new_parent, now, entries=int(victim is None), subdirectories=shift
             )
-        return source[1], victim[1] if victim is not None else 0
+        return source_ino, victim_ino
 
     def leave_whiteout(
         self, txn: Txn, parent: int, name: bytes, ino: int, caller: Caller, now: int
@@ -429,14 +437,16 @@ class Namespace:
         now: int,
         is_open: Callable[[int], bool],
     ) -> None:
-        if source[2] == DIR and victim[2] != DIR:
-            raise fs_error(errno.ENOTDIR, repr(victim[0]))
-        if source[2] != DIR and victim[2] == DIR:
-            raise fs_error(errno.EISDIR, repr(victim[0]))
+        _, _, source_kind = source
+        name, victim_ino, victim_kind = victim
+        if source_kind == DIR and victim_kind != DIR:
+            raise fs_error(errno.ENOTDIR, repr(name))
+        if source_kind != DIR and victim_kind == DIR:
+            raise fs_error(errno.EISDIR, repr(name))
         self._remove_entry(txn, parent, victim)
-        if victim[2] == DIR:
+        if victim_kind == DIR:
             self._require_empty(txn, victim)
-            self._remove_inode(txn, victim[1], get_inode(txn, victim[1]))
+            self._remove_inode(txn, victim_ino, get_inode(txn, victim_ino))
         else:
             self._drop_name(txn, parent, victim, now, is_open)
 
@@ -543,16 +553,17 @@ class Namespace:
         txn.patch(items.inode_key(ino), changes)
 
     def _add_entry(self, txn: Txn, parent: int, record: EntryRecord) -> None:
-        key, bucket = self._bucket(txn, parent, record[0])
+        key, bucket = self._bucket(txn, parent, record[_NAME])
         txn.put(key, items.encode_entries((*bucket, record)))
 
     def _remove_entry(self, txn: Txn, parent: int, record: EntryRecord) -> None:
-        key, bucket = self._bucket(txn, parent, record[0])
+        key, bucket = self._bucket(txn, parent, record[_NAME])
         _remove_from_bucket(txn, key, bucket, record)
 
     def _require_empty(self, txn: Txn, record: EntryRecord) -> None:
-        if txn.scan(items.group(record[1], items.ENTRY), limit=1):
-            raise fs_error(errno.ENOTEMPTY, repr(record[0]))
+        name, ino, _ = record
+        if txn.scan(items.group(ino, items.ENTRY), limit=1):
+            raise fs_error(errno.ENOTEMPTY, repr(name))
 
     def _drop_name(
         self, txn: Txn, parent: int, record: EntryRecord, now: int, is_open: Callable[[int], bool]
@@ -638,7 +649,7 @@ def _bytes_of(inode: Inode) -> int:
 
 def _find_in_bucket(bucket: tuple[EntryRecord, ...], name: bytes) -> EntryRecord | None:
     for record in bucket:
-        if record[0] == name:
+        if record[_NAME] == name:
             return record
     return None
 
@@ -649,7 +660,7 @@ def _remove_from_bucket(
     if len(bucket) == 1:
         txn.delete(key)
     else:
-        txn.put(key, items.encode_entries(tuple(r for r in bucket if r[0] != record[0])))
+        txn.put(key, items.encode_entries(tuple(r for r in bucket if r[_NAME] != record[_NAME])))
 
 
 def inherit_access_list(

@@ -70,7 +70,8 @@ class JournalReader:
         target = cursor.seq - bool(cursor.delivered)
         if not (cursor.seq and cursor.stamp):  # The leader would not check the timestamp 0.
             raise JournalGap
-        if (reply := await self._ask(cursor.seq, cursor.stamp)).entries is None:
+        reply = await self._ask(cursor.seq, cursor.stamp)
+        if reply.entries is None:
             raise JournalGap
         span = FIRST_SEARCH
         while True:  # The journal may hold far more entries than the watch needs.
@@ -91,21 +92,29 @@ class JournalReader:
         """
         start = None
         seq = after
-        while seq < (reply.seq if start is None and after == reply.base else target):
-            if not (received := (await self._ask(seq)).entries):
+        while True:
+            may_pass_target = start is None and after == reply.base
+            end = reply.seq if may_pass_target else target
+            if seq >= end:
+                break
+            received = (await self._ask(seq)).entries
+            if not received:
                 raise JournalGap
             for _, data in received:
                 entry = entries.decode(data)
                 self._note_sessions(entry)
                 if entry.kind == entries.GENESIS:
-                    start = 0, entry.body[0].get("root", b"")
-                elif entry.kind == entries.CHECKPOINT and reply.base <= entry.body[0] <= target:
-                    start = entry.body[:2]
-            seq = received[-1][0]
+                    start = 0, entry.body[entries.GENESIS_PARAMS].get("root", b"")
+                elif entry.kind == entries.CHECKPOINT:
+                    covered, root = entry.body[:2]
+                    if reply.base <= covered <= target:
+                        start = covered, root
+            seq, _ = received[-1]
         return start
 
     async def _replay(self, checkpoint: tuple[int, bytes], salt: bytes, upto: int) -> None:
-        self.view = View(self._nodes, checkpoint[1], checkpoint[0], salt)
+        covered, root = checkpoint
+        self.view = View(self._nodes, root, covered, salt)
         self.stamp = 0
         self.backlog.clear()
         while self.view.seq < upto:
@@ -135,18 +144,21 @@ class JournalReader:
         self.view.apply_effects(seq, ())
         self.stamp = entry.stamp
         if entries.rolls_back(entry, seq):
-            self.view.reset(entry.body[1], seq)
+            self.view.reset(entry.body[entries.CHECKPOINT_ROOT], seq)
         elif entry.kind == entries.CHECKPOINT:
-            self.view.rebase(entry.body[1], entry.body[0])
+            covered, root = entry.body[:2]
+            self.view.rebase(root, covered)
         self._note_sessions(entry)
         for sid in entries.closed(entry):
             self.labels.pop(sid, None)
 
     def _note_sessions(self, entry: entries.JournalEntry) -> None:
         if entry.kind == entries.SESSION:
-            self.labels[entry.body[0]] = entry.body[3]
+            self.labels[entry.body[entries.SESSION_SID]] = entry.body[entries.SESSION_NAME]
         elif entry.kind == entries.CHECKPOINT:
-            self.labels.update((session[0], session[3]) for session in entry.body[2][2])
+            control = entry.body[entries.CHECKPOINT_CONTROL]
+            for session in control[entries.CONTROL_SESSIONS]:
+                self.labels[session[entries.SESSION_SID]] = session[entries.SESSION_NAME]
 
     async def read(self, op: Callable[[], T], keys: Sequence[bytes] = ()) -> T:
         """Run a function that reads the view, fetching the tree nodes that it or `keys` need."""
@@ -171,7 +183,8 @@ class JournalReader:
                 # that also stops the leader is waited out in `_ask`, and does not count.
                 waited += trio.current_time() - began + RETRY_PAUSE
                 reply = await self._ask(-1)
-                is_replaced = reply.checkpoint[1] != self.view.root
+                newest_root = reply.checkpoint[1]
+                is_replaced = newest_root != self.view.root
                 expired = reply.base > self.view.root_seq or waited > OLD_TREE_WAIT
                 if is_replaced and (expired or isinstance(e, NotFound)):
                     raise JournalGap from e

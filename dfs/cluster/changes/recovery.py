@@ -32,14 +32,20 @@ def recovered(
     serving = {role: {x.number for x in nodes if x.address(role)} for role in ROLES}
     _check(m, leader, serving)
     tables, calibrated = place(nodes, m.params, ((), ()), narrowest=(1, 1))
-    old = []
+    old = []  # for each role, the table from which its data moves, or None if nothing moves
     for role, new in zip(ROLES, tables, strict=True):
         rows = tuple(holders(m, role, p, serving[role]) or new[p] for p in range(PARTITIONS))
         old.append(None if all(map(same_replicas, rows, new)) else rows)
-    servers = named_in(tables[1], nodes)
+    old_metadata, old_chunks = old
+    _, new_chunks = tables
+    servers = named_in(new_chunks, nodes)
     stripes = tuple(recovered_table(table, servers, serving[CHUNK]) for table in m.stripes)
-    if any(table.old for table in stripes):
-        old[1] = old[1] or tables[1]
+    if not old_chunks and any(table.old for table in stripes):
+        old_chunks = new_chunks  # Only erasure-coded fragments move.
+    transition = None
+    if old_metadata or old_chunks:
+        phase = 1 if old_metadata else 2  # See `Transition`.
+        transition = Transition(phase, metadata=old_metadata, chunk=old_chunks, leaving=())
     epoch = (era_of(m.epoch) + 1) * ERA
     kept = {x.number for x in nodes}
     gone = tuple((x.number, x.node_id) for x in m.nodes if x.number not in kept)
@@ -52,7 +58,7 @@ def recovered(
         banned=AmendmentMarks().written_to(m.banned + gone),
         tables=tables,
         changes=((epoch,) * PARTITIONS, (epoch,) * PARTITIONS),
-        transition=Transition(1 if old[0] else 2, old[0], old[1], ()) if any(old) else None,
+        transition=transition,
         calibrated=calibrated,
         stripes=stripes,
     )

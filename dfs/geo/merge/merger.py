@@ -139,7 +139,10 @@ class StateMerger:
 
     async def _revive(self, directory: FileId) -> None:
         """Bring a deleted directory back if it has entries."""
-        if directory == ROOT_ID or (old := await self.state.family(directory)).members:
+        if directory == ROOT_ID:
+            return
+        old = await self.state.family(directory)
+        if old.members:
             return
         if await self.state.has_entries(directory):
             family = await self._directory(directory)
@@ -156,7 +159,7 @@ class StateMerger:
             if (file := await self.state.find(directory)) is None:
                 return
             above[directory] = file.locations[0]
-            directory = above[directory][0]
+            directory, _ = above[directory]
         if directory in self._rooted:
             self._rooted.update(above)
         else:
@@ -176,11 +179,12 @@ class StateMerger:
                 (f.kind == DIR, f.btime, f.members[rival[FAMILY_SIZE:]].version or (), rival)
                 for rival, f in families.items()
             )
-            loser = ranked[-2][-1]
-            winner = ranked[-1][-1]
+            *_, loser = ranked[-2]
+            *_, winner = ranked[-1]
             kind = families[loser].kind
             if kind != families[winner].kind or not await self._unite(kind, at, winner, loser):
-                await self._move_aside(loser, at, at[0])
+                directory, _ = at
+                await self._move_aside(loser, at, directory)
 
     async def _unite(self, kind: int, at: Location, winner: FileId, loser: FileId) -> bool:
         """Try to make one file of two that have the same name and kind."""
@@ -204,7 +208,10 @@ class StateMerger:
         elif same_access:
             async for child in self.state.children(loser):
                 locations = (await self.state.file(child)).locations
-                if names := {old: (winner, old[1]) for old in locations if old[0] == loser}:
+                names = {
+                    (parent, name): (winner, name) for parent, name in locations if parent == loser
+                }
+                if names:
                     await self._rename(child, names)
         else:
             return False
@@ -231,13 +238,18 @@ class StateMerger:
 
     async def _limit_copies(self, at: Location) -> None:
         """Discard the oldest of too many conflict copies that one site has caused."""
-        if (origin := parse_conflict(at[1])) is None:
+        directory, name = at
+        origin = parse_conflict(name)
+        if origin is None:
             return
-        copies = [
-            (held.version.dot[1], location, file_id, held)
-            for location, file_id in await self.state.entries(at[0], at[1][:-TAG_SIZE])
-            if parse_conflict(location[1]) == origin and (held := await self._held(file_id))
-        ]
+        copies = []
+        for location, file_id in await self.state.entries(directory, name[:-TAG_SIZE]):
+            _, other_name = location
+            if parse_conflict(other_name) != origin:
+                continue
+            if held := await self._held(file_id):
+                _, counter = held.version.dot
+                copies.append((counter, location, file_id, held))
         for _, location, file_id, held in sorted(copies)[:-MAX_COPIES]:
             kind = (await self.state.family(file_id)).kind
             await self._reconciler.discard(kind, await self._path(location), held)
@@ -247,7 +259,9 @@ class StateMerger:
 
     async def _held(self, file_id: FileId) -> HeldVersion | None:
         version, facts = await self.state.file(file_id)
-        return version and HeldVersion(version, facts, self.state.content(file_id))
+        if version is None:
+            return None
+        return HeldVersion(version, facts, self.state.content(file_id))
 
     async def _directory(self, directory: FileId) -> FileFamily:
         """A directory that may be deleted, or not merged yet."""
@@ -259,24 +273,28 @@ class StateMerger:
     async def _path(self, location: Location) -> list[bytes]:
         """The path of a name, even before the repairs."""
         names: dict[FileId, bytes] = {}
-        while location[0] not in names:
-            names[location[0]] = location[1]
-            if location[0] != ROOT_ID:
-                location = (await self._directory(location[0])).members[ORIGINAL].locations[0]
+        directory, name = location
+        while directory not in names:
+            names[directory] = name
+            if directory != ROOT_ID:
+                family = await self._directory(directory)
+                directory, name = family.members[ORIGINAL].locations[0]
         return [*reversed(names.values())]
 
     async def _move_aside(self, file_id: FileId, old: Location, directory: FileId) -> None:
         site = author_of(self._actor.seen, file_id, await self.state.file(file_id))
+        _, old_name = old
         attempt = 0
         while True:
-            new = directory, conflict_name(old[1], site, file_id, attempt)
+            new = directory, conflict_name(old_name, site, file_id, attempt)
             if await self.state.files_at(new) in ([], [file_id]):
                 return await self._rename(file_id, {old: new})
             attempt += 1
 
     async def _rename(self, file_id: FileId, names: Mapping[Location, Location | None]) -> None:
         """Replace or remove names. A file ends with its last name."""
-        file, old = await self.state.file(file_id), {*map(name_field, names)}
+        file = await self.state.file(file_id)
+        old = {*map(name_field, names)}
         facts = {fact for fact in file.facts if fact.field not in old}
         facts |= {rules.new_name(new, self._actor) for new in names.values() if new is not None}
         renamed = file._replace(facts=frozenset(facts))
@@ -298,7 +316,8 @@ class StateMerger:
             await self._move_contents(family_id, old, new, contents)
         for location, file_id in await self.state.put_family(family_id, old, new):
             self._names.add(location)
-            self._parents.add(location[0])
+            parent, _ = location
+            self._parents.add(parent)
             if new.kind == DIR:
                 self._moved.add(file_id)
         if new.kind == DIR and not new.members:
@@ -309,9 +328,10 @@ class StateMerger:
     ) -> None:
         moves: dict[StoredContent, StoredContent | None] = {}
         for copy in sorted(old.members.keys() | new.members.keys()):
-            was, now = (f.members[copy].version if copy in f.members else None for f in (old, new))
+            was = old.members[copy].version if copy in old.members else None
+            now = new.members[copy].version if copy in new.members else None
             if was != now:
-                moves[self.state.content(family_id + copy)] = now and contents[now]
+                moves[self.state.content(family_id + copy)] = None if now is None else contents[now]
         moves = {target: source for target, source in moves.items() if target != source}
         while moves:  # A loser's extents are copied before the winner's replace them.
             target = next(target for target in moves if target not in moves.values())

@@ -67,7 +67,12 @@ class SiteActor:
 
 def author_of(seen: VersionVector, file_id: FileId, file: SharedFile) -> str:
     """The site that wrote a file's content, or that created a directory."""
-    return seen[file.version.dot[0] if file.version else file_id[:ACTOR_SIZE]][1]
+    if file.version:
+        actor, _ = file.version.dot
+    else:
+        actor = file_id[:ACTOR_SIZE]
+    _, site = seen[actor]
+    return site
 
 
 class SharedState:
@@ -140,7 +145,8 @@ class SharedState:
 
     async def files_at(self, location: Location) -> list[FileId]:
         """The files with this name. There are several only during a merge."""
-        return [file_id for _, file_id in await self.entries(location[0], location[1] + b"\0")]
+        directory, name = location
+        return [file_id for _, file_id in await self.entries(directory, name + b"\0")]
 
     async def conflicts(self) -> list[NamedFile]:
         """COMPAT(0.3): all of `each_conflict`."""
@@ -157,17 +163,23 @@ class SharedState:
 
     async def contenders(self, location: Location) -> list[NamedFile]:
         """The files of the conflict that a name belongs to, if any, with the copies last."""
-        parent = location[0]
-        stem = stem_of(location[1])
+        parent, own_name = location
+        stem = stem_of(own_name)
         copies = await self._named(CONFLICT_KEYS + parent + stem + b".conflict-")
-        if not (copies := [named for named in copies if stem_of(named[0][1]) == stem]):
+        copies = [
+            ((directory, name), file_id)
+            for (directory, name), file_id in copies
+            if stem_of(name) == stem
+        ]
+        if not copies:
             return []
         prefix = stem[:KEPT_STEM] if len(stem) > KEPT_STEM else stem + b"\0"
-        return [
-            (at, file_id)
-            for at, file_id in await self.entries(parent, prefix)
-            if stem_of(at[1]) == stem and not parse_conflict(at[1])
-        ] + copies
+        originals = [
+            ((directory, name), file_id)
+            for (directory, name), file_id in await self.entries(parent, prefix)
+            if stem_of(name) == stem and not parse_conflict(name)
+        ]
+        return originals + copies
 
     async def _named(self, prefix: bytes) -> list[NamedFile]:
         return [_named_file(key) async for key, _ in self.tree.scan(prefix)]

@@ -21,12 +21,23 @@ from dfs.errors import Corrupt
 from dfs.system.scratch import Scratch, ScratchMap, ScratchSet, ScratchSorter
 from dfs.volume import items
 from dfs.volume.directory_quotas import decode_quotas
+from dfs.volume.effects import TYPE_BYTE
 from dfs.volume.fsck.inode_names import InodeNames, Link, path_by_links
 from dfs.volume.items import BACKLINK, DIR, ENTRY, EXTENT, INODE, ORPHAN, REG
 
 LOST_FOUND = b"lost+found"
 
 Range = tuple[int, int, int]  # inode, offset, length
+
+# A *fact* is what one item says about an inode. The facts of an inode sort in this order:
+#   (inode, INODE, kind, nlink, parent)
+#   (inode, ENTRY, parent, name, kind, kind of parent)
+#   (inode, BACKLINK, parent, name)
+#   (inode, ORPHAN)
+_TYPE = 1  # the position in every fact
+_INODE_KIND, _INODE_NLINK = 2, 3
+_ENTRY_PARENT, _ENTRY_KIND, _ENTRY_PARENT_KIND = 2, 4, 5
+_LINK = slice(2, 4)  # (parent, name) of an ENTRY or BACKLINK
 
 
 @dataclass(slots=True)
@@ -92,8 +103,6 @@ class VolumeChecker:
         self.uses = ScratchSorter[tuple[bytes, int, int, int, int]](scratch)
         self._scratch = scratch
         self._limit = limit
-        # (inode, INODE, kind, nlink, parent), (inode, ENTRY, parent, name, kind, kind of parent),
-        # (inode, BACKLINK, parent, name) and (inode, ORPHAN).
         self._facts = ScratchSorter[tuple[Any, ...]](scratch)
         self._parents = ScratchMap[int, int](scratch)  # as directories record them
         self._orphans = ScratchSet[int](scratch)
@@ -135,7 +144,7 @@ class VolumeChecker:
                     self._read_other(key, kind, suffix, value)
             except (Corrupt, TypeError, ValueError) as e:
                 self._problem(self._ino, "format", f"item {key.hex()}: {e}")
-                if len(key) > items.GROUP_SIZE and key[8] == EXTENT:
+                if len(key) > items.GROUP_SIZE and key[TYPE_BYTE] == EXTENT:
                     where = self._ino, items.suffix_u64(key), 1
                     self.found.damaged.append((where, "what is stored there cannot be read"))
 
@@ -148,7 +157,8 @@ class VolumeChecker:
 
     def _read_setting(self, key: bytes, kind: int, value: bytes) -> None:
         if kind == ORPHAN:
-            self._orphans.add(ino := items.suffix_u64(key))
+            ino = items.suffix_u64(key)
+            self._orphans.add(ino)
             self._suspects.add(ino)
             self._facts.add((ino, ORPHAN))
         elif kind == items.USAGE:
@@ -221,7 +231,8 @@ class VolumeChecker:
             where = ino, offset, min(self._extent_end - offset, length)
             damaged.append((where, "two versions of these bytes are stored"))
         self._extent_end = max(offset + length, self._extent_end)
-        if extent[1] == 1:
+        is_in_chunk = extent[1] == 1
+        if is_in_chunk:
             _, _, chunk_id, chunk_offset, chunk_length = extent
             if type(chunk_id) is not bytes:
                 raise Corrupt("a malformed chunk ID")
@@ -256,11 +267,13 @@ class VolumeChecker:
         elif kind == DIR:
             found.directories += 1
             self._parents[ino] = max(inode[items.F_PARENT], 0)
-            if nlink != (want := 2 + self._subdirs) and ino not in self._orphans:
+            want = 2 + self._subdirs  # its name, its ".", and the ".." of each subdirectory
+            if nlink != want and ino not in self._orphans:
                 self._problem(
                     ino, "V2", f"directory {ino} has nlink {nlink}, a recount says {want}"
                 )
-            if size != (want := self._entries):
+            want = self._entries
+            if size != want:
                 self._problem(ino, "V2", f"directory {ino} has size {size}, a recount says {want}")
         elif kind == items.LNK and not self._has_target:
             self._problem(ino, "V2", f"symbolic link {ino} has no target")
@@ -282,17 +295,18 @@ class VolumeChecker:
         if usage is None:
             self._problem(items.ADMIN_INO, "V2", "the usage record is missing")
         elif usage != (found.file_bytes, found.inodes):
+            size, inodes = usage
             self._problem(
                 items.ADMIN_INO,
                 "V2",
-                f"usage says {usage[0]} bytes in {usage[1]} inodes, a recount says"
+                f"usage says {size} bytes in {inodes} inodes, a recount says"
                 f" {found.file_bytes} in {found.inodes}",
             )
 
     def _check_inode(self, ino: int, facts: list[tuple[Any, ...]]) -> None:
-        exists = facts[0][1] == INODE
-        orphan = facts[-1][1] == ORPHAN
-        links = {fact[2:4] for fact in facts if fact[1] == ENTRY}
+        exists = facts[0][_TYPE] == INODE
+        orphan = facts[-1][_TYPE] == ORPHAN
+        links = {fact[_LINK] for fact in facts if fact[_TYPE] == ENTRY}
         if links and exists:
             self._check_names(ino, facts, links)
         elif links:
@@ -305,12 +319,14 @@ class VolumeChecker:
             self._problem(ino, "V2", f"inode {ino} is marked as an orphan but has a name")
         elif orphan and not exists:
             self._problem(ino, "V2", f"inode {ino} is marked as an orphan but does not exist")
-        elif orphan and (nlink := facts[0][3]):
+        elif orphan and facts[0][_INODE_NLINK]:
+            nlink = facts[0][_INODE_NLINK]
             self._problem(ino, "V2", f"orphan {ino} has nlink {nlink} but no names")
 
     def _check_names(self, ino: int, facts: list[tuple[Any, ...]], links: set[Link]) -> None:
         _, _, kind, nlink, recorded = facts[0]
-        for _, _, parent, name, said, holder in dict.fromkeys(f for f in facts if f[1] == ENTRY):
+        entries = dict.fromkeys(fact for fact in facts if fact[_TYPE] == ENTRY)
+        for _, _, parent, name, said, holder in entries:
             if said != kind:
                 text = f"name {name!r} of directory {parent} records the wrong file type"
                 self._problem(ino, "V1", text)
@@ -325,7 +341,7 @@ class VolumeChecker:
             return
         if nlink != len(links):
             self._problem(ino, "V2", f"inode {ino} has nlink {nlink} but {len(links)} names")
-        extra = {fact[2:] for fact in facts if fact[1] == BACKLINK}
+        extra = {fact[_LINK] for fact in facts if fact[_TYPE] == BACKLINK}
         primary = links - extra
         if not extra <= links:
             self._problem(ino, "V2", f"inode {ino} has a backlink to a name that is gone")
@@ -341,7 +357,10 @@ class VolumeChecker:
             path: set[int] = set()
             at: int | None = ino if ino == ROOT_INO else parent
             reaches = None
-            while at is not None and at not in path and (reaches := rooted.get(at)) is None:
+            while at is not None and at not in path:
+                reaches = rooted.get(at)
+                if reaches is not None:
+                    break
                 path.add(at)
                 at = self._parents.get(at)
             for above in path:
@@ -355,15 +374,16 @@ class VolumeChecker:
     def links(self) -> Iterator[tuple[int, list[Link]]]:
         """Yield each inode with its names, both in order."""
         for ino, facts in groupby(self._facts, itemgetter(0)):
-            yield ino, [fact[2:4] for fact in facts if fact[1] == ENTRY]
+            yield ino, [fact[_LINK] for fact in facts if fact[_TYPE] == ENTRY]
 
     def name(self, inodes: Container[int], names: InodeNames) -> Iterator[None]:
         """Add what the paths of these inodes need to `names`."""
         for ino, group in groupby(self._facts, itemgetter(0)):
             first, *others = group
-            link = next((fact for fact in (first, *others) if fact[1] == ENTRY), None)
-            if link and (ino in inodes or link[4] == DIR or first[1:3] != (INODE, REG)):
-                names[ino] = link[2:4]
+            link = next((fact for fact in (first, *others) if fact[_TYPE] == ENTRY), None)
+            is_regular_file = first[_TYPE] == INODE and first[_INODE_KIND] == REG
+            if link and (ino in inodes or link[_ENTRY_KIND] == DIR or not is_regular_file):
+                names[ino] = link[_LINK]
             yield
 
     def involved(self, inodes: set[int]) -> Iterator[None]:
@@ -382,4 +402,7 @@ class VolumeChecker:
 
 def _is_plain(inode: tuple[Any, ...], entry: tuple[Any, ...]) -> bool:
     """Whether two facts are a sound inode and its only name, which is the common case."""
-    return entry[1] == ENTRY and entry[5] == DIR and inode[1:] == (INODE, entry[4], 1, entry[2])
+    if entry[_TYPE] != ENTRY or entry[_ENTRY_PARENT_KIND] != DIR:
+        return False
+    nlink = 1
+    return inode[_TYPE:] == (INODE, entry[_ENTRY_KIND], nlink, entry[_ENTRY_PARENT])

@@ -23,18 +23,22 @@ grows with the damage and not with the volume.
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from typing import Final
 
 from dfs.base.ids import ROOT_INO
 from dfs.errors import Corrupt
 from dfs.volume import items
 from dfs.volume.directory_quotas import decode_quotas
-from dfs.volume.effects import DELETE, DELETE_RANGE, PUT, Effect
+from dfs.volume.effects import DELETE, DELETE_RANGE, KEY, OP, PUT, TYPE_BYTE, Effect
 from dfs.volume.fsck.check import LOST_FOUND, VolumeChecker, inode_fields
 from dfs.volume.fsck.inode_names import Link, path_by_links
 from dfs.volume.items import DIR, LNK, REG, EntryRecord, Inode
 
 MODES = {DIR: 0o700, REG: 0o600, LNK: 0o777}
 XATTRS = 1  # INODE.flags: it has extended attributes, so they are removed with it
+# Positions in a `Link`.
+_DIRECTORY: Final = 0
+_NAME: Final = 1
 
 
 @dataclass(slots=True)
@@ -190,7 +194,8 @@ class _Repair:
 
     def _make(self, ino: int, kind: int, size: int = 0) -> None:
         now = self.now
-        flags = XATTRS if any(k[8] == items.XATTR for k in self.attached.get(ino, ())) else 0
+        has_xattrs = any(key[TYPE_BYTE] == items.XATTR for key in self.attached.get(ino, ()))
+        flags = XATTRS if has_xattrs else 0
         self.inodes[ino] = Inode(
             kind, MODES[kind], size=size, nlink=2 if kind == DIR else 1, atime=now, mtime=now,
             ctime=now, btime=now, parent=ROOT_INO, flags=flags, dataver=int(kind == REG),
@@ -229,14 +234,16 @@ class _Repair:
                 self.links.setdefault(ino, []).append((parent, name))
         for ino in self.made:
             if links := self.links.get(ino):
-                self.inodes[ino].parent, self.inodes[ino].nlink = links[0][0], len(links)
+                self.inodes[ino].parent = links[0][_DIRECTORY]
+                self.inodes[ino].nlink = len(links)
                 self.extra[ino] = links[1:]
         for ino in sorted(self.attached.keys() | self.extra.keys()):
             if ino not in self.inodes:
                 self.note("V2", "dropped what was left of an inode that is gone", ino)
 
     def _unlink(self, ino: int, link: Link) -> None:
-        del self.names[link[0]][link[1]]
+        parent, name = link
+        del self.names[parent][name]
         self.links[ino].remove(link)
 
     def _attach(self, ino: int, why: str) -> None:
@@ -258,8 +265,9 @@ class _Repair:
         names = self.names.setdefault(ROOT_INO, {})
         name = LOST_FOUND
         while name in names:
-            if names[name][2] == DIR:
-                self.lost_found = names[name][1]
+            _, existing, kind = names[name]
+            if kind == DIR:
+                self.lost_found = existing
                 return self.lost_found
             name += b"_"
         ino = self.lost_found = self.mint()
@@ -283,9 +291,10 @@ class _Repair:
                 self.note("V2", "dropped the orphan mark from a directory", ino)
             links = self.links.get(ino, [])
             if len(links) > 1:
-                mine = [link for link in links if link[0] == self.inodes[ino].parent]
-                for link in [x for x in links if x != (mine or links)[0]]:
-                    self.note("V1", f"dropped its extra name {link[1]!r}", ino)
+                mine = [link for link in links if link[_DIRECTORY] == self.inodes[ino].parent]
+                kept = mine[0] if mine else links[0]
+                for link in [other for other in links if other != kept]:
+                    self.note("V1", f"dropped its extra name {link[_NAME]!r}", ino)
                     self._unlink(ino, link)
         reached = self._reach({ROOT_INO}, [ROOT_INO])
         for ino in directories:
@@ -300,7 +309,7 @@ class _Repair:
                 self._reach(reached, [first])
         for ino, inode in self.inodes.items():
             if inode.kind == DIR:
-                above = ROOT_INO if ino == ROOT_INO else self.links[ino][0][0]
+                above = ROOT_INO if ino == ROOT_INO else self.links[ino][0][_DIRECTORY]
                 if inode.parent != above:
                     self.note("V1", f"corrected its parent, {inode.parent} to {above}", ino)
                     inode.parent = above
@@ -320,7 +329,7 @@ class _Repair:
         seen: dict[int, None] = {}
         while ino not in seen:
             seen[ino] = None
-            ino = self.links[ino][0][0]
+            ino = self.links[ino][0][_DIRECTORY]
         path = list(seen)
         return min(path[path.index(ino) :])
 
@@ -362,16 +371,16 @@ class _Repair:
         primary = [link for link in links if link not in extra]
         if (
             len(primary) == 1
-            and primary[0][0] == inode.parent
+            and primary[0][_DIRECTORY] == inode.parent
             and len(extra) == len(links) - 1
             and all(link in links for link in extra)
         ):
             return
-        in_parent = [link for link in primary or links if link[0] == inode.parent]
+        in_parent = [link for link in primary or links if link[_DIRECTORY] == inode.parent]
         chosen = (in_parent or primary or links)[0]
         self.extra[ino] = [link for link in links if link != chosen]
-        self.note("V2", f"recorded {chosen[1]!r} as its first name", ino)
-        inode.parent = chosen[0]
+        self.note("V2", f"recorded {chosen[_NAME]!r} as its first name", ino)
+        inode.parent = chosen[_DIRECTORY]
 
     # ------------------------------------------------------------------------------- counting
 
@@ -400,7 +409,8 @@ class _Repair:
         if self.counted != (total, inodes):
             previous = "it was not there"
             if self.counted is not None:
-                previous = f"it said {self.counted[0]} bytes in {self.counted[1]}"
+                old_bytes, old_inodes = self.counted
+                previous = f"it said {old_bytes} bytes in {old_inodes}"
             self.note("V2", f"the usage is {total} bytes in {inodes} inodes; {previous}")
 
     # ------------------------------------------------------------------------------- the outcome
@@ -412,12 +422,15 @@ class _Repair:
         buckets: dict[bytes, list[EntryRecord]] = {}
         for parent, records in self.names.items():
             for record in records.values():
-                key = items.entry_key(parent, items.name_hash(self.salt, record[0]))
+                name = record[0]
+                key = items.entry_key(parent, items.name_hash(self.salt, name))
                 buckets.setdefault(key, []).append(record)
         after.update((key, items.encode_entries(tuple(r))) for key, r in buckets.items())
         further: dict[bytes, list[bytes]] = {}
         for ino in self.extra:
-            for parent, name in self.extra[ino] if ino in self.inodes else ():
+            if ino not in self.inodes:
+                continue
+            for parent, name in self.extra[ino]:
                 key = items.backlink_key(ino, parent, items.name_hash(self.salt, name))
                 further.setdefault(key, []).append(name)
         after.update((key, items.encode_backlinks(tuple(n))) for key, n in further.items())
@@ -460,7 +473,7 @@ class ExcerptRepair(_Repair):
             if (ino := int.from_bytes(key[:8])) in self._wanted:
                 self.read(key, value)
                 keys = self.attached.get(ino, [])
-                if len(keys) > 1 and keys[-2][8] == keys[-1][8] == items.EXTENT:
+                if len(keys) > 1 and keys[-2][TYPE_BYTE] == keys[-1][TYPE_BYTE] == items.EXTENT:
                     keys.pop()  # The first extent stands for all.
 
     def _read(self, key: bytes, ino: int, kind: int, suffix: bytes, value: bytes) -> None:
@@ -479,7 +492,7 @@ class ExcerptRepair(_Repair):
         self.other_bytes = self._found.file_bytes - sum(i.size for i in loaded if i.kind == REG)
         planned = super().plan()
         for at, effect in enumerate(planned.effects):
-            if effect[0] == DELETE and effect[1][8] == items.EXTENT:
-                group = effect[1][: items.GROUP_SIZE]
+            if effect[OP] == DELETE and effect[KEY][TYPE_BYTE] == items.EXTENT:
+                group = effect[KEY][: items.GROUP_SIZE]
                 planned.effects[at] = DELETE_RANGE, group, items.group_end(group)
         return planned

@@ -21,7 +21,7 @@ from dfs.base.hashing import digest_parts
 from dfs.base.ids import SessionId, prefix_of
 from dfs.errors import Corrupt
 from dfs.volume import effects, items
-from dfs.volume.effects import PATCH, PUT, Effect
+from dfs.volume.effects import KEY, OP, PATCH, PUT, TYPE_BYTE, Effect
 from dfs.volume.extents import Extent, decode, in_chunk
 from dfs.volume.fsck.check import Findings
 from dfs.volume.fsck.file_splits import FileSplits
@@ -215,7 +215,7 @@ class GapSalvage:
             for seq, wanted in journal.entries:
                 if fill.seq < seq <= covered:
                     effects.apply(overlay, wanted)
-                    written.update(effect[1] for effect in wanted if effect[0] == PUT)
+                    written.update(effect[KEY] for effect in wanted if effect[OP] == PUT)
             for key, value in overlay.merge(sorted(fill.content.items()), b"", None):
                 if _holds(fill.spans, key):
                     self._content[key] = value
@@ -227,7 +227,9 @@ class GapSalvage:
         proven: Nodes = {}
         keys = sorted(self._content)
         for lost, (low, high) in self.gaps:
-            own = keys[bisect_right(keys, low) : None if high is None else bisect_right(keys, high)]
+            start = bisect_right(keys, low)
+            end = None if high is None else bisect_right(keys, high)
+            own = keys[start:end]
             if not own:
                 continue
             name, built = build([(key, self._content[key]) for key in own], salt)
@@ -236,7 +238,8 @@ class GapSalvage:
                     proven |= built
                     break
                 data = encode(level, own[-1:], [name])  # Unlike a root, it may have a single child.
-                built[name := node_id(data)] = data
+                name = node_id(data)
+                built[name] = data
         self.gaps = [gap for gap in self.gaps if gap.node not in proven]
         return proven
 
@@ -249,8 +252,8 @@ class GapSalvage:
         for wanted in self._later:
             effects.apply(state, wanted)
             for effect in wanted:
-                if effect[0] != PATCH:  # what a patch leaves of an older item is still older
-                    self._origin.pop(effect[1], None)
+                if effect[OP] != PATCH:  # what a patch leaves of an older item is still older
+                    self._origin.pop(effect[KEY], None)
         lost = [gap.span for gap in self.gaps]
         self._origin = {
             key: fill
@@ -270,7 +273,8 @@ class GapSalvage:
         """
         for key, value in page:
             if _holds(self._near, key) or (
-                key[8] == items.ENTRY and any(self._in_gaps(ino) for _, ino, _ in _entries(value))
+                key[TYPE_BYTE] == items.ENTRY
+                and any(self._in_gaps(ino) for _, ino, _ in _entries(value))
             ):
                 self._content[key] = value
             elif _holds(self._inodes, key):
@@ -293,7 +297,8 @@ class GapSalvage:
         self._announce_items()
         self._before = _links(self._content)
         for key in picked | self._content:
-            if (value := self._content.get(key)) != picked.get(key):
+            value = self._content.get(key)
+            if value != picked.get(key):
                 state.put(key, value)
 
     def reported_inodes(self) -> set[int]:
@@ -303,7 +308,7 @@ class GapSalvage:
 
     def note_links(self, links: Iterable[tuple[int, list[Link]]]) -> Iterator[None]:
         """Learn, in small steps, the children of the older directories in the repaired state."""
-        older = {_ino(key) for key in self._origin if key[8] == INODE}
+        older = {_ino(key) for key in self._origin if key[TYPE_BYTE] == INODE}
         for ino, own in links:
             for parent, _ in own:
                 if parent in older:  # Inode 0 stands for all newer children.
@@ -345,7 +350,7 @@ class GapSalvage:
         for key, value in self._content.items():
             if key[:8] == _ADMIN:
                 continue
-            if key[8] == items.ENTRY:
+            if key[TYPE_BYTE] == items.ENTRY:
                 if any(
                     kind == DIR and items.inode_key(ino) not in self._content
                     for _, ino, kind in _entries(value)
@@ -371,11 +376,12 @@ class GapSalvage:
         """Let newer data override older data, and mark unknown bytes as lost."""
         data: dict[int, list[Item]] = {}
         for key, value in sorted(self._content.items()):
-            if key[8] == EXTENT and key[:8] != _ADMIN:
+            if key[TYPE_BYTE] == EXTENT and key[:8] != _ADMIN:
                 data.setdefault(int.from_bytes(key[:8]), []).append((key, value))
-        for ino in dict.fromkeys(
-            int.from_bytes(key[:8]) for key in self._origin if key[8] == EXTENT
-        ):
+        with_older_data = (
+            int.from_bytes(key[:8]) for key in self._origin if key[TYPE_BYTE] == EXTENT
+        )
+        for ino in dict.fromkeys(with_older_data):
             data[ino] = self._cut_older(ino, data[ino])
         sizes = self._sizes(data)
         inos = sorted(sizes)
@@ -393,8 +399,8 @@ class GapSalvage:
         for group in {key[:GROUP_SIZE] for key in self._content}:
             key = group[:8] + _INODE
             if key in self._origin and (inode := _inode(self._content[key])):
-                inode.dataver = inode.dataver or int(group[8] == EXTENT)
-                inode.flags |= XATTRS if group[8] == items.XATTR else 0
+                inode.dataver = inode.dataver or int(group[TYPE_BYTE] == EXTENT)
+                inode.flags |= XATTRS if group[TYPE_BYTE] == items.XATTR else 0
                 self._content[key] = inode.encode()
 
     def _sizes(self, data: Mapping[int, list[Item]]) -> dict[int, int]:
@@ -412,7 +418,7 @@ class GapSalvage:
         key = items.inode_key(ino)
         inode = None if key in self._origin else _inode(self._content.get(key))
         size = items.MAX_OFFSET if inode is None else inode.size
-        newer = [item for item in pieces if item[0] not in self._origin]
+        newer = [(place, value) for place, value in pieces if place not in self._origin]
         taken = [(extent.offset, extent.end) for extent in _decoded(newer)]
         left = dict(newer)
         older = [(self._origin.pop(k), k, v) for k, v in pieces if k in self._origin]
@@ -449,10 +455,11 @@ class GapSalvage:
             self._old_holes.add((ino, fill.time))
         budget = MARKED
         unknown = _uncovered(max(start, known), end, taken)
-        for low, high in sorted(unknown, key=lambda ends: ends[1] - ends[0]):
+        for low, high in sorted(unknown, key=lambda ends: ends[1] - ends[0]):  # shortest first
             stop = high
             if high - low > max(budget, MAX_EXTENT):
-                self.splits.add(ino, stop := low + MAX_EXTENT)
+                stop = low + MAX_EXTENT
+                self.splits.add(ino, stop)
             for at in range(low, stop, MAX_EXTENT):
                 length = min(stop - at, MAX_EXTENT)
                 _, key, value = in_chunk(at, length, LOST_CHUNK, 0, MAX_EXTENT).put(ino)
@@ -466,9 +473,9 @@ class GapSalvage:
         parts: dict[tuple[int, int], dict[int, None]] = {}
         times: dict[int, int] = {}  # of inodes that are older as a whole, as far as is known
         for key, fill in sorted(self._origin.items()):
-            if key[8] in PARTS and state.get(key) is not None:
-                parts.setdefault((_ino(key), fill.time), {})[key[8]] = None
-                if key[8] == INODE:
+            if key[TYPE_BYTE] in PARTS and state.get(key) is not None:
+                parts.setdefault((_ino(key), fill.time), {})[key[TYPE_BYTE]] = None
+                if key[TYPE_BYTE] == INODE:
                     times[_ino(key)] = fill.time
         for ino, time in self._old_holes:
             if state.get(items.inode_key(ino)) is not None:
@@ -525,7 +532,7 @@ def _ino(key: bytes) -> int:
 
 def _moved(key: bytes, by: int) -> bytes:
     """Return the key that lies `by` bytes from that of an extent, or any other key as it is."""
-    if len(key) <= GROUP_SIZE or key[8] != EXTENT:
+    if len(key) <= GROUP_SIZE or key[TYPE_BYTE] != EXTENT:
         return key
     offset = min(items.suffix_u64(key) + by, items.MAX_OFFSET)
     return items.extent_key(_ino(key), offset) if offset > 0 else key[:GROUP_SIZE]
@@ -563,7 +570,7 @@ def _links(content: Mapping[bytes, bytes]) -> list[tuple[int, bytes, int]]:
     """(directory, name, inode) of all names that can be read."""
     found = []
     for key, value in content.items():
-        if len(key) > GROUP_SIZE and key[8] == items.ENTRY and key[:8] != _ADMIN:
+        if len(key) > GROUP_SIZE and key[TYPE_BYTE] == items.ENTRY and key[:8] != _ADMIN:
             found += [(_ino(key), name, ino) for name, ino, _ in _entries(value)]
     return found
 

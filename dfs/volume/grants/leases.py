@@ -88,13 +88,14 @@ class LeaseTable:
     def apply(self, seq: int, kind: int, body: tuple[Any, ...]) -> None:
         """Apply journal entry `seq`, of any kind but CHECKPOINT."""
         if kind == entries.DELEGATION:
-            self.epoch = body[0]
-            if len(body) > 3:
-                self._step(seq, body[2], *body[3])
-            elif body[1] or self.holder:
-                self.lease_whole_volume(seq, body[1])
+            self.epoch = body[entries.DELEGATION_EPOCH]
+            holder = body[entries.DELEGATION_HOLDER]
+            if len(body) > entries.DELEGATION_SUBTREES:
+                self._step(seq, body[entries.DELEGATION_CLOSED], *body[entries.DELEGATION_SUBTREES])
+            elif holder or self.holder:
+                self.lease_whole_volume(seq, holder)
         elif kind == entries.CLOSE:
-            if ended := [row for sid in body[0] for row in self.of(sid)]:
+            if ended := [row for sid in body[entries.CLOSE_SIDS] for row in self.of(sid)]:
                 self.epoch += 1
                 self._remove(ended)
         elif kind == entries.CONFIG:
@@ -121,7 +122,8 @@ class LeaseTable:
             self._add(seq, kind(sid, root, step != LeaseStep.READ, self.epoch), self.epoch)
 
     def _add(self, seq: int, row: Lease, commit_epoch: int) -> None:
-        (self.shared if row.shared else self.by_root).setdefault(row.root, {})[row.sid] = row
+        index = self.shared if row.shared else self.by_root
+        index.setdefault(row.root, {})[row.sid] = row
         self.by_session.setdefault(row.sid, {})[row.root] = row
         self.granted_at = seq
         if row.write:
@@ -186,11 +188,16 @@ class LeaseTable:
         self.granted_at = self.write_granted_at = seq
         saved_at, supported, rows = params.get(PARAMETER, (0, False, ()))
         self.supported = saved_at == seq and supported
-        for sid, root, mode, granted, commit_epoch in rows if saved_at == seq else ():
+        if saved_at != seq:
+            return
+        for sid, root, mode, granted, commit_epoch in rows:
             kind = SharedLease if mode == _SHARED else Lease
             self._add(seq, kind(sid, root, bool(mode), granted), commit_epoch)
 
 
 def grants_subtree(kind: int, body: tuple[Any, ...]) -> bool:
     """Whether the entry grants a subtree lease, which counts as a write of `items.LEASES_KEY`."""
-    return kind == entries.DELEGATION and len(body) > 3 and body[3][1] != LeaseStep.RETURN
+    if kind != entries.DELEGATION or len(body) <= entries.DELEGATION_SUBTREES:
+        return False
+    step: int = body[entries.DELEGATION_SUBTREES][1]
+    return step != LeaseStep.RETURN

@@ -32,6 +32,7 @@ DONE, QUEUED = 0, -1
 OTHER_SESSION = -1  # the reported owner of another session's lock
 
 LockRequestTuple = tuple[int, int, int, bool, int, int, int, int]
+_FIELD_TYPES = [int, int, int, bool, int, int, int, int]
 LockResult = int | tuple[int, int, int, int]
 
 SURVEY_WAIT = 3.0  # seconds that the leader waits for the sessions to describe their locks
@@ -46,7 +47,8 @@ def surveyed(place: LockTarget, lock: RangeLock, *, waiting: bool, pid: int = 0)
 
 def make_request(what: int, ticket: int, place: LockTarget, lock: RangeLock) -> LockRequestTuple:
     """Build a request; the sending session is the session of the lock's owner."""
-    return (what, ticket, *place, lock.owner[1], lock.kind, lock.start, lock.end)
+    _, owner = lock.owner
+    return (what, ticket, *place, owner, lock.kind, lock.start, lock.end)
 
 
 def parts(sid: SessionId, request: LockRequestTuple) -> tuple[LockTarget, RangeLock]:
@@ -62,17 +64,22 @@ def check(requests: Sequence[Any], *, whole: bool) -> None:
             f"{len(requests)} lock requests exceed the limit of {MAX_REQUESTS}: send them in parts"
         )
     for request in requests:
-        if (
-            type(request) is not tuple
-            or list(map(type, request)) != [int, int, int, bool, int, int, int, int]
-            or not (request[0] == HAVE if whole else HAVE < request[0] <= LEAVE)
-            or not 0 <= request[5] <= EXCLUSIVE
-            or not 0 <= request[6] <= request[7] <= END
-        ):
+        valid = type(request) is tuple and list(map(type, request)) == _FIELD_TYPES
+        if valid:
+            what, _, _, _, _, kind, start, end = request
+            allowed = what == HAVE if whole else HAVE < what <= LEAVE
+            valid = allowed and 0 <= kind <= EXCLUSIVE and 0 <= start <= end <= END
+        if not valid:
             raise InvalidArgument(f"malformed lock request: {request!r:.100}")
     if whole:
-        for one, two in pairwise(sorted((*request[2:5], *request[6:]) for request in requests)):
-            if one[:3] == two[:3] and one[4] >= two[3]:
+        locks = sorted(
+            (ino, flock, owner, start, end) for _, _, ino, flock, owner, _, start, end in requests
+        )
+        for one, two in pairwise(locks):
+            same_target_and_owner = one[:3] == two[:3]
+            _, _, _, _, first_end = one
+            _, _, _, second_start, _ = two
+            if same_target_and_owner and first_end >= second_start:
                 raise InvalidArgument(f"an owner has a lock twice: {one} and {two}")
 
 
@@ -95,8 +102,9 @@ def apply_request(table: LockTable, sid: SessionId, request: LockRequestTuple) -
         found = next(table.conflicts(place, lock), None)
         if found is None:
             return DONE
-        mine = found.owner[0] == sid
-        owner = found.owner[1]
-        return found.start, found.end, found.kind, owner if mine else OTHER_SESSION
+        session, owner = found.owner
+        if session != sid:
+            owner = OTHER_SESSION
+        return found.start, found.end, found.kind, owner
     table.free(place, lock)
     return DONE

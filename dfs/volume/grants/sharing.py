@@ -55,7 +55,7 @@ def footprint(
     outside = False
     unique = dict.fromkeys(keys)
     for key in unique:
-        if key[8] == items.ENTRY and (ino := int.from_bytes(key[:8])) in table.shared:
+        if key[fx.TYPE_BYTE] == items.ENTRY and (ino := int.from_bytes(key[:8])) in table.shared:
             directories.add(ino)
             if len(key) > items.GROUP_SIZE:
                 oplocks.append(key)
@@ -80,7 +80,7 @@ def entries_added(table: LeaseTable, txn: LocalTxn) -> dict[bytes, int]:
     """The growth of each shared directory whose entries change, by its INODE key."""
     found: dict[bytes, int] = {}
     for key, value in txn.changes.items():
-        if key[8] == items.ENTRY and (ino := int.from_bytes(key[:8])) in table.shared:
+        if key[fx.TYPE_BYTE] == items.ENTRY and (ino := int.from_bytes(key[:8])) in table.shared:
             old = txn.seen[key] if key in txn.seen else txn.view.get(key)
             before = len(items.decode_entries(old)) if old else 0
             after = len(items.decode_entries(value)) if value else 0
@@ -120,26 +120,30 @@ class DirectorySums:
         kept: list[fx.Effect] = []
         due: dict[bytes, dict[int, fx.Charge]] = {}
         for effect in effects:
-            if effect[0] == fx.CHARGE and effect[1] != items.USAGE_KEY:
-                for charge in effect[2]:
-                    if charge[0] > counted:
-                        due.setdefault(effect[1], {})[charge[0]] = charge
+            if effect[fx.OP] == fx.CHARGE and effect[fx.KEY] != items.USAGE_KEY:
+                for charge in effect[fx.CHARGES]:
+                    number = charge[fx.CHARGE_NUMBER]
+                    if number > counted:
+                        due.setdefault(effect[fx.KEY], {})[number] = charge
                 continue
-            if effect[0] == fx.PATCH:
+            if effect[fx.OP] == fx.PATCH:
                 self._note(effect)
             kept.append(effect)
         for key, charges in due.items():
             previous = self._times.get(int.from_bytes(key[:8]), 0)
-            time = time_after(previous, charges[max(charges)][2])
-            entries = sum(charge[1] for charge in charges.values())
+            _, _, last_time = charges[max(charges)]
+            time = time_after(previous, last_time)
+            entries = sum(added for _, added, _ in charges.values())
             kept.append((fx.PATCH, key, directory_changes(entries, time)))
             self._note(kept[-1])
         return tuple(kept)
 
     def _note(self, patch: fx.Effect) -> None:
-        ino = int.from_bytes(patch[1][:8])
+        ino = int.from_bytes(patch[fx.KEY][:8])
         shared = self._table.shared
         if ino in shared:
             if ino not in self._times:
                 self._times = {known: at for known, at in self._times.items() if known in shared}
-            self._times.update((ino, at) for field, _, at in patch[2] if field == items.F_CTIME)
+            self._times.update(
+                (ino, at) for field, _, at in patch[fx.CHANGES] if field == items.F_CTIME
+            )

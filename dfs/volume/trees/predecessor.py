@@ -9,7 +9,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 
 from dfs.volume.items import GROUP_SIZE
-from dfs.volume.overlay import Item
+from dfs.volume.overlay import ITEM_VALUE, Item
 from dfs.volume.trees import tree
 from dfs.volume.trees.node import GetNode
 from dfs.volume.view import View
@@ -28,25 +28,28 @@ def last_before(view: View, low: bytes, key: bytes) -> Item | None:
     changed = overlay.items
     keys = overlay.indexed(low[:GROUP_SIZE])
     at = bisect_left(keys, key) - 1
-    while at >= 0 and keys[at] >= low and changed[keys[at]][1] is None:
+    while at >= 0 and keys[at] >= low and changed[keys[at]][ITEM_VALUE] is None:
         at -= 1
     own: Item | None = None
     if at >= 0 and keys[at] >= low:
-        value = changed[keys[at]][1]
+        value = changed[keys[at]][ITEM_VALUE]
         assert value is not None  # noqa: S101 - the loop above saw to it
         own = (keys[at], value)
         low = keys[at]
     bound = key
     for _ in range(MAX_SKIPPED):
         found = before(view.nodes.get, view.root, bound)
-        if found is None or found[0] <= low:
+        if found is None:
+            return own
+        found_key, _ = found
+        if found_key <= low:
             # The result is the overlay's item, or else a tree item exactly at `low`.
-            if own is None and found is not None and found[0] == low and _unchanged(view, low):
+            if own is None and found_key == low and _unchanged(view, low):
                 return found
             return own
-        if _unchanged(view, found[0]):
+        if _unchanged(view, found_key):
             return found
-        bound = found[0]
+        bound = found_key
     last = None
     for last in view.scan(low, bound):  # noqa: B007 - the last one is wanted
         pass
@@ -125,7 +128,7 @@ class KeyRangeIndex:
                 if key not in changed and not (removed and overlay.hides(key)):
                     part.append((key, values[i]))
             for i in range(own_first, own_stop):
-                value = changed[own[i]][1]
+                value = changed[own[i]][ITEM_VALUE]
                 if value is not None:
                     part.append((own[i], value))
             before: Item | None = None
@@ -137,7 +140,7 @@ class KeyRangeIndex:
             for i in range(own_first - 1, own_done - 1, -1):
                 if before is not None and own[i] < before[0]:
                     break
-                value = changed[own[i]][1]
+                value = changed[own[i]][ITEM_VALUE]
                 if value is not None:
                     before = own[i], value
                     break
@@ -173,7 +176,7 @@ class KeyRangeIndex:
         own = self._own
         values = self._values
         step = 1 + (len(keys) + len(own)) // (SAMPLE + 1)
-        found = [(own[i], changed[own[i]][1]) for i in range(0, len(own), step)]
+        found = [(own[i], changed[own[i]][ITEM_VALUE]) for i in range(0, len(own), step)]
         items = [(key, value) for key, value in found if value is not None]
         for i in range(0, len(keys), step):
             key = keys[i]

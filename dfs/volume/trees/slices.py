@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from operator import itemgetter
 
-from dfs.volume.effects import DELETE_RANGE, Effect
+from dfs.volume.effects import DELETE_RANGE, KEY, OP, RANGE_END, Effect
 from dfs.volume.overlay import Overlay
 from dfs.volume.trees.node import decode
 from dfs.volume.trees.treeedit import Nodes
@@ -35,24 +35,26 @@ def slices(
     count = 0
     for count, effect in enumerate(wanted, 1):
         if count % STEP == 0:
-            samples.append(effect[1])
-    for low, high in pairwise([*_bounds(samples, -(-count // part)), b""]):
+            samples.append(effect[KEY])
+    parts = -(-count // part)  # rounded up
+    for low, high in pairwise([*_bounds(samples, parts), b""]):
         effects: list[Effect] = []
         for effect in wanted:
-            if effect[1] < low:
-                if effect[0] == DELETE_RANGE and effect[2] > low:
-                    effects.append((DELETE_RANGE, low, effect[2]))
-            elif not high or effect[1] < high:
+            if effect[KEY] < low:
+                if effect[OP] == DELETE_RANGE and effect[RANGE_END] > low:
+                    effects.append((DELETE_RANGE, low, effect[RANGE_END]))
+            elif not high or effect[KEY] < high:
                 effects.append(effect)
                 count -= 1
         effects = _without_undone(effects)
-        effects.sort(key=itemgetter(1))  # stable: the order of those on one key remains
+        effects.sort(key=itemgetter(KEY))  # stable: the order of those on one key remains
         begin = 0
         while begin < len(effects):
             end = begin + size
-            while end < len(effects) and effects[end][1] == effects[end - 1][1]:
+            while end < len(effects) and effects[end][KEY] == effects[end - 1][KEY]:
                 end += 1
-            yield effects[begin:end], effects[end][1] if end < len(effects) else high
+            beyond = effects[end][KEY] if end < len(effects) else high
+            yield effects[begin:end], beyond
             begin = end
     if count:
         raise ValueError(f"{count} effects were missing when they were read again")
@@ -63,9 +65,9 @@ def _without_undone(effects: list[Effect]) -> list[Effect]:
     later = Overlay(lambda _key: None)
     kept: list[Effect] = []
     for effect in reversed(effects):
-        if effect[0] == DELETE_RANGE:
-            later.delete_range(effect[1], effect[2])
-        elif later.ranges and later.hides(effect[1]):
+        if effect[OP] == DELETE_RANGE:
+            later.delete_range(effect[KEY], effect[RANGE_END])
+        elif later.ranges and later.hides(effect[KEY]):
             continue
         kept.append(effect)
     return kept[::-1]

@@ -22,7 +22,7 @@ from dfs.client.backup.sending import chunk_of
 from dfs.client.volumes.settings import KINDS as SETTINGS
 from dfs.system.scratch import Scratch, ScratchSet
 from dfs.volume import items
-from dfs.volume.effects import DELETE_RANGE, PUT
+from dfs.volume.effects import DELETE_RANGE, KEY, OP, PUT, TYPE_BYTE, VALUE
 from dfs.volume.fsck.check import LOST_FOUND, VolumeChecker
 from dfs.volume.fsck.inode_names import InodeNames, Link
 from dfs.volume.fsck.repair import ExcerptRepair
@@ -95,8 +95,9 @@ class SalvagedState:
 
     def absent_chunks(self) -> set[bytes]:
         """The chunks that files need, and that the backups lack."""
-        values = (item.value for item in self._newest() if item.key[8] == items.EXTENT)
-        needed = (chunk[0] for value in values if value and (chunk := chunk_of(value)))
+        values = (item.value for item in self._newest() if item.key[TYPE_BYTE] == items.EXTENT)
+        chunks = (chunk_of(value) for value in values if value)  # None for inline data
+        needed = (chunk_id for chunk_id, _ in filter(None, chunks))
         return {chunk_id for chunk_id in needed if chunk_id not in self._remains.chunks}
 
     def _has_chunk(self, chunk_id: bytes) -> bool:
@@ -110,9 +111,10 @@ class SalvagedState:
         if self._may_lack_settings():
             losses.insert(0, FileLoss("/", "settings", _SETTINGS_LOST))
         has_new_salt = self._remains.head is None and not self._remains.salt  # It moves all names.
-        for _ in range(PASSES if self._verdicts or self._remains.gaps or has_new_salt else 0):
-            if not self._repair(now, minted.__next__):
-                break
+        if self._verdicts or self._remains.gaps or has_new_salt:
+            for _ in range(PASSES):
+                if not self._repair(now, minted.__next__):
+                    break
         return losses
 
     def _may_lack_settings(self) -> bool:
@@ -151,7 +153,11 @@ class SalvagedState:
         named = ScratchSet[int](self._scratch)
         links: dict[int, list[Link]] = defaultdict(list)
         for item in self._newest():
-            if item.key[8] != items.ENTRY or item.value is None or ino_of(item) in _NO_FILES:
+            if (
+                item.key[TYPE_BYTE] != items.ENTRY
+                or item.value is None
+                or ino_of(item) in _NO_FILES
+            ):
                 continue
             if self._verdicts.get(ino_of(item)) is Verdict.DELETED:
                 continue
@@ -220,10 +226,10 @@ class SalvagedState:
             repair.read_page(self.items())
             effects = repair.plan().effects
         for effect in effects:
-            if effect[0] == DELETE_RANGE:
-                self._emptied.add(effect[1])
+            if effect[OP] == DELETE_RANGE:
+                self._emptied.add(effect[KEY])
             else:
-                self._repairs[effect[1]] = effect[2] if effect[0] == PUT else None
+                self._repairs[effect[KEY]] = effect[VALUE] if effect[OP] == PUT else None
         return bool(effects)
 
     def items(self) -> Iterator[Item]:
@@ -231,7 +237,8 @@ class SalvagedState:
         kept = (item for item in self._kept() if item[0][: items.GROUP_SIZE] not in self._emptied)
         repairs = sorted(self._repairs.items())
         for key, versions in groupby(heapq.merge(repairs, kept, key=itemgetter(0)), itemgetter(0)):
-            if (value := next(versions)[1]) is not None:
+            _, value = next(versions)  # A repair comes before the item that it replaces.
+            if value is not None:
                 yield key, value
 
     def _kept(self) -> Iterator[tuple[bytes, bytes | None]]:
@@ -246,17 +253,21 @@ class SalvagedState:
         for key, value, _, certain in own:
             if value is None:
                 continue
-            if key[8] in (items.INODE, items.XATTR) and ino in self._private:
+            if key[TYPE_BYTE] in (items.INODE, items.XATTR) and ino in self._private:
                 yield key, private_to_root(key, value)
-            elif key[8] == items.ENTRY and ino not in _NO_FILES:
+            elif key[TYPE_BYTE] == items.ENTRY and ino not in _NO_FILES:
                 entries = items.decode_entries(value)
                 left = tuple(e for e in entries if self._verdicts.get(e[1]) not in _UNLINKED)
                 yield key, items.encode_entries(left) if left else None
-            elif key[8] == items.EXTENT:
-                readable = (chunk := chunk_of(value)) is None or self._has_chunk(chunk[0])
+            elif key[TYPE_BYTE] == items.EXTENT:
+                readable = True
+                if chunk := chunk_of(value):
+                    chunk_id, _ = chunk
+                    readable = self._has_chunk(chunk_id)
                 stale = not certain and ino in self._only_certain
                 if readable and not stale and items.suffix_u64(key) >= end:
-                    end = items.suffix_u64(key) + items.decode_extent(value)[0]
+                    length = items.decode_extent(value)[0]
+                    end = items.suffix_u64(key) + length
                     yield key, value
             else:
                 yield key, value

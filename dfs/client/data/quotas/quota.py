@@ -35,6 +35,8 @@ SMALL = 4 << 10  # bytes of a file that need no chunkserver; see `dfs.client.dat
 NO_ROOM = errno.EDQUOT, errno.ENOSPC
 SPACE_TIMEOUT = 60.0  # seconds that a write waits while the garbage collector frees space
 STATUS_TIMEOUT = 2.5  # seconds until full disks are known; they are polled every second
+_BYTES, _INODES = 0, 1  # positions in the results of `limits` and `usage`
+_UNLIMITED_INODES = 1 << 40  # the total that `statfs` reports without an inode quota
 
 
 class Quota(VolumeLimits):
@@ -95,7 +97,7 @@ class Quota(VolumeLimits):
         if self._limits_known or isinstance(self._session, FixedSession):
             return
         self.by_directory = self.by_directory and self.directories.load()
-        self._by_bytes = super().limits(self._session.view.get)[0] > 0
+        self._by_bytes = super().limits(self._session.view.get)[_BYTES] > 0
         volume = [WHOLE_VOLUME] if self._by_bytes else []
         self.estimate.watch([*volume, *self.directories.limited])
         self._limits_known = True
@@ -135,7 +137,7 @@ class Quota(VolumeLimits):
     def _held(self, get: Get, txn: Txn | None = None) -> int:
         """The best estimate of the bytes that the volume holds."""
         if not self._by_bytes:
-            return self.usage(get)[0]
+            return self.usage(get)[_BYTES]
         known = self.estimate.of(WHOLE_VOLUME, txn)
         if self.estimate.failing or not self.estimate.knows(WHOLE_VOLUME):
             return max(0, known.held + self._unknown_growth(get, known))
@@ -147,9 +149,9 @@ class Quota(VolumeLimits):
         While no node has sums, that may be all of the volume. More than its whole quota must be
         holes, which must not stop its programs.
         """
-        growth = self.usage(get)[0] - known.size
+        growth = self.usage(get)[_BYTES] - known.size
         has_no_sums = self.estimate.failing or not self.estimate.knows(WHOLE_VOLUME)
-        if has_no_sums and self.estimate.is_supported and growth > self.limits(get)[0]:
+        if has_no_sums and self.estimate.is_supported and growth > self.limits(get)[_BYTES]:
             return 0
         return growth
 
@@ -180,8 +182,9 @@ class Quota(VolumeLimits):
 
     def usage(self, get: Get) -> tuple[int, int]:
         """See `VolumeLimits.usage`. Includes the operations that are pending in subtree leases."""
-        (size, inodes), added = super().usage(get), self._session.added_usage
-        return size + added[0], inodes + added[1]
+        size, inodes = super().usage(get)
+        added_size, added_inodes = self._session.added_usage
+        return size + added_size, inodes + added_inodes
 
     async def statfs(
         self, capacity: Callable[[], tuple[int, int]], directory: int = ROOT_INO
@@ -189,18 +192,20 @@ class Quota(VolumeLimits):
         """Return the fields of `FsStats`. `capacity` returns the cluster's (total, free) bytes."""
 
         def is_limited(txn: Txn) -> bool:
-            return bool(self.limits(txn.get)[0] or self._quotas_above(txn, directory))
+            return bool(self.limits(txn.get)[_BYTES] or self._quotas_above(txn, directory))
 
         if await self._session.read_committed(is_limited):
             await self.estimate.poll()
         used, inodes, limits = await self._session.read_committed(
-            lambda txn: (self._held(txn.get), self.usage(txn.get)[1], self.limits(txn.get))
+            lambda txn: (self._held(txn.get), self.usage(txn.get)[_INODES], self.limits(txn.get))
         )
         total, free = capacity()
-        if limits[0]:
-            room = max(0, limits[0] - used - self.reserved)
-            total, free = limits[0], min(free, room) if total else room
-        free_inodes = max(0, (limits[1] or 1 << 40) - inodes)
+        max_bytes, max_inodes = limits
+        if max_bytes:
+            room = max(0, max_bytes - used - self.reserved)
+            free = min(free, room) if total else room
+            total = max_bytes
+        free_inodes = max(0, (max_inodes or _UNLIMITED_INODES) - inodes)
         if directory != ROOT_INO and self.by_directory:
             of_bytes, of_inodes = await self._session.read_committed(
                 lambda _: (
@@ -210,11 +215,13 @@ class Quota(VolumeLimits):
                 )
             )
             if of_bytes is not None:
-                room = max(0, of_bytes[0] - of_bytes[1])
-                (total, used), free = of_bytes, min(free, room) if total else room
+                max_bytes, used = of_bytes
+                room = max(0, max_bytes - used)
+                free = min(free, room) if total else room
+                total = max_bytes
             if of_inodes is not None:
-                inodes = of_inodes[1]
-                free_inodes = min(free_inodes, max(0, of_inodes[0] - inodes))
+                max_inodes, inodes = of_inodes
+                free_inodes = min(free_inodes, max(0, max_inodes - inodes))
         if self.full or self.full_of_data:
             total = total or used
             free = 0
@@ -363,7 +370,8 @@ async def read_usage(session: Session) -> tuple[int, int]:
     """Return (the sum of the file sizes, inodes) of the volume."""
     value = await session.read(lambda txn: txn.get(items.USAGE_KEY))
     size, inodes = items.decode_usage(value) if value is not None else (0, 0)
-    return size + session.added_usage[0], inodes + session.added_usage[1]
+    added_size, added_inodes = session.added_usage
+    return size + added_size, inodes + added_inodes
 
 
 async def set_limits(
@@ -375,9 +383,12 @@ async def set_limits(
     """
 
     def change(txn: Txn) -> tuple[int, int]:
-        before = limits_of(session.params, txn.get(items.QUOTA_KEY))
-        after = before[0] if size is None else size, before[1] if inodes is None else inodes
-        txn.put(items.QUOTA_KEY, items.encode_quota(*after))
-        return after
+        max_bytes, max_inodes = limits_of(session.params, txn.get(items.QUOTA_KEY))
+        if size is not None:
+            max_bytes = size
+        if inodes is not None:
+            max_inodes = inodes
+        txn.put(items.QUOTA_KEY, items.encode_quota(max_bytes, max_inodes))
+        return max_bytes, max_inodes
 
     return await session.transact(change)

@@ -25,7 +25,18 @@ from dfs.client.session.commit.change_recorder import ChangeRecorder
 from dfs.client.session.commit.stranded import StrandedOperation
 from dfs.errors import DfsError
 from dfs.volume import commitsize
-from dfs.volume.effects import CHARGE, DELETE, DELETE_RANGE, PUT, Charge, Effect, patched
+from dfs.volume.effects import (
+    CHARGE,
+    CHARGE_NUMBER,
+    DELETE,
+    DELETE_RANGE,
+    OP,
+    PUT,
+    TYPE_BYTE,
+    Charge,
+    Effect,
+    patched,
+)
 from dfs.volume.grants.sharing import Sums, directory_changes
 from dfs.volume.items import EXTENT, USAGE_KEY, decode_extent
 from dfs.volume.localtxn import LocalTxn
@@ -55,7 +66,7 @@ PER_ITEM = 48  # estimated bytes of a range, or of an item without its value
 
 def inodes_of(keys: Iterable[bytes]) -> set[int]:
     """The inodes that these keys change. A change of extents alone leaves the content the same."""
-    return {int.from_bytes(key[:8], "big") for key in keys if key[8] != EXTENT}
+    return {int.from_bytes(key[:8], "big") for key in keys if key[TYPE_BYTE] != EXTENT}
 
 
 class LeaseBatch:
@@ -104,14 +115,19 @@ class LeaseBatch:
         effects: Iterable[tuple[Any, ...]] = self.effects
         if not self.effects:  # The batch is still open.
             effects = ((PUT, key, view.changed(key)) for key in self.keys)
-        return {
-            extent[2]: extent[4]
-            for effect in effects
-            if effect[0] == PUT
-            and effect[1][8] == EXTENT
-            and effect[2] is not None
-            and (extent := decode_extent(effect[2]))[1]
-        }
+        lengths = {}
+        for effect in effects:
+            if effect[OP] != PUT:
+                continue
+            _, key, value = effect
+            if key[TYPE_BYTE] != EXTENT or value is None:
+                continue
+            extent = decode_extent(value)
+            is_in_chunk = extent[1]
+            if is_in_chunk:
+                _, _, chunk_id, _, chunk_length = extent
+                lengths[chunk_id] = chunk_length
+        return lengths
 
 
 class WriteLease:
@@ -183,7 +199,12 @@ class WriteLease:
     def sums_after(self, op: int) -> list[tuple[bytes, Charge]]:
         """What the pending operations after number `op` add to shared directories, by INODE key."""
         lists = (each for batch in self.batches for each in batch.sums.items())
-        return [(key, charge) for key, charges in lists for charge in charges if charge[0] > op]
+        return [
+            (key, charge)
+            for key, charges in lists
+            for charge in charges
+            if charge[CHARGE_NUMBER] > op
+        ]
 
     def lose(self, error: DfsError | None) -> set[int]:
         """Drop the lease and all batches; returns the inodes that had volatile changes.
@@ -197,7 +218,8 @@ class WriteLease:
             for tally in batch.tallies:
                 tally.journaled(0)
         while self.sync_waiters:
-            self.sync_waiters.popleft()[1](error or False)
+            _, callback = self.sync_waiters.popleft()
+            callback(error or False)
         self.volatile.clear()
         self.batches.clear()
         self._charges.clear()
@@ -262,11 +284,15 @@ class WriteLease:
             self.volatile_oldest = min(oldest, self.volatile_oldest or oldest)
             batch.oldest = min(oldest, batch.oldest or oldest)
         if usage != (0, 0):
-            self._charges.append(charge := (self.last_op, *usage))
+            added_bytes, added_inodes = usage
+            charge = (self.last_op, added_bytes, added_inodes)
+            self._charges.append(charge)
             batch.charges.append(charge)
-            self.added_usage = self.added_usage[0] + usage[0], self.added_usage[1] + usage[1]
-        for key, added in sums.items() if sums else ():
-            batch.sums.setdefault(key, []).append((self.last_op, *added))
+            pending_bytes, pending_inodes = self.added_usage
+            self.added_usage = pending_bytes + added_bytes, pending_inodes + added_inodes
+        if sums:
+            for key, added in sums.items():
+                batch.sums.setdefault(key, []).append((self.last_op, *added))
         if txn.tally is not None:
             txn.tally.applied()
             batch.tallies.append(txn.tally)
@@ -290,7 +316,8 @@ class WriteLease:
             return now
         since = self.volatile[0].time if self.volatile else now
         linger = LINGER * self.slack
-        return min(since + linger, batch.since + (WITNESSED_LINGER if batch.witnessed else linger))
+        batch_linger = WITNESSED_LINGER if batch.witnessed else linger
+        return min(since + linger, batch.since + batch_linger)
 
     def _close(self, view: View) -> None:
         if self._open is not None:
@@ -338,9 +365,10 @@ class WriteLease:
         self.last_journaled = max(self.last_journaled, op)
         if seq > view.seq:
             view.pass_over(seq)
-        while self._charges and self._charges[0][0] <= op:
+        while self._charges and self._charges[0][CHARGE_NUMBER] <= op:
             _, size, inodes = self._charges.popleft()
-            self.added_usage = self.added_usage[0] - size, self.added_usage[1] - inodes
+            pending_bytes, pending_inodes = self.added_usage
+            self.added_usage = pending_bytes - size, pending_inodes - inodes
         while self.batches and self.batches[0].last_op <= op:
             batch = self.batches.popleft()
             waiters = batch.waiters
@@ -383,8 +411,10 @@ class WriteLease:
                 if batch.last_op > self.last_durable:
                     batch.repeated_until = self._last_batch
             effects += [(CHARGE, key, (sums,)) for key, sums in self.sums_after(self.last_durable)]
-        if self._charges and self._charges[-1][0] > self.last_durable:
-            due = takewhile(lambda charge: charge[0] > self.last_durable, reversed(self._charges))
+        if self._charges and self._charges[-1][CHARGE_NUMBER] > self.last_durable:
+            due = takewhile(
+                lambda charge: charge[CHARGE_NUMBER] > self.last_durable, reversed(self._charges)
+            )
             effects.append((CHARGE, USAGE_KEY, tuple(due)))
         return tuple(effects)
 
@@ -392,8 +422,12 @@ class WriteLease:
         """Record that the operations up to `op` are durable, and complete their syncs."""
         waiters = self.sync_waiters
         volatile = self.volatile
-        while waiters and waiters[0][0] <= op:
-            waiters.popleft()[1](True)
+        while waiters:
+            awaited_op, callback = waiters[0]
+            if awaited_op > op:
+                break
+            waiters.popleft()
+            callback(True)
         if op <= self.last_durable:
             return
         self.last_durable = op

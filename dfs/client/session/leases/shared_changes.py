@@ -61,7 +61,10 @@ class SharedChanges:
         directories = found.directories | (self._table.shared.keys() & inos)
         if not (state.oplocks.holds(keys, now) and all(map(self._subtrees.shares, directories))):
             return False
-        if _gives_privileges(txn, written) or (sums := self._sums(txn, written)) is None:
+        if _gives_privileges(txn, written):
+            return False
+        sums = self._sums(txn, written)
+        if sums is None:
             return False
         self._note_use(found.directories)
         if written:
@@ -70,11 +73,13 @@ class SharedChanges:
             state.lease.apply(state.view, txn, oldest, now, txn.detach_usage(), sums)
         self._client.note_done(keys)
         if sums and self._deficits:
+            # Reduce the deficit of each changed directory by one.
             left = ((ino, n - (ino in directories)) for ino, n in self._deficits.items())
             self._deficits = {ino: n for ino, n in left if n and ino in self._subtrees.own}
-        if len(sums) == 2:
-            names = [key for key in written if key[8] == items.ENTRY]
-            self._client.note_move(*sorted(names, key=lambda key: bool(txn.changes[key]))[:2])
+        if len(sums) == 2:  # a move between two shared directories
+            names = [key for key in written if key[fx.TYPE_BYTE] == items.ENTRY]
+            names.sort(key=lambda key: bool(txn.changes[key]))  # The removed name comes first.
+            self._client.note_move(*names[:2])
         if sums and all(len(self._table.shared[ino]) == 1 for ino in directories):
             self._subtrees.note_demand(directories, wrote=True)  # A write lease would be better.
         return True
@@ -91,13 +96,13 @@ class SharedChanges:
             if fx.patched(before, directory_changes(*sums[key])) != after:
                 return None
         for key in written:
-            if key[8] == items.ENTRY or key in sums:
+            if key[fx.TYPE_BYTE] == items.ENTRY or key in sums:
                 continue
             if int.from_bytes(key[:8]) in self._table.shared:
-                if key[8] == items.INODE and txn.changes[key] == txn.view.get(key):
+                if key[fx.TYPE_BYTE] == items.INODE and txn.changes[key] == txn.view.get(key):
                     continue  # A hard link in it has become the primary name.
                 return None
-            if key[8] == items.INODE and (value := txn.changes[key]) is not None:
+            if key[fx.TYPE_BYTE] == items.INODE and (value := txn.changes[key]) is not None:
                 fields = items.inode_fields(value)
                 stays = self._subtrees.shares(fields[items.F_PARENT])
                 if fields[items.F_KIND] == items.DIR or not stays:
@@ -130,7 +135,7 @@ class SharedChanges:
     # ------------------------------------------------------------------ validated transactions
 
     def _footprint(self, txn: Txn) -> Footprint:
-        keys = [*txn.keys, *txn.groups, *(effect[1] for effect in txn.effects)]
+        keys = [*txn.keys, *txn.groups, *(effect[fx.KEY] for effect in txn.effects)]
         return footprint(self._table, self._state.view, keys)
 
     def obstacles(self, txn: Txn) -> set[Ino]:
@@ -138,7 +143,7 @@ class SharedChanges:
         found = self._footprint(txn)
         if len(found.oplocks) > MAX_KEYS:
             return found.directories
-        altered = inodes_in(effect[1] for effect in txn.effects if not _commutes(effect))
+        altered = inodes_in(effect[fx.KEY] for effect in txn.effects if not _commutes(effect))
         altered = (altered & self._table.shared.keys()) - _with_changed_names(txn)
         return found.scanned | altered | {i for i in found.directories if not self._may_use(i)}
 
@@ -165,12 +170,16 @@ class SharedChanges:
         self._note_use(found.directories)
         self._client.note_done(oplocks)
         # A file that moves into a shared directory meanwhile must cause a conflict.
-        txn.keys.update(dict.fromkeys(map(items.inode_key, inodes_in(e[1] for e in txn.effects))))
+        written = inodes_in(effect[fx.KEY] for effect in txn.effects)
+        txn.keys.update(dict.fromkeys(map(items.inode_key, written)))
         return oplocks
 
     def plan(self, txn: Txn) -> None:
         """Request a shared lease where this session keeps changing names beside others."""
-        if not (self._subtrees.plans and (changed := _with_changed_names(txn))):
+        if not self._subtrees.plans:
+            return
+        changed = _with_changed_names(txn)
+        if not changed:
             return
         now = self._now()
         unshared = changed - self._table.shared.keys()
@@ -195,10 +204,10 @@ def _gives_privileges(txn: TrackedTxn, written: list[bytes]) -> bool:
     for key in written:
         if (after := txn.changes.get(key)) is None:
             continue
-        if key[8] == items.XATTR:
+        if key[fx.TYPE_BYTE] == items.XATTR:
             if key == items.xattr_key(int.from_bytes(key[:8]), b"security.capability"):
                 return True
-        elif key[8] == items.INODE and (bits := _set_id_bits(after)):
+        elif key[fx.TYPE_BYTE] == items.INODE and (bits := _set_id_bits(after)):
             before = txn.view.get(key)
             if before is not None and bits & ~_set_id_bits(before):
                 return True
@@ -211,11 +220,14 @@ def _set_id_bits(inode: bytes) -> int:
 
 
 def _with_changed_names(txn: Txn) -> set[Ino]:
-    return inodes_in(effect[1] for effect in txn.effects if effect[1][8] == items.ENTRY)
+    return inodes_in(
+        effect[fx.KEY] for effect in txn.effects if effect[fx.KEY][fx.TYPE_BYTE] == items.ENTRY
+    )
 
 
 def _commutes(effect: fx.Effect) -> bool:
     """Whether an effect changes at most an access time, and so commutes with the holders' sums."""
-    return effect[0] == fx.PATCH and all(
-        field == items.F_ATIME or (how, value) == (fx.ADD, 0) for field, how, value in effect[2]
+    return effect[fx.OP] == fx.PATCH and all(
+        field == items.F_ATIME or (how, value) == (fx.ADD, 0)
+        for field, how, value in effect[fx.CHANGES]
     )

@@ -152,9 +152,9 @@ class JournalFollower:
         if entry.kind != entries.DATA or not state.lease.batches:
             return fx.of_entry(entry)
         found = []
-        for sid, number, _, effects in entry.body[0]:
+        for sid, number, _, effects in entry.body[entries.DATA_PARTS]:
             if sid == state.sid and state.lease.is_pending(number):
-                found += [effect for effect in effects if effect[0] == fx.PATCH]  # the sums
+                found += [effect for effect in effects if effect[fx.OP] == fx.PATCH]  # the sums
                 continue
             if self._breaks_lease(effects):
                 state.lose("another client changed what this session had a write lease on")
@@ -170,8 +170,8 @@ class JournalFollower:
         state = self._state
         if state.own_leases.volume is not None:
             return True
-        keys = [effect[1] for effect in effects]
-        if effects and effects[0][0] == fx.OMITTED:
+        keys = [effect[fx.KEY] for effect in effects]
+        if effects and effects[0][fx.OP] == fx.OMITTED:
             keys += changed_keys(effects[0])
         return not all(map(state.view.journaled, keys))
 
@@ -183,7 +183,7 @@ class JournalFollower:
             if sid != state.sid:
                 foreign = True
                 self.feed.warmup.note_foreign(effects)
-                if effects and effects[0][0] != fx.OMITTED:
+                if effects and effects[0][fx.OP] != fx.OMITTED:
                     self.omissions.note_full_part()
                 if not is_private(sid, effects, state.leases):
                     state.planner.note_foreign(effects, state.clock.monotonic())
@@ -205,7 +205,7 @@ class JournalFollower:
         if state.leases_known:
             table.apply(seq, entry.kind, entry.body)
         elif entry.kind == entries.CHECKPOINT:
-            _, params, _, epoch, holder, _ = entry.body[2]
+            _, params, _, epoch, holder, _ = entry.body[entries.CHECKPOINT_CONTROL]
             table.restore(seq, params, epoch, holder)
         state.leases_known |= entry.kind in (entries.GENESIS, entries.CHECKPOINT)
         if table.version != version:
@@ -217,7 +217,7 @@ class JournalFollower:
         state = self._state
         hooks = self._state.hooks
         if entry.kind == entries.DATA:
-            self._on_data(entry.body[0], changed)
+            self._on_data(entry.body[entries.DATA_PARTS], changed)
             return
         if entries.rolls_back(entry, state.view.seq):
             hooks.notify_changed(None)
@@ -228,11 +228,12 @@ class JournalFollower:
             for answer in hooks.locks_surveyed:
                 answer(state.view.seq)
         state.open_sessions.note(entry)
-        if entry.kind == entries.SESSION and entry.body[0] == state.sid:
+        if entry.kind == entries.SESSION and entry.body[entries.SESSION_SID] == state.sid:
             state.planner.forget_foreign()
         state.note_gc_cycle(entries.marked(entry))
         if entry.kind == entries.CHECKPOINT:  # A jump to it may have skipped the last MARK.
-            state.note_gc_cycle(entry.body[2][1].get("round", 0))
+            params = entry.body[entries.CHECKPOINT_CONTROL][entries.CONTROL_PARAMS]
+            state.note_gc_cycle(params.get("round", 0))
         if ended := entries.closed(entry):
             if state.sid in ended:
                 state.lose("the volume's leader closed it")
