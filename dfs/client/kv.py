@@ -16,6 +16,7 @@ Each call chooses its consistency through `Options`. The design follows DeCandia
 
 import contextlib
 import math
+from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -386,7 +387,7 @@ class KV:
         attempt = 0
         tried = call.skipped
         without: set[int] = set()  # nodes that lack a quorum or disk space; others may succeed
-        silent: set[int] = set()
+        silent: Counter[int] = Counter()  # the unanswered attempts of this call, by node
         error: DfsError | None = None
         while True:
             # the map may change between attempts
@@ -406,6 +407,10 @@ class KV:
                 order = sorted(order, key=partial(self._silence.failed_at, METADATA))
                 if (untried := len(order) - attempt) > 1:
                     limit = min(limit, max(SEARCH_TIMEOUT, left / (2 * untried)))
+            if silent:
+                # Concurrent calls can keep every node marked as unresponsive, even one that has
+                # this key. Each node therefore gets its turn before a silent one gets another.
+                order = sorted(order, key=silent.__getitem__)
             node = order[tried % len(order)]
             if key and self._silence and not attempt and not tried:
                 node = self._needed_replica(call, partition, order) or node
@@ -435,7 +440,7 @@ class KV:
                 if isinstance(e, StaleEpoch):
                     await self._cluster.refresh_map(self._cluster.get_map().address(METADATA, node))
                 elif self._note_failure(node, e):
-                    silent.add(node)
+                    silent[node] += 1
                     if len(silent) > SEARCH_AFTER:  # Later calls must not repeat the search.
                         self._split_until = clock.monotonic() + SPLIT_MEMORY
                     tried = 0  # it is the last of the new order

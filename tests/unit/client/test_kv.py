@@ -63,6 +63,31 @@ async def test_a_retry_goes_to_another_replica_with_the_same_request_id() -> Non
         assert len(original.options["request"]) == 16
 
 
+@pytest.mark.parametrize("place", range(3))
+async def test_a_call_reaches_a_node_at_which_other_calls_keep_failing(place) -> None:
+    """A node passes on `Unreachable` for the keys whose replicas it cannot reach."""
+
+    def answer(node: int, _method: str, args: Any) -> Any:
+        if node == survivor and GetArgs(*args).key == b"near":
+            return get_reply(b"found")
+        raise Unreachable("no replica answers")
+
+    async def read_far_key(key: bytes) -> None:
+        while True:
+            with pytest.raises((Unreachable, DeadlineExceeded)):
+                await w.kv.get_or_stale(key)
+
+    async with world(answer) as w, trio.open_nursery() as nursery:
+        survivor = w.homes(b"near")[place]
+        for number in range(12):
+            nursery.start_soon(read_far_key, b"far%d" % number)
+        for _ in range(5):
+            await trio.sleep(1)
+            with trio.fail_after(0.5):
+                assert (await w.kv.get(b"near")).value == b"found"
+        nursery.cancel_scope.cancel()
+
+
 async def test_a_dead_replica_is_asked_last_next_time() -> None:
     async with world(lambda *_: get_reply()) as w:
         first = w.homes(b"k")[0]
