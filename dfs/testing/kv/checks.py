@@ -122,16 +122,25 @@ def differing(world: KvWorld) -> str:
     """Describe why the replicas have not converged; return "" if they have."""
     m = world.chain.at(world.committed)
     for row in world.rows:
-        replicas = m.replicas(METADATA, int.from_bytes(row[1:3], "big"))
+        partition = int.from_bytes(row[1:3], "big")
+        replicas = m.replicas(METADATA, partition)
         if len({world.nodes[n].store.get(row) for n in replicas}) > 1:
             return f"{row!r} differs between replicas {replicas}"
+        # The last round of repairs may have begun a purge, whose record has yet to spread.
+        if len({_rows_at(world, n, partition) for n in replicas}) > 1:
+            return f"other rows of partition {partition} differ between replicas {replicas}"
         for n in replicas:
             process = world.nodes[n].process
-            if process is None or process.pull_first.waiting(int.from_bytes(row[1:3], "big")):
+            if process is None or process.pull_first.waiting(partition):
                 return f"node {n} still waits"
     if holders := [n for n in world.nodes if has_copies(world, n)]:
         return f"nodes {holders} have yet to hand over copies"
     return ""
+
+
+def _rows_at(world: KvWorld, number: int, partition: int) -> tuple[tuple[bytes, bytes], ...]:
+    rows, _ = digests.rows_of(world.nodes[number].store, REGISTERS, partition)
+    return tuple(rows)
 
 
 def has_copies(world: KvWorld, number: int) -> bool:
