@@ -294,17 +294,20 @@ class Registry:
             return [state for state in every if not states.is_backup_base(state)]
 
         found = await self.session.read(snapshots)
-        read = {state.name for state in found if states.is_readers(state.name)}
-        if kept := len(found) - len(read):
+        pins = {state.name for state in found if states.is_readers(state.name)}
+        if kept := len(found) - len(pins):
             raise InUse(
                 f"volume {info.name} has {count(kept, 'snapshot')}, which `dfs snapshot list"
                 f" {info.name}` shows: delete {'it' if kept == 1 else 'them'} first"
             )
-        if not read:
+        if not pins:
             return
-        with contextlib.suppress(UnknownMethod):  # live readers renew, and so rename, their pins
+        # A reader of the history holds a *pin*, a snapshot with its expiry time in its name. A dead
+        # reader's pin must not prevent the deletion. The flush makes live readers renew, and so
+        # rename, their pins. Only the names that are new afterwards count.
+        with contextlib.suppress(UnknownMethod):
             await flush_sessions(self.cluster, SYSTEM_VOLUME, deadline=self.session.deadline)
-            found = [state for state in await self.read(snapshots) if state.name not in read]
+            found = [state for state in await self.read(snapshots) if state.name not in pins]
         if found:
             readers = summarize_sessions([name for state in found for name in state.made_by])
             raise InUse(
@@ -412,11 +415,11 @@ def begin(txn: Txn, new: VolumeInfo, *, any_root: bool = False) -> VolumeInfo:
         return new
     if there.state != CREATING:
         raise _exists(there)
-    started = _chosen(there.params)
-    starts = _chosen(new.params)
-    if any_root and ROOT in started:
-        started[ROOT] = starts[ROOT]
-    if started != starts or (ROOT in starts and there.params["salt"] != new.params["salt"]):
+    earlier = _chosen(there.params)
+    wanted = _chosen(new.params)
+    if any_root and ROOT in earlier:
+        earlier[ROOT] = wanted[ROOT]
+    if earlier != wanted or (ROOT in wanted and there.params["salt"] != new.params["salt"]):
         raise AlreadyExists(
             f"volume {new.name!r} exists: it is being created with other options; if that was"
             f" interrupted, repeat it with the same options or run `dfs volume delete {new.name}`"

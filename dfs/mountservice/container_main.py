@@ -203,11 +203,12 @@ class ServiceContainer:
         while ours := [
             pid for pid in pids() if mount_point(pid) and is_descendant(pid, os.getpid())
         ]:
-            # A fenced mount loses its name when it is replaced, and no container takes it then.
+            # A fenced mount answers only EIO. Once a new mount has replaced it, the state directory
+            # no longer lists its process. No container takes it then, so waiting is useless.
             only_replaced = not any(process.pid() in ours for process, _ in self._state.mounts())
-            is_fenced = (read_fence([pid, *servers_of(pid)]) for pid in ours)
+            fence_notes = (read_fence([pid, *servers_of(pid)]) for pid in ours)
             is_last = not self._registration.others()
-            if is_last or time.monotonic() > end or (only_replaced and all(is_fenced)):
+            if is_last or time.monotonic() > end or (only_replaced and all(fence_notes)):
                 for pid in ours:
                     with contextlib.suppress(ProcessLookupError):
                         os.kill(pid, signal.SIGTERM)

@@ -27,7 +27,7 @@ from tests.unit.client.support import read_file, write_file
 
 
 def subjects(report):
-    """Simulated daemons have no credentials."""
+    """Map the code of each finding to what it names. Simulated daemons have no credentials."""
     return {c.code: [*c.details] for c in report.checks if c.code != "AUTHENTICATION_OFF"}
 
 
@@ -200,9 +200,12 @@ async def test_deleted_segment_files_are_noticed_although_they_stay_open():
 
 
 async def test_the_collector_learns_of_a_reported_chunk_that_may_be_garbage():
+    """The collector lists new chunks with `chunk.arrived`. A missing one appears with length 0."""
+    gc_cycle, limit = 1, 10
     async with make_whole_cluster(Random(1)) as world:
         call = partial(world.connect("reader").rpc.call, world.map.address(CHUNK, 1), timeout=9)
-        await call("gc.round", (1,))
-        (cursor, _), _ = await call("chunk.arrived", (b"", 1, 10))
+        await call("gc.round", (gc_cycle,))
+        (cursor, _), _ = await call("chunk.arrived", (b"", gc_cycle, limit))
         await call("chunk.report", (gone := digest(b"gone"),))
-        assert (await call("chunk.arrived", (cursor, 1, 10)))[0][1] == ((gone, 0),)
+        (_, arrived), _ = await call("chunk.arrived", (cursor, gc_cycle, limit))
+        assert arrived == ((gone, 0),)

@@ -4,6 +4,9 @@ The search goes back in time and looks the path up in each restore point, which 
 shared tree nodes. If the path's inode was elsewhere before, the file was renamed, and the search
 continues at the old path. A restore point records which sessions wrote to the volume, not to a
 file.
+
+Each step compares two trees, `older` and `newer`. `was` is what the path leads to in the older
+tree, and `found` is what it leads to in the newer one.
 """
 
 from collections.abc import Sequence
@@ -49,13 +52,13 @@ def changes_of(old: Inode, new: Inode) -> tuple[str, ...]:
     The content of a directory is its names. Access times are ignored.
     """
     content = new.mtime != old.mtime or new.size != old.size
-    words = []
+    changes = []
     if content or (new.kind != DIR and new.dataver != old.dataver):
-        words.append(CHANGED)
-    other = new.ctime != old.ctime and new.nlink == old.nlink  # extended attributes, not a link
-    if attributes_of(old) != attributes_of(new) or (not words and other):
-        words.append(ATTRIBUTES)
-    return tuple(words)
+        changes.append(CHANGED)
+    xattrs_changed = new.ctime != old.ctime and new.nlink == old.nlink  # A link sets ctime too.
+    if attributes_of(old) != attributes_of(new) or (not changes and xattrs_changed):
+        changes.append(ATTRIBUTES)
+    return tuple(changes)
 
 
 async def compare_replacement(
@@ -99,48 +102,55 @@ async def history_of(
 ) -> PathHistory:
     """Return a path's versions in these restore points (oldest first); empty if it has none.
 
-    Raises `FsError` if none of them can be read.
+    `most` limits the directory entries that are searched for the other name of a renamed file.
+    Raises `FsError` if no restore point can be read.
     """
     hints: dict[int, bytes] = {}
     versions: list[PathVersion] = []
     await prefetch_path(session, path, past)
     newer: TreePaths | None = None
     found: FoundInode | None = None
-    last, unread = len(past), 0  # the state that `newer` is of; those between that were left out
+    newer_index = len(past)  # of `newer` in `past`
+    unread = 0  # restore points that were skipped because a tree node is missing
     for i in range(len(past) - 1, -1, -1):
         state = past[i]
         older = TreePaths(session, state.root, hints)
-        words: tuple[str, ...] = ()
+        changes: tuple[str, ...] = ()
         other: Names | None = None
         try:
             was = await older.find(path)
-            if newer is not None and state.root != past[last].root:
-                words, other, was = await _happened(older, newer, was, found, most)
+            if newer is not None and state.root != past[newer_index].root:
+                changes, other, was = await _happened(older, newer, was, found, most)
         except FsError as e:
             unread += 1
             if not isinstance(e.__cause__, NotFound) or unread == len(past):
                 raise
             continue
-        if words:
+        if changes:
             inode, ino = (found.inode, found.ino) if found else (None, 0)
-            writers = _writers(past[last:])
-            versions.append(PathVersion(past[last], words, path, inode, ino, other, writers))
-        if RENAMED in words:
+            writers = _writers(past[newer_index:])
+            versions.append(
+                PathVersion(past[newer_index], changes, path, inode, ino, other, writers)
+            )
+        if RENAMED in changes:
             if other is None:
                 return PathHistory(versions, lost=True, unread=unread)
             path = other
         newer = older
         found = was
-        last = i
+        newer_index = i
     if found is not None:
-        versions.append(PathVersion(past[last], (OLDEST,), path, found.inode, found.ino))
+        versions.append(PathVersion(past[newer_index], (OLDEST,), path, found.inode, found.ino))
     return PathHistory(versions, lost=False, unread=unread)
 
 
 async def _happened(
     older: TreePaths, newer: TreePaths, was: FoundInode | None, found: FoundInode | None, most: int
 ) -> tuple[tuple[str, ...], Names | None, FoundInode | None]:
-    """Compare `found` with `was`. Return (kinds of change, the other path, its inode there)."""
+    """Compare `found` with `was`.
+
+    Returns the kinds of change, `PathVersion.other`, and the inode in `older` to follow further.
+    """
     if was is not None and found is not None:
         if was.ino == found.ino:
             return changes_of(was.inode, found.inode), None, was
@@ -150,7 +160,9 @@ async def _happened(
         there = await newer.inode(was.ino)
         moved = there is not None and there.nlink > 0
         place = await newer.path_of(was.ino, most) if moved else None
-        return (REMOVED,), None if await _leads(older, place, was) else place, was
+        lost_only_a_link = await _leads(older, place, was)
+        moved_to = None if lost_only_a_link else place
+        return (REMOVED,), moved_to, was
     if found is None:
         return (), None, None
     old = await older.inode(found.ino)

@@ -13,8 +13,9 @@ from dfs.volume.watching import MAX_CURSOR_LAG
 
 MAX_HELD = 10_000  # files; beyond that the oldest is reported early
 JOINER = "_"  # between the positions in a cursor
-# Seconds without a change after which a file with a temporary name is reported after all. With
-# `MAX_PINNED`, it takes one half of `MAX_CURSOR_LAG`. The pause between two cursors is the other.
+# Seconds without a change after which a file with a temporary name is reported after all. Such a
+# file holds the cursor back for up to `LINGER + MAX_PINNED`, which is half of `MAX_CURSOR_LAG`. The
+# other half is left for the pause between two cursors.
 LINGER = MAX_CURSOR_LAG / 4
 MAX_PINNED = MAX_CURSOR_LAG / 4  # seconds for which the changes of such a file hold the cursor back
 PLACEHOLDER_SUFFIX = ".part"
@@ -43,19 +44,23 @@ class EventSettler:
     last file that has settled. A restarted watch reads the events from `resume` to `seen` again,
     but only to rebuild the held ones, and drops the files that had settled by `released`. It
     thereby loses none, and repeats no rename or removal.
+
+    For example, files a and b are created at positions 1 and 2, and a changes at 3. When b has
+    settled, `resume` is 0, `seen` is 3 and `released` is 2. A restarted watch *replays* 1 to 3 and
+    yields nothing. It then drops b, and holds a, whose last change is after `released`.
     """
 
     def __init__(
         self, seconds: float, seen: WatchCursor | None = None, released: WatchCursor | None = None
     ) -> None:
         """`seen` and `released` are the further positions in the cursor of a restarted watch."""
-        self._seen = seen  # until the watch is past it
+        self._seen = seen  # where the replay ends; None if no replay is running
         self._released = released or _START
         self._seconds = seconds
         self._held: dict[str, _HeldEvent] = {}  # by path
         self._queue: dict[_HeldEvent, None] = {}  # the same, in the order of `resume`
         self._position = _START  # of the last event that was taken in completely
-        self._listing = False
+        self._listing = False  # between RESCAN and READY, when events pass without delay
         self._has_rebuilt = False  # whether events from before a restart may be held
 
     def __len__(self) -> int:
@@ -79,7 +84,8 @@ class EventSettler:
         `replaces` says that the new path of a rename was in use.
         """
         position = WatchCursor.parse(event.cursor)
-        if event.attr is None:
+        is_notice = event.attr is None  # about the watch itself, such as RESCAN or READY
+        if is_notice:
             self._listing = event.what == RESCAN
             self._position = position
             if event.what != READY:
@@ -100,6 +106,10 @@ class EventSettler:
     def _add_new(
         self, event: WatchEvent, position: WatchCursor, now: float, replaces: bool
     ) -> Iterator[WatchEvent]:
+        """Take in an event that is not part of a replay.
+
+        If `seconds` is 0, a file settles within this call unless its name looks temporary.
+        """
         if self._has_rebuilt and not self._seconds:  # The watch before the restart had `--settle`.
             self._has_rebuilt = False
             yield from self._settle([h for h in self._queue if not looks_temporary(h.event.path)])
@@ -134,7 +144,7 @@ class EventSettler:
         in_turn = True
         for held in sorted(due, key=lambda held: held.last.order):
             if held in waiting:
-                in_turn = False
+                in_turn = False  # If `released` passed this file, a restart would drop it.
                 continue
             self._drop(held)
             if in_turn and not looks_temporary(held.event.path):
@@ -189,7 +199,8 @@ class EventSettler:
         is_new = source is not None and source.event.what == CREATED
         is_file = event.attr is not None and event.attr.is_file
         was_temporary = is_file and looks_temporary(old_path)
-        if not is_new and not (was_temporary and not looks_temporary(event.path)):
+        is_arrival = is_new or (was_temporary and not looks_temporary(event.path))
+        if not is_arrival:
             if target is not None:
                 self._drop(target)
             if source is not None:
@@ -198,10 +209,10 @@ class EventSettler:
         # Of the two, the event that was held first stays, because it has the earlier `resume`.
         both = [held for held in (source, target) if held is not None]
         both.sort(key=lambda held: held.resume.order)
-        is_known = replaces and (target is None or target.event.what != CREATED)
-        arrival = event._replace(what=CHANGED if is_known else CREATED, old_path=None)
+        target_is_known = replaces and (target is None or target.event.what != CREATED)
+        arrival = event._replace(what=CHANGED if target_is_known else CREATED, old_path=None)
         removal = event._replace(what=REMOVED, path=old_path, old_path=None)
-        is_silent = source is not None and _is_unknown(source)
+        source_is_unknown = source is not None and _is_unknown(source)
         for later in both[1:]:
             self._drop(later)
         held = both[0] if both else self._hold(arrival, position, now)
@@ -211,7 +222,7 @@ class EventSettler:
             held.event = arrival  # Its wait goes on, so `released` still tells if it had settled.
         else:
             self._touch(held, arrival, position, now)
-        return None if is_silent else removal
+        return None if source_is_unknown else removal
 
     def _hold(self, event: WatchEvent, position: WatchCursor, now: float) -> _HeldEvent:
         held = _HeldEvent(event, self._position, now, repeated=self._seen is not None)
@@ -226,7 +237,7 @@ class EventSettler:
         temporary = looks_temporary(event.path)
         held.event = event
         held.last = position
-        held.due = now + max(self._seconds, LINGER * temporary)
+        held.due = now + max(self._seconds, LINGER if temporary else 0.0)
         # A long upload must not outlast the cursor. Its rename needs no earlier event.
         if temporary and now - held.since > MAX_PINNED:
             del self._queue[held]

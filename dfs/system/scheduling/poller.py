@@ -32,7 +32,7 @@ from trio.lowlevel import RunVar, Task, current_task, enable_ki_protection, wait
 
 log = logging.getLogger(__name__)
 
-STREAK = 4
+STREAK = 4  # polls in a row that may find trio's descriptor ready before trio gets a turn
 _MAX_TIMEOUT = 3600.0  # seconds of one poll
 
 
@@ -80,7 +80,7 @@ class Poller:
         self._interrupts = -1  # an eventfd, once enabled
         self._next_deadline: Callable[[], float]
         self._now = trio.lowlevel.current_clock().current_time
-        self._streak = 0
+        self._streak = 0  # polls in a row that found trio's descriptor ready
 
     async def enable(self) -> None:
         """Let tasks lead from now on; call it once."""
@@ -148,7 +148,12 @@ class Poller:
 
     @enable_ki_protection
     def _lead(self, fd: int, mine: _Reader | None, done: Callable[[], bool] | None) -> bool:
-        """Serve other readers until `fd` is readable or `done()`; False if trio must run first."""
+        """Serve other readers until `fd` is readable or `done()`; False if trio must run first.
+
+        `fd` is -1 if the caller waits for `done`. `mine` is the reader that other leaders call for
+        `fd`. The loop goes on only while each poll serves a reader or an interrupt. Otherwise a
+        deadline or an event may be waiting for trio.
+        """
         epoll = self._epoll
         watched = self._watched
         runnable = self._runnable
@@ -170,11 +175,11 @@ class Poller:
                 left = _MAX_TIMEOUT
             if done is not None and done():
                 left = 0  # It still polls, so that a busy caller cannot starve the others.
-            readable = served = False
-            streak = 0
-            for ready, _ in self._poll.poll(left, len(watched) + 2):
+            wait_is_over = served = False
+            streak = 0  # It stays 0 unless this poll finds trio's descriptor ready.
+            for ready, _ in self._poll.poll(left, len(watched) + 2):  # with trio and interrupts
                 if ready == fd:
-                    readable = True
+                    wait_is_over = True
                 elif ready == epoll:
                     streak = self._streak + 1
                 elif ready == self._interrupts:
@@ -186,9 +191,10 @@ class Poller:
                     reader.step()
                     served = True
             self._streak = streak
+            # If only trio's descriptor was ready, trio runs first, even if the caller is done.
             if done is not None and (served or not streak):
-                readable = done()
-            if readable and not status.effectively_cancelled:
+                wait_is_over = done()
+            if wait_is_over and not status.effectively_cancelled:
                 return True
             if not served:
                 break

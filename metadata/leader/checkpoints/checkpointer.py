@@ -1,7 +1,11 @@
 """Schedules a volume's checkpoints, and throttles commits while they fall behind.
 
 The leader applies the oldest entries after the last checkpoint to the tree (`checkpoint.py`) and
-records the new root in the journal.
+records the new root in the journal. Entries are *uncovered* until a checkpoint includes them.
+
+A MARK entry asks for a tree of the state at that entry, for a restore point or a GC cycle, so it
+makes a checkpoint due at once. The other triggers bound the journal's length and the memory that
+uncovered entries take.
 """
 
 import logging
@@ -29,7 +33,9 @@ REST_AFTER = 5.0  # seconds without a session, so that the next client finds a s
 REST_BYTES = 256 << 10  # bytes of journal that justify a checkpoint of an idle volume
 MAX_CHECKPOINT_BYTES = 32 << 20  # bytes of entries; a build needs about 8 times as much memory
 WINDOW_NAMES = 500_000  # keys and groups in the conflict window that trigger a checkpoint
-THIN_PARTS = 16_000  # parts that trigger one; each takes up to 800 bytes in the gaps of a hot file
+# A part is one commit in an entry. A session that gets thin entries (`dfs.volume.thin`) remembers
+# what they omit, which takes up to 800 bytes for each part that changes a hot file.
+THIN_PARTS = 16_000  # parts sent to such sessions that trigger a checkpoint
 LARGE_BYTES = 256 << 10  # of entries; larger checkpoints take turns, because they hold all of them
 TURNS = 2  # large checkpoints that a node builds at once: one for each worker process
 MAX_DELAY = 1.0  # seconds that a commit waits for checkpoints, at most
@@ -78,8 +84,9 @@ class Checkpointer:
         if replica.term is None or not tail.uncovered:
             return inf
         core = replica.term.core
+        has_uncovered_mark = core.marked > core.covered
         if (
-            core.marked > core.covered
+            has_uncovered_mark
             or tail.uncovered_bytes >= checkpoint_bytes(core)
             or core.window_names > WINDOW_NAMES
             or replica.thin_parts > THIN_PARTS
@@ -94,6 +101,7 @@ class Checkpointer:
         """Read the entries for the next checkpoint: (last seq, total bytes, DATA entries).
 
         They end at the first MARK, because the state at a MARK must get a tree of its own.
+        MARK shares its kind with CLOSE, and only a MARK carries a GC cycle.
         """
         upto = core.covered
         size = 0
@@ -127,7 +135,7 @@ class Checkpointer:
         throttle = self._throttle
         name = self._replica.volume.hex()
         began = self._clock.monotonic()
-        number = core.gc_cycle
+        gc_cycle = core.gc_cycle
         try:
             covered = core.covered
             upto, size, data = await self._next_entries(core)
@@ -138,7 +146,7 @@ class Checkpointer:
             if data:
                 root, tree_bytes = await self._builder(root, core.params.get("salt", b""), data)
             if not term.ended:
-                await term.execute(Checkpoint(upto, root, tree_bytes, number))
+                await term.execute(Checkpoint(upto, root, tree_bytes, gc_cycle))
             took = self._clock.monotonic() - began
             throttle.checkpoint_done(size, took)
             left = self._replica.tail.uncovered_bytes

@@ -1,4 +1,13 @@
-"""The leader's record of a volume's intent log generations; see `metadata/intents/README.md`."""
+"""The leader's record of a volume's intent log generations; see `metadata/intents/README.md`.
+
+A *commit epoch* identifies the holder of a write lease, and its intent log. *Witnesses* are the
+journal's members, which store that log. A *generation* is a period in which they accept one
+holder's intents. It begins with a *permit* from the leader. It ends when the leader *seals* the
+witnesses, in order to replay their intents into the journal.
+
+A generation is named by the sequence number of an entry that this leader has committed, so no two
+leaders use the same name. The available names are those above `_floor`, up to `core.seq`.
+"""
 
 from dfs.errors import Busy
 from dfs.metadata.leader.commit.requests import (
@@ -27,7 +36,8 @@ class IntentGenerations:
 
     def inherit(self, core: CoreView) -> None:
         """Start a term. The previous leader may have issued permits."""
-        self._logging, self._floor = set(core.leases.writers.values()), core.seq
+        self._logging = set(core.leases.writers.values())
+        self._floor = core.seq
 
     def note_configured(self, seq: int) -> None:
         """Record that entry `seq` changes the members. Later generations get no lower name.
@@ -51,7 +61,8 @@ class IntentGenerations:
             self._logging = {epoch, *self._logging.intersection(current)}
             self._begun = {e: g for e, g in self._begun.items() if e in self._logging}
             # Each holder needs its own number. The lowest one leaves the rest to other holders.
-            self._begun[epoch] = self._floor = self._floor + 1
+            self._floor += 1
+            self._begun[epoch] = self._floor
         return self._begun[epoch]
 
     def needs_replay(self, core: CoreView, request: Request) -> bool:
@@ -69,7 +80,9 @@ class IntentGenerations:
 
     def seal(self, core: CoreView) -> int:
         """Begin a replay, and return the generation up to which witnesses must be sealed."""
-        self.replaying, self._begun, self._floor = True, {}, core.seq
+        self.replaying = True
+        self._begun = {}
+        self._floor = core.seq
         return core.seq
 
     def end(self, *, done: bool) -> list[Request]:

@@ -37,12 +37,14 @@ def stream(path):
 def test_a_stream_uses_only_what_others_leave_and_gives_it_back(shared_cluster, tmp_path):
     with contextlib.ExitStack() as stack:
         service = stack.enter_context(contextlib.closing(Service(tmp_path, shared_cluster)))
+        # Three quarters of 1024 MiB hold 38 idle mounts.
         assert service.start("--memory", 1024).ask("max_volumes") == 38
         shared_cluster.dfs("volume", "create", "budget")
         service.ask("attach", MountRequest("budget", str(tmp_path / "m"), exclusive=True), wait=120)
         service.end(signal.SIGKILL)
+        # The test acts as a second mount, which leaves the real one 32 MiB for its caches.
         other = stack.enter_context(contextlib.closing(MemoryLedger(ledger_path(service.secrets))))
-        budget = cache_budget(1024 * MIB, 2)
+        budget = cache_budget(1024 * MIB, mounts=2)
         other.allot(budget - 32 * MIB)
         pids = servers_of(service.holder(tmp_path / "m"))
         peak = before = memory(pids)

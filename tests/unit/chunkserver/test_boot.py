@@ -1,4 +1,8 @@
-"""Boot numbers of chunkservers: a copy may run, and the older of two processes stops."""
+"""Boot numbers of chunkservers: a copy may run, and the older of two processes stops.
+
+`ChunkBoot.register` returns True if the process took a higher number and must register again.
+False is the normal result.
+"""
 
 import copy
 import random
@@ -15,6 +19,8 @@ from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.network import SimNetwork
 from dfs.testing.simulator.processes import SimProcesses
 
+CHUNKSERVER = 101  # the node number of the first chunkserver of a `MapCluster`
+
 
 async def run_cluster(body):
     async with SimNetwork(random.Random(1), SystemClock()) as network, trio.open_nursery() as n:
@@ -30,13 +36,15 @@ async def started(cluster, disk, kind=ChunkBoot, seed=1):
     endpoint = cluster.network.endpoint(f"chunks{seed}")
     env = Env(cluster.clock, disk, endpoint, SimProcesses(rnd), rnd)
     keeper = cluster.machines[1].keeper
-    boot = kind(env, keeper().node(101), keeper, next_boot(disk))
+    boot = kind(env, keeper().node(CHUNKSERVER), keeper, next_boot(disk))
     while await boot.register():
         pass
     return boot
 
 
 class NeverLater(ChunkBoot):
+    """A mutant that never notices a competing process."""
+
     def is_superseded_by(self, boot, nonce):
         return False
 

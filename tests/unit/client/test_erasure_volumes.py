@@ -1,4 +1,13 @@
-"""Erasure coding as a setting of volumes: conversion, history, collection and backups."""
+"""Erasure coding as a setting of volumes: conversion, history, collection and backups.
+
+The volume starts with three `FILES` of one chunk each. "noise" (300,000 bytes) and "text" (200,000)
+become stripes of four fragments, under both `WIDE` (3+1) and `NARROW` (2+2). "small" (30,000) is
+below `MIN_STRIPE`, and gets three replicas instead.
+
+`collect` runs the garbage collector and returns the number of fragments that are left. `classes`
+returns the scheme or replication factor of each file, where 0 is the cluster's default.
+`unconverted` returns the bytes that are not yet stored as the volume's setting asks.
+"""
 
 import pytest
 import trio
@@ -149,4 +158,4 @@ async def test_a_conversion_counts_each_lost_chunk_once_beyond_its_memory(monkey
             await write_path(fs, b"twin", FILES["noise"])
         monkeypatch.setattr(conversion, "BATCH", 1)
         monkeypatch.setattr(conversion.ChunkClient, "read_encoded", lost)
-        assert await c.convert(2) == (0, 0, len(FILES))
+        assert await c.convert(2) == conversion.RecopyResult(chunks=0, bytes=0, lost=len(FILES))

@@ -4,6 +4,7 @@ from collections import Counter
 from contextlib import asynccontextmanager
 from random import Random
 from types import SimpleNamespace
+from typing import NamedTuple
 
 import pytest
 import trio
@@ -17,7 +18,16 @@ from tests.unit.client.fake_capacity import MIB, Map, Node, cluster_of
 TRIPS = 0.05  # seconds that cover the round trips of a poll
 
 
+class SpaceNotice(NamedTuple):
+    """What a `ClusterWatch` last reported to its mount."""
+
+    full: bool
+    coming: bool  # whether garbage collection may still free space
+
+
 class Link:
+    """The fake RPC endpoint of the process `name`."""
+
     def __init__(self, world, name):
         self.world, self.name = world, name
 
@@ -38,6 +48,8 @@ class Link:
 
 
 class World:
+    """Metadata nodes m1 to m3, and chunkservers from c1 on. Only c2 reports `level`."""
+
     def __init__(self, nursery, seed, disks, level):
         self.nursery, self.rng, self.map = nursery, Random(seed), Map(1)
         self.map.nodes = [Node(n + 1) for n in range(disks)]
@@ -53,8 +65,12 @@ class World:
 
     async def mount(self):
         watch = ClusterWatch(cluster_of(Link(self, "client"), [self.map]))
-        self.told[watch] = False, False
-        watch.tell(b"v", lambda *why, coming: self.told.update({watch: (any(why), coming)}))
+        self.told[watch] = SpaceNotice(full=False, coming=False)
+
+        def record(*reasons, coming):
+            self.told[watch] = SpaceNotice(any(reasons), coming)
+
+        watch.tell(b"v", record)
         self.nursery.start_soon(watch.run)
         await watch.wait_looked()
         return watch
@@ -102,7 +118,7 @@ async def test_full_disks_are_known_as_early_as_by_asking_each_of_them(fault, le
             await trio.sleep(world.rng.uniform(0, interval / 2))
             world.set_room(room)
             await trio.sleep(interval + TRIPS + 2 * TIMEOUT * len(world.hung))
-            assert set(world.told.values()) == {(not room, False)}
+            assert set(world.told.values()) == {SpaceNotice(full=not room, coming=False)}
 
 
 async def test_a_refused_write_never_gets_an_earlier_survey():
@@ -111,10 +127,11 @@ async def test_a_refused_write_never_gets_an_earlier_survey():
         world.set_room(0)
         watch.look()
         await trio.sleep(TRIPS)
-        assert world.told[watch] == (True, False)
+        assert world.told[watch] == SpaceNotice(full=True, coming=False)
 
 
 async def test_a_gc_cycle_that_began_after_a_shared_survey_does_not_end_the_wait():
+    """`searched` is (GC cycles begun, the last cycle that found nothing to free)."""
     async with running() as world:
         watch = await world.mount()
         await trio.sleep(0.7 * NEAR_INTERVAL)
@@ -123,10 +140,10 @@ async def test_a_gc_cycle_that_began_after_a_shared_survey_does_not_end_the_wait
         await world.mount()
         world.space["m2"]["searched"] = 8, 8  # The first client may delete a file after this.
         await trio.sleep(3 * NEAR_INTERVAL)
-        assert world.told[watch] == (True, True)
+        assert world.told[watch] == SpaceNotice(full=True, coming=True)
         world.space["m2"]["searched"] = 9, 9
         await trio.sleep(NEAR_INTERVAL + TRIPS)
-        assert world.told[watch] == (True, False)
+        assert world.told[watch] == SpaceNotice(full=True, coming=False)
 
 
 async def test_a_restricted_user_sees_no_paths():

@@ -35,6 +35,7 @@ PAGE = 500  # items in one read
 MAX_EXTENTS = 256  # in one new chunk and its transaction
 FIRST_MARGIN = ALLOWANCE // 2  # bytes; see `DataSpace.margin`
 MIN_MARGIN = 4 << 20
+_STILL_DUE = -1  # a margin that is exceeded even if nothing more is discarded
 MAX_PASSES = 8  # in one call
 REST_FACTOR = 4.0  # the pause between two requests for sums, relative to their duration
 FAILURE_REST, MAX_FAILURE_REST = 30.0, 3600.0  # seconds; the rest doubles with each failure
@@ -64,7 +65,7 @@ class ChunkCleaner:
         self._tasks = tasks
         self._sums = SumsReader(session.cluster, session.volume)
         self._discarded = 0  # bytes, since the last request for sums began
-        self._margin = FIRST_MARGIN
+        self._margin = FIRST_MARGIN  # cleaning may be due once `_discarded` exceeds it
         self._is_scheduled = False
         self._cleaning = trio.Lock()
         self._failure: DfsError | None = None  # of a file that the current pass has skipped
@@ -80,11 +81,14 @@ class ChunkCleaner:
     async def look_later(self) -> None:
         """Clean what earlier writers have left. The cluster cannot do so for every volume."""
         await trio.sleep(FIRST_LOOK)
-        self._margin = min(self._margin, 0)
+        self._margin = min(self._margin, 0)  # One discarded byte is now enough.
         self.note_discarded(0)
 
     async def finish(self) -> None:
-        """Clean for a limited time before the session ends, since only writers have the key."""
+        """Clean for a limited time before the session ends.
+
+        The cluster cannot clean an encrypted volume later, because only clients have its key.
+        """
         with trio.move_on_after(FINISH_TIMEOUT):
             if self._cleaning.locked() or await self._may_be_due():
                 await self._try_clean()
@@ -132,13 +136,14 @@ class ChunkCleaner:
                     continue
                 self._raise_failure()
                 return
-            self._margin = -1  # Writers make dead space as fast as it is freed.
+            self._margin = _STILL_DUE  # Writers make dead space as fast as it is freed.
 
     def _raise_failure(self) -> None:
         if self._failure is not None:
             raise self._failure
 
     async def _ask(self) -> set[bytes]:
+        """Return the ID prefixes of the chunks to clean, and start counting to a new margin."""
         self._discarded = 0
         self._margin = max(self._margin, MIN_MARGIN)
         began = trio.current_time()
@@ -177,18 +182,18 @@ class ChunkCleaner:
             self._failure = e
             return 0
         began = session.cluster.clock.elapsed_ns()
-        least = session.min_gc_epoch
+        min_gc_epoch = session.min_gc_epoch
         chunk = await self._chunks.prepare(pieces)
-        put = partial(self._chunks.put_prepared, chunk, durable=True, least=least)
+        put = partial(self._chunks.put_prepared, chunk, durable=True, least=min_gc_epoch)
         try:
             gc_epoch = await put()
         except DiskFull:  # Otherwise a cluster that is full of dead space would stay so.
             with using_reserve(self._chunks, CLEANING_SHARE):
                 gc_epoch = await put()
-        *places, size = accumulate((e.length for e in old), initial=0)
+        *chunk_offsets, size = accumulate((e.length for e in old), initial=0)
         new = [
-            extents.in_chunk(e.offset, e.length, chunk.chunk_id, place, size)
-            for e, place in zip(old, places, strict=True)
+            extents.in_chunk(e.offset, e.length, chunk.chunk_id, chunk_offset, size)
+            for e, chunk_offset in zip(old, chunk_offsets, strict=True)
         ]
         try:
             op = partial(_replace, ino=ino, old=old, new=new)
