@@ -25,6 +25,7 @@ from dfs.client.fsck import fsck
 from dfs.errors import DfsError, FsError
 from dfs.metadata.leader.clients import open_orphans
 from dfs.metadata.leader.clients.open_orphans import OpenOrphanReports, OrphanUsage
+from dfs.metadata.leader.leases import recall
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
 from dfs.volume import items
@@ -194,6 +195,7 @@ def _exchanged(where: Any, name: str, value: Any) -> Iterator[None]:
 def _hurried() -> Iterator[None]:
     with ExitStack() as stack:
         stack.enter_context(_exchanged(open_orphans, "REPORT_TIMEOUT", DEAD_AFTER))
+        stack.enter_context(_exchanged(recall, "REPORT_TIMEOUT", DEAD_AFTER))
         stack.enter_context(_exchanged(orphans, "INTERVAL", 5.0))
         stack.enter_context(_exchanged(orphans, "BATCH_DELAY", 0.1))
         yield
