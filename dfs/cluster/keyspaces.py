@@ -14,6 +14,8 @@ An encoded catalog is the magic `DFSKEYS`, a version byte, the BLAKE3 hash of th
 body. That is the `dfs.base.codec` tuple (records of keyspaces, dropped IDs), each in ascending
 order. The version is 2 if a keyspace is ordered, and otherwise 1. The layouts are the same, but a
 node that knows only version 1 must not load an ordered keyspace, since it would misplace the keys.
+
+An *ordered* keyspace is one with a separator; see `Keyspace.group_of`.
 """
 
 import math
@@ -64,8 +66,8 @@ class Keyspace(NamedTuple):
     """The definition of a keyspace.
 
     - `level`: the default consistency level, or "" for that of the cluster.
-    - `ttl`: the default time to live in seconds, or 0.
-    - `quota`: the limit in bytes, or 0.
+    - `ttl`: the default time to live in seconds, or 0 if values do not expire.
+    - `quota`: the limit in bytes, or 0 for no limit.
     - `volume`: the name of the volume that stores a strict keyspace.
     - `revisions`: when each of the `SETTINGS` last changed, in microseconds.
     - `separator`: ends the part of a key that places it, or is b"" if the keyspace is not ordered.
@@ -224,6 +226,7 @@ class KeyspaceCatalog:
         for k in sorted(keyspaces):
             if k.id not in self.dropped:
                 self.by_id[k.id] = k if self.by_id.get(k.id, k) == k else k.merge(self.by_id[k.id])
+        # The IDs of the keyspaces that are dropped, or are being dropped.
         self.discarded = self.dropped | {k.id for k in self.by_id.values() if k.state == DROPPING}
         # Prefixes overlap only until the loser of two concurrent creations is dropped.
         active_last = sorted(self.by_id.values(), key=lambda k: k.state == ACTIVE)

@@ -10,6 +10,10 @@ Replicas move from the old table A to the new table B in a `Transition` of a few
 then `advance` twice for metadata and `finish_chunks` for chunks. `changes/joint_quorum.py` decides
 when each step is safe, and `mapformat.py` defines the encoding. Another `begin` amends a transition
 (`changes/amendments.py`).
+
+A *role* is METADATA or CHUNK, and the part of a transition that moves one role is its *side*. N is
+the replication factor. The *voters* are the metadata nodes that agree on the next map. A removed
+node is *banned*: its number and ID can never return. `MapContent` declares the stored fields.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -75,6 +79,7 @@ class ClusterMap(MapContent):
     _by_number: dict[int, ClusterNode] = field(init=False, repr=False)
     _by_scheme: dict[Scheme, StripeTable] = field(init=False, repr=False)
     _changed_stripes: dict[Scheme, Row] = field(init=False, repr=False)
+    # The remaining fields are caches, which are filled on first use. `_left` serves `old_replicas`.
     _changed: dict[str, Row] = field(init=False, repr=False, default_factory=dict)
     _left: dict[str, dict[int, Row]] = field(init=False, repr=False, default_factory=dict)
     _out: dict[str, Row] = field(init=False, repr=False, default_factory=dict)
@@ -217,13 +222,13 @@ class ClusterMap(MapContent):
         The IDs are stored in `banned` under an unused node number, so that older releases can read
         it.
         """
-        removed = tuple((number, id_) for number, id_ in self.banned if number != OPERATOR)
-        good = tuple((OPERATOR, id_) for id_ in set(ids))
+        other_entries = tuple((number, id_) for number, id_ in self.banned if number != OPERATOR)
+        operators = tuple((OPERATOR, id_) for id_ in set(ids))
         return replace(
             self,
             epoch=self.epoch + 1,
             prev_hash=self.digest,
-            banned=tuple(sorted(removed + good)),
+            banned=tuple(sorted(other_entries + operators)),
         )
 
     def begin(
@@ -288,9 +293,10 @@ class ClusterMap(MapContent):
         """The second half of `begin`, for a given placement. Voters repeat it to check a map."""
         metadata = move_metadata(self, tables[OF_METADATA])
         chunks = move_chunks(self, tables[OF_CHUNKS], stripes, leaving)
-        still = [v for v in self.voters if v in leaving]
-        if still and not (metadata.old or chunks.old):  # it would end at once; see `shift_voters`
-            names = ", ".join(self.node(v).name for v in still)
+        leaving_voters = [v for v in self.voters if v in leaving]
+        # If nothing moves, the transition would end at once; see `shift_voters`.
+        if leaving_voters and not (metadata.old or chunks.old):
+            names = ", ".join(self.node(v).name for v in leaving_voters)
             raise ConfigError(
                 f"{names} still vote on the cluster map: drain these nodes first, then remove them"
             )
@@ -422,6 +428,7 @@ class ClusterMap(MapContent):
         return t.metadata is None and t.chunk is not None
 
     def _onward(self, after: Transition, role: str) -> "ClusterMap":
+        """The next map, in which the side of `role` has taken the step that leads to `after`."""
         if self.ends_with(role) and self.leaving_voters:
             names = ", ".join(self.node(v).name for v in self.leaving_voters)
             raise ConfigError(
@@ -435,6 +442,7 @@ class ClusterMap(MapContent):
             calibrated=self.calibrated,
             transition=after,
             moved=[self.moving(r) if r == role else () for r in ROLES],
+            # The step clears the amendment marks of this role, and keeps those of the other.
             marks=AmendmentMarks(0, self.marks.servers)
             if role == METADATA
             else AmendmentMarks(self.marks.epoch),
@@ -453,7 +461,11 @@ class ClusterMap(MapContent):
         stripes: tuple[StripeTable, ...] = (),
         marks: AmendmentMarks | None = None,
     ) -> "ClusterMap":
-        """The map of the next epoch; it removes and bans departing nodes if both roles are done."""
+        """The map of the next epoch; it removes and bans departing nodes if both roles are done.
+
+        `moved` has, for each role, the partitions whose `last_change` becomes the new epoch.
+        Omitted `params`, `stripes` and `marks` stay as they are.
+        """
         epoch = self.epoch + 1
         banned = self.banned if marks is None else marks.written_to(self.banned)
         stripes = stripes or self.stripes
@@ -726,4 +738,5 @@ class ClusterMap(MapContent):
 
 
 def _settled(stripes: Iterable[StripeTable]) -> tuple[StripeTable, ...]:
+    """The stripe tables without their old rows, as they are once no fragments move."""
     return tuple(replace(table, old=None) for table in stripes)

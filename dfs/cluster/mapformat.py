@@ -66,6 +66,7 @@ class MapContent:
     banned: tuple[tuple[int, bytes], ...]  # (number, node id) of nodes that were removed
     # and (OPERATOR, id), see `ClusterMap.with_operators`, and the `AmendmentMarks`
     tables: tuple[Table, Table] = field(repr=False)  # metadata, chunk; B during a transition
+    # per role and partition, the epoch of `ClusterMap.last_change`
     changes: tuple[tuple[int, ...], tuple[int, ...]] = field(repr=False)
     transition: Transition | None = field(default=None, repr=False)
     # per role, (number, weight) as placement uses them; () if it uses the weights of the nodes
@@ -121,6 +122,7 @@ def decode(data: bytes) -> dict[str, Any]:
     except RemoteProtocolError as e:
         raise Corrupt(f"malformed cluster map: {e}") from e
     if version == 1:
+        # Format 1 has neither a transition nor calibrated weights.
         body = (*body, None, ((), ()))
     stripes: Any = ()
     if version >= STRIPE_FORMAT:
@@ -178,7 +180,7 @@ def _pack_stripes(table: StripeTable) -> tuple[Any, ...]:
 
 
 def _unpack_stripes(k: int, m: int, rows: bytes, old: bytes | None, earmarks: bytes) -> StripeTable:
-    if len(earmarks) % 6:
+    if len(earmarks) % 6:  # An earmark is three u16 values.
         raise ValueError(f"{len(earmarks)} bytes of earmarks")
     return StripeTable(
         Scheme(k, m),

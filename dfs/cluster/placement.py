@@ -83,6 +83,9 @@ class Placer:
         queues: dict[int, list[int]] = {}  # host -> places in `rest`, the first one last
         for place in reversed(range(len(rest))):
             queues.setdefault(host[rest[place]], []).append(place)
+        # A heap entry is the sort key of a domain's best candidate. In `in_rack`, it is (replicas
+        # on the host, place in `rest`). `in_zone` prepends the replicas in the rack, and
+        # `everywhere` those in the zone.
         in_rack: dict[int, list[tuple[int, ...]]] = {}
         for h, queue in queues.items():
             in_rack.setdefault(rack[rest[queue[-1]]], []).append((hosts[h], queue[-1]))
@@ -206,8 +209,8 @@ def _change(heap: list[tuple[int, ...]], entry: tuple[int, ...]) -> None:
 
 
 TOLERANCE = 0.05  # the deviation from a node's share above which weights are calibrated
-_GOAL = 0.01
-_ROUNDS = 12
+_GOAL = 0.01  # the deviation at which calibration stops, and the least gain that it must bring
+_ROUNDS = 12  # the most corrections in one calibration
 
 
 def calibrate(
@@ -223,6 +226,7 @@ def calibrate(
     targets = [share * PARTITIONS for share in achievable(candidates, count)]
 
     def attempt(weights: Sequence[float]) -> tuple[float, list[tuple[int, ...]], list[int]]:
+        """Return the worst deviation, the table, and the partitions of each candidate."""
         bent = [c._replace(weight=w) for c, w in zip(candidates, weights, strict=True)]
         table = Placer(bent).table(count, drawn)
         counts = Counter(i for row in table for i in row)
@@ -230,10 +234,10 @@ def calibrate(
         worst = max(abs(a / t - 1) for a, t in zip(actual, targets, strict=True))
         return worst, table, actual
 
-    first, first_table, actual = attempt(weights)
-    if first <= TOLERANCE:
+    first_deviation, first_table, actual = attempt(weights)
+    if first_deviation <= TOLERANCE:
         return first_table, list(weights)
-    best = first
+    best_deviation = first_deviation
     best_table = first_table
     best_weights = list(weights)
     total = sum(c.weight for c in candidates)
@@ -242,13 +246,13 @@ def calibrate(
         now = [w * (t / max(a, 1)) ** 0.7 for w, t, a in zip(now, targets, actual, strict=True)]
         now = [w * total / sum(now) for w in now]
         worst, table, actual = attempt(now)
-        if worst < best:
-            best = worst
+        if worst < best_deviation:
+            best_deviation = worst
             best_table = table
             best_weights = now
-        if best <= _GOAL:
+        if best_deviation <= _GOAL:
             break
-    if first - best < _GOAL:  # not worth bending: whatever keeps shares uneven, weights do not
+    if first_deviation - best_deviation < _GOAL:  # Other weights hardly improve the balance.
         return first_table, list(weights)
     return best_table, best_weights
 
@@ -263,7 +267,7 @@ def achievable(candidates: Sequence[Candidate], count: int) -> list[float]:
     shares = [0.0] * len(candidates)
 
     def fill(members: list[int], copies: float, depth: int) -> None:
-        if depth == 4:
+        if depth == 4:  # The group was split by zone, rack, host and node, so it is one node.
             shares[members[0]] = copies
             return
         groups: dict[object, list[int]] = {}
@@ -290,6 +294,7 @@ def _fill(weights: Sequence[float], sizes: Sequence[int], copies: float) -> list
     def at(level: float) -> list[float]:
         return [min(max(w * level, a), b) for w, a, b in zip(weights, low, high, strict=True)]
 
+    # Bisect for the copies per unit of weight at which the domains' parts add up to `copies`.
     below = 0.0
     above = turn / min(weights)
     for _ in range(100):

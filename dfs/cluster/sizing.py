@@ -37,6 +37,7 @@ def even_weights(m: ClusterMap, sizes: DiskSizes) -> dict[int, float]:
     if not servers or not all(_is_weighed(node, sizes) for node in servers):
         return {}
     own = [sizes[node.number] for node in servers]
+    # The typical weight per byte of disk.
     unit = median_low(node.chunk_weight / sizes[node.number] for node in servers)
     exact = [unit * size for size in own]
     ideal = {x.number: _placeable(weight, exact) for x, weight in zip(servers, exact, strict=True)}
@@ -47,6 +48,7 @@ def even_weights(m: ClusterMap, sizes: DiskSizes) -> dict[int, float]:
         return {}
 
     def fastest_filling(weights: Mapping[int, float]) -> float:
+        """The highest share of the data per byte of disk, if these weights are changed."""
         shares = achievable(candidates(servers, CHUNK, tuple(weights.items())), m.copies(CHUNK))
         return max(share / size for share, size in zip(shares, own, strict=True))
 

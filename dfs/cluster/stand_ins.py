@@ -3,6 +3,10 @@
 A blob is durable once W of its replicas have it, or once W nodes *hold* it, which means that they
 store it with a hint. A holder is a replica or a stand-in. `metadata/sync/README.md` has the
 protocol.
+
+A *blob* is immutable metadata, such as a tree node. A *stand-in* stores it in place of a replica,
+and the *hint* is its reminder to hand the blob over. N is the replication factor, and W the write
+quorum.
 """
 
 from collections.abc import Collection, Iterable
@@ -70,12 +74,14 @@ def handoff_veto(m: ClusterMap, kind: bytes = VETO) -> tuple[tuple[bytes, Row, i
     before, after = _active(m)
     if m.phase(METADATA) != 1 or (kind == VETO and before <= after):
         return ()
+    # Only journals of moving partitions are awaited, so find an ID that hashes to such a partition.
     names = (kind + number.to_bytes(4, "big") for number in count())
     name = next(x for x in names if m.old_replicas(METADATA, partition_of(digest(x))))
-    return ((name, (), 0, False),)
+    return ((name, (), 0, False),)  # a `JournalReport`: volume, members, config version, held
 
 
 def _as_durable(m: ClusterMap, partition: int, nodes: Collection[int]) -> bool:
+    """Whether the nodes span as many failure domains as some write quorum of each write set."""
     spread = _spread(m, nodes)
     return all(
         any(

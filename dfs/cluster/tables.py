@@ -1,4 +1,10 @@
-"""Computes and compares the placement tables of a cluster map."""
+"""Computes and compares the placement tables of a cluster map.
+
+A table has one row of node numbers for each partition. Every pair here has the metadata role first,
+and the chunk role second. *Calibrated*, or *bent*, weights are those that `placement.calibrate` has
+adjusted so that the nodes' shares match their capacities. They are () if a role uses the nodes' own
+weights.
+"""
 
 from collections.abc import Container, Iterable, Sequence
 from functools import lru_cache
@@ -47,9 +53,9 @@ def place(
     `narrowest` per role if there are fewer nodes. Raises `ConfigError` if a role has too few nodes.
     """
     tables: list[Table] = []
-    found: list[Calibrated] = []
+    new_calibrated: list[Calibrated] = []
     least = narrowest or (params.n, params.n)
-    for role, start, away, needed in zip(ROLES, calibrated, out, least, strict=True):
+    for role, start_weights, away, needed in zip(ROLES, calibrated, out, least, strict=True):
         able = [node for node in members if node.weight(role) > 0]
         usable = [node for node in able if node.number not in away]
         width = min(params.n, len(usable))
@@ -59,7 +65,7 @@ def place(
                 f"{needed} replicas need {needed} {role} nodes of weight > 0, but there are"
                 f" {len(usable)}{names and f' besides {names}, which is down'}: add nodes first"
             )
-        weights = {node.number: node.weight(role) for node in able} | dict(start)
+        weights = {node.number: node.weight(role) for node in able} | dict(start_weights)
         seen = candidates(usable, role, tuple(weights.items()))
         if bend:
             given = tuple(candidate.weight for candidate in seen)
@@ -68,12 +74,12 @@ def place(
         else:
             rows = Placer(seen).table(width)
         tables.append(tuple(tuple(usable[i].number for i in row) for row in rows))
-        found.append(
+        new_calibrated.append(
             ()
             if all(weights[node.number] == node.weight(role) for node in able)
             else tuple((node.number, weights[node.number]) for node in able)
         )
-    return (tables[0], tables[1]), (found[0], found[1])
+    return (tables[0], tables[1]), (new_calibrated[0], new_calibrated[1])
 
 
 @lru_cache(maxsize=8)

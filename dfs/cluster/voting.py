@@ -56,6 +56,7 @@ def next_voters(
     """`voters` with at most one added or removed; one is added before another one is removed."""
     wanted = wanted_voters(members, voters, leaving, out)
     going = [v for v in voters if v in leaving]
+    # Departing voters are removed first, then those that are out, then other unwanted ones.
     surplus = going or sorted((v for v in voters if v not in wanted), key=lambda v: v not in out)
     missing = [v for v in wanted if v not in voters]
     if missing and len(voters) < MAX_VOTERS:

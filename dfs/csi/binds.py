@@ -1,6 +1,11 @@
 """Publishes a staged mount to pods with bind mounts, whose state only the kernel keeps.
 
 These functions block, so callers run them in threads.
+
+The *staged* mount is the FUSE mount that a node's pods share, and a *target* is the path at which
+one pod gets it. Mounts can be stacked at a path, and the last of `mounts_at` is the visible one. A
+bind mount has the device number of its source. A *fenced* mount has been cut off from its volume,
+and its programs must not continue on a new mount (../mountservice/README.md).
 """
 
 import contextlib
@@ -147,6 +152,7 @@ def sync(target: str, volume: str) -> None:
             root = os.open(".", os.O_RDONLY, dir_fd=path)
         except PermissionError:  # with root-squash; the change affects only this thread
             owner = os.fstat(path)
+            # Each inner call returns the previous ID, which the callback restores.
             stack.callback(_libc.setfsgid, _libc.setfsgid(owner.st_gid))
             stack.callback(_libc.setfsuid, _libc.setfsuid(owner.st_uid or NOBODY))
             root = os.open(".", os.O_RDONLY, dir_fd=path)

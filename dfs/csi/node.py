@@ -2,6 +2,10 @@
 
 Staging asks the machine's mount service for a mount.  Publishing bind-mounts that mount.  The
 driver serves no mounts itself, so it can restart without affecting pods.
+
+A *fenced* mount has been cut off from its volume, for example by an eviction.  Containers that have
+it must restart (../mountservice/README.md).  A *group mount* is a further mount for the pods with
+another `fsGroup` (`group_mounts.py`).
 """
 
 import errno
@@ -35,7 +39,7 @@ T = TypeVar("T")
 ZONE = f"topology.{NAME}/zone"  # the key of a node's zone
 MOUNT_TIMEOUT = 30.0  # seconds; the session of a partitioned node blocks others for 15
 STATFS_TIMEOUT = 5.0  # seconds
-POLL = 0.2
+POLL = 0.2  # seconds between checks of a mount
 SERVICE_START_TIMEOUT = 30.0  # seconds for a mount service that is also starting
 CLUSTER_START_TIMEOUT = 60.0  # seconds for a cluster that is also starting; kubelet waits for 120
 
@@ -282,11 +286,13 @@ class NodeService:
 
     async def _sync(self, name: str, target: str) -> None:
         """Raise `DfsError` if waiting can still save writes.  A dead or fenced mount has none."""
-        for last in (False, True):
+        # EIO may mean that the cluster is down. The call then fails, so that kubelet retries it. If
+        # the cluster is available, the sync gets one more attempt.
+        for is_last_attempt in (False, True):
             try:
                 return await _in_thread(lambda: binds.sync(target, name), MOUNT_TIMEOUT)
             except OSError as e:
-                if last or e.errno != errno.EIO:
+                if is_last_attempt or e.errno != errno.EIO:
                     log.warning("the last writes to volume %s may be lost: %s", name, e)
                     break
             async with connect_as_caller(self._file, {}) as cluster:

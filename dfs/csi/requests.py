@@ -32,6 +32,8 @@ def require_fields(request: Any, *fields: str) -> None:
     """Raise `Refused` for fields that are missing."""
     for field in fields:
         given = getattr(request, field)
+        # Only a nested protobuf message has a DESCRIPTOR. Other fields are missing if they are
+        # empty.
         if not (request.HasField(field) if hasattr(given, "DESCRIPTOR") else given):
             raise invalid(f"{field} is missing")
 
@@ -178,6 +180,7 @@ class RequestedLinks(NamedTuple):
             raise invalid("parameter join needs the parameter site, which names this cluster")
         if links.join and (fixed := [name for name in _FIXED if name in given]):
             raise invalid(f"a joining site gets {fixed[0]} from {links.join}: omit that parameter")
+        # Without the parameter site, this cluster is called `FIRST_NAME`.
         ends = [*({"site": FIRST_NAME} | names).values()]
         if twice := [name for name in ends if ends.count(name) > 1]:
             raise invalid(f"two clusters are called {twice[0]}: site, join and mirror must differ")

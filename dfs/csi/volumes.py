@@ -2,6 +2,10 @@
 
 The driver records each CreateVolume request in the volume registry (`RECORD`) and keeps no state
 itself.  Any instance of the driver can therefore answer a repeated call.
+
+In the code, `wanted` is what a request asks for, and `there` is the volume that already has that
+name, if any.  A *linked* volume has sites or mirrors in other clusters.  To *join* is to become a
+site of a volume that another cluster already has.
 """
 
 import contextlib
@@ -134,6 +138,7 @@ class CsiVolumeSpec:
         elif any(
             params.get(name, default) != self.params.get(name, default)
             for name, default in (("copies", 0), ("compress", True), ("acls", True))
+            # A clone or a joining site inherits the parameters that the request omits.
             if name in self.params or not (self.source or self.links.join)
         ):
             why = "it has other parameters"
@@ -356,7 +361,7 @@ class VolumeController:
 
     async def list_volumes(self, request: Any) -> dict[str, Any]:
         """List the usable volumes by name, including those made outside the driver."""
-        page([], request)
+        page([], request)  # This refuses invalid paging arguments before connecting.
         async with registry(self._file, {}) as volumes:
             found = [
                 (info.name, {"volume": volume_message(info)})

@@ -3,6 +3,10 @@
 `main` reads the data directory's marker, takes its lock, loads the newest cluster map, builds the
 `Env`, and runs the service until SIGTERM or SIGINT. On an error it prints the cause and the next
 step in one line, and exits with status 1.
+
+On `RestartRequired`, the process executes itself again. The *marker* is the file that says to which
+cluster, node and role a data directory belongs. A *fork* means that two cluster maps contradict
+each other (`dfs.rpc.mapkeeper`).
 """
 
 import argparse
@@ -102,7 +106,7 @@ class DaemonService(Protocol):
     health: Health
 
 
-MakeService = Callable[[Env, int, MapKeeper], DaemonService]
+MakeService = Callable[[Env, int, MapKeeper], DaemonService]  # The int is the node's number.
 
 
 class RestartRequired(DfsError):
@@ -203,6 +207,7 @@ class _Daemon:
         await current_poller().enable()
         clock = SystemClock()
         random = SystemRandom()
+        # The endpoint and the map keeper need each other, so the lambdas look `keeper` up later.
         make_endpoint: Callable[..., RpcEndpoint] = partial(
             RpcEndpoint,
             cluster_id=cluster.cluster_id,
@@ -339,6 +344,7 @@ class _Daemon:
             try:
                 bound = await nursery.start(service.run, self.address)
             except BaseException as e:
+                # If the daemon cannot listen, a newer map may have given it another address.
                 refused = [leaf for leaf in leaves(e) if isinstance(leaf, ConfigError)]
                 if any(isinstance(leaf.__cause__, OSError) for leaf in refused):
                     await self._look_for_address(keeper)
@@ -354,6 +360,7 @@ async def _notify_systemd(service: DaemonService) -> None:
     if SOCKET not in os.environ:
         return
     reported = None
+    # `watchdog()` is 0 if systemd expects no keep-alive messages.
     pause = min(NOTIFY_INTERVAL, watchdog() / 3 or NOTIFY_INTERVAL)
     while True:
         if reported != (reported := str(service.health) or "serving"):
@@ -468,6 +475,7 @@ def find_credential(data: Path) -> Credential | None:
 
 
 def _signature(credential: Path, lenient: Path) -> tuple[int, bool]:
+    """The credential's mtime (0 if it is absent), and whether plain connections are accepted."""
     return credential.stat().st_mtime_ns if credential.exists() else 0, lenient.exists()
 
 

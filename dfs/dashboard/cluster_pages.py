@@ -1,4 +1,9 @@
-"""The pages about the whole cluster: the overview with its checks, the nodes and the events."""
+"""The pages about the whole cluster: the overview with its checks, the nodes and the events.
+
+The *verdict* is the highest `Severity` of the health checks that are not muted. It is 0 for a
+healthy cluster, and indexes `_VERDICTS`. A *member* is an entry of the cluster map. A node's disks
+can be members of their own, which `by_owner` groups with their node.
+"""
 
 from collections import Counter
 from typing import Any

@@ -32,7 +32,7 @@ _FS_IOC_GETVERSION = 0x80087601  # linux/fs.h
 T = TypeVar("T")
 IOV_MAX = 1024  # buffers per pwritev, a limit of the kernel
 KEEP_SIZE, PUNCH_HOLE = 1, 2  # <linux/falloc.h>
-_UNTRIED, _NONE = -2, -1
+_UNTRIED, _NONE = -2, -1  # in `RealFile._direct`: not opened yet, and not available
 RWF_DONTCACHE = 0x80  # <linux/fs.h>
 ZEROS = bytes(1 << 16)
 SYNCS = 8  # the median of this many recent syncs decides whether the device is fast
@@ -73,7 +73,7 @@ class RealFile:
         """Own the descriptor; `path` is for messages."""
         self._fd = fd
         self._path = path
-        self._dontcache = RWF_DONTCACHE
+        self._dontcache = RWF_DONTCACHE  # 0 once the flag has proved unsupported
         self._direct = _UNTRIED  # a descriptor opened with O_DIRECT
 
     def _fail(self, error: OSError, doing: str) -> NoReturn:
@@ -184,7 +184,7 @@ class RealFile:
                 continue
             if done == len(pages):
                 return
-            done -= done % PAGE
+            done -= done % PAGE  # O_DIRECT must continue at a page boundary.
             pages = pages[done:]
             start += done
 
@@ -272,11 +272,12 @@ class RealDisk:
         """Use `root`, which is made if absent; threads start when `run` is first called."""
         self._root = os.fspath(Path(root).absolute())
         self._pool = ThreadPool(threads, name="disk")
-        self._lock = -1
+        self._lock = -1  # the descriptor of the lock file, or -1 while it is not held
+        # The following fields measure the syncs, and decide where they run; see `sync`.
         self._slow = _ALL_SLOW  # a bit for each of the last syncs that was not quick
         self._unproven = SYNCS  # syncs to measure before they may run inline
         self._syncs = LatencyHistogram()
-        self._quick = False
+        self._quick = False  # whether syncs run inline instead of in a thread
         self._run_delay = RunDelay()
         self._wary = WARY_SYNCS  # syncs for which waits for a CPU are still measured
         self._syncing: list[float] = []  # the start times of the syncs in progress
@@ -466,7 +467,7 @@ class RealDisk:
                 took -= self._run_delay.seconds() - delayed
         elif (wary := self._wary) > 0:
             self._wary = wary - 1
-        elif self._quick:
+        elif self._quick:  # No slow sync is remembered, so the lines below would change nothing.
             return
         self._slow = (self._slow << 1 | (took >= QUICK_SYNC)) & _ALL_SLOW
         self._unproven = SYNCS - 1 if took > STALL else max(self._unproven - 1, 0)

@@ -5,6 +5,16 @@ only its options, so it can be pickled and survives a fork. `dfs.fsspec.pool` ha
 
 fsspec's base class treats most errors as a missing file. The methods here do not: a cluster that is
 down must not look like an empty data set.
+
+The code uses these terms:
+
+- `inside` is the absolute path within a volume.
+- A *loan* is an open volume that is borrowed from the pool, and must be released.
+- A *staged* file has a temporary name until its fsspec transaction commits.
+- *Gates* are the permissions of source directories that keep users out. A copy must keep the same
+  users out (`TreeGates`).
+- `entered` has the paths that a recursive copy enters even if they are symbolic links. It is None
+  if the copy is not recursive.
 """
 
 import contextlib
@@ -119,6 +129,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         except (FsError, VolumeNotFound, Forbidden) as e:
             urls = [f"dfs://{self._strip_protocol(path)}" for path in paths]
             error, standard = as_os_error(e, *urls), os.strerror(e.errno)
+            # A message that is only a bytes name and the standard text adds nothing to the URLs.
             plain = str(e).startswith(("b'", 'b"')) and str(e).endswith(standard)
             error.args = (f"{' -> '.join(urls)}: {standard if plain else e}",)
             raise error from e.__cause__
@@ -408,6 +419,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         targets = path2 if isinstance(path2, list) else [path2]
         for volume in {self._split(target)[0] for target in targets}:
             self.info(volume)  # a recursive copy would ignore this error as a vanished source
+        # fsspec passes these options on to each call of `cp_file`.
         options["entered"] = self._operands(path1, path2) if recursive else None
         options["gates"] = self._gates_for(path1)
         if self._only_looks_like_pattern(path1) and not isinstance(path2, list):
@@ -499,6 +511,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         preserve: bool = False,
         gates: Gates = (),
     ) -> None:
+        # `one` and `other` are the names of the volumes, and `old` and `new` the paths in them.
         thread, (one, old), (other, new) = pool_thread(), self._split(source), self._split(target)
 
         async def copy() -> None:
@@ -692,7 +705,7 @@ async def _remove_levels(volume: Volume, inside: str, depth: int) -> None:
     if (await volume.stat(inside, follow=False)).is_dir:
         for name in await volume.list(inside) if depth > 0 else ():
             await _remove_levels(volume, f"{inside}/{name}", depth - 1)
-        if (await volume.stat(inside)).size:
+        if (await volume.stat(inside)).size:  # The directory still has entries.
             return
     await volume.remove(inside)
 

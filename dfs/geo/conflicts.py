@@ -1,4 +1,10 @@
-"""Lists the conflicts of an active-active volume, and resolves them as `mv` and `rm` would."""
+"""Lists the conflicts of an active-active volume, and resolves them as `mv` and `rm` would.
+
+When sites write one file concurrently, or give one name to different files, one version keeps the
+name. The others get *conflict names*, which begin with the *stem* of that name
+(`dfs.client.volumes.site_names`). The list comes from the shared state (`merge/records.py`), but a
+resolution is an ordinary transaction on the volume.
+"""
 
 import os
 from collections.abc import Callable
@@ -86,6 +92,7 @@ async def find_conflicts(
         await trio.lowlevel.checkpoint()
         parent = location[0]
         stem = stem_of(location[1])
+        # Several conflict names with one stem belong to one conflict, which is listed once.
         if (tag := scratch.tag(parent + stem)) in listed:
             continue
         listed.add(tag)
@@ -147,6 +154,7 @@ def _resolve(
         if attr is None or not (attr.is_dir or (attr.mtime, attr.size) == version[2:4]):
             raise changed
         if version not in kept:
+            # The lambda says that a program may have the file open.
             names.unlink(txn, parent, version.name, now, lambda _: True)
     renamed = []
     for version in kept:

@@ -1,4 +1,10 @@
-"""What operators ask of a running worker: status, pausing, the policy, and waiting for peers."""
+"""What operators ask of a running worker: status, pausing, the policy, and waiting for peers.
+
+The *worker* is the process that replicates a cluster's volumes (README.md). These functions change
+a volume's *links*, which are its replication settings, and read the worker's *report*. Each change
+raises the `revision` of the links, and the report shows the revision that the worker runs with.
+`links.group` is set only at a site, and `links.source` only at a mirror.
+"""
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -53,6 +59,7 @@ async def set_policy(volumes: Registry, volume: str, texts: Iterable[str]) -> Vo
             f"volume {volume} is encrypted, so the servers cannot unite the lines of its files:"
             " use `both` or `newest`"
         )
+    # A policy is (time, rules). Sites adopt the greatest, so the time must always increase.
     return await change_links(
         volumes, info, lambda old: replace(old, policy=(max(now, old.policy[0] + 1), rules))
     )
@@ -147,13 +154,17 @@ async def _wait(
     timeout: float,
     progress: Progress | None,
 ) -> list[tuple[str, str]]:
-    """Wait until the changes so far have travelled `count` routes, each an origin and a target."""
+    """Wait until the changes so far have travelled `count` routes, each an origin and a target.
+
+    A `count` of None means all routes. Returns the routes on which the changes have arrived.
+    """
     links = require_links(info)
     if not links.source:
         await flush_volume(volumes, info.name)
         await mark_now(volumes, info)  # It recovers what an unresponsive mount has synced.
     since = volumes.cluster.clock.elapsed_ns()
 
+    # Only this cluster's mounts were flushed, so other origins get `WRITE_BACK` to commit.
     def arrived(report: GeoReport) -> list[tuple[str, str]]:
         return [
             (origin, target)

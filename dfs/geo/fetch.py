@@ -6,6 +6,10 @@ retains nothing for its readers.
 
 Batches shrink with the window of the line, so a fetch saves its progress regularly on a slow line
 too.
+
+A *named tree* is a root that is stored under a name, so that garbage collection retains it. The
+*line* is the connection to the peer, and its *window* is the number of bytes that may be in flight
+(`line.py`).
 """
 
 from collections.abc import Awaitable, Callable
@@ -70,7 +74,7 @@ class TreeFetcher:
         self._store = store
         self._progressed = progressed
         self._why_full = why_full
-        self._known_bytes = 0  # of the last batch
+        self._known_bytes = 0  # of the last batch's chunks that this cluster already had
         self._reached = b""  # the last key of an interrupted pass
 
     async def fetch(
@@ -96,6 +100,7 @@ class TreeFetcher:
             ) from e
 
     async def _pass(self, peer: PeerStorage, root: bytes, wanted: ItemFilter | None) -> None:
+        """Copy the differences from the key `_reached` to the end of the tree."""
         while last := await self._batch(peer, root, wanted):
             self._reached = last
         self._reached = b""
@@ -103,22 +108,23 @@ class TreeFetcher:
     async def _batch(self, peer: PeerStorage, root: bytes, wanted: ItemFilter | None) -> bytes:
         """Copy the next differences. Returns the last key, or b"" at the end of the tree."""
         store = self._store
-        have = self._store.root(self.name)
-        copy = store.open(have)
+        copy_root = self._store.root(self.name)
+        copy = store.open(copy_root)
         last = b""
         needed: dict[bytes, int] = {}  # chunk ID -> length
         keys: dict[bytes, bytes] = {}  # chunk ID -> the key of an extent
         count = size = chunk_bytes = 0
-        on_line = BATCH_WINDOWS * peer.chunks.line.window.size
-        limit = min(BATCH_CHUNK_BYTES, on_line + self._known_bytes)
-        async for key, _, value in store.differences(have, root, self._reached, peer.trees):
+        line_budget = BATCH_WINDOWS * peer.chunks.line.window.size
+        limit = min(BATCH_CHUNK_BYTES, line_budget + self._known_bytes)
+        async for key, _, value in store.differences(copy_root, root, self._reached, peer.trees):
             if value is not None and wanted is not None and not await wanted(copy, key):
                 continue
             await copy.put(key, value)
             count = count + 1
             size = size + len(key) + len(value or b"")
+            # Byte 8 of a key is the type of its item. A value of None removes the item.
             if value is not None and key[8] == items.EXTENT:
-                if chunk := chunk_of(value):
+                if chunk := chunk_of(value):  # (ID, length), or None for inline data
                     await admit_class(store.volumes.cluster, redundancy_of(chunk[0]))
                     chunk_bytes += chunk[1] - needed.get(chunk[0], 0)
                     needed[chunk[0]], keys[chunk[0]] = chunk[1], key

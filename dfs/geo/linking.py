@@ -1,4 +1,9 @@
-"""Creates, reverses and ends links between volumes. Every operation can be repeated."""
+"""Creates, reverses and ends links between volumes. Every operation can be repeated.
+
+Each end of a link stores the *role* of the other end: SITE if both accept writes, MIRROR if the
+other end is a read-only copy, and SOURCE if this end is that copy. All sites of one volume share a
+random *group* ID. `here` is the end at which the operation starts, and `there` the other cluster's.
+"""
 
 import contextlib
 import logging
@@ -80,6 +85,7 @@ async def become_site(volumes: Registry, info: VolumeInfo, name: str) -> VolumeL
             " mirror instead of a site"
         )
     group = volumes.cluster.random.randbytes(8).hex()
+    # While this session is open, no client can mount the volume exclusively.
     async with open_session(volumes.cluster, info.volume_id, name="dfs site"):
         links = await change_links(
             volumes, info, lambda old: replace(old, group=old.group or group), first_name=name
@@ -135,6 +141,7 @@ async def _check_addition(
             return
     if links and links.source and role == SITE:
         raise InvalidArgument(f"volume {info.name} is a mirror: add the site at {links.source}")
+    # Copies inherit the salt, so an equal salt shows that both volumes have the same origin.
     related = role == MIRROR and copy is not None and copy.params["salt"] == info.params["salt"]
     if related and theirs and theirs.source:
         raise AlreadyExists(
@@ -151,6 +158,7 @@ async def _check_addition(
             f"volume {info.name} already has a site or mirror called {there.site}: choose another"
             " name, or first remove that one wherever it is linked"
         )
+    # `COPY_OF` marks a copy that an interrupted call has created but not linked.
     if copy is None or copy.params.get(COPY_OF) == info.volume_id.hex():
         return
     if not (related and overwrite):
@@ -192,6 +200,7 @@ async def _connect(
     group: str,
     issue: IssueCredential,
 ) -> VolumeLinks:
+    """Store the credentials and the link at both ends, and return the links of `near`."""
     ends = (*far, *near, OPPOSITE[role]), (*near, *far, role)
     for end, info, peer, peer_info, _ in ends:
         file = await issue(peer.volumes.cluster, peer_info, end.site)

@@ -2,6 +2,10 @@
 
 A failure of a link affects only that link. Any other failure ends all tasks, and the worker starts
 them again from what is stored.
+
+An *offer* is a peer's `GeoReport`, which names the roots that can be fetched. A *cycle* takes in
+the fetched offers, and renews this cluster's own offer (`VolumeRole.cycle`). `report.own.has` maps
+each site's name to a time: the volume has everything that was committed there before that time.
 """
 
 import logging
@@ -70,9 +74,9 @@ class VolumeReplicator:
         self._cluster = store.volumes.cluster
         self._offers: list[FetchedOffer] = []
         self._included: dict[str, GeoReport] = {}  # offers that count once they are applied
-        self._applying = False
+        self._applying = False  # True during a cycle, and after one that had problems
         self._wake = trio.Event()
-        self._why_full = ""
+        self._why_full = ""  # why the metadata nodes have no room, or ""
 
     async def run(self) -> None:
         """Replicate until cancelled, or until a failure, which may be in an exception group."""
@@ -134,6 +138,7 @@ class VolumeReplicator:
     # ------------------------------------------------------------------ links
 
     async def _follow(self, role: VolumeRole, name: str) -> None:
+        """Keep polling the peer `name`, and reconnect after each failure of the link."""
         store = self._store
         clear_error = partial(note_error, self._report, store.info.name, name)
         fetcher = TreeFetcher(store, name, lambda: self._why_full, clear_error)
@@ -149,8 +154,8 @@ class VolumeReplicator:
                 text = f"{e}; {self._how_to_renew(name)}" if refused else str(e)
                 note_error(self._report, store.info.name, name, text)
                 await trio.sleep(RETRY_REFUSED if refused or isinstance(e, DiskFull) else RETRY)
-            begun = store.rows.get(fetcher.name)
-            if begun and self._cluster.clock.time_ns() > begun.time + ABANDON_AFTER:
+            partial_fetch = store.rows.get(fetcher.name)
+            if partial_fetch and self._cluster.clock.time_ns() > partial_fetch.time + ABANDON_AFTER:
                 await store.commit({}, {fetcher.name: EMPTY})
 
     def _count(self, name: str, size: int) -> None:
@@ -180,13 +185,13 @@ class VolumeReplicator:
                 await self._adopt_policy(offer)
             if not fetcher.failing:
                 note_error(self._report, store.info.name, name, *_troubles(offer, self._links.site))
-            offers = its_role != MIRROR and offer.checkpoint and not offer.paused
+            has_offer = its_role != MIRROR and offer.checkpoint and not offer.paused
             fetch = partial(role.fetch, offer, storage, fetcher)
-            if offers and await self._keeping_contact(name, reports, fetch):
+            if has_offer and await self._keeping_contact(name, reports, fetch):
                 self._offers.append(fetched := FetchedOffer(offer, fetcher.name))
                 self._wake.set()
                 await fetched.done.wait()
-            elif offers:
+            elif has_offer:
                 self._include(offer)
                 await store.commit({}, {fetcher.name: EMPTY})  # Another peer has brought the rest.
             fetcher.failing = False
@@ -238,6 +243,7 @@ class VolumeReplicator:
             raise InvalidArgument(f"it has no link to {links.site}; {self._how_to_renew(name)}")
 
     def _learn_progress(self, offer: GeoReport) -> None:
+        """Copy the peer's progress, and what it knows of others if that is newer."""
         report = self._report
         for name, row in offer.progress.items():
             known = report.progress.get(name)
@@ -253,9 +259,11 @@ class VolumeReplicator:
             store.info,
             lambda old: replace(old, policy=max(old.policy, offer.policy)),
         )
+        # The links now have a new revision, with which the worker must start again.
         raise Fenced("the conflict policy has changed")
 
 
+# Marks an error that came from a peer. It is not passed on, or two peers would echo it.
 _THERE = "it reports: "
 
 

@@ -1,4 +1,9 @@
-"""Reading and editing Merkle trees directly, without a volume's journal."""
+"""Reading and editing Merkle trees directly, without a volume's journal.
+
+A tree is identified by its root hash, and the `name` of a node is its hash. Reads are synchronous,
+and raise `Missing` for a node that is not cached. `TreeReader.run` then loads the node and repeats
+the read. A draft *spills* when it stores its edits so far under a temporary name, to free memory.
+"""
 
 from abc import ABC, abstractmethod
 from bisect import bisect_left, insort
@@ -37,10 +42,10 @@ class PagedRows(Generic[Row]):
     """Iterates over rows in key order. The tree may be edited between two rows."""
 
     def __init__(self, read_page: Callable[[bytes], Awaitable[list[Row]]], after: bytes) -> None:
-        """`read_page` returns up to `PAGE` rows after a key; a shorter page is the last."""
+        """`read_page` returns the next rows after a key; fewer than `PAGE` are the last."""
         self._read_page: Callable[[bytes], Awaitable[list[Row]]] = read_page
-        self._after: bytes | None = after
-        self._rows: list[Row] = []
+        self._after: bytes | None = after  # None once the last page has been read
+        self._rows: list[Row] = []  # the rest of the page, in reverse order
 
     def __aiter__(self) -> "PagedRows[Row]":
         return self
@@ -93,7 +98,7 @@ class TreeReader:
     ) -> PagedRows[Difference]:
         """The items that differ between two trees. `source` reads a remote `new`."""
         other = source or self
-        lacking: set[bytes] = set()
+        lacking: set[bytes] = set()  # the missing nodes that `other` must load
 
         def get_new(name: bytes) -> tree.TreeNode:
             try:
@@ -164,7 +169,7 @@ class TreeDraft:
         self.reader = reader
         self._root = root
         self._spill = spill
-        self._edits: dict[bytes, bytes | None] = {}
+        self._edits: dict[bytes, bytes | None] = {}  # None removes the item
         self._keys: list[bytes] = []  # of the edits, in order
         self._bytes = 0
 
@@ -233,6 +238,7 @@ class TreeDraft:
         return root, await self._used(root, built)
 
     async def _used(self, root: bytes, built: Nodes) -> Nodes:
+        """The nodes of `built` that the tree with this root refers to."""
         reader = self.reader
         used, pending = {}, [root]  # Later slices have replaced some nodes of earlier ones.
         while pending:

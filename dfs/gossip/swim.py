@@ -14,6 +14,10 @@ supplies the monotonic time and the randomness.
 - A member that was paused, for example by SIGSTOP, does not blame others for the gap.
 
 The `rule_*` methods are the decisions that the simulator's mutants override.
+
+A *member* is one daemon, and its *key* combines its node number and role. `messages.py` defines
+beliefs, vitals, boot numbers and the layout of a message. `raw` is a belief or vitals in encoded
+form. Statuses are ordered: ALIVE < SUSPECT < DEAD < LEFT. A deadline of `inf` is not set.
 """
 
 from collections.abc import Iterable
@@ -67,7 +71,7 @@ DEAD_PROBE_INTERVAL = 10.0  # seconds between attempts to contact a dead member
 DEAD_KEEP = 3600.0  # seconds a dead member is remembered that the map does not name
 VITALS_EVERY = 10.0  # seconds between vitals, in clusters of up to 50
 VITALS_RATE = 5.0  # vitals per second in the whole of a larger cluster
-AWARE_MAX = 8
+AWARE_MAX = 8  # the upper limit of `Swim.awareness`
 TIMER_SLACK = 0.05  # seconds by which a probe may be late without postponing the next one
 STALL_THRESHOLD = 0.5  # seconds late from which a tick means that this process was not running
 EPOCH_REPORT_INTERVAL = 1.0  # seconds after which the same foreign map is reported again
@@ -84,8 +88,8 @@ class _Probe:
         self.serial = serial
         self.ask_at = ask_at  # when others are asked; inf once they are, or once it answered
         self.acked = False
-        self.expected = 0
-        self.nacks = 0
+        self.expected = 0  # the relays that were asked
+        self.nacks = 0  # the relays that have reported no reply from the target
 
 
 class Swim(Disseminator):
@@ -97,7 +101,7 @@ class Swim(Disseminator):
         """Alone until `configure` names others; `boot` >= 1 must be higher at every start."""
         if boot < 1:
             raise ValueError(f"boot must be at least 1, not {boot}")
-        key = number * 2 + (role != key_role(0))
+        key = number * 2 + (role != key_role(0))  # as in `member_key`
         super().__init__(MemberBelief(key, node_id, address, boot, 0, ALIVE, NOBODY), chance)
         self.awareness = 0  # 0: healthy; each step makes one probe period longer
         self.joined = False  # a message from another member has arrived
@@ -108,13 +112,15 @@ class Swim(Disseminator):
              "misdirected", "pauses", "syncs", "tables"), 0,
         )  # fmt: skip
         self._chance = chance
-        self._usurped = False
-        self._banned: dict[bytes, int] = {}
+        self._usurped = False  # another process runs with this member's identity
+        self._banned: dict[bytes, int] = {}  # node ID -> number, of removed nodes
         self._suspicions: dict[int, Suspicion] = {}
+        # The probes that this member relays, by the serial of its own PING, oldest first: (time for
+        # the NACK, requester's address, requester's serial, target's key).
         self._forwards: dict[int, tuple[float, str, int, int]] = {}
         self._probe: _Probe | None = None
         self._serial = 0
-        self._reported_map = (0, b"", -inf)
+        self._reported_map = (0, b"", -inf)  # epoch, digest and time of the last `OtherMapSeen`
         self._sync_pause = JOIN_EVERY
         self._probe_at = self._sync_at = self._contact_dead_at = self._beat_at = inf
 
@@ -220,7 +226,7 @@ class Swim(Disseminator):
                 self._send_table(belief, raw, differing, answer=True)
         elif kind == TABLE:
             self.counts["tables"] += 1
-            if subject[1]:
+            if subject[1]:  # The subject is (buckets, whether to answer).
                 self._send_table(belief, raw, subject[0], answer=False)
 
     def tick(self, now: float) -> list[Effect]:
@@ -232,6 +238,8 @@ class Swim(Disseminator):
         late = now - self._watch_at()
         if late > STALL_THRESHOLD:
             self._slept(late)
+        # A tick is due at least this often, even when probes are slower, so that a pause is
+        # noticed.
         self._beat_at = now + PROBE
         probe = self._probe
         if now >= self._probe_at:
@@ -239,10 +247,10 @@ class Swim(Disseminator):
             self._start_probe(now)
         elif probe is not None and now >= probe.ask_at:
             self._ask_others(probe)
-        for serial, (deadline, address, theirs, _) in list(self._forwards.items()):
+        for serial, (deadline, address, their_serial, _) in list(self._forwards.items()):
             if now >= deadline:
                 del self._forwards[serial]
-                self._send(address, NACK, theirs, 0, room=0)
+                self._send(address, NACK, their_serial, 0, room=0)
         for key, suspicion in list(self._suspicions.items()):
             if now >= suspicion.deadline:
                 self._declare_dead(key, now)
@@ -378,6 +386,7 @@ class Swim(Disseminator):
     # -------------------------------------------------------------------------------- learning
 
     def _learn(self, raw: bytes, now: float, *, relay: bool) -> None:
+        """Take in a belief if it is news. With `relay`, it is also gossiped to others."""
         belief = decode_belief(raw)
         key = belief.key
         member = self.table.members.get(key)
@@ -426,6 +435,7 @@ class Swim(Disseminator):
             self._out.append(MemberChanged(snapshot_of(member), old, new))
 
     def _about_me(self, belief: MemberBelief) -> None:
+        """Refute an accusation, or stop if another process has this member's identity."""
         me = self.me
         if belief.node_id != me.node_id:
             self.counts["refused"] += 1

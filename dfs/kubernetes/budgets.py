@@ -2,6 +2,9 @@
 
 A drain evicts all pods at once, so a budget must be closed before the drain begins. A closed budget
 has no `maxUnavailable`, as the chart installs it, and Kubernetes then allows no eviction.
+
+A node counts as *draining* if it is cordoned and runs a daemon. The *exposure* says which data
+depends on a single daemon: all of it if the cluster is `narrow`, or that of certain `volumes`.
 """
 
 import logging
@@ -41,6 +44,7 @@ class DisruptionBudgets:
         ]
         self._storage_nodes = {spec["nodeName"] for spec in self._specs(*DAEMONS)}
         self._draining = {n.name for n in nodes if n.cordoned} & self._storage_nodes
+        # A node pool may delete these nodes after the drain, together with their host directories.
         self._endangered = self._draining & {
             n.name
             for n in nodes
@@ -91,7 +95,8 @@ class DisruptionBudgets:
         left = [pod for pod in pods if pod.drainable and pod.node in self._draining]
         if {pod.node for pod in left} == self._draining:
             return f"other pods must leave first: {pod_names(left)}"
-        return exposure(True).obstacle  # `mount-default` stays mounted
+        # The DaemonSet `mount-default` stays mounted during a drain, so its writes are flushed.
+        return exposure(True).obstacle
 
     def _specs(self, *components: str) -> list[Resource]:
         return [

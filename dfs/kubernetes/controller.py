@@ -1,4 +1,12 @@
-"""The setup controller, which repeats one idempotent pass; README.md lists its steps."""
+"""The setup controller, which repeats one idempotent pass; README.md lists its steps.
+
+The cluster's *identity* is its certificate authority, operator credential and first map
+(`identity.py`). An installation goes through three states:
+
+- Without an identity, the controller waits until all daemon pods have nodes, and creates one.
+- With an identity but no `IN_USE`, it creates the system volume, and then records `IN_USE`.
+- With `IN_USE`, the cluster is ready, and each pass also updates the disruption budgets.
+"""
 
 import logging
 import secrets
@@ -169,6 +177,7 @@ class SetupController:
         """Record the zones for pods that join later. Return the previous state."""
         state = self._read_state()
         data: dict[str, str] = state.get("data", {}) if state else {}
+        # A node that is gone keeps the value None, with which the patch deletes its entry.
         zones = dict.fromkeys(data.keys() - {IN_USE, FAILOVER})
         zones |= {node.name: node.zone for node in nodes}
         # Only this pass can tell an installation from an upgrade, since Argo CD renders both alike.

@@ -1,4 +1,9 @@
-"""The StatefulSet of one role: how many pods it runs, and the host directories for its claims."""
+"""The StatefulSet of one role: how many pods it runs, and the host directories for its claims.
+
+In this module, a *node* is a Kubernetes node, a *claim* is a daemon's PersistentVolumeClaim, and a
+*volume* is a PersistentVolume. A claim without a storage class gets a *host volume*: a directory on
+one node, which pins the pod to that node.
+"""
 
 import logging
 from collections import Counter
@@ -14,7 +19,7 @@ log = logging.getLogger(__name__)
 WANTED = "csi.dfs/replicas"  # the annotation of a StatefulSet that grows with the nodes
 GROW_AFTER = "csi.dfs/grow-after-minutes"  # its annotation for the age at which a node counts
 VOLUMES = "/api/v1/persistentvolumes"
-COPIES = 3
+COPIES = 3  # the pods that a role needs to survive the loss of a node
 _NAME = "app.kubernetes.io/name"
 
 
@@ -47,12 +52,12 @@ class DaemonGroup:
         self._set = sets[name]
         self.replicas: int = self._set["spec"]["replicas"]
         self._classes = StorageClasses.read(api)
-        self._class = self._classes.default  # that a new claim gets
+        self._class = self._classes.default  # that a new claim gets; empty for a host volume
         for template in self._set["spec"].get("volumeClaimTemplates", ()):
             self._class = template["spec"].get("storageClassName", self._class)
         pods = {role: found["spec"]["template"]["spec"] for role, found in sets.items()}
         admitting = [node for node in nodes if node.admits(pods[name])]
-        self._problems = {  # by the name of the node
+        self._problems = {  # why a node should get no host volume, by its name
             node.name: problem
             for node in admitting
             if (problem := node.pinning_problem(pods[name], list(pods.values())))

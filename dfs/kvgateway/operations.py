@@ -1,4 +1,10 @@
-"""Translates between the requests of the HTTP API and the calls of a `KeyStore`."""
+"""Translates between the requests of the HTTP API and the calls of a `KeyStore`.
+
+A key can have several concurrent values, its *siblings*. A read returns a *context*, with which a
+later write replaces exactly those values. A *strict* keyspace is linearizable, and alone supports
+conditional writes. A *group* is a range of keys in an ordered keyspace that lies in one partition
+(`dfs.cluster.keyspaces`).
+"""
 
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -66,14 +72,14 @@ class KvOperations:
         headers = _headers(entry)
         if not entry.values:
             raise KvHttpError("key_not_found", "The key has no value.", headers)
-        if None not in entry.expires:
+        if None not in entry.expires:  # None stands for a value that never expires.
             headers[EXPIRES] = f"{max(filter(None, entry.expires)):.3f}"
         if is_unchanged:
             return empty_response(headers, 304)
         if entry.type == COUNTER:
             return json_response(int(entry.values[0]), headers)
         if entry.type == SET or len(entry.values) > 1:
-            status = 200 if entry.type == SET else 300
+            status = 200 if entry.type == SET else 300  # Siblings are "Multiple Choices".
             return json_response([*map(to_json, entry.values)], headers, status)
         return value_response(entry.values[0], headers)
 

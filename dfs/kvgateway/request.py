@@ -1,4 +1,8 @@
-"""A request of the HTTP API, and the parsers of its parts. All of them raise `KvHttpError`."""
+"""A request of the HTTP API, and the parsers of its parts. All of them raise `KvHttpError`.
+
+A *context* is a token from an earlier response for the same key. It tells a write which values the
+client has seen, and the write replaces those (`dfs.client.kv.Entry`).
+"""
 
 import base64
 import contextlib

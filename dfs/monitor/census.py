@@ -3,6 +3,10 @@
 No server can notice that all copies of something are gone, so the census starts from the volume's
 trees. It reads each tree node once, and looks chunks up in the servers' indexes. Chunks are read
 only if erasing a disk would leave them without a spare copy.
+
+The *parts* of an erasure-coded chunk are its fragments, and any other object is its own only part.
+The *homes* of a part are the daemons that should have it, and its *holders* are those that do.
+`current` is True for the volume's present state, and False for its restore points.
 """
 
 from collections import Counter, defaultdict
@@ -73,12 +77,18 @@ class CensusTaker:
         *,
         erase: bool = False,
     ) -> None:
+        """`leaving` are the daemons whose absence `VolumeCensus.depends` is about.
+
+        With `erase`, their data would be destroyed, so the last other copies of a chunk are read.
+        """
         self._erase = erase
         self._cluster = cluster
         self._map = m = seen.map
         self._replicas = best_replicas(seen)
         self._working = {role: seen.availability().nodes(role) for role in ROLES}
         self._leaving = {role: {n for n, its in leaving if its == role} for role in ROLES}
+        # Unlike `_working`, this includes daemons with a failed disk, until a request to them
+        # fails.
         self._asked = {role: {d.number for d in seen.serving() if d.role == role} for role in ROLES}
         self._members = [
             (n, role) for n, role in seen.answers if not is_nowhere(m.address(role, n))
@@ -111,6 +121,7 @@ class CensusTaker:
 
     async def _pass(self, volume: bytes) -> VolumeCensus:
         found = VolumeCensus()
+        # The session starts empty, and `checkpoint` moves it to the newest state.
         session = FixedSession(self._cluster, volume, {"salt": b""}, b"", 0, deadline=TIMEOUT)
         failure: FsError | None = None
 
@@ -130,9 +141,10 @@ class CensusTaker:
                 await self._newest(volume, session)
             except FsError as e:  # The walk finds out which tree node is missing.
                 failure = e
-            return [states.State(0, 0, session.view.root)]
+            return [states.State(0, 0, session.view.root)]  # Only the root is used.
 
         found.walk = await self._follow(found, restore_points, current=False)
+        # The current chunks can be listed only if no node of the current tree is missing.
         if not await self._follow(found, checkpoint, current=True):
             if failure:
                 raise failure

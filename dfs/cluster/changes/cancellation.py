@@ -1,4 +1,8 @@
-"""Builds the amendment that returns a changing cluster to its last stable placement."""
+"""Builds the amendment that returns a changing cluster to its last stable placement.
+
+An *amendment* redirects a transition that is under way (`amendments.py`). A node is *out* if it has
+a weight but no partitions (`mark_out.py`). Marking it *in* gives it partitions again.
+"""
 
 from dataclasses import replace
 
@@ -37,22 +41,26 @@ def cancelled(m: ClusterMap, stable: ClusterMap, first: ClusterMap | None = None
             " data of nodes that are down"
         )
     weighted = {role: {x.number for x in m.nodes if x.weight(role)} for role in ROLES}
-    metadata, chunk = (
+    metadata_out, chunk_out = (
         {*m.out(role), *(x for x in stable.out(role) if x not in weighted[role])} for role in ROLES
     )
-    return m.begin(nodes, leaving=(), out=(metadata, chunk), bend=False, origin=stable)
+    return m.begin(nodes, leaving=(), out=(metadata_out, chunk_out), bend=False, origin=stable)
 
 
 def _restored(node: ClusterNode, stable: ClusterMap, entered: list[set[int]]) -> ClusterNode:
+    """The node as `stable` has it, but with its present name and addresses.
+
+    `entered` has a set of node numbers for each role. These nodes get weight 0 in that role.
+    """
     before = next((x for x in stable.nodes if x.number == node.number), None)
     if before is None:
         return replace(node, metadata_weight=0.0, chunk_weight=0.0)
-    metadata, chunk = (node.number in numbers for numbers in entered)
+    entered_metadata, entered_chunk = (node.number in numbers for numbers in entered)
     return replace(
         node,
         zone=before.zone,
         rack=before.rack,
         host=before.host,
-        metadata_weight=0.0 if metadata else before.metadata_weight,
-        chunk_weight=0.0 if chunk else before.chunk_weight,
+        metadata_weight=0.0 if entered_metadata else before.metadata_weight,
+        chunk_weight=0.0 if entered_chunk else before.chunk_weight,
     )

@@ -1,4 +1,10 @@
-"""Predicts the effect of membership edits: data movement, balance and warnings."""
+"""Predicts the effect of membership edits: data movement, balance and warnings.
+
+Where a function has two maps, `m` is the map before the change, and `after` is the map that
+begins the change. A *role* is metadata or chunk. Each role has a table, whose *rows* list the node
+numbers of each partition's replicas. An erasure coding scheme survives the loss of `scheme.m`
+fragments of a chunk.
+"""
 
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
@@ -81,11 +87,12 @@ def plan(
         out = after.out(role)
         members = [x for x in after.nodes if x.weight(role) > 0 and x.number not in out]
         index = {node.number: i for i, node in enumerate(members)}
-        had = Counter(x for row in old for x in row)
-        gets = Counter(x for row in new for x in row)
+        had = Counter(x for row in old for x in row)  # partitions by node, before the change
+        gets = Counter(x for row in new for x in row)  # the same after the change
+        # The mean bytes per partition of each node whose usage is known.
         sizes = {x: used.get((role, x), 0) / had[x] for x in had if (role, x) in used}
-        receive: Counter[int] = Counter()
-        incoming: Counter[int] = Counter()
+        new_replicas: Counter[int] = Counter()
+        incoming_bytes: Counter[int] = Counter()
         for before, row in zip(old, new, strict=True):
             if before == row:
                 continue
@@ -93,10 +100,11 @@ def plan(
             size = sum(known) / len(known) if known else 0.0
             for x in row:
                 if x not in before:
-                    receive[x] += 1
-                    incoming[x] += round(size)
+                    new_replicas[x] += 1
+                    incoming_bytes[x] += round(size)
         if role == CHUNK:
-            incoming |= fragment_bytes(m, after, sum(sizes.values()) / max(1, len(sizes)))
+            # On counters, `|` keeps the larger estimate of each node.
+            incoming_bytes |= fragment_bytes(m, after, sum(sizes.values()) / max(1, len(sizes)))
         seen = candidates(members, role)
         found = balance(seen, [[index[x] for x in row] for row in new])
         all_nodes = {node.number: node for node in (*m.nodes, *after.nodes)}
@@ -111,24 +119,24 @@ def plan(
                         node.weight(role),
                         had[number],
                         gets[number],
-                        receive[number],
-                        incoming[number],
+                        new_replicas[number],
+                        incoming_bytes[number],
                         found.deviation[index[number]] if number in index else 0.0,
                     )
                 )
         targets = achievable(seen, after.copies(role))
-        least = sum(
+        fewest_moves = sum(
             max(0.0, targets[i] * PARTITIONS - had[node.number]) for i, node in enumerate(members)
         )
-        copies = PARTITIONS * after.copies(role)
+        all_replicas = PARTITIONS * after.copies(role)
         spreads.append(
             ReplicaSpread(
                 role,
                 found.shared_zone,
                 found.shared_rack,
                 found.shared_host,
-                receive.total() / copies,
-                least / copies,
+                new_replicas.total() / all_replicas,
+                fewest_moves / all_replicas,
             )
         )
         warnings += _uneven(role, members, [found.deviation[i] for i in range(len(members))])
@@ -166,6 +174,7 @@ def _weaker_stripes(
     """Warn about failures that the scheme of `table`, which is from `m`, would not survive."""
     scheme = table.scheme
     old = spread_of(table.rows, m.nodes)
+    # The most fragments of a chunk in one such domain, now and after the change.
     for what, now, then in (("zone", old.zone, new.zone), ("rack", old.rack, new.rack)):
         if now <= scheme.m < then:
             yield (

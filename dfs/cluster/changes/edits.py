@@ -2,6 +2,10 @@
 
 Edits are staged, previewed (`change_plan.py`) and then applied together as one transition. On the
 wire and on disk, an edit is a `dfs.base.codec` tuple that starts with its verb.
+
+A *drained* node has weight 0. A node that is *out* keeps its weight, but has no partitions
+(`mark_out.py`). A *leaving* node is removed when the transition ends. The address `nowhere` marks a
+leaving node as *lost*, so that the transition does not wait for it.
 """
 
 from collections.abc import Sequence
@@ -257,7 +261,7 @@ class _Draft:
         self.nodes = list(m.nodes)
         self.leaving = list(m.leaving)
         self.out = {role: set(m.out(role)) for role in ROLES}
-        self._moved = ""
+        self._moved = ""  # the name of the one node whose address these edits change
 
     def apply(self, edit: Edit) -> None:
         match edit:
@@ -285,7 +289,10 @@ class _Draft:
                 self.params = raised(self._map.params, copies)
 
     def _find(self, name: str, *, departing: bool = False) -> int:
-        """With `departing`, the node may be one that the change under way is removing."""
+        """The index of a node in `nodes`.
+
+        With `departing`, the node may be one that the change under way is removing.
+        """
         for at, node in enumerate(self.nodes):
             if node.name == name:
                 if node.number in self.leaving and not (
@@ -383,11 +390,13 @@ class _Draft:
 
 
 def _usual(nodes: Sequence[ClusterNode], role: str) -> float:
+    """The mean weight of the nodes that have one in this role, or 1.0 if none has."""
     weights = [w for node in nodes if (w := node.weight(role)) > 0]
     return sum(weights) / len(weights) if weights else 1.0
 
 
 def _new_node(fields: Any) -> NewNode:
+    # `edit_fields` marks an `UnmeasuredNode` by appending True to the nine fields.
     new = UnmeasuredNode(*fields[:-1]) if fields[9:] == (True,) else NewNode(*fields)
     texts = (new.name, new.zone, new.rack, new.host, new.metadata_addr, new.chunk_addr)
     if (

@@ -36,6 +36,9 @@ journal must be confirmed on its new replicas, and each interim chunkserver must
 Every threshold is capped at the size of its set, which is below N while a cluster grows. Otherwise
 one dead member of A blocks nothing unless W = 1 or R = 1. Only copies on replicas count: a write
 that counted hints (PW < W) may be invisible until its hints are delivered.
+
+N is the replication factor, W the write quorum and R the read quorum. PW of the W copies must be on
+replicas. In the code, `p` is a partition, and `a` and `b` are the numbers of nodes in A and B.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -295,8 +298,8 @@ def _phase_1_blockers(
         old = m.old_replicas(METADATA, p)
         new = m.replicas(METADATA, p)
         fenced = _fenced(m, METADATA, p, old, reports, rules)
-        ready = 0
-        gaps: list[tuple[int, int]] = []
+        ready = 0  # fenced members of A that have pushed to enough members of B
+        gaps: list[tuple[int, int]] = []  # (from, to) of the pushes that are missing
         for a in fenced:
             pushed = reports[a].pushed
             gap = [b for b in new if b != a and not (b in pushed and has(pushed[b], p))]
@@ -350,16 +353,20 @@ def _chunks(
     away: Collection[int],
     lost: Collection[int],
 ) -> Blockers:
+    """What the chunks and fragments wait for; see `blockers_of` for `away` and `lost`."""
     waits = _Waits(m)
-    missed = set(away).difference(m.out(CHUNK))
+    down_not_out = set(away).difference(m.out(CHUNK))
     for p in m.changed(CHUNK):
         old, new = m.old_replicas(CHUNK, p), m.replicas(CHUNK, p)
         losers = [x for x in old if x not in new]
         fenced = _fenced(m, CHUNK, p, new, reports, rules)
         holders = {*old, *(x for x in fenced if has(reports[x].complete, p))}
         enough = len(holders) >= rules.holders(m)
-        if enough and (missed or any(x in away for x in old)) and rules.kept(m, losers):
+        # Skip the wait while a server is down, unless the partition leaves a node that is being
+        # emptied.
+        if enough and (down_not_out or any(x in away for x in old)) and rules.kept(m, losers):
             continue
+        # If `saved`, the nodes being emptied need not wait for a new replica that is down.
         saved = enough and any(rules.saved(reports[x].complete, p) for x in fenced if x in old)
         if enough and any(x in lost for x in losers):  # a lost server has nothing to save
             saved = saved or rules.kept(m, (x for x in losers if x not in lost))
@@ -378,14 +385,14 @@ def _chunks(
                     waits.fence(p, [b], reports)
                 elif not rules.rebuilt(reports[b], p):
                     waits.fill(p, b)
-    words = list(_interim_blockers(m, reports, rules, away, lost))
+    reasons = list(_interim_blockers(m, reports, rules, away, lost))
     down = [x for x in m.leaving if x in away and x not in lost]
-    if down and waits.result([], words):
-        words.append(
+    if down and waits.result([], reasons):
+        reasons.append(
             f"the removal waits up to an hour for {_names(m, down)}, which may have the last"
             " replica of some data: start it, or repeat the removal with --lost"
         )
-    return waits.result([], words)
+    return waits.result([], reasons)
 
 
 def _interim_blockers(
@@ -418,6 +425,7 @@ def _awaited_homes(
     old = m.old_fragment_homes(scheme, p)
     new = m.fragment_homes(scheme, p)
     moves = [(a, b) for a, b in zip(old, new, strict=True) if a != b]
+    # The old homes that are being emptied while the new home of their fragment is down.
     emptied = [a for a, b in moves if b in away and not rules.kept(m, [a])]
     spared = rules.spared(m, scheme.m, sum(b in away for b in new), emptied)
     if emptied and spared:
@@ -441,6 +449,7 @@ def _journals(
     m: ClusterMap, reports: Mapping[int, MetadataProgress], rules: TransitionRules
 ) -> tuple[list[bytes], list[str]]:
     """The journals whose newest config is on too few new replicas, and a message for each."""
+    # volume -> reporting node -> (members, config version, held), as in `JournalReport`
     found: dict[bytes, dict[int, tuple[Row, int, bool]]] = {}
     for number in sorted(reports):
         for volume, members, version, held in reports[number].journals:
@@ -454,6 +463,8 @@ def _journals(
         if not m.old_replicas(METADATA, partition) and not m.is_redirected(partition):
             continue
         known = found[volume]
+        # A veto is no real journal: a node reports it to delay the phase (`handoff_veto` in
+        # ../stand_ins.py). `KEYS_VETO` begins with `VETO`, so it is tested first.
         if volume.startswith(KEYS_VETO):
             volumes.append(volume)
             reasons.append(

@@ -13,6 +13,11 @@ its replicas, and stays the home of its fragments.
 Nor is a node marked out if fewer nodes than replicas would remain, or if it is drained and so holds
 no data. Metadata cannot move while partitions have no quorum. If another node has only just gone
 down, it may be restarting; after a grace period, both go out together.
+
+A node that is out keeps its membership and weight, but its partitions move to other nodes. The
+*voters* are the metadata nodes that agree on each map. In the code, `after` is the downtime in
+seconds after which a node is marked out, and `away` has the nodes that are down, usually with their
+downtime in seconds.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -128,7 +133,7 @@ def decide(
     rules: MarkOutRules = RULES,
 ) -> MarkOutDecision:
     """Decide which nodes should be out; `after` is the timeout in seconds, and 0 disables it."""
-    shall: dict[str, set[int]] = {}
+    next_out: dict[str, set[int]] = {}
     members: dict[str, list[int]] = {}
     away: dict[str, dict[int, float]] = {}
     for role in ROLES:
@@ -138,7 +143,7 @@ def decide(
             if _agreed(m, views, (number, role), HERE, rules)
             >= past.steady((number, role), after, now)
         }
-        out = shall[role] = set(m.out(role)) - back
+        out = next_out[role] = set(m.out(role)) - back
         members[role] = [x.number for x in m.nodes if x.weight(role) > 0 and x.number not in out]
         seen = {x: _agreed(m, views, (x, role), GONE, rules) for x in members[role]}
         away[role] = {number: seconds for number, seconds in seen.items() if seconds >= 0}
@@ -157,10 +162,10 @@ def decide(
             if problem:
                 waits[role] = problem
             else:
-                shall[role].update(away[role])
+                next_out[role].update(away[role])
     return MarkOutDecision(
-        (frozenset(shall[METADATA]), frozenset(shall[CHUNK])),
-        (*_merge_reasons(waits), *_unrebuilt_fragments(m, shall[CHUNK])),
+        (frozenset(next_out[METADATA]), frozenset(next_out[CHUNK])),
+        (*_merge_reasons(waits), *_unrebuilt_fragments(m, next_out[CHUNK])),
     )
 
 
@@ -236,8 +241,8 @@ def _problem(
 ) -> str:
     """Return why the nodes that are down cannot be marked out, or ""."""
     names = ", ".join(m.node(number).name for number in away)
-    if larger := _mass_failure(m, role, members, away, rules):
-        return f"{larger}: bring {names} back, or remove those that are lost"
+    if mass_failure := _mass_failure(m, role, members, away, rules):
+        return f"{mass_failure}: bring {names} back, or remove those that are lost"
     stay = [m.node(number) for number in members if number not in away]
     if len(stay) < m.n:
         return (
@@ -256,6 +261,7 @@ def _problem(
     if role == METADATA:
         # A transition needs the read, write and journal quorums of the old replicas.
         needed = max(m.w, m.params.r, m.n - m.w + 1, m.n // 2 + 1)
+        # In phase 1 of a transition, reads still go to the old table.
         rows = m.transition.metadata if m.transition and m.phase(role) == 1 else None
         lost = sum(len(set(x) - away.keys()) < min(needed, len(x)) for x in rows or m.tables[0])
         if lost:

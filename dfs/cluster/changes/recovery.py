@@ -3,6 +3,9 @@
 The map keeps the cluster's replication parameters, but its rows name survivors only, so they can
 be narrower than N.  Every quorum is capped at the width of its row.  Rows widen again through
 ordinary transitions as nodes are added.  docs/disaster-recovery.md describes the procedure.
+
+A *row* lists the replicas of one partition, and N is the replication factor. Each forced recovery
+begins a new *era* of map epochs (`../eras.py`).
 """
 
 from collections.abc import Collection
@@ -34,6 +37,7 @@ def recovered(
     tables, calibrated = place(nodes, m.params, ((), ()), narrowest=(1, 1))
     old = []  # for each role, the table from which its data moves, or None if nothing moves
     for role, new in zip(ROLES, tables, strict=True):
+        # A partition that no survivor holds has nothing to move, so it starts on its new replicas.
         rows = tuple(holders(m, role, p, serving[role]) or new[p] for p in range(PARTITIONS))
         old.append(None if all(map(same_replicas, rows, new)) else rows)
     old_metadata, old_chunks = old
@@ -55,6 +59,7 @@ def recovered(
         prev_hash=m.digest,
         nodes=nodes,
         voters=(leader,),
+        # Empty marks clear those of an interrupted transition.
         banned=AmendmentMarks().written_to(m.banned + gone),
         tables=tables,
         changes=((epoch,) * PARTITIONS, (epoch,) * PARTITIONS),
@@ -84,6 +89,7 @@ def has_quorum(m: ClusterMap, up: Collection[int]) -> bool:
 def _survivors(
     m: ClusterMap, whole: set[int], chunks_of: Collection[int]
 ) -> tuple[ClusterNode, ...]:
+    """The members after the recovery. Those in `whole` keep all their roles."""
     nodes = [
         x if x.number in whole else replace(x, metadata_addr="")
         for x in m.nodes

@@ -8,6 +8,10 @@ positions whenever a node joins. Here, the previous table is edited in four step
 2. Fill the vacancies with the servers that are below their share.
 3. Move single positions from servers above their share to servers below it.
 4. Give each server that was in the row before its previous position.
+
+A *row* lists the servers of one partition, `p`, and position i holds fragment i. A server's *path*
+has the numbers of its four failure domains: zone, rack, host and the server itself. Its *surplus*
+is the number of its positions minus its fair share, so a negative surplus asks for more.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -61,12 +65,14 @@ class StripePlacer:
         for p in order:
             self._evict(p)
         self._fill(order)
+        # Positions that were just given hold no data yet, so moving them costs nothing.
         self._balance([self._given])
         if rebalance:
             self._balance([self._given, self._kept])
         return tuple(map(self._arranged, self._rows, previous, wanted))
 
     def _evict(self, p: int) -> None:
+        """Remove servers from a row, highest surplus first, until no domain exceeds its limit."""
         used = self._used[p]
         limits = self._limits
         paths = self._paths
@@ -85,6 +91,8 @@ class StripePlacer:
         def next_turn(server: int) -> tuple[float, int]:
             return (len(self._given[server]) + self._draw()) / lacking[server], server
 
+        # A heap of (time, server). At time 1, a server has received all that it lacked, so a later
+        # turn is considered only if no earlier one fits.
         turns = list(map(next_turn, lacking))
         heapify(turns)
         for p in order:
@@ -159,11 +167,13 @@ class StripePlacer:
         return tuple(placed[i] if i in placed else rest.pop() for i in range(self._width))
 
     def _fits(self, p: int, server: int, freed: Sequence[int] = ()) -> bool:
+        """Whether a row has room for a server, once the server with the path `freed` has left."""
         used = self._used[p]
         limits = self._limits
         return all(used[d] < limits[d] or d in freed for d in self._paths[server])
 
     def _crowding(self, p: int, server: int) -> int:
+        """The row's fragments in each of the server's domains, summed. Lower spreads better."""
         return sum(map(self._used[p].__getitem__, self._paths[server]))
 
     def _add(self, p: int, server: int, pool: dict[int, list[int]]) -> None:

@@ -2,6 +2,10 @@
 
 `servers` are always the chunkservers that store data: those that have a weight and are not out,
 and those that are out but `irreplaceable`.
+
+A scheme k+m splits a chunk into k data and m parity fragments. Its table has a row of k+m servers
+for each partition, and position i is the *home* of fragment i. An *earmark* records a position that
+a server lost when it was marked out, so that the server can get it back.
 """
 
 from collections import Counter
@@ -74,8 +78,10 @@ def irreplaceable(
 
 
 def _weakening(before: Sequence[ClusterNode], after: Sequence[ClusterNode], scheme: Scheme) -> str:
+    """Say which loss of a zone or rack the scheme would no longer survive, or return ""."""
     old = DomainTree(before, scheme).spread
     new = DomainTree(after, scheme).spread
+    # The most fragments of a chunk in one such domain, now and after the change.
     for what, now, then in (("zone", old.zone, new.zone), ("rack", old.rack, new.rack)):
         if now <= scheme.m < then:
             return f"erasure coding {scheme} would not survive the loss of a {what}"
@@ -127,6 +133,8 @@ def recovered_table(
 ) -> StripeTable:
     """The table after a forced recovery; with too few servers, each takes several positions."""
     rows = _placer(servers, table.scheme).place(table.rows, table.rows, rebalance=False)
+    # The source of each fragment is the first survivor among its home before an interrupted move,
+    # its present home and its new home.
     old = tuple(
         tuple(next(x for x in homes if x in survivors) for homes in zip(*versions, strict=True))
         for versions in zip(table.old or table.rows, table.rows, rows, strict=True)

@@ -1,4 +1,9 @@
-"""Brings the volume up to the shared state: orders the updates, and commits them in batches."""
+"""Brings the volume up to the shared state: orders the updates, and commits them in batches.
+
+`records.py` defines the shared state and its families, `bindings.py` the bindings, and
+`receipts.py` turns and receipts. A family is *pending* while the volume may lack some of its
+changes. An *orphan* is an inode without a name.
+"""
 
 from collections.abc import Awaitable, Callable, Sequence
 from enum import IntEnum, auto
@@ -80,6 +85,8 @@ class _Phase(IntEnum):
 
 
 class _Step(NamedTuple):
+    """The work on one file. Steps run in their sort order, so a negative depth runs bottom-up."""
+
     phase: _Phase
     depth: int
     file_id: FileId
@@ -126,7 +133,7 @@ class ChangeApplier:
         self._turn = ApplyTurn.decode(await self._trees.run(lambda: self._captured.get(TURN_KEY)))
         self._seen = await self._state.vector()
         steps = await self._plan()
-        if not steps:
+        if not steps:  # Even an empty transaction begins a turn, and so removes the receipts.
             await self._transact(lambda _txn, _ctx: None)
         left = iter(steps)
         while batch := list(islice(left, BATCH)):
@@ -167,6 +174,7 @@ class ChangeApplier:
         return steps
 
     async def _stays_in_place(self, file_id: FileId, file: SharedFile) -> bool:
+        """Whether the file's binding already has its version and exactly its names."""
         binding = await self._bindings.of_file(file_id)
         names = [(await self._bindings.ino_of(parent), name) for parent, name in file.locations]
         return bool(binding and binding.version == file.version and binding.names == sorted(names))
@@ -174,6 +182,8 @@ class ChangeApplier:
     async def _apply(self, steps: Sequence[_Step]) -> None:
         """Commit the steps, in as few transactions as their size and contention allow."""
         while steps:
+            # The key is (file ID, `FileUpdate.sets_mtime`). A directory has two updates, because it
+            # gets its mtime only after its entries.
             updates: dict[tuple[FileId, bool], FileUpdate] = {}
             bindings: dict[FileId, InodeBinding] = {}
             taken = size = 0
@@ -210,10 +220,10 @@ class ChangeApplier:
         A file that it displaces joins the batch, so that replacing a file by a rename is atomic.
         """
         size = 0
-        final = step.phase != _Phase.DIRECTORIES
+        sets_mtime = step.phase != _Phase.DIRECTORIES
         todo = [step.file_id]
         for file_id in todo:
-            key = file_id, final or file_id != step.file_id
+            key = file_id, sets_mtime or file_id != step.file_id
             if key in updates and file_id != step.file_id:
                 continue
             binding = await self._load(file_id, bindings)
@@ -235,6 +245,7 @@ class ChangeApplier:
     async def _load(
         self, file_id: FileId, bindings: dict[FileId, InodeBinding]
     ) -> InodeBinding | None:
+        """Return the binding of a file, if it has one, and add it to the batch's `bindings`."""
         if file_id not in bindings:
             ino = self._new_inos.get(file_id) or await self._bindings.ino_of(file_id)
             if ino and (binding := await self._binding(ino)):
@@ -242,11 +253,13 @@ class ChangeApplier:
         return bindings.get(file_id)
 
     async def _binding(self, ino: int) -> InodeBinding | None:
+        """The binding of an inode, including the changes that this turn has committed."""
         if (value := self._receipts.get(ino)) is None:
             return await self._bindings.of_inode(ino)
         return InodeBinding.decode(ino, value) if value else None
 
     async def _occupant(self, parent: InodeBinding | None, name: bytes) -> InodeBinding | None:
+        """The binding of the inode that had this name at the last capture."""
         if parent is None:
             return None
         find = partial(self._namespace.find, self._captured, parent.ino, name)
@@ -386,6 +399,7 @@ class ChangeApplier:
 async def _depth(
     directory: Key, parent_of: Callable[[Key], Awaitable[Key]], known: ScratchMap[Key, int]
 ) -> int:
+    """The number of a directory's ancestors. `known` caches depths, and must contain the root."""
     below: dict[Key, None] = {}
     while (depth := known.get(directory)) is None:
         if directory in below:
@@ -398,4 +412,5 @@ async def _depth(
 
 
 def _weight(extent: bytes) -> int:
+    """The bytes that an extent adds to a commit. Its key ends with an offset of 8 bytes."""
     return EFFECT_OVERHEAD + items.GROUP_SIZE + 8 + len(extent)

@@ -13,6 +13,9 @@ from it has yet to be applied. Bindings never leave the site. They are stored in
 An *aspect* is a name or an attribute. Its key is the field of its facts, except that a name has the
 inode number of its directory, and that the mtime has no dot. The aspect KEPT is not stored in
 the inode: it lists the KEPT facts whose effects local programs have been able to see.
+
+`records.py` defines families, facts, fields and dots. `btime` is the creation time, and `dataver`
+is the inode's counter of changes to its content.
 """
 
 from collections import defaultdict
@@ -131,7 +134,11 @@ def read_attributes(txn: Txn, ino: int, inode: Inode) -> dict[bytes, bytes]:
 
 
 def wanted_aspects(kind: int, file: SharedFile, inos: Mapping[FileId, int]) -> dict[bytes, Aspect]:
-    """The aspects that show a shared file. A directory without an inode has the number 0."""
+    """The aspects that show a shared file. A directory without an inode has the number 0.
+
+    `inos` has the inode numbers of the file's directories. The values are complete, and not yet
+    `fingerprint`s.
+    """
     by_key: defaultdict[bytes, list[Fact]] = defaultdict(list)
     for fact in sorted(file.facts):
         key = fact.field
@@ -142,6 +149,7 @@ def wanted_aspects(kind: int, file: SharedFile, inos: Mapping[FileId, int]) -> d
             by_key[key].append(fact)
         elif key == mtime_field(file.version):
             by_key[MTIME].append(fact)
+    # The facts are sorted, so the last one of each aspect has the value that applies.
     wanted = {
         key: (facts[-1].value, tuple((fact.field, fact.dot) for fact in facts))
         for key, facts in by_key.items()

@@ -2,6 +2,9 @@
 
 A change replaces exactly the version or facts in the inode's binding. Whatever else the shared
 state holds has not reached the volume yet, so no program has seen it, and it is concurrent.
+
+`records.py` defines versions, facts and dots, `bindings.py` bindings and aspects, and `receipts.py`
+the receipts, which identify the changes that the worker itself has made.
 """
 
 import os
@@ -72,7 +75,11 @@ class _Observed(NamedTuple):
 
 
 class LocalCapture:
-    """Captures the difference between two checkpoints of the volume."""
+    """Captures the difference between two checkpoints of the volume.
+
+    `old` and `new` are their roots, and `old` is empty for the first capture. `chunks` is None if
+    the volume is encrypted.
+    """
 
     def __init__(
         self,
@@ -127,6 +134,7 @@ class LocalCapture:
         seen = await self._observe(ino, await self._bindings.of_inode(ino))
         if seen is None:
             return FileFamily.decode(None)
+        # The dot is a placeholder. The merger gives new dots to the facts that it reuses.
         facts = await self._facts(seen, None, (b"", 0))
         file = SharedFile(None, frozenset(facts.values()))
         return FileFamily(DIR, seen.inode.btime, {ORIGINAL: file})
@@ -151,6 +159,7 @@ class LocalCapture:
         self._suspects[ino] = known
 
     async def _accept_receipt(self, ino: int, merger: StateMerger) -> None:
+        """Replace an inode's binding by its receipt, so that applied changes are not captured."""
         bindings = self._bindings
         old = await bindings.of_inode(ino)
         new = await read_receipt(self._volume, ino)
@@ -176,6 +185,7 @@ class LocalCapture:
         return await self._trees.run(partial(linked_inode, captured, ino))
 
     async def _observe(self, ino: int, binding: InodeBinding | None) -> _Observed | None:
+        """The inode in the new checkpoint, or None if it is deleted or an orphan."""
         names = dict.fromkeys(binding.names if binding else (), False)
         names |= self._suspects.get(ino) or {}
         return await self._trees.run(partial(self._read, ino, names))
@@ -223,6 +233,7 @@ class LocalCapture:
         if written or KEPT in seen.values:  # A new version needs no earlier KEPT fact.
             changed.add(KEPT)
         if changed:
+            # The MODE fact of a set-ID file names its owner and version, so it is renewed too.
             changed |= {MODE} if _is_privileged(seen.inode) else set()
             dot = self._actor.new_dot()
             version = _new_version(old, seen, dot) if written else old.version
@@ -246,6 +257,7 @@ class LocalCapture:
         }
 
     async def _was_written(self, old: InodeBinding, inode: Inode) -> bool:
+        """Whether the inode's content needs a new version."""
         if old.version is None:
             return inode.kind != DIR
         if (inode.dataver, inode.size) != (old.dataver, old.version.size):
@@ -267,7 +279,7 @@ class LocalCapture:
         facts: dict[bytes, Fact],
         merger: StateMerger,
     ) -> None:
-        """Make the change from `old` to `new` in the shared state."""
+        """Make the change from `old` to `new` in the shared state; None is a deletion."""
         family_id = old.file_id[:FAMILY_SIZE]
         copy = old.file_id[FAMILY_SIZE:]
         family = await merger.state.family(family_id)
@@ -315,6 +327,7 @@ class LocalCapture:
         return file_id
 
     async def _first_binding(self, ino: int, inode: Inode) -> InodeBinding:
+        """The binding against which an inode is compared when it is captured for the first time."""
         if ino == ROOT_INO:  # A new site's root must not override the attributes at other sites.
             untouched = {MODE: (0o755, None), OWNER: (0, 0), MTIME: inode.btime}
             return InodeBinding(

@@ -2,6 +2,10 @@
 
 The editor never overwrites what differs from an inode's binding. It leaves that part of an update
 undone. The next capture then records the local change, and the merge rules decide.
+
+A *binding* is the state in which the worker last saw or left an inode, and an *aspect* is one name
+or attribute in it (`bindings.py`). `wanted` always has the aspects of the shared file. An *orphan*
+is an inode without a name. The inode number 0 means that there is no inode.
 """
 
 import errno
@@ -58,7 +62,7 @@ class NewContent(NamedTuple):
 
     extents: Mapping[bytes, bytes]
     data_bytes: int
-    orphan: int = 0
+    orphan: int = 0  # the inode that already has the extents, or 0
     replaced: Mapping[bytes, bytes] | None = None  # if given, the other extents stay
     needs_new_inode: bool = False  # whether it replaces the file as a rename would
     originals: Mapping[bytes, bytes] | None = None  # the shared values of converted extents
@@ -100,7 +104,7 @@ class VolumeEditor:
     """
 
     def __init__(self, txn: Txn, bindings: Mapping[FileId, InodeBinding], ctx: EditContext) -> None:
-        self.receipts: dict[int, InodeBinding | None] = {}
+        self.receipts: dict[int, InodeBinding | None] = {}  # None for a removed inode
         self._txn = txn
         self._ctx = ctx
         self._namespace = merge_namespace(txn.view.salt)
@@ -140,6 +144,7 @@ class VolumeEditor:
     # ------------------------------------------------------------------ local changes
 
     def _has_bound_names(self, ino: int) -> bool:
+        """Whether the inode exists with exactly the names in its binding."""
         inode = linked_inode(self._txn, ino)
         names = self._bindings[ino].names
         if inode is None or (inode.kind != DIR and inode.nlink != len(names)):
@@ -147,6 +152,7 @@ class VolumeEditor:
         return all(self._occupant(name) == ino for name in names)
 
     def _is_unwritten(self, ino: int) -> bool:
+        """Whether no local program has written to the inode since it was bound."""
         # An overwrite in place patches the INODE without a conflict, but it does write an extent.
         self._txn.reads(items.group(ino, items.EXTENT))
         return get_inode(self._txn, ino).dataver == self._bindings[ino].dataver
@@ -198,6 +204,7 @@ class VolumeEditor:
             self._namespace.adopt(txn, *name, ino, inode, now)
         aspects: dict[bytes, Aspect] = {name_aspect(name): (b"", ())}
         aspects |= {key: (value, ()) for key, value in read_attributes(txn, ino, inode).items()}
+        # A regular file is bound to its version only when `_update_content` gives it the content.
         shown = None if kind == REG else version
         self._bind(
             InodeBinding(ino, update.file_id, kind, update.btime, inode.dataver, shown, aspects)
@@ -243,6 +250,7 @@ class VolumeEditor:
             elif not self._link(ino, name):
                 break
             bound.add(name)
+        # Surplus names are removed only once the inode has a wanted one, or it would be deleted.
         if shown := bound.intersection(names):
             for name in shown:
                 self._bind_aspect(ino, name_aspect(name), wanted[name_aspect(name)])
@@ -252,6 +260,7 @@ class VolumeEditor:
             self._bind_aspect(ino, KEPT, wanted.get(KEPT))
 
     def _would_loop(self, ino: int, parent: int) -> bool:
+        """Whether moving the inode into `parent` would make a directory its own ancestor."""
         if self._bindings[ino].kind != DIR:
             return False
         while parent not in (ino, ROOT_INO) and (inode := linked_inode(self._txn, parent)):

@@ -2,6 +2,10 @@
 
 `rules.py` decides about one family at a time. Concurrent changes of different families can still
 leave entries in a deleted directory, a cycle of directories, or two files with one name.
+
+`records.py` defines families, copy numbers, versions, facts and dots. A `Location` is a directory
+and a name in it. *Rivals* are concurrent versions of one file, or files with the same location.
+They are either *united* into one, or the loser is discarded or gets a conflict name.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -66,9 +70,9 @@ class StateMerger:
         self._reconciler = reconciler
         self._sources = (state.family, *sources)
         # What `repair` has yet to check.
-        self._parents = Worklist[FileId]()
-        self._moved = Worklist[FileId]()
-        self._names = Worklist[Location]()
+        self._parents = Worklist[FileId]()  # directories that may be deleted but have entries
+        self._moved = Worklist[FileId]()  # directories that may be part of a cycle
+        self._names = Worklist[Location]()  # names that several files may have
         # The directories that reach the root, which no repair changes.
         self._rooted = ScratchSet[FileId](scratch)
         self._rooted.add(ROOT_ID)
@@ -82,6 +86,7 @@ class StateMerger:
         content_of: Callable[[FileId], StoredContent],
     ) -> None:
         """Replace the family `old` by `joined`, whose new versions come from `arriving`."""
+        # The facts that each version's file had on either side. The key None is for a directory.
         former: dict[ContentVersion | None, frozenset[Fact]] = {None: frozenset()}
         contents: dict[ContentVersion, StoredContent] = {}
         for family, content in ((arriving, content_of), (old, self.state.content)):
@@ -194,18 +199,18 @@ class StateMerger:
         second = await self._held(loser)
         if first and second:
             place = kind, await self._path(at), winner[FAMILY_SIZE:]
-            one = await self._reconciler.reconcile(*place, first, second, may_share=same_access)
-            if one is None:
+            united = await self._reconciler.reconcile(*place, first, second, may_share=same_access)
+            if united is None:
                 return False
-            if one.content is second.content:
+            if united.content is second.content:
                 winner, loser, first, second = loser, winner, second, first
-            if one is not first:
-                new = one.version._replace(origin=winner[FAMILY_SIZE:])
-                await self._put_file(winner, SharedFile(new, first.facts), {new: one.content})
+            if united is not first:
+                new = united.version._replace(origin=winner[FAMILY_SIZE:])
+                await self._put_file(winner, SharedFile(new, first.facts), {new: united.content})
             if second.version in self._reconciler.dropped:  # Its inode must not show the winner.
                 await self._rename(loser, {at: None})
                 return True
-        elif same_access:
+        elif same_access:  # Both are directories, which have no versions.
             async for child in self.state.children(loser):
                 locations = (await self.state.file(child)).locations
                 names = {
@@ -233,7 +238,7 @@ class StateMerger:
         facts = {*kept.facts, *passed_on}
         facts.add(Fact(ABSORBED + gone_id, 0, b"", self._actor.new_dot()))
         notes = [f for f in facts if f.field[:1] == ABSORBED and f.field not in MARKS]
-        notes.sort(key=lambda fact: fact.dot[::-1])
+        notes.sort(key=lambda fact: fact.dot[::-1])  # by counter, so the oldest comes first
         return kept._replace(facts=frozenset(facts.difference(notes[:-MAX_ABSORBED])))
 
     async def _limit_copies(self, at: Location) -> None:

@@ -4,6 +4,9 @@ The volume and the named trees have separate journals, so either may be behind t
 that differs from the last capture may therefore show a change or a loss. No loss may reach other
 sites as a deletion or an overwrite. All other inodes keep their bindings, so they follow what the
 other sites have done meanwhile.
+
+The *named trees* are the worker's own state: the last captured checkpoint, the bindings and the
+shared state. `capture.py` has the usual capture, and `bindings.py` defines bindings and aspects.
 """
 
 from functools import partial
@@ -54,6 +57,7 @@ class RecoveryCapture(LocalCapture):
         volumes = self._trees.open(self._roots[0]), self._volume
         before, now = [ApplyTurn.decode(await volume.get(TURN_KEY)) for volume in volumes]
         valid = ScratchSet[int](self._scratch)
+        # If the volume has lost transactions of the captured turn, its receipts are outdated.
         if now.token == before.token and now.transactions < before.transactions:
             return valid
         for ino in await receipts_between(*volumes):
@@ -74,6 +78,8 @@ class RecoveryCapture(LocalCapture):
         lost = binding.changed_aspects(seen.values)
         if seen.inode.ctime > old.ctime:
             lost = _lost_before_a_change(binding, old, seen.inode, seen.values)
+        # A lost aspect is bound to its present value and to no facts. The capture then sees no
+        # change, and the next turn applies the shared value again.
         aspects = {key: aspect for key, aspect in binding.aspects.items() if key not in lost}
         aspects |= {key: (fingerprint(seen.values[key]), ()) for key in lost & seen.values.keys()}
         return binding._replace(aspects=aspects)
@@ -89,6 +95,7 @@ class RecoveryCapture(LocalCapture):
 
         If its permissions differ from the captured ones, only the captured owner gets access.
         """
+        # A binding without aspects belongs to a file that counts as new.
         before = None if old.aspects or old.kind == DIR else await self._captured_inode(old.ino)
         if facts and before is not None and before.btime == old.btime:
             captured = self._trees.transaction(self._roots[0])

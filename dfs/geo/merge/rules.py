@@ -5,6 +5,11 @@ it, or if the other side has not seen it. `restore_kept` makes the only exceptio
 user has chosen to keep. `resolve` then turns what is left into files again. What
 `resolve` adds gets a new dot, like any local change. It never gives content a new dot, so content
 that its author has replaced disappears everywhere, even as a conflict copy.
+
+A *family* is a file with its conflict copies, and `copy` is the number of one member. A *version*
+is a file's content, and a *fact* is a name or an attribute. Each has a *dot*, (actor, counter),
+which identifies the change that made it. A side has *seen* the dots that its version vector covers.
+`records.py` has the details.
 """
 
 from collections import defaultdict
@@ -94,6 +99,7 @@ def join(
     """Combine two sites' records of a family. The result does not depend on which is local."""
     ours = JoinedFamily.of(our_family)
     theirs = JoinedFamily.of(their_family)
+    # These are the kind and the btime. Both are 0 on a side that lacks the family.
     joined = JoinedFamily(*max(our_family[:2], their_family[:2]))
     for version in survivors(ours.versions, theirs.versions, our_vector, their_vector):
         # A version that has lost a conflict at either site remains a conflict copy.
@@ -102,6 +108,8 @@ def join(
     for copy in ours.facts.keys() | theirs.facts.keys():
         both = ours.facts[copy], theirs.facts[copy]
         joined.facts[copy] = survivors(*both, our_vector, their_vector)
+        # A side that lacks the member may have deleted it, if that side has changes that the other
+        # has not seen.
         lacking, other = (their_vector, our_vector) if both[0] else (our_vector, their_vector)
         if not all(both) and not other.includes(lacking):
             joined.maybe_deleted.add(copy)
@@ -143,6 +151,7 @@ def note_defeat(facts: set[Fact], loser: ContentVersion, actor: SiteActor) -> No
     """Add a DEFEATED fact, in place of those for earlier versions from the same site."""
     author, counter = loser.dot
     for fact in [f for f in facts if f.field == DEFEATED and f.stamp <= counter]:
+        # `seen` maps an actor to (counter, site), so this compares the sites.
         if actor.seen[unpack(fact.value)[0]][1] == actor.seen[author][1]:
             facts.remove(fact)
     facts.add(Fact(DEFEATED, counter, pack(loser.dot), actor.new_dot()))

@@ -1,6 +1,10 @@
 """Finds the families that the volume does not show yet, and updates the bindings of the others.
 
 Nothing here changes the volume, so a change that only affects dots or IDs costs no mount its lease.
+
+A *family* is a file with its conflict copies (`records.py`). The volume *shows* it if its inodes
+match its members in content, names and attributes, according to their bindings (`bindings.py`).
+Otherwise the family is *pending*.
 """
 
 from dfs.geo.merge.bindings import BindingTable, InodeBinding, fingerprint, wanted_aspects
@@ -27,16 +31,16 @@ async def settle_families(
     The families that were pending are added to `changed`.
     """
     with Scratch() as scratch:
-        before = ScratchSet[bytes](scratch)
+        was_pending = ScratchSet[bytes](scratch)
         flipped = ScratchSorter[tuple[bytes, bool]](scratch)
         async for family_id in bindings.each_pending():
-            before.add(family_id)
+            was_pending.add(family_id)
             changed.add(family_id)
         for family_id in changed:
             await _rebind(state, bindings, family_id)
         for family_id in changed:
             pending = not await _is_shown(state, bindings, family_id)
-            if pending != (family_id in before):
+            if pending != (family_id in was_pending):
                 flipped.add((family_id, pending))
         for family_id, pending in flipped:
             await bindings.set_pending(family_id, pending)
@@ -71,6 +75,7 @@ async def _rebind(state: SharedState, bindings: BindingTable, family_id: bytes) 
 async def _is_shown(state: SharedState, bindings: BindingTable, family_id: bytes) -> bool:
     family = await shown_family(state, family_id)
     bound = await bindings.of_family(family_id)
+    # This is a list because `_adopt` must update every binding, even after one has failed.
     shown = [
         await _adopt(bindings, binding, family.members.get(binding.file_id[FAMILY_SIZE:]))
         for binding in bound

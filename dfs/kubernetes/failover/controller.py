@@ -2,6 +2,11 @@
 
 Three tasks run side by side, so that a slow action cannot look like an outage: one lists the nodes,
 one surveys the fences in dfs, and one acts on what they have seen.
+
+A *fence* evicts a node's clients from one volume, and refuses new ones. To *move* a pod is to fence
+its node off the pod's volumes and then delete the pod, so that Kubernetes recreates it elsewhere. A
+node has *failed* if it is NotReady without the out-of-service taint, and is *lost* once `NodeWatch`
+decides that its pods should move. An *obstacle* is a reason not to act, or "".
 """
 
 import logging
@@ -60,10 +65,11 @@ class FailoverController:
         self._options = options
         self._clock = clock
         self._watch = NodeWatch()
-        self._survey: FenceSurvey | None = None
+        self._survey: FenceSurvey | None = None  # None before the first one, and after a failure
         self._next_look: dict[str, float] = {}  # by node
         self._explained: dict[str, set[str]] = {}  # by node: what was recorded in this failure
-        self._fenced_after: dict[str, FenceSurvey] = {}  # by node that is out of service
+        # By node that is out of service: the survey on the basis of which it was last fenced.
+        self._fenced_after: dict[str, FenceSurvey] = {}
         self._problems: dict[str, str] = {}  # by activity, to log each problem once
 
     async def run(self, connect: Callable[[], AbstractAsyncContextManager[Cluster]]) -> None:
@@ -258,10 +264,12 @@ class FailoverController:
         a fenced mount.
         """
         ids = {name: volumes[name] for name in _volumes_of(pods)}
+        # By volume that has answered: whether the node has no session left there.
         ended = await _ask_each(
             ids, partial(fence_host, cluster, machine=node.name, timeout=TIMEOUT)
         )
         explained = self._explained.setdefault(node.name, set())
+        # Besides messages, `explained` holds the names of the volumes whose fence was recorded.
         if new := sorted(ended.keys() - explained):
             explained.update(new)
             message = f"dfs has fenced the lost node {node.name} off {count(len(new), 'volume')}"
@@ -308,6 +316,7 @@ class FailoverController:
             return
         if not self._watch.has_recovered(latest):
             return
+        # The fences are taken out of the survey, so that each survey causes only one attempt.
         fences = survey.fences.pop(host, {})
 
         async def lift(volume: bytes) -> None:
@@ -340,6 +349,7 @@ class FailoverController:
 
 
 def _activity(silences: Iterable[float | None]) -> MountActivity:
+    """Summarize a node's seconds of silence on each volume; None means no session there."""
     shortest = min((seconds for seconds in silences if seconds is not None), default=None)
     if shortest is None:
         return MountActivity.ABSENT

@@ -22,7 +22,7 @@ class FailoverPod:
     uid: str
     created: float  # seconds since the epoch
     controller: str  # its kind, or ""
-    annotation: str | None
+    annotation: str | None  # the value of `ANNOTATION`; without one, `automatic` decides
     volumes: frozenset[str]  # the names of the dfs volumes of its claims
     other_storage: tuple[str, ...]  # the names in its spec of all other persistent volumes
     pinned: bool  # it tolerates an unreachable node for ever
@@ -69,6 +69,7 @@ class FailoverPod:
             return "automatic failover is off"
         if self.annotation not in (None, "true"):
             return f'its annotation {ANNOTATION} is not "true"'
+        # A static pod has its Node as its controller.
         if self.controller in ("", "Node"):
             return "no controller would recreate it"
         return ""
@@ -90,6 +91,7 @@ class FailoverPod:
 
 def _keeps_state(spec: Resource, volume: Resource) -> bool:
     """Whether the pod can write to a volume that outlives it."""
+    # The one key beside the name is the volume's type. Kubernetes defaults to emptyDir.
     (kind,) = volume.keys() - {"name"} or {"emptyDir"}
     if kind in _STATELESS or volume[kind].get("readOnly"):
         return False
