@@ -7,6 +7,11 @@ Each request carries the epoch of the caller's cluster map. A write from before 
 change is refused, so that no caller counts a former replica towards its quorum. Chunks never
 change, so a read is served at any epoch. If the chunk is absent, a reader with an old map gets the
 new map instead of `NotFound`.
+
+A chunk's *stamp* is the GC epoch of its last put or touch (`dfs.base.gc_epochs`). A *touch* renews
+the stamp without sending the data, which protects the chunk from the collector. `run_id` identifies
+this process, so that a client notices a restart that may have lost unsynced puts. `ctx.grants` is
+set only for a restricted user, whose writes are charged to an account (`accounts.py`).
 """
 
 import contextlib
@@ -101,16 +106,17 @@ class ChunkHandlers:
 
     async def _put(self, ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
         """Store a chunk, or renew an intact copy. Sync it if the caller asks for that."""
+        # The optional arguments are `copy` and `reserve`, as in `SegmentStore.put`.
         chunk_id, durable, stamp, *more = args
         self._check_disk()
         self._check_write(ctx, chunk_id)
         self._check_storable(chunk_id, ctx.epoch)
         store = self.store
-        copy = bool(more and more[0])
+        from_server = bool(more and more[0])
         cycle = self.cycles.now
         # A client's stamp is ignored: a wrong clock could make the chunk seem old enough for GC.
-        stamp = self._stamp(stamp if copy else 0)
-        if copy and store.condemned(chunk_id, stamp):
+        stamp = self._stamp(stamp if from_server else 0)
+        if from_server and store.condemned(chunk_id, stamp):
             return (False, self.run_id, cycle), b""  # a copy of garbage counts as stored
         if ctx.grants is not None:
             self.accounts.check(ctx.grants, chunk_id, len(data))
@@ -120,7 +126,7 @@ class ChunkHandlers:
         if not await store.renew(chunk_id, stamp):
             header, pages = await self._verify(chunk_id, data)
             # A nearly full disk refuses such chunks, and the client tries the next fallback.
-            moved = copy or not self.peers.is_replica(chunk_id)
+            moved = from_server or not self.peers.is_replica(chunk_id)
             new = await store.put(
                 chunk_id,
                 [data],
@@ -128,7 +134,7 @@ class ChunkHandlers:
                 header.length,
                 stamp,
                 moved=moved,
-                copy=copy,
+                copy=from_server,
                 pages=pages,
                 reserve=more[1] if more[1:] else 0,
             )
@@ -156,9 +162,8 @@ class ChunkHandlers:
                 await self.store.check(chunk_id)
             except NotFound:
                 return
-            except (
-                Busy
-            ) as e:  # Its segment cannot be opened, so the writer must use another server.
+            except Busy as e:
+                # Its segment cannot be opened, so the writer must use another server.
                 raise StoreFailed(str(e)) from e
             except Corrupt as e:
                 await self.repair.handle_corrupt(chunk_id, f"found by a write: {e}")
@@ -167,6 +172,7 @@ class ChunkHandlers:
         raise StoreFailed(f"the corrupt chunk {chunk_id.hex()[:16]} cannot be replaced")
 
     async def _reuse(self, ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
+        """Like `_touch`, but report a corrupt copy as absent, so that the client sends it again."""
         if len(ids := args[0]) > REUSE_LIMIT:
             raise InvalidArgument(f"{len(ids)} chunks exceed the limit of {REUSE_LIMIT}")
         self._check_disk()
@@ -176,6 +182,7 @@ class ChunkHandlers:
         return await self._touch(ctx, args, data)
 
     async def _touch(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        """Renew stamps and report which chunks exist. A server sends its own stamps in `more`."""
         ids, _, *more = args
         self._check_disk()
         for chunk_id in ids:
@@ -254,8 +261,8 @@ class ChunkHandlers:
 
     def _list(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         after, limit, *more = args
-        last = more[0] if more else 0
-        page = self.store.index.after(after, max(1, min(limit, LIST_LIMIT)), last)
+        last_partition = more[0] if more else 0  # 0 lists all partitions
+        page = self.store.index.after(after, max(1, min(limit, LIST_LIMIT)), last_partition)
         return (tuple((i, e.plain, e.stored, e.stamp) for i, e in page),), b""
 
     def _summary(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
@@ -268,7 +275,7 @@ class ChunkHandlers:
 
     async def _delete(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         ids, *more = args
-        before = more[0] if more else 0
+        before = more[0] if more else 0  # a stamp; 0 deletes unconditionally
         for chunk_id in ids:
             self._check_write(ctx, chunk_id)
         if before:  # chunks that were touched after the collector's decision stay
@@ -283,8 +290,8 @@ class ChunkHandlers:
     def _list_accounts(
         self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Reply:
-        at, limit, named = args
-        self.accounts.release(named)
+        at, limit, referenced = args
+        self.accounts.release(referenced)
         at, found = self.accounts.page_for_gc(at, max(1, min(limit, LIST_LIMIT)))
         return (at, tuple(found)), b""
 
@@ -331,6 +338,7 @@ class ChunkHandlers:
             raise StoreFailed(f"writes are refused, because {fault}")
 
     def _check_epoch(self, ctx: RequestContext, partition: int) -> None:
+        """Refuse a map from before the partition's last change. Epoch 0 skips the check."""
         node_map = self.keeper()
         if ctx.epoch and ctx.epoch < node_map.epoch:
             changed = node_map.last_change(CHUNK, partition)
@@ -338,7 +346,10 @@ class ChunkHandlers:
                 raise stale_epoch_error(node_map, ctx.epoch, changed)
 
     def _stamp(self, stamp: Any) -> int:
-        """Return the stamp of another server's copy if it is plausible, or else the current one."""
+        """Return the stamp of another server's copy if it is plausible, or else the current one.
+
+        Callers pass 0 to get the current stamp.
+        """
         now = self.env.clock.time_ns()
         cycle = self.cycles.now
         if isinstance(stamp, int) and (0 < stamp < now + MAX_CLOCK_SKEW or stamp >= CYCLE_BASE):

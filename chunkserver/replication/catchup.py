@@ -9,6 +9,10 @@ deletes nothing, keeps stamps, and skips chunks that were collected after their 
 Peers are visited in turn, with several listings and pulls in flight. All pulls from a peer have
 ended and are synced before that peer counts towards a transition (`completeness.py`). The same
 pass obtains missing fragments meanwhile (`stripe_catchup.py`).
+
+A *summary* has the count and the sum of the chunk IDs in each partition, for one redundancy class
+(`dfs.base.ids`). A partition is *incoming* while a transition of the map moves it to this server.
+Servers are identified by their node `number`.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -160,17 +164,23 @@ class CatchUp(TransferWorker):
                 unresponsive.add(number)
         self._unfinished |= unresponsive
         self.completeness.note_pass(unresponsive)
+        # Keep only the entries that a new map has added or changed during this pass.
         self._copies = {p: n for p, n in self._copies.items() if endangered.get(p) != n}
 
     async def _pull_from(self, number: int, only: frozenset[int] | None) -> None:
+        """Pull the missing chunks of the partitions `only`, or of all for None, from one peer."""
         peers = self._peers
         store = self._store
         m = peers.map()
         wanted = self.completeness.wanted_from(m, number)
+        # The fence precedes the listings. `fenced` is the oldest epoch of any write that the peer
+        # is still executing, so its listings include all writes of earlier epochs.
         fenced = 0
         if wanted:
             (fenced, doubtful), _ = await peers.call(number, "chunk.fence", (m.epoch,))
+            # In the `doubtful` partitions, the peer awaits a repair and cannot list all chunks.
             wanted = [p for p in wanted if p not in doubtful]
+        # From a draining peer, also take the chunks of which this server is not a replica.
         taken = frozenset(wanted if is_draining(m, number) else ())
         differing = await self._differing(number, taken)
         done = set(wanted).difference(differing)
@@ -207,15 +217,15 @@ class CatchUp(TransferWorker):
         """
         index = self._store.index
         found = dict[int, int]()
-        classes, theirs = await self._peers.summary(number, 0)
+        classes, theirs = await self._peers.summary(number, 0)  # 0 is the default class
         self.completeness.factors.update(classes)
-        for copies in classes:
-            if scheme_in(copies):
+        for redundancy in classes:
+            if scheme_in(redundancy):
                 continue
-            if copies:
-                _, theirs = await self._peers.summary(number, copies)
-            ours = index.summary(copies)
-            mine = self._peers.own_partitions(copies)
+            if redundancy:
+                _, theirs = await self._peers.summary(number, redundancy)
+            ours = index.summary(redundancy)
+            mine = self._peers.own_partitions(redundancy)
             for p in different_partitions(ours, theirs):
                 if (mine[p] or p in taken) and (count := count_of(theirs, p)):
                     found[p] = found.get(p, 0) + count - count_of(ours, p)

@@ -11,6 +11,11 @@ only in memory, and one pass restores it. A partition is complete under two cond
    a low replication factor. (A server that stays hands such chunks over later.) If a new replica is
    down, the remaining ones pull in its place, because it may never return. A draining server that
    is already dead is not waited for; one that dies with single copies still on it is.
+
+N is the replication factor and W the write quorum. A server is *fenced* once it has finished all
+writes from before the partition's last change, and refuses further ones. A *source* is an old
+replica whose chunks have all been pulled after its fence. A server is *draining* if its weight is
+0, *dead* if the gossip says so, and *lost* if its removal no longer waits for it (`LostNodes`).
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -116,6 +121,7 @@ class ReplicaCompleteness:
             return True
         lost = self._silence.lost(m, CHUNK, self._clock.monotonic())
         rest = [x for x in old if x not in sources and x not in lost]
+        # At least one old replica must be a source or lost, and the rest must be dead members.
         return len(rest) < len(old) and all(self.can_supply_later(m, x) for x in rest)
 
     def can_supply_later(self, m: ClusterMap, number: int) -> bool:
@@ -130,9 +136,9 @@ class ReplicaCompleteness:
     def _is_waited_for(self, m: ClusterMap, number: int) -> bool:
         """Whether a draining server can still be expected to list its chunks."""
         if self.peer_status(number) == "dead":
-            asked = self.factors.union(self._index.replication_factors())
-            single = m.copies(CHUNK) == 1 or 1 in asked
-            if not single or self._present.get(number) != _transition_epoch(m):
+            factors = self.factors.union(self._index.replication_factors())
+            may_have_only_copy = m.copies(CHUNK) == 1 or 1 in factors
+            if not may_have_only_copy or self._present.get(number) != _transition_epoch(m):
                 return False
         if m.transition is None or number not in m.transition.leaving:
             return number not in self._unresponsive  # it stays a member, and can hand over later

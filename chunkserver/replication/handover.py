@@ -9,6 +9,10 @@ skipped for the rest of the pass, so that it does not delay the other chunks.
 During a transition the new replicas pull (`catchup.py`), and the old ones wait for it to end. One
 request per thousand chunks then usually shows that nothing is left to push. A server that is too
 full to accept moved chunks does not wait, because it may need the space for its new partitions.
+
+The worker handles chunks in *groups* of one partition and one redundancy class (`dfs.base.ids`),
+because such chunks have the same replicas. The argument `queue` is the number of chunks that are
+still to be handed over, from which the throttle estimates the backlog.
 """
 
 from collections.abc import Awaitable, Callable, Iterator
@@ -26,11 +30,8 @@ from dfs.errors import Corrupt, DeadlineExceeded, DfsError, DiskFull, NotFound, 
 
 BATCH = 1000  # chunks per `chunk.touch` request
 SPACE_MARGIN = 32 << 20  # bytes
-REPLICA_UNAVAILABLE = (
-    DeadlineExceeded,
-    DiskFull,
-    Unreachable,
-)  # skip it for the rest of the pass
+# After one of these errors, a replica is skipped for the rest of the pass.
+REPLICA_UNAVAILABLE = (DeadlineExceeded, DiskFull, Unreachable)
 
 
 class HandOver(TransferWorker):
@@ -92,11 +93,12 @@ class HandOver(TransferWorker):
         No transition would save these chunks if this server were removed now.
         """
         index = self._store.index
-        numbers = {1} if self._peers.map().copies(CHUNK) > 1 else {0, 1}
+        # Class 0 stands for the cluster's default replication factor.
+        single_copy_classes = {1} if self._peers.map().copies(CHUNK) > 1 else {0, 1}
         mine = self._peers.own_partitions()
         return sum(
             index.count(p, redundancy)
-            for redundancy in numbers.intersection(index.classes())
+            for redundancy in single_copy_classes.intersection(index.classes())
             for p in index.partitions(redundancy)
             if not mine[p]
         )
@@ -181,11 +183,11 @@ class HandOver(TransferWorker):
         asked = dict(entries)
         for replica in replicas:
             try:
-                left = await self._push(replica, [*asked.items()], queue)
+                skipped = await self._push(replica, [*asked.items()], queue)
             except REPLICA_UNAVAILABLE:
                 self._unavailable.add(replica)
                 raise
-            for chunk_id in left:
+            for chunk_id in skipped:
                 del asked[chunk_id]
 
         def theirs(chunk_id: bytes, now: ChunkEntry | None) -> bool:
@@ -224,7 +226,7 @@ class HandOver(TransferWorker):
                     )
                 try:
                     _, buffers = await self._store.read(chunk_id)
-                    args = (chunk_id, True, entry.stamp, True)
+                    args = (chunk_id, True, entry.stamp, True)  # ID, durable, stamp, copy
                     await self._peers.call(replica, "chunk.put", args, buffers, epoch=epoch)
                 except REPLICA_UNAVAILABLE:
                     self._unavailable.add(replica)

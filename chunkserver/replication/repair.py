@@ -66,7 +66,7 @@ class Repair(TransferWorker):
         self._may_have: dict[bytes, tuple[int, ...]] = {}  # chunk -> servers that may have it
         self._awaited: Counter[int] = Counter()  # server -> its mentions in `_may_have`
         self._silence = LostNodes()
-        self._doubtful: set[bytes] = set()
+        self._doubtful: set[bytes] = set()  # chunks that may never have been acknowledged
 
     def add(self, chunk_id: bytes, reason: str, *, doubtful: bool = False) -> None:
         """Queue a chunk for repair. `doubtful` means that it may never have been acknowledged."""
@@ -127,6 +127,7 @@ class Repair(TransferWorker):
         self._awaited.subtract(self._may_have.get(chunk_id, ()))
         self._awaited.update(may_have)
         self._may_have[chunk_id] = may_have
+        # The unary plus drops the servers whose count has fallen to 0.
         self._silence.note(+self._awaited, self._env.clock.monotonic())
 
     async def run_once(self) -> int:
@@ -155,6 +156,7 @@ class Repair(TransferWorker):
         """Try one repair. Remove the chunk from the queue, or schedule the next attempt."""
         self.progress = f"{len(self.queue)} chunks waiting, {self.repaired} repaired"
         try:
+            # The size is not known yet, so `_fetch` charges the rate limit afterwards.
             async with self.transfer(0):
                 finished = self._has_moved(chunk_id) or await self._repair(chunk_id)
         except (NotFound, DiskFull) as e:
@@ -169,7 +171,7 @@ class Repair(TransferWorker):
             self.last_error = str(e)
             finished = False
             if isinstance(e, NoQuorum):
-                self._note_failure(chunk_id, e.details)
+                self._note_failure(chunk_id, e.details)  # the servers that may have the chunk
         if finished:
             self.queue.pop(chunk_id, None)
             self.lost.discard(chunk_id)
@@ -193,6 +195,7 @@ class Repair(TransferWorker):
         return copy
 
     async def _repair(self, chunk_id: bytes) -> bool:
+        """Fetch the chunk, unless it is back or has a tombstone of any age. Failures raise."""
         store = self._store
         if not store.has(chunk_id) and not store.condemned(chunk_id, 0):
             copy = await self._fetch(chunk_id)

@@ -9,6 +9,9 @@ the least for each byte freed (Rosenblum and Ousterhout, "The Design and Impleme
 Log-Structured File System", 1992).
 
 The worker rests as long as it works, and rests less as dead space grows.
+
+The first step is called a *sweep*. Of the bytes that a segment has allocated (`taken`), those of
+needed records are *live*, and the rest are *dead*.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
@@ -89,10 +92,10 @@ class Compaction(Worker):
     async def run_once(self) -> int:
         """Reclaim space, and return the number of segments removed."""
         store = self._store
-        gone = 0
+        removed = 0
         for space in self._assess(await store.space()):
-            news = self._swept.get(space.number, space.taken) - space.live
-            if space.dead > SLACK * space.taken and news >= space.taken / SWEEP_DIVISOR:
+            died = self._swept.get(space.number, space.taken) - space.live
+            if space.dead > SLACK * space.taken and died >= space.taken / SWEEP_DIVISOR:
                 self._swept[space.number] = space.live
                 await self._sweep(space.number)
         while (
@@ -104,26 +107,28 @@ class Compaction(Worker):
             before = store.statistics()["moved_bytes"]
             if not await self.empty(next_one.number):
                 break  # a corrupt chunk remains there until it is quarantined
-            gone += 1
+            removed += 1
             if store.statistics()["moved_bytes"] - before >= next_one.taken:
                 break  # nothing is gained
-        many = len(await store.space()) + 1
-        while (spaces := await store.space()) and len(spaces) < many:
-            many = len(spaces)
+        # Copying can start a new segment, so continue only while the number of files falls.
+        previous_count = len(await store.space()) + 1
+        while (spaces := await store.space()) and len(spaces) < previous_count:
+            previous_count = len(spaces)
             sparse = sparsest(spaces, store.options.segment_size)
             if sparse is None or not await self.empty(sparse.number):
                 break
-            gone += 1
+            removed += 1
         self.progress = f"{self._dead >> 20} MiB reclaimable"
-        return gone
+        return removed
 
     def _assess(self, spaces: list[SegmentSpace]) -> list[SegmentSpace]:
         """Update the amount of dead space and the urgency of the work."""
         self._dead = sum(s.dead for s in spaces)
         self._low_space = self._store.disk_watch.level() > DiskLevel.OK
         share, _ = self._bounds()
-        much = self._dead / max(1, sum(s.taken for s in spaces)) / share
-        self._urgency = 1.0 if self._low_space else 2 * (much - 1)
+        ratio_to_limit = self._dead / max(1, sum(s.taken for s in spaces)) / share
+        # The urgency is 0 at the allowed share of dead space, and 1 at one and a half times that.
+        self._urgency = 1.0 if self._low_space else 2 * (ratio_to_limit - 1)
         numbers = {s.number for s in spaces}
         self._swept = {n: live for n, live in self._swept.items() if n in numbers}
         return spaces
@@ -183,6 +188,7 @@ class Compaction(Worker):
         for at in range(0, len(holes), RECORDS_PER_YIELD):
             await self._store.punch(number, holes[at : at + RECORDS_PER_YIELD])
         self.did(0, moved)
+        # `rest` shortens its pause as the queue approaches `deep`, so scale the urgency to that.
         queue = int(self.tranquility.deep * self._urgency)
         await self.rest(size=moved, queue=queue, backlog=self._dead)
 

@@ -3,6 +3,10 @@
 `SegmentLedger.apply` receives every record in log order. The running server calls it after each
 write, and recovery calls it with the records from hints and scans. A recovered server therefore has
 the same state as one that never stopped.
+
+A PUT stores a chunk, and a TOUCH renews its *stamp*, the GC epoch of its last use by a writer. A
+TOMBSTONE deletes a chunk as garbage, whereas a DROP removes only this server's copy. In these two,
+`extra` is the segment of the PUT that they end. In a PUT, it is the plain length (`records.py`).
 """
 
 from dataclasses import dataclass, field
@@ -67,7 +71,7 @@ class SegmentLedger:
                     self.note_dead_put(chunk_id, old.segment)
                 if old.stamp > stamp:
                     self.index.put(chunk_id, (number, payload, size, extra, old.stamp, number))
-            usage.refs += 2
+            usage.refs += 2  # one for the bytes and one for the stamp
             usage.live += RECORD_HEADER + size
             return old
         old = self.index.get(chunk_id)
@@ -78,6 +82,7 @@ class SegmentLedger:
                 usage.live += RECORD_HEADER if number != old.segment else 0
                 self.index.put(chunk_id, old._replace(stamp=stamp, touched=number))
             return None
+        # The record is a TOMBSTONE or a DROP.
         if old is not None and old.segment != record.extra:  # the named PUT is gone
             self.note_dead_put(chunk_id, old.segment)
         elsewhere = [n for n in self.answers(record) if n != number]
@@ -92,7 +97,7 @@ class SegmentLedger:
                 # Trim in batches: a dict steps over all removed items to find its first one.
                 for oldest in [*islice(self.dead, len(self.dead) - self._remember)]:
                     del self.dead[oldest]
-        elif stamp:
+        elif stamp:  # The DROP of a quarantined copy saves its stamp for the next PUT.
             self.quarantined_stamps[chunk_id] = stamp
         return self.discard(chunk_id)
 

@@ -9,6 +9,10 @@ may have failed, yet a repeated put of the chunk would be acknowledged.
 A bad tail is truncated, because it was never acknowledged as durable. A bad chunk before good ones
 is a *suspect*, which most likely was never synced. "Crash recovery" in `../README.md` lists all
 cases.
+
+A *hint* is a file that repeats a segment's record headers up to the offset `covered`, below which
+all data was synced. A segment's `log` holds such headers in memory. Its *nonce* is a random value
+that is needed to check the CRCs of its records (`records.py`).
 """
 
 from collections.abc import Iterator
@@ -42,9 +46,8 @@ class StoreRecovery:
     suspects: list[tuple[bytes, str]] = field(default_factory=list)  # indexed, but corrupt
     missing: list[tuple[bytes, str]] = field(default_factory=list)  # lost with their segment
     garbage: list[ChunkEntry] = field(default_factory=list)  # dead chunks whose space may be in use
-    older: dict[bytes, list[ChunkEntry]] = field(
-        default_factory=dict
-    )  # copies before the newest ones
+    # The earlier copies of each chunk, which are used if its newest PUT is torn.
+    older: dict[bytes, list[ChunkEntry]] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)  # normal after a crash
     errors: list[str] = field(default_factory=list)  # damage
     hashed: int = 0  # bytes verified
@@ -61,7 +64,7 @@ def recover_in_steps(disk: Disk, ledger: SegmentLedger, found: StoreRecovery) ->
     names = disk.listdir(SEGMENTS)
     numbers = sorted(int(n[:-4]) for n in names if n.endswith(".seg") and n[:-4].isdigit())
     gone = {int(n[:-5]) for n in names if n.endswith(".hint")}.difference(numbers)
-    unproven: dict[int, list[SegmentRecord]] = {}
+    unproven: dict[int, list[SegmentRecord]] = {}  # segment -> records that no hint covers
     lost: dict[bytes, int] = {}  # chunk id -> number of the segment that is gone with a copy
     for done, number in enumerate(sorted(gone.union(numbers))):
         if done and not done % STEP:
@@ -72,9 +75,9 @@ def recover_in_steps(disk: Disk, ledger: SegmentLedger, found: StoreRecovery) ->
             unproven[number] = unhinted
     _report_lost(disk, gone, lost, ledger, found)
     last = numbers[-1] if numbers else 0
-    for number, put in unproven.items():
+    for number, written in unproven.items():
         with found.segments[number]:
-            _verify_unhinted(ledger, number, put, found, is_last=number == last)
+            _verify_unhinted(ledger, number, written, found, is_last=number == last)
 
 
 def _load(
@@ -145,7 +148,7 @@ def _load(
 def _hint(
     disk: Disk, number: int, size: int, found: StoreRecovery
 ) -> tuple[bytes, int, memoryview]:
-    """`(nonce, covered, entries)` of the hint, or of no hint."""
+    """Return `(nonce, covered, entries)`. The nonce is empty if there is no readable hint."""
     name = hint_name(number)
     nothing = (b"", records.SEGMENT_HEADER, memoryview(b""))
     try:
@@ -186,6 +189,7 @@ def read_log(disk: Disk, segment: OpenSegment) -> bytes:
 
 def _vanished(disk: Disk, number: int, found: StoreRecovery) -> list[bytes]:
     """Return the chunks that a hint lists for a segment file that has disappeared."""
+    # The segment's size is unknown, so pass one that no hint can exceed.
     _, _, hinted = _hint(disk, number, 1 << 62, found)
     held: dict[bytes, None] = {}
     for record in records.entries(hinted):
@@ -240,8 +244,8 @@ def _verify_unhinted(
     """
     segment = found.segments[number]
     file = segment.open_file()
-    bad: dict[int, str] = {}
-    replaced: set[int] = set()
+    bad: dict[int, str] = {}  # offset of a record -> why it is bad
+    replaced: set[int] = set()  # offsets of the bad records that have a good older copy
     for record in written:
         entry = ledger.index.get(record.chunk_id)
         if record.type != PUT or entry is None:

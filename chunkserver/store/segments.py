@@ -13,6 +13,12 @@ concurrent unlink is harmless.
 Chunks larger than one block bypass the page cache. A stream of them would evict data that readers
 need, and allocating page cache is the most expensive part of a write on a virtual machine. Puts are
 written with O_DIRECT, and chunks that are fetched from other servers with RWF_DONTCACHE.
+
+Records are appended to the newest segment, the *active* one. All others are *sealed*. `records.py`
+describes the kinds of records, and the *hint* files that spare a start from scanning a segment. A
+*stamp* is the GC epoch of a chunk's last put or touch. To *punch* a chunk is to free its pages with
+a hole in the file. That normally follows the record of the removal. On a full disk it comes first,
+and a *mark* (`punch_marks.py`) stands in for the record until there is room.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -264,8 +270,8 @@ class SegmentStore:
         ids = list(chunk_ids)
 
         def goes(chunk_id: bytes, entry: ChunkEntry | None) -> bool:
-            wanted = entry.stamp if entry else self._ledger.quarantined_stamps.get(chunk_id, 0)
-            return not unwanted or wanted <= stamp
+            latest = entry.stamp if entry else self._ledger.quarantined_stamps.get(chunk_id, 0)
+            return not unwanted or latest <= stamp
 
         gone = set(await self._remove(TOMBSTONE, ids, stamp, goes))
         return [i for i in ids if i not in gone]
@@ -315,16 +321,17 @@ class SegmentStore:
         """Return when everything put, touched or deleted so far is durable."""
         self._check_failed()
         segment = self._active
-        mark = segment.size
-        entries = len(segment.log)
+        # Appends continue during the sync, and the hint may cover only what preceded it.
+        synced_size = segment.size
+        synced_log_size = len(segment.log)
         try:
             with segment:  # It may be sealed while a thread syncs it.
                 await self._group.sync()
         except StoreFailed as e:
             self._fail(str(e))
             raise
-        if mark - segment.covered >= self.options.hint_every and segment is self._active:
-            await self._files.write_hint(segment, mark, entries)
+        if synced_size - segment.covered >= self.options.hint_every and segment is self._active:
+            await self._files.write_hint(segment, synced_size, synced_log_size)
 
     async def close(self) -> None:
         """Sync, write the hint of the active segment, close the files: the next start is quick."""
@@ -380,8 +387,8 @@ class SegmentStore:
         pages = writes[0].pages
         if pages is not None:
             total = len(pages) + records.aligned(active.size) - active.size
-        many = len(active.log) >= self.options.records * records.ENTRY_SIZE
-        if many or (active.size + total > self.options.segment_size and active.log):
+        log_is_full = len(active.log) >= self.options.records * records.ENTRY_SIZE
+        if log_is_full or (active.size + total > self.options.segment_size and active.log):
             await self._roll()
             active = self._active
         buffers: list[Buffer] = []
@@ -413,13 +420,14 @@ class SegmentStore:
         return new
 
     def _apply(self, active: OpenSegment, writes: list[PendingRecord]) -> int:
+        """Account for written records. Count the new chunks, without those of compaction."""
         new = 0
-        for kind, chunk_id, extra, stamp, _, size, *_, leaves in writes:
+        for kind, chunk_id, extra, stamp, _, size, *_, moved_from in writes:
             record = SegmentRecord(kind, active.size, chunk_id, size, extra, stamp)
             self._ledger.apply(active.number, record)
             active.log += records.entry(*record)
             active.size = record.end
-            if leaves:
+            if moved_from:
                 self._moved += records.RECORD_HEADER + size
             else:
                 new += kind == PUT
@@ -505,6 +513,7 @@ class SegmentStore:
             return
         writes = []
         for chunk_id in sorted(marks.ids.difference(recorded)):
+            # With None, the record keeps the stamp of a quarantined copy for its replacement.
             writes += self._removal(DROP, chunk_id, None if chunk_id in self.quarantine.ids else 0)
         await self._write(writes)
         await self.sync()
@@ -597,6 +606,7 @@ class SegmentStore:
     async def retire(self, number: int) -> bool:
         """Unlink a segment that has been rewritten. Return False if it still holds a chunk."""
         if number in self._segments:
+            # `rewrite` has replaced the tombstones that PUTs in other segments still need.
             self._ledger.segments[number].killed.clear()
             await self.reap()
         return number not in self._segments

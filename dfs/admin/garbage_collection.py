@@ -70,12 +70,12 @@ async def status(cluster: Cluster) -> dict[str, Any]:
         if isinstance(answer, DfsError):
             report["errors"].append(f"{name}: {_why(cluster, name, answer)}")
             continue
-        collects, last, worker = answer
+        collects, last_cycle, worker = answer
         if worker["state"] == "paused":
             report["paused"].append(name)
         if collects:
             keys = ("state", "next_in", "last_error")
-            report |= {"node": name, "round": dict(last)} | {key: worker[key] for key in keys}
+            report |= {"node": name, "round": dict(last_cycle)} | {key: worker[key] for key in keys}
             report |= {"deleted": worker["items"], "deleted_bytes": worker["bytes"]}
     if report["round"]:
         report["live_bytes"] = await _live_bytes(cluster)
@@ -125,6 +125,7 @@ async def explain(cluster: Cluster, prefixes: Sequence[bytes]) -> list[dict[str,
         volumes = await opened.list()
     found = []
     for row in rows:
+        # A volume and its clones form a family, which their common salt identifies.
         names = [v.name for v in volumes if v.params.get("salt") == row["family"]]
         path = await _path(cluster, names, row["inode"]) if row["inode"] else ""
         details = {key: row[key] for key in ("size", "references", "since")}
@@ -142,6 +143,7 @@ async def _path(cluster: Cluster, names: Iterable[str], ino: int) -> str:
 
 
 async def _known(cluster: Cluster, prefix: bytes) -> list[dict[str, Any]]:
+    """Return the collector's rows for an ID prefix. The other nodes answer with None."""
     for answer in (await _ask_all(cluster, "gc.why", (prefix,))).values():
         if not isinstance(answer, DfsError) and answer[0] is not None:
             return [dict(row) for row in answer[0]]

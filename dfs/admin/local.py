@@ -11,6 +11,9 @@
 
 A process is signalled only after its command line has been checked, because the number in a pid
 file may have been reused.
+
+A process is *starved* while it waits for a CPU or a busy disk. A `SoftTimeout` does not count that
+time (`dfs.system.progress`).
 """
 
 import contextlib
@@ -101,6 +104,7 @@ class ManagedProcess:
         return next((pid for pid in sorted(found) if self._is(pid)), None)
 
     def _is(self, pid: int) -> bool:
+        """Whether this pid has our arguments, and is neither a zombie (Z) nor dead (X)."""
         try:
             arguments = command_line(pid)
             state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]

@@ -75,7 +75,7 @@ async def prepare(*, renew: bool = False) -> None:
         home = ("--home-dir", str(DATA), "--shell", "/usr/sbin/nologin")
         await call("useradd", "--system", "--user-group", *home, USER)
         log.info(f"made user {USER}")
-    ours = Path(sys.executable).parent
+    ours = Path(sys.executable).parent  # the directory with this installation's programs
     _make_places()
     _link_helpers(ours, renew=renew)
     units = {

@@ -1,4 +1,8 @@
-"""Requests to individual daemons about their hints, storage engine, gossip and workers."""
+"""Requests to individual daemons about their hints, storage engine, gossip and workers.
+
+A *hint* is a write that a metadata node keeps for an unreachable replica, its *target*, and
+delivers later. A *worker* is a background task of a daemon. `file` is the cluster file.
+"""
 
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -88,13 +92,14 @@ async def drop_safe_hints(file: Path, target: str, name: str | None) -> DroppedH
                 (dropped[node],), _ = await cluster.rpc.call(
                     addresses[node], "hints.drop", (number,), timeout=DROP_TIMEOUT
                 )
+                # Only the nodes that ask the replicas before they drop a hint report this field.
                 if not found[0].get("lasting"):
                     unchecked.append(node)
                 elif dropped[node] < found[0]["count"]:
-                    (now,), _ = await cluster.rpc.call(
+                    (remaining,), _ = await cluster.rpc.call(
                         addresses[node], "hints.list", timeout=TIMEOUT
                     )
-                    if left := sum(each["count"] for each in now if each["node"] == number):
+                    if left := sum(each["count"] for each in remaining if each["node"] == number):
                         kept[node] = left
     if not dropped:
         suffix = f" ({'; '.join(errors)})" if errors else ""

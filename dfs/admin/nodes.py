@@ -1,4 +1,8 @@
-"""Direct requests to a cluster's daemons, and the creation of its system volume."""
+"""Direct requests to a cluster's daemons, and the creation of its system volume.
+
+The *system volume* holds the registry of all other volumes. It is created by giving each of its
+replicas the *genesis*, the first entry of its journal. A node's *boot number* counts its starts.
+"""
 
 import contextlib
 import logging
@@ -144,6 +148,7 @@ async def majority_runs(rpc: Rpc, cluster: ClusterMap, running: Iterable[Cluster
     """Whether a majority of the metadata daemons runs; those of `running` are known to."""
     addresses = {node.metadata_addr for node in cluster.nodes if node.metadata_addr}
     unknown = addresses - {node.metadata_addr for node in running}
+    # `ping_all` returns the daemons that do not answer.
     return 2 * len(unknown) < len(addresses) or 2 * len(await ping_all(rpc, unknown)) < len(
         addresses
     )
@@ -161,7 +166,7 @@ async def waits_for_others(
     except DfsError:
         return ""  # the caller's own wait reports an unresponsive daemon
     others = {x.metadata_addr for x in cluster.nodes if x.metadata_addr and x != node}
-    needed = status.get("needs_nodes", 0)
+    needed = status.get("needs_nodes", 0)  # absent once the daemon's start is registered
     if 2 * (needed - 1) <= len(others) + 1:  # a plain majority, which the caller has seen running
         return ""
     unknown = others - {x.metadata_addr for x in running}
@@ -305,9 +310,9 @@ async def served_before(
     A secure cluster shows these records only to nodes, so `as_node` needs a node's credential.
     """
     records = rpc if as_node is None else as_node
-    holders: list[str] = []
-    witnesses: list[str] = []
-    without_record: list[str] = []
+    holders: list[str] = []  # nodes with the system volume, which shows that the cluster is in use
+    witnesses: list[str] = []  # nodes that know that the newcomer has run
+    without_record: list[str] = []  # older nodes that have no boot number for it
     nodes = [n for n in cluster.nodes if n.metadata_addr and not is_nowhere(n.metadata_addr)]
 
     async def ask(node: ClusterNode) -> None:
@@ -339,5 +344,6 @@ async def served_before(
 
 
 def _metadata_tables(cluster: ClusterMap) -> list[Table]:
+    """Return the placement of the metadata, and during a move also the previous one."""
     old = cluster.transition and cluster.transition.old(METADATA)
     return [cluster.tables[0], *([old] if old else [])]

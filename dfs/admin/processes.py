@@ -1,4 +1,9 @@
-"""Starts and stops the daemons of a cluster directory, for `dfs cluster up` and `down`."""
+"""Starts and stops the daemons of a cluster directory, for `dfs cluster up` and `down`.
+
+A metadata daemon first *answers* pings, and *serves* requests only after a majority has registered
+its start. A daemon is *starved* while it waits for a CPU or a busy disk (`dfs.system.progress`). An
+empty tuple of `names` selects all local nodes.
+"""
 
 import contextlib
 import logging
@@ -208,7 +213,7 @@ async def _wait_for_answer(rpc: Rpc, timeout: float, daemon: _AwaitedDaemon) -> 
         if daemon.child is not None:  # if its port is taken, it exits with a better explanation
             seconds = EXIT_TIMEOUT if isinstance(timeout, SoftTimeout) else float(EXIT_TIMEOUT)
             with move_on_at_expiry(ProgressDeadline(seconds, daemon.pids, trio.current_time)):
-                await trio.sleep_forever()
+                await trio.sleep_forever()  # `_StartupWatch` cancels this step if the daemon exits.
         return _unresponsive(daemon, "answer", e)
     return ""
 
@@ -242,10 +247,10 @@ def _describe_death(daemon: _AwaitedDaemon) -> str:
     status = "" if daemon.child is None else f" with status {daemon.child.wait()}"
     # The last line is the daemon's reason, after its own name.
     last_line = daemon.process.log_tail(1, since=daemon.log_start)
-    said = re.sub(r"^ *(dfs \w+: )?", "", last_line)
-    if not said:
+    message = re.sub(r"^ *(dfs \w+: )?", "", last_line)
+    if not message:
         return f"ended{status} without a message; see {daemon.process.log}"
-    return f"ended{status}: {said}{replacement_advice(said, daemon.node, daemon.role)}"
+    return f"ended{status}: {message}{replacement_advice(message, daemon.node, daemon.role)}"
 
 
 def _unresponsive(daemon: _AwaitedDaemon, verb: str, error: DfsError) -> str:

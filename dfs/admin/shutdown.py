@@ -62,6 +62,7 @@ def main() -> None:
 def _stop_jobs() -> dict[str, str]:
     """Return the state, `running` or `waiting`, of each unit that systemd has yet to stop."""
     rows = map(str.split, systemctl("list-jobs", "--no-legend", "--full").splitlines())
+    # The columns are the job's ID, its unit, its type and its state.
     return {row[1]: row[3] for row in rows if row[2:3] == ["stop"]}
 
 
@@ -112,7 +113,10 @@ def _mount_processes() -> list[int]:
 
 
 def _unmanaged_mounts() -> list[int]:
-    """Return the mount processes that neither a dfs service nor a container engine will end."""
+    """Return the mount processes that neither a dfs service nor a container engine will end.
+
+    A process that cannot see `LINK` under its own root is taken to be in a container.
+    """
     services = {unit for unit in _stop_jobs() if unit.startswith(MOUNT_SERVICES)}
     return [
         pid
@@ -123,7 +127,7 @@ def _unmanaged_mounts() -> list[int]:
 
 def _with_descendants(parents: Iterable[int]) -> list[int]:
     found = list(parents)
-    for pid in found:
+    for pid in found:  # This also visits the children that the loop appends.
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has exited
             for task in Path(f"/proc/{pid}/task").iterdir():
                 found.extend(map(int, (task / "children").read_text().split()))
@@ -136,6 +140,7 @@ def _adopt(processes: list[int]) -> None:
 
 
 def _move(processes: list[int], group: str) -> None:
+    """Move processes into a control group. The group "" is the root, outside all units."""
     files = [Path(f"{root}{group}/cgroup.procs") for root in HIERARCHIES]
     for file in filter(Path.exists, files):
         for pid in processes:

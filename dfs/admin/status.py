@@ -1,4 +1,9 @@
-"""`dfs cluster status`: combines the status of all daemons into one report."""
+"""`dfs cluster status`: combines the status of all daemons into one report.
+
+`Answers` has each daemon's `node.status`, or the error of the request, by (node number, role). A
+volume's `owner` is the node number of its leader, and `seq` is the position of its journal. A node
+that is *out* stays a member, but is a replica of nothing.
+"""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -135,9 +140,10 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
     `available` is whether the map and the journals have majorities, and chunks can be written.
     """
     model = availability(cluster, answers)
-    lost = partitions_without_quorum(cluster, model.working)
+    without_quorum = partitions_without_quorum(cluster, model.working)
     journals = {SYSTEM_VOLUME}.union(*model.journals.values())
-    commits = not lost[METADATA] or (
+    # Partitions without a majority do not count while the map and all known journals have one.
+    commits = not without_quorum[METADATA] or (
         model.can_change_map() and all(map(model.can_commit, journals))
     )
     servers = {n: x for n in model.nodes(CHUNK) if isinstance(x := answers[n, CHUNK], dict)}
@@ -160,8 +166,8 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
                 entry["commit"], entry["release"] = answer.get("commit"), _release(answer)
                 entry["full"] = is_full(role, answer)
                 entry["full_in"] = seconds_until_full(answer)
-                asks = answer.get("lenient") is False
-                entry["open"] = not (asks or is_local(node.address(role)))
+                needs_credential = answer.get("lenient") is False
+                entry["open"] = not (needs_credential or is_local(node.address(role)))
                 if answer.get("map_epoch", cluster.epoch) != cluster.epoch:
                     text = f"has the map of epoch {answer['map_epoch']}, not {cluster.epoch}"
                     errors.append(_error(node.name, role, text, 1))
@@ -182,7 +188,7 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
             }
         )
     return {
-        "available": commits and not lost[CHUNK],
+        "available": commits and not without_quorum[CHUNK],
         "registry_available": model.can_commit(SYSTEM_VOLUME),
         "capacity": usable_space(cluster, servers),
         "cluster_id": cluster.cluster_id.hex(),
@@ -193,7 +199,7 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
         "erasure": scheme_states(cluster, answers),
         "nodes": nodes,
         "machines": _machines(nodes),
-        "partitions_without_quorum": lost,
+        "partitions_without_quorum": without_quorum,
         "partitions_sharing_a_host": avoidable_sharing(cluster),
         "redundancy": _redundancy(cluster, answers),
         "volumes": [

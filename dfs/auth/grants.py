@@ -20,6 +20,7 @@ FORMAT = 1
 PREFIX = b"user/"
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 FOR_OPERATORS = "it requires operator access"
+# Every user may send these requests. `Grants.refuses` reserves unlisted ones for operators.
 _UNRESTRICTED = frozenset(
     [
         "ping",
@@ -37,8 +38,10 @@ _UNRESTRICTED = frozenset(
         "chunk.report",
     ]
 )
+# These name no volume, so a write grant for any volume allows them.
 _STORES = frozenset(("chunk.put", "chunk.touch", "chunk.reuse", "chunk.sync"))
 _OPENS = frozenset(("vol.open", "vol.succeed", "vol.resume"))
+# These need a grant for their volume, and `_CHANGES` need a write grant.
 _READS = _OPENS | {
     "vol.watch",
     "vol.follow",
@@ -69,6 +72,7 @@ _READS = _OPENS | {
 _CHANGES = frozenset(
     ("vol.commit", "vol.delegate", "vol.return", "vol.lead", "intent.open", "intent.log")
 )
+# These need a grant with `+history`.
 _HISTORY = frozenset(("vol.history", "vol.pin", "vol.mark", "vol.wrote"))
 _NO_GC_CYCLE = (0, -3)  # `entries.SAME` and `entries.JOURNALED`
 _WRITE_LEASES = (2, 4)  # `LeaseStep.WRITE` and `LeaseStep.SHARED`
@@ -141,11 +145,11 @@ class Grants:
     def decode(cls, data: bytes) -> "Grants":
         """Decode the value of the KV entry; raises `Corrupt`."""
         try:
-            form, credential, admin, until, volumes, keys, *newer = unpack(data)
+            form, credential, admin, until, volumes, keys, *optional = unpack(data)
             if form != FORMAT:
                 raise Corrupt(f"a user's record has format {form}: upgrade this node")
             granted = {volume: (name, writes) for name, volume, writes in volumes}
-            read_keys, history = [*newer, (), ()][:2]
+            read_keys, history = [*optional, (), ()][:2]
             return cls(credential, admin, until, granted, keys, "", read_keys, frozenset(history))
         except (TypeError, ValueError, RemoteProtocolError) as e:
             raise Corrupt(f"a user's record is damaged: {e}") from e
@@ -155,9 +159,13 @@ class Grants:
         if method in _UNRESTRICTED:
             return ""
         if method in _STORES:
-            copies = any(args[_FIRST_SERVER_ARGUMENT.get(method, len(args)) :])
+            has_server_args = any(args[_FIRST_SERVER_ARGUMENT.get(method, len(args)) :])
             writes = any(writes for _, writes in self.volumes.values())
-            return "" if writes and not copies else "the user has no write grant for any volume"
+            return (
+                ""
+                if writes and not has_server_args
+                else "the user has no write grant for any volume"
+            )
         if method == "vol.usages":
             volumes = args[0]
             refusals = (self.refuses("vol.usage", (volume,)) for volume in volumes)
@@ -188,6 +196,7 @@ class Grants:
     def _refuses_history(self, method: str, args: tuple[Any, ...]) -> str:
         if method == "vol.mark" and args[_MARK_CYCLE] not in _NO_GC_CYCLE:
             return FOR_OPERATORS
+        # `vol.usage` stands for any request that needs only a read grant.
         if why := self.refuses("vol.usage", args[:1]):
             return why
         if self.has_history(args[_VOLUME]):
@@ -220,7 +229,11 @@ def check_name(name: str) -> None:
 
 
 def merge_siblings(values: tuple[bytes, ...]) -> Grants | None:
-    """The rights that all siblings of a user's KV entry grant; None if there is no such user."""
+    """The rights that all siblings of a user's KV entry grant; None if there is no such user.
+
+    Siblings are values that were written concurrently. If their credentials differ, the result is
+    None too.
+    """
     found = [Grants.decode(value) for value in values]
     if not found or len({grants.credential for grants in found}) > 1:
         return None
@@ -249,7 +262,10 @@ def merge_siblings(values: tuple[bytes, ...]) -> Grants | None:
 
 
 def status_for(grants: Grants | None, status: dict[str, Any]) -> dict[str, Any]:
-    """Filter a daemon's status: a user sees disk usage, but no errors or names of other clients."""
+    """Filter a daemon's status: a user sees disk usage, but no errors or names of other clients.
+
+    `grants` is None for an unrestricted caller.
+    """
     return (
         status if grants is None else {k: v for k, v in status.items() if k in _USER_STATUS_FIELDS}
     )

@@ -8,14 +8,16 @@ after compression and encryption, so no function here needs a key.
 A fragment is this big-endian header, followed by its own blocks:
 
     magic     4   b"DFSC"
-    version   u8  3, or 4: the data blocks are sealed
+    version   u8  3, or 4: the data blocks are sealed (encrypted)
     index     u8  of this fragment; the only byte in which the headers of a stripe differ
     k, m      u8 each
     length    u32 plain bytes of the whole chunk
     salt      16
-    stored    u32 a data block of the whole chunk, as in `dfs.chunks.format`
-    digest    32  a data block of the whole chunk: BLAKE3 of the stored block
-    digest    32  a parity block, fragment by fragment; it is as long as the longest of its row
+    stored    u32 for each data block of the whole chunk, as in `dfs.chunks.format`
+    digest    32  for each data block of the whole chunk: BLAKE3 of the stored block
+    digest    32  for each parity block, fragment by fragment
+
+A parity block is as long as the longest data block of its row.
 
 The stripe's ID contains the BLAKE3 of the header with the index 255. Every fragment can therefore
 be verified alone, and fragments of two differently compressed encodings never mix. The ID does not

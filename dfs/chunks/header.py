@@ -1,6 +1,11 @@
 """The headers of chunks and fragments, which locate and verify their blocks.
 
 `dfs.chunks.format` and `dfs.chunks.fragments` describe the two layouts.
+
+A chunk consists of *blocks* of 64 KiB, of which the last may be shorter. *Plain* bytes are the
+user's data, and *stored* bytes are what compression and encryption make of them. A *sealed* block
+is encrypted, and a *raw* block is stored as it is. In a whole, unsealed chunk, the digests cover
+the plain bytes. Otherwise they cover the stored bytes, so that verification needs no key.
 """
 
 import struct
@@ -24,15 +29,17 @@ MAX_CHUNK = 4 << 20
 SALT_SIZE = 16
 DIGEST = 32
 MAGIC = b"DFSC"
-VERSION, SEALED = 1, 2
+VERSION, SEALED = 1, 2  # the versions of whole chunks
 FRAGMENT, SEALED_FRAGMENT = 3, 4  # the versions of fragments
-COMPRESSED = 1 << 31
+COMPRESSED = 1 << 31  # a flag in the stored length of a block
 
+# Magic, version, fragment index, k << 8 | m, plain length, salt. A whole chunk has 0 for the index
+# and for k and m.
 FIXED = struct.Struct(">4sBBHI16s")
 FIXED_SIZE = FIXED.size
 _INDEX_AT = 5  # the offset of a fragment's index
 LENGTH = struct.Struct(">I")
-PER_BLOCK = 4 + DIGEST
+PER_BLOCK = 4 + DIGEST  # header bytes for a block: its stored length and its digest
 OVERHEAD = 32  # bytes by which a block grows when it is sealed
 
 
@@ -109,7 +116,7 @@ class ChunkHeader:
             raise Corrupt(
                 f"not a chunk header of a version up to {SEALED_FRAGMENT}: {bytes(view[:8])!r}"
             )
-        more = OVERHEAD if version in (SEALED, SEALED_FRAGMENT) else 0
+        overhead = OVERHEAD if version in (SEALED, SEALED_FRAGMENT) else 0
         if not 0 < length <= MAX_CHUNK:
             raise Corrupt(f"chunk header with the impossible length {length}")
         count = block_count(length)
@@ -119,7 +126,8 @@ class ChunkHeader:
         last = length - (count - 1) * BLOCK
         for i, value in enumerate(stored):
             plain = BLOCK if i < count - 1 else last
-            size = (value & ~COMPRESSED) - more
+            size = (value & ~COMPRESSED) - overhead
+            # A compressed block must be shorter than its plain bytes, and any other equally long.
             if not 0 < size < plain if value & COMPRESSED else size != plain:
                 raise Corrupt(f"block {i} of a chunk has the impossible stored length {size}")
         if not whole:
@@ -224,7 +232,7 @@ class ChunkHeader:
             raise Corrupt(f"{len(view)} bytes for blocks {first}+{count} of a chunk")
         decompressor: ZstdDecompressor | None = None
         out: list[Buffer] = []
-        raw_from = -1  # start in `view` of the run of raw blocks before this one
+        raw_from = -1  # start in `view` of the run of raw blocks before this one; -1: no run
         for i in range(first, first + count):
             at = offsets[i] - base
             end = offsets[i + 1] - base
@@ -295,7 +303,7 @@ class FragmentHeader(ChunkHeader):
         self.encoded = view[:size]
         sizes = [value & ~COMPRESSED for value in stored]
         start = FIXED_SIZE + 4 * count
-        if index >= scheme.k:
+        if index >= scheme.k:  # a parity fragment, whose digests follow those of the data blocks
             sizes = [max(sizes[row::rows]) for row in range(rows)]
             start += (count + (index - scheme.k) * rows) * DIGEST
         super().__init__(length, salt, stored, view[start:size], sealed=version == SEALED_FRAGMENT)

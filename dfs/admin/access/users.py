@@ -2,6 +2,10 @@
 
 A credential file is all that a user needs. Its first line lists the cluster's addresses, and the
 credential follows. `dfs --cluster FILE` and `DFS_CLUSTER` accept it in place of `cluster.json`.
+
+A user's record is a KV entry, so concurrent commands can leave several values (*siblings*). Each
+operation passes `_change` a function from the stored record (`there`, or None) to the new one. That
+function runs at least twice, and must accept a record that already has its change.
 """
 
 import contextlib
@@ -66,7 +70,7 @@ class UserAdmin:
 
         `volumes` maps a name to write permission. `history` names those of them with `+history`.
         """
-        _key(name)
+        _key(name)  # validates the name
         granted = await self._volumes(volumes)
         new = Grants(secrets.token_bytes(_ID), admin, until, granted, history=history)
         new = _with_keys(new, keys, read_keys)
@@ -97,6 +101,8 @@ class UserAdmin:
                     f"another command has just issued a new credential file for {name}, and that "
                     "file is now the valid one"
                 )
+            # A later call may find the old ID, the new one, or b"" if siblings disagree. Any other
+            # ID comes from a concurrent rotation.
             seen.update((old.credential, credential, b""))
             return replace(old, credential=credential)
 
@@ -157,7 +163,7 @@ class UserAdmin:
                 entry = await self._kv.get(entry.key)
             return
         gone = _prefixes(keys)
-        begun = False
+        begun = False  # After the first call, grants are missing because they were revoked here.
 
         def change(there: Grants | None) -> Grants:
             nonlocal begun

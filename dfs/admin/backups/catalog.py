@@ -11,6 +11,10 @@ every object contains the generation that wrote it, so no object is ever overwri
     volumes/NAME.ID/                       of a cluster policy: the same layout for each volume
 
 The ID of a backup is the generation that began it. README.md explains why the protocol is safe.
+
+A backup is stored as numbered objects, its *parts*. It is *pending* until all are stored and
+verified, and *partial* if it lacks data that the cluster could not read. A *sweep* deletes the data
+that the catalog does not list. A *rebuilt* catalog replaces a lost one (`rebuilding.py`).
 """
 
 import re
@@ -224,7 +228,8 @@ async def find_catalog(store: ObjectStore) -> BackupCatalog | None:
                 return documents.decode(CATALOG, BackupCatalog, data, f"{store.location}/{name}")
             except (Corrupt, NotFound, StoreFailed, WrongVersion) as e:
                 problems.append(e)
-    if problems and all(isinstance(e, WrongVersion) for e in problems):  # not one decayed digit
+    # An unknown version in only one copy may be damage rather than a newer format.
+    if problems and all(isinstance(e, WrongVersion) for e in problems):
         raise problems[0]
     if problems:  # An older catalog would not do, because the sweep would delete newer backups.
         error = Corrupt if any(isinstance(e, StoreFailed) for e in problems) else CatalogDamaged
@@ -266,6 +271,7 @@ class CatalogWriter:
     @classmethod
     async def begin(cls, store: ObjectStore, random: Random) -> "CatalogWriter":
         """Begin a generation, which fences all earlier writers."""
+        # If the catalog is lost, the names of the data folders still contain generations.
         names = [*(await store.list(CATALOG)).objects] or (await store.list(DATA)).folders
         newest = max(map(generation_of, names), default="")
         generation = f"{int(newest.partition('-')[0] or 0) + 1:010}-{random.randbytes(4).hex()}"

@@ -44,6 +44,8 @@ def decode(kind: str, cls: type[T], data: bytes, name: str) -> T:
             raise Corrupt(f"{name} is not a backup {kind}")
         known = _version_of(envelope.get("content"))
         intact = envelope.get("blake3") == _checksum(envelope.get("content"))
+        # Intact content determines its version. Damaged content does not, so with any supported
+        # version it is reported as corrupt below.
         if envelope["version"] not in ((known,) if intact else range(1, PARTIAL_VERSION + 1)):
             raise WrongVersion(
                 f"{name} has format version {envelope['version']!r:.20}, but this program reads"

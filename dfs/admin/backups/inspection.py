@@ -1,4 +1,8 @@
-"""Lists, selects and checks stored backups. This needs no cluster."""
+"""Lists, selects and checks stored backups. This needs no cluster.
+
+A *chain* is a full backup and the increments that build on it. `identities` are the secret age keys
+that decrypt backups. A backup in a rebuilt catalog (`rebuilding.py`) has no checksum.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -8,6 +8,9 @@ While it uploads a snapshot, the job commits its progress after the first part a
 `CHECKPOINT_INTERVAL`. It reads all parts back and compares their checksum. Only then does it commit
 a catalog with the new backup and without the expired chains. Their data and the old snapshot are
 deleted last.
+
+`catalog.py` defines generations, parts, chains, and pending and partial backups. The *base* is the
+backup that an increment continues. A snapshot is identified by its name and its root hash together.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
@@ -181,6 +184,7 @@ async def retained(
     volume that was behind. Those from a rebuilt catalog expire none, nor do those whose IDs are in
     `damaged`.
     """
+    # Nothing can expire if even the oldest chain is needed to reach `keep`.
     if sum(map(len, chains[1:])) < keep:
         return chains
     kept: list[Chain] = []
@@ -189,7 +193,7 @@ async def retained(
         complete = sum(map(_may_be_complete, usable))
         if len(usable) < keep or (complete < keep and any(map(_may_be_complete, chain))):
             kept.append(chain)
-            if chain is not chains[0]:
+            if chain is not chains[0]:  # No older chain depends on the count of the oldest one.
                 intact = chain[: await usable_length(store, chain)]
                 usable += [b for b in intact if b.checksum and b.id not in damaged]
     return tuple(reversed(kept))
@@ -262,10 +266,11 @@ class _Job:
                 and await usable_length(self.writer.store, chain) == len(chain)
             ):
                 return await self._report(last)
-            continues = unchanged and len(last.lost) <= MAX_LOST
+            # A longer list was truncated, so `still_lacks` has not seen all the losses.
+            may_continue = unchanged and len(last.lost) <= MAX_LOST
         else:
-            continues = not full
-        base = await self._base(snapshots) if continues else None
+            may_continue = not full
+        base = await self._base(snapshots) if may_continue else None
         backup = None if full else await self._resumable(snapshots, base)
         self.outcome.resumed = backup is not None
         await self._settle(self.catalog.chains, backup)  # frees space before more is needed
@@ -328,6 +333,7 @@ class _Job:
     async def _resumable(
         self, snapshots: set[tuple[str, str]], base: StoredBackup | None
     ) -> StoredBackup | None:
+        """Return the pending backup if its upload can continue, or else None."""
         pending = self.catalog.pending
         if (
             pending is not None
@@ -383,7 +389,10 @@ class _Job:
         await self.source.keep_only({b.name for b in (*self.catalog.backups[-1:], pending) if b})
 
     async def _finds_decay(self, kept: tuple[Chain, ...]) -> bool:
-        """Read the newest complete full backup, before older ones expire in reliance on it."""
+        """Read the newest complete full backup, before older ones expire in reliance on it.
+
+        Return True if it turns out to be damaged. It is then marked, so `retained` skips it.
+        """
         store = self.writer.store
         for full, *_ in reversed(kept):
             if not (full.checksum and _may_be_complete(full)) or await known_damage(store, full):

@@ -85,6 +85,7 @@ async def _is_lost(store: ObjectStore) -> bool:
 async def _rebuild(
     store: ObjectStore, identities: AgeIdentities, whole_cluster: bool | None
 ) -> BackupCatalog:
+    """If `whole_cluster` is None, the presence of volume folders shows the kind of policy."""
     ids = sorted(filter(GENERATION.fullmatch, (await store.list(DATA)).folders))
     listed = [backup for backup_id in ids if (backup := await _from_listing(store, backup_id))]
     folders = sorted(filter(VOLUME_FOLDER.fullmatch, (await store.list(VOLUMES)).folders))
@@ -95,6 +96,7 @@ async def _rebuild(
 
 
 async def _from_listing(store: ObjectStore, backup_id: str) -> StoredBackup | None:
+    """Describe a backup by the names of its objects. Return None if it has no part or spare."""
     generations: dict[int, str] = {}  # by part; a resumed upload has replaced earlier attempts
     sizes: dict[tuple[int, str], int] = {}
     encrypted = False
@@ -111,6 +113,7 @@ async def _from_listing(store: ObjectStore, backup_id: str) -> StoredBackup | No
     await store.scan(f"{DATA}/{backup_id}", visit)
     if not generations:
         return None
+    # A lost part keeps its place in the list, under the generation that began the backup.
     each = (generations.get(number, backup_id) for number in range(1, max(generations) + 1))
     return StoredBackup(
         backup_id,
@@ -155,6 +158,7 @@ def _described(backup: StoredBackup, head: StreamHead | None) -> StoredBackup:
 async def _head(
     parts: DamagedParts, backup: StoredBackup, identities: AgeIdentities
 ) -> StreamHead | None:
+    """Return the first readable stream header, or None if there is none or the key is missing."""
     if backup.recipients and not identities:
         return None
     for number in range(1, backup.part_count + 1):
@@ -187,6 +191,7 @@ async def _cluster_chains(
             newest.append(IncludedVolume(name, volume_id, backups[-1].id))
             time = max(time, backups[-1].time)
     unknown = tuple(replace(volume, backup="", error=_NOT_LISTED) for volume in newest)
+    # The empty root identifies a backup of the cluster.
     older = [replace(backup, root="", volumes=unknown) for backup in listed[:-1]]
     last = [replace(backup, root="", time=time, volumes=tuple(newest)) for backup in listed[-1:]]
     return tuple((backup,) for backup in (*older, *last))

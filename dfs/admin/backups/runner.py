@@ -1,4 +1,9 @@
-"""Adds, removes and runs the backup policies of a cluster."""
+"""Adds, removes and runs the backup policies of a cluster.
+
+A policy stores its backups in a folder of its *target*, which is a directory or a bucket. A policy
+without a target only makes snapshots. The lock of a policy merely avoids wasted work: a runner
+protects the folder by *fencing* all earlier runners with a new generation (`catalog.py`).
+"""
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
@@ -95,12 +100,12 @@ class BackupRunner:
                     f"backup policy {policy.name} exists: change it with --replace, or add a second"
                     " policy with --name"
                 )
-            continues = await self._prepare(policy, warn, adopt=adopt) if policy.target else True
+            keeps_record = await self._prepare(policy, warn, adopt=adopt) if policy.target else True
             old = status.policy if status else None
             if old and (old.volume_id, old.target) != (policy.volume_id, policy.target):
                 await self._release(old)
-                continues = False
-            if not (old and continues):
+                keeps_record = False
+            if not (old and keeps_record):
                 await self._table.record(policy.name, RunRecord())
             await self._table.put(policy)
 
@@ -250,6 +255,7 @@ class BackupRunner:
         now = await cluster_now(self._cluster)
         if not (how.force or policy.is_due(record, now)):
             return False
+        # A run that is due only because of the last run's error is a retry within the period.
         scheduled = how.force or policy.is_due(replace(record, error=""), now)
         await self._table.record(policy.name, record := replace(record, attempted=now))
         try:
@@ -262,10 +268,12 @@ class BackupRunner:
         except Exception as e:  # Even a bug must show as a failure, and not stop other policies.
             log.exception("backup policy %s failed", policy.name)
             outcome.result, outcome.error = "failed", describe_error(e)
+            # An incomplete backup is stored too, so `has_stored` must become true.
             if isinstance(e, BackupIncomplete) and not record.finished:
                 record = replace(record, started=now)
         else:
             finished = await cluster_now(self._cluster)
+            # A resumed backup counts for the period of its snapshot, which may be an earlier one.
             record = replace(record, started=min(outcome.time, now), finished=finished)
         if policy.target and (outcome.name or record.damage):
             try:  # The run may have found damage, or expired the damaged backups.
@@ -339,6 +347,7 @@ class BackupRunner:
         ).run(how.jobs)
 
     async def _execute(self, policy: BackupPolicy, outcome: RunOutcome, how: _RunOptions) -> None:
+        """Run the policy of one volume: make a backup, or only a snapshot if it has no target."""
         progress = self._progress
         store = self._open_store(policy.target, policy.name) if policy.target else None
         source = PolicySnapshots(
@@ -362,6 +371,7 @@ class BackupRunner:
         older = [state.name for state in await source.existing()]
         new = await source.create(())
         names = [*older, new.name]
+        # Snapshots that lack changes from other clusters must not expire the complete ones.
         current = [name for name in names if not name.endswith(BEHIND)]
         outcome.expired = await source.keep_only({*names[-policy.keep :], *current[-policy.keep :]})
         outcome.result = "snapshot"

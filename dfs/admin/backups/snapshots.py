@@ -1,4 +1,8 @@
-"""The snapshots that a policy makes, and the streams that are sent from them."""
+"""The snapshots that a policy makes, and the streams that are sent from them.
+
+A partial backup lists what it could not read in `StoredBackup.lost`: extents by key and chunk, and
+tree nodes by *group*, the key prefix of an inode number and an item type (`dfs.volume.items`).
+"""
 
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -170,6 +174,7 @@ class PolicySnapshots:
         async with source(self._volumes, self._policy.volume, at=at, since=since) as found:
             if found.head.root.hex() != backup.root:
                 raise Corrupt(f"snapshot {backup.name} was replaced during its backup")
+            # A resumed backup continues after the last item that it has stored.
             after = await _key_of_item(found, backup.items)
             sink = parts.BufferedSink(store_part, parts.PART_SIZE)
             chunks = self._make_chunks(found.there.params)
@@ -190,11 +195,11 @@ class PolicySnapshots:
     async def still_lacks(self, backup: StoredBackup) -> bool:
         """See `SnapshotSource`."""
         info = await self._volumes.find(self._policy.volume)
-        now_is = await mark_now(self._volumes, info)
-        tree = self._reader(info, now_is.root)
+        current = await mark_now(self._volumes, info)
+        tree = self._reader(info, current.root)
         extents, groups = _parse_lost(backup.lost)
         for group in groups:
-            if not await _has_lost_node(SurvivingDiff(tree, EMPTY, now_is.root), group):
+            if not await _has_lost_node(SurvivingDiff(tree, EMPTY, current.root), group):
                 return False
         for key, chunk_id in extents:
             try:
@@ -251,6 +256,7 @@ def _parse_lost(lost: Collection[str]) -> tuple[list[tuple[bytes, bytes]], list[
 
 async def _has_lost_node(tree: SurvivingDiff, group: bytes) -> bool:
     """Whether some items of a group are in a lost node."""
+    # The scan excludes its start, so begin after the last key of the preceding group.
     after = (int.from_bytes(group) - 1).to_bytes(len(group)) + b"\xff" * 512
     while found := await tree.next(after, BATCH_ITEMS):
         if isinstance(found, SkippedKeys):

@@ -1,4 +1,10 @@
-"""Applies staged membership changes to a running cluster, and waits for them to finish."""
+"""Applies staged membership changes to a running cluster, and waits for them to finish.
+
+An operator first *stages* edits, such as a new node or weight. Applying them creates a new cluster
+map, whose version number is its *epoch*. If data must move, that map begins a *transition*, which
+the cluster completes in the background. A node's *weight* determines its share of the data. A
+*provisional* weight stands in until the new chunkserver runs and reports the size of its disk.
+"""
 
 import errno
 import logging
@@ -83,8 +89,8 @@ async def apply(
         if weights := await _weights_by_size(cluster, edits):
             edits = (await members.settle_weights(weights)).edits
         before = cluster.get_map()
-        checked = before.epoch + 1 == epoch and not force
-        if checked and (problem := await lack_of_room(cluster.rpc, before, edits)):
+        check_room = before.epoch + 1 == epoch and not force
+        if check_room and (problem := await lack_of_room(cluster.rpc, before, edits)):
             raise ConfigError(
                 f"{problem}, so no data was moved: delete data or stage more capacity. If this"
                 f" estimate is wrong, run: dfs cluster apply --force --epoch {epoch}"
@@ -233,11 +239,12 @@ async def _start_and_wait(
     for node in away:
         local = all(is_local(a) for role in ROLES if (a := node.address(role)))
         invitation = None if local else await invite(cluster, node)
-        words = [node.name, str(invitation)]
+        join_args = [node.name, str(invitation)]
+        # A node needs no invitation if its addresses are local, or if the cluster has no CA.
         if invitation is None:
-            words = [node.name, *seeds, "--cluster-id", newest.cluster_id.hex()]
-            words.append("--dir DIR" if local else "--insecure-listen-any")
-        log.info(f"start {node.name} now, on its machine: dfs node join {' '.join(words)}")
+            join_args = [node.name, *seeds, "--cluster-id", newest.cluster_id.hex()]
+            join_args.append("--dir DIR" if local else "--insecure-listen-any")
+        log.info(f"start {node.name} now, on its machine: dfs node join {' '.join(join_args)}")
     timeout = timeout or (PASTE_TIMEOUT if away else START_TIMEOUT)
     await _wait_for_nodes(cluster, [node.name for node in nodes], advice, timeout)
 

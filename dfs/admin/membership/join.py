@@ -2,6 +2,10 @@
 
 The map determines the node's roles and addresses. The node runs under systemd
 (`dfs.admin.machine`), or as processes of a cluster directory.
+
+An *invitation* can be exchanged once for the node's credentials. These are passed on as `papers` or
+`issued`, which are None for a join without an invitation. A `directory` of None selects systemd,
+and `allow` is the option --insecure-listen-any.
 """
 
 import logging
@@ -215,6 +219,8 @@ async def _find(
                 f"this invitation was for {invited}, not for {name}, and is now used up: get a "
                 f"new one with `dfs cluster invite {name}`"
             )
+        # A metadata node that has lost its data must not vote again, because it has forgotten its
+        # promises. A chunkserver may start empty.
         blank = node.metadata_addr and not (data / DIRECTORIES[METADATA] / MARKER).exists()
         if blank and await served_before(cluster.rpc, newest, node):
             raise ConfigError(f"{data} has no data, but {name} has served before. {AMNESIA}")

@@ -55,6 +55,8 @@ def new_node(
     `weights` are those of the metadata and the chunk role.  Without `zone`, the node gets the zone
     and rack of its host's other nodes, or else of `like`.  Raises `ConfigError` if addresses are
     needed and were not given.
+
+    With `by_size`, the chunk weight is provisional until the size of the node's disk is known.
     """
     check_name(name)
     coming = [edit.node for edit in staged if isinstance(edit, Add | Replace)]
@@ -156,14 +158,15 @@ async def change_blockers(cluster: Cluster) -> list[str]:
 
     async def ask(address: str) -> None:
         with contextlib.suppress(DfsError):  # an unresponsive voter does not drive the change
-            (_, _, reasons, owned), _ = await cluster.rpc.call(
+            (_, _, reasons, drives), _ = await cluster.rpc.call(
                 address, "map.waiting", timeout=PING_TIMEOUT
             )
-            found.append((owned, list(reasons)))
+            found.append((drives, list(reasons)))
 
     async with trio.open_nursery() as nursery:
         for number in newest.voters:
             nursery.start_soon(ask, newest.address(METADATA, number))
+    # Of the voters that give reasons, prefer one that drives the change: True sorts last.
     reports = [entry for entry in found if entry[1]]
     return max(reports)[1] if reports else []
 

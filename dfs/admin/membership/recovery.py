@@ -2,6 +2,9 @@
 
 This module writes only one file, the recovered map, into the data directory of a surviving metadata
 node. That node's daemon does the rest (`metadata/maps/recovery.py`), at once or at its next start.
+
+The *survivors* are the nodes that the operator names to stay. Of the nodes in `chunks_of`, only the
+chunkserver stays. The recovered map excludes all other daemons permanently.
 """
 
 import contextlib
@@ -83,6 +86,8 @@ async def plan(data: Path, names: Sequence[str], chunks_of: Sequence[str] = ()) 
         raise ConfigError(f"{data} belongs to {node.name}, which is not among the named survivors")
     after = recovered(before, node.number, _numbers(before, names), _numbers(before, chunks_of))
     running = (node.number, METADATA) in answering
+    # The era counts forced recoveries. If one has already left exactly these daemons, the command
+    # is being repeated.
     if era_of(before.epoch) and _daemons(after) == _daemons(before):
         return RecoveryPlan(data, node, running, before, before, {})
     _check_survivors(before, after, node, answering)

@@ -68,26 +68,27 @@ async def find_map(given: Path, data: Path, who: JoiningNode) -> ClusterMap:
     that a whole cluster can start at once. Otherwise the node is looked up by name, and added if
     the cluster does not know it. Raises `DfsError`.
     """
-    first = read_map(given)
+    initial = read_map(given)
     if (data / MARKER).exists():
-        own = read_map(data / "map") if (data / "map").exists() else first
-        newest = max(first, own, key=lambda m: m.epoch)
+        own = read_map(data / "map") if (data / "map").exists() else initial
+        newest = max(initial, own, key=lambda m: m.epoch)
         check_not_removed(newest, bytes.fromhex(read_marker(data, who.role).node_id))
         return newest
     try:
         return await _take_in(ClusterDir.of_file(given).file, who, size_of(data))
     except DfsError as e:
-        if who.relocate or not _has(first, who.name):
+        if who.relocate or not _has(initial, who.name):
             raise
         log.info(
             f"formatting {who.name} from the initial map, because the cluster does not answer: {e}"
         )
-        return first
+        return initial
 
 
 async def _take_in(file: Path, who: JoiningNode, size: int) -> ClusterMap:
+    """Add or relocate the node if necessary, and return a map with it. `size` is its disk's."""
     async with membership(file, TIMEOUT) as (cluster, members):
-        waits = False
+        wait_logged = False
         while True:
             newest = await members.newest()
             old, new = next((x for x in newest.nodes if x.name == who.name), None), who.node(newest)
@@ -105,9 +106,9 @@ async def _take_in(file: Path, who: JoiningNode, size: int) -> ClusterMap:
             except StaleEpoch:
                 log.debug("another change of the cluster came first")
             except ChangeMustWait as e:
-                if not waits:
+                if not wait_logged:
                     log.info(f"{who.name} joins after the change that is under way ({e})")
-                waits = True
+                wait_logged = True
             else:
                 log.info(
                     f"{who.name} has joined, in zone {new.zone}: it receives its share of the "
@@ -118,7 +119,10 @@ async def _take_in(file: Path, who: JoiningNode, size: int) -> ClusterMap:
 
 
 async def _relocation(rpc: Rpc, m: ClusterMap, old: ClusterNode, new: NewNode) -> Edit | None:
-    """The edit for a member that starts empty on another host. Raises `ConfigError` if unsafe."""
+    """The edit for a member that starts empty on another host. Raises `ConfigError` if unsafe.
+
+    None means that the map cannot be changed now, so the member stays as it is.
+    """
     if (old.metadata_addr, old.chunk_addr) != (new.metadata_addr, new.chunk_addr):
         raise ConfigError(f"{old.name} has other addresses: use `dfs cluster node replace`")
     answers = await statuses(rpc, m)

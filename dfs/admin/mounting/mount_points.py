@@ -25,7 +25,7 @@ from dfs.system.vfs.mountinfo import KIND, canonical, mounts, mounts_at
 log = logging.getLogger(__name__)
 
 _GET_FLAGS, _SET_FLAGS, _IMMUTABLE = 0x80086601, 0x40086602, 0x10  # see ioctl_iflags(2)
-_OPEN_TREE, _OPEN_TREE_CLONE = 428, 1
+_OPEN_TREE, _OPEN_TREE_CLONE = 428, 1  # the system call number of open_tree(2), and its flag
 _UNSUPPORTED = (errno.ENOTTY, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS)
 _SHARED = ("fuse", "nfs", "cifs", "smb", "ceph", "9p", "virtiofs", "lustre", "gfs", "ocfs")
 BY_USERS = {"user", "users", "owner", "group"}  # fusermount3 needs a writable mount point
@@ -48,7 +48,7 @@ def protect(where: Path, *, only_if_empty: bool = False) -> bool:
         try:
             _set_immutable(directory, immutable=True)
         except OSError as e:
-            if e.errno == errno.EROFS:
+            if e.errno == errno.EROFS:  # A read-only file system already stops all writers.
                 return True
             if e.errno not in (*_UNSUPPORTED, errno.EPERM):
                 raise
@@ -79,6 +79,7 @@ def release(where: Path) -> None:
         except OSError as e:
             if e.errno not in _UNSUPPORTED:
                 raise
+        # Undo the mode 0 that `protect` sets where it cannot set the flag.
         if not stat.S_IMODE(os.fstat(directory).st_mode):
             os.fchmod(directory, 0o755)
 
@@ -146,6 +147,7 @@ def _local_directory(path: Path, *, create: bool) -> Iterator[int]:
 
 
 def _open_without_submounts(path: Path) -> int:
+    """Open a directory in a detached copy of its mount, which shows what other mounts cover."""
     libc = ctypes.CDLL(None, use_errno=True)
     tree: int = libc.syscall(_OPEN_TREE, -1, bytes(path), _OPEN_TREE_CLONE | os.O_CLOEXEC)
     if tree < 0:

@@ -1,4 +1,10 @@
-"""Starts and upgrades mount processes, and keeps their pid files and logs."""
+"""Starts and upgrades mount processes, and keeps their pid files and logs.
+
+A mount's *name*, such as mount-VOLUME-2, is the stem of its pid file and its log. A *fenced* mount
+has lost its session, and fails every call until it is replaced. A *dead* mount is still in the
+kernel, but its process has ended. With `--survive`, a *supervisor* process holds the mount, and its
+child serves the requests. A *starved* process waits for a CPU or a disk (`dfs.system.progress`).
+"""
 
 import contextlib
 import errno
@@ -88,12 +94,12 @@ def start_mount(
                 process.pid_file.with_suffix(".mountpoint").write_bytes(os.fsencode(where) + b"\n")
                 _remove_old_logs(directory)
         os.close(writer)
-        writer = -1
+        writer = -1  # so that it is not closed again below
         family = partial(with_descendants, [child.pid])
         daemons = LocalDaemons(file)
         deadline = ProgressDeadline(timeout, lambda: [*family(), *daemons()])
         try:
-            said = _wait_ready(reader, child, deadline)
+            ready_line = _wait_ready(reader, child, deadline)
         except KeyboardInterrupt:  # otherwise the mount would appear after the interruption
             stop([process])
             forget(process)
@@ -102,18 +108,18 @@ def start_mount(
         os.close(reader)
         if writer >= 0:
             os.close(writer)
-    if said == "ready":
+    if ready_line == "ready":
         return child.pid
     if replacing is not None and replacing.pid() == child.pid:
         return child.pid  # it has the mount, which must not end because it is slow to respond
     with _name_lock(directory):
         if process.pid() in (child.pid, None):  # else the name is another mount's by now
             forget(process)
-    if not said:  # an exiting process closes the pipe before it has a status
+    if not ready_line:  # an exiting process closes the pipe before it has a status
         deadline.wait(partial(_has_ended, child))
     status = child.poll()
-    code, reason = parse_failure(said) or _unreported_failure(status, process.log, log_start)
-    if status is None and not said:
+    code, reason = parse_failure(ready_line) or _unreported_failure(status, process.log, log_start)
+    if status is None and not ready_line:
         reason += deadline.cause()
     if status is None and replacing is None:  # the mount must not appear after the error
         child.send_signal(signal.SIGTERM)
@@ -168,16 +174,17 @@ def upgrade_mount(where: Path) -> None:
     servers = servers_of(supervisor)
     if not supervisor or b"--survive" not in command_line(supervisor) or not servers:
         raise ConfigError(f"no mount on {path} was made with --survive: unmount and mount it again")
-    os.kill(supervisor, signal.SIGUSR1)
+    os.kill(supervisor, signal.SIGUSR1)  # asks it to replace its child
     family = partial(with_descendants, [supervisor])
     deadline = ProgressDeadline(READY_TIMEOUT, family)
     while not deadline.expired() and mount_point(supervisor) is not None:
-        now = servers_of(supervisor)
-        if now and now[-1] not in servers:
+        current_servers = servers_of(supervisor)
+        if current_servers and current_servers[-1] not in servers:
             # Use a subprocess, because an access to an unserved mount cannot be interrupted.
-            looking = subprocess.Popen(["stat", "--file-system", "--", path], stdout=-3)  # noqa: S603, S607 - the system's
-            ended = partial(_has_ended, looking)
-            if (deadline.wait(ended) or ended(1.0)) and looking.returncode == 0:
+            # The value -3 is `subprocess.DEVNULL`.
+            probe = subprocess.Popen(["stat", "--file-system", "--", path], stdout=-3)  # noqa: S603, S607 - the system's
+            ended = partial(_has_ended, probe)
+            if (deadline.wait(ended) or ended(1.0)) and probe.returncode == 0:
                 return
             break
         time.sleep(0.05)

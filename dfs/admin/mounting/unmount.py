@@ -3,6 +3,12 @@
 First the kernel removes the mount, unless it is busy. Then the mount process commits its remaining
 writes and exits. The process keeps running while the file system is mounted elsewhere. That is easy
 to miss: a container that was started with the host's tree has its own copy of every mount.
+
+Here, `servers` are the pids of the local processes that serve a mount. With `--survive`, that is a
+*supervisor*, whose child (`servers_of`) does the work. `mount_point(pid)` is None once a process
+has exited. A *fenced* mount has lost its session and fails every call. A process reports lost
+writes in its *outcome* file, which says `UNFINISHED` until the last commit
+(`dfs.mounts.mount_outcome`).
 """
 
 import contextlib
@@ -299,6 +305,7 @@ def _deadline(timeout: float, processes: list[int]) -> ProgressDeadline:
 
 
 def _refuse_stopped(state: str, servers: list[int]) -> None:
+    """Raise `DfsError` if a process is suspended, because waiting for it would be in vain."""
     for pid in [*servers, *(pid for holder in servers for pid in servers_of(holder))]:
         if is_stopped(pid):
             raise DfsError(

@@ -9,6 +9,11 @@ A new disk first enters the map marked out, so it holds no data. If the command 
 The command then creates the link and the unit's drop-in, after which a repetition finds the member
 by its path. Finally it formats the disk, stores its credential, starts it and marks it in. Once the
 disk runs, the cluster would also mark it in by itself.
+
+Each disk has its own chunkserver, which is a *member* of the map with the name NODE-diskN
+(`dfs.cluster.disks`). A `sibling` is an existing member of the same node, from which a new disk
+takes its host, rack and zone. Declaring a disk *lost* replaces its address with a placeholder
+(`is_nowhere`), after which its removal no longer waits for it.
 """
 
 import contextlib
@@ -214,6 +219,7 @@ class LocalDisks:
         """
         newest = await self._members.newest()
         await self._check_places(newest)
+        # An interrupted command may have removed the disk from the map, but not from this machine.
         left_over = position_of(check_name(name)) and self._host.has(name)
         if _named(newest, name) or not left_over:
             member = self._disk(newest, name)
@@ -273,6 +279,7 @@ class LocalDisks:
     async def _check(
         self, member: ClusterNode, paths: Sequence[Path], allow_directory: bool
     ) -> None:
+        # A trial cluster, which runs from a directory at local addresses, needs no real disks.
         trial = is_local(member.chunk_addr or member.metadata_addr)
         trial = trial and isinstance(self._host, DirectoryHost)
         await self._host.check(paths, mounted=not (trial or allow_directory))
@@ -285,7 +292,7 @@ class LocalDisks:
     async def _weight_for(self, path: Path) -> float:
         newest = self._cluster.get_map()
         weight = await weight_for(self._cluster.rpc, newest, size_of(path))
-        return weight or replacement_weights(newest, "")[1]
+        return weight or replacement_weights(newest, "")[1]  # the mean chunk weight
 
     async def _reweigh(self, member: ClusterNode, weight: float | None) -> float:
         """Give a running disk this weight, or that of its size, and return its weight."""
@@ -361,6 +368,7 @@ class LocalDisks:
 
     async def _begin_removal(self, number: int, lost: bool) -> None:
         """Start to remove a disk, unless an earlier command has done so."""
+        # `host_of` returns None once the disk is no longer a member.
         while (newest := await self._members.newest()).host_of(number) is not None:
             member = newest.node(number)
             edits = list[Edit]()
@@ -380,25 +388,25 @@ class LocalDisks:
         Its chunkserver may still answer and serve some reads, but cannot complete a hand-over.
         A lack of progress alone proves nothing, because the receivers may be full, slow or down.
         """
-        left = -1
-        since = 0.0
+        last_waiting = -1  # no count yet, so the first one starts the timer
+        stalled_since = 0.0
         while member.number in (newest := await self._members.newest()).leaving:
             if is_nowhere(newest.address(CHUNK, member.number)):
                 return
             answers = await self._statuses()
             failed = _has_failed(answers.pop(member.number, None))
             waiting = sum(status.get("to_move", 0) for status in answers.values())
-            if waiting != left or not failed:
-                left = waiting
-                since = trio.current_time()
-            elif trio.current_time() - since >= SALVAGE_TIMEOUT:
+            if waiting != last_waiting or not failed:
+                last_waiting = waiting
+                stalled_since = trio.current_time()
+            elif trio.current_time() - stalled_since >= SALVAGE_TIMEOUT:
                 sound = [number for number, status in answers.items() if not _has_failed(status)]
                 if await supplies_last_copy(self._cluster.rpc, newest, member.number, sound):
                     log.info(
                         f"{member.name} can still supply data that no working disk has: run `dfs "
                         "health` to see why it is not copied, or stop its chunkserver to discard it"
                     )
-                    since = trio.current_time()
+                    stalled_since = trio.current_time()
                     continue
                 log.info(f"{member.name} has failed and supplies no more data, so it is given up")
                 async with self._attempt():
@@ -440,6 +448,7 @@ class LocalDisks:
 
 
 def _has_failed(status: dict[str, Any] | None) -> bool:
+    """Whether a chunkserver reports a failed disk, or has not answered (None)."""
     return status is None or "DISK_FAILED" in dict(status.get("problems", ()))
 
 

@@ -1,4 +1,9 @@
-"""Reports the state of a cluster's erasure coding schemes, and disables unused ones."""
+"""Reports the state of a cluster's erasure coding schemes, and disables unused ones.
+
+A scheme k+m stores a chunk as a *stripe* of k data and m parity fragments, any k of which restore
+it. Its table in the cluster map gives each fragment a server, its *home*. The `spread` is the
+largest number of a stripe's fragments in one failure domain of each kind, such as a host.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -33,11 +38,14 @@ def scheme_states(m: ClusterMap, answers: _Answers) -> list[dict[str, Any]]:
     reflect single fragments that a running server has yet to rebuild.
     """
     up = {x: a for (x, role), a in answers.items() if role == CHUNK and isinstance(a, dict)}
+    # These servers may not yet have the fragments that are moving to them.
     filling = {
         x for x, a in up.items() if a.get("incomplete") or a.get("map_epoch", m.epoch) < m.epoch
     }
     states = []
     for table in m.stripes:
+        # `spare` counts the partitions by how many more fragments they can lose: m if all are
+        # available, and below 0 if they are unreadable.
         scheme, spare = table.scheme, spare_fragments(table, up, filling)
         spread = DomainTree(m.stripe_servers(scheme), scheme).spread
         states.append(

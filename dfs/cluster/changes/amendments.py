@@ -1,6 +1,12 @@
 """Redirects a transition from A to B towards a new placement C; ../README.md says why that is safe.
 
 The result is an ordinary transition, with `AmendmentMarks` for the data that may already be on B.
+
+A placement is a `Table` with one *row* of replicas for each partition. During a transition,
+`m.transition` has A and `m.tables` has B, at index 0 for metadata and 1 for chunks. `target` is C.
+An old table of None means that nothing of that kind moves. Metadata is written to both A and B, and
+is read from A in phase 1 and from B in phase 2. A *fenced* partition refuses requests that are
+based on an earlier map.
 """
 
 from collections.abc import Iterable
@@ -78,9 +84,9 @@ def move_metadata(m: MapContent, target: Table) -> MetadataMove:
     present = m.tables[0]
     amended = AmendmentMarks.read(m.banned).epoch
     fenced = set(differing(present, target))
-    if not fenced:
+    if not fenced:  # The target stays the same, so any move keeps its progress.
         return MetadataMove(t.phase, t.metadata, fenced, amended)
-    if t.metadata is None:
+    if t.metadata is None:  # No metadata is moving, so an ordinary move begins.
         return MetadataMove(1, present, fenced, 0)
     if not can_redirect_metadata(m):
         raise ChangeMustWait(
@@ -133,8 +139,9 @@ def _move_fragments(before: StripeTable, after: StripeTable, interim: set[int]) 
         rows = zip(before.old, before.rows, after.rows, strict=True)
         homes = [list(zip(*versions, strict=True)) for versions in rows]
         old = tuple(tuple(b if a == c else a for a, b, c in row) for row in homes)
+        # If all three homes differ, b is neither the source nor the target.
         interim.update(b for row in homes for a, b, c in row if a != b != c != a)
     return replace(after, old=None if old == after.rows else old)
 
 
-_STABLE = Transition(2, None, None, ())
+_STABLE = Transition(2, None, None, ())  # stands in for a map without a transition

@@ -5,6 +5,11 @@ successor may reuse. It checks the policy's generation after it has begun the vo
 never acts on an outdated list. A backup of the cluster reuses that of a volume only if no earlier
 one names it. A folder is erased only after a commit that does not name it, and only if its volume
 no longer exists.
+
+The *records* are everything but the contents of volumes (`records.py`). Each volume has a folder
+with its own catalog. In the policy's catalog, every chain is a single backup of the cluster, which
+names a backup in each such folder. A *generation* is one runner's right to change a catalog
+(`../catalog.py`), and a *successor* is a runner that has begun a later one.
 """
 
 import logging
@@ -90,6 +95,7 @@ class ClusterBackupJob:
         unchanged = amends and failed and _results(included) == _results(before.values())
         if not unchanged or await known_damage(self.writer.store, self.catalog.backups[-1]):
             backup = await self._store_records(included)
+            # An amended backup takes the place of the last one.
             chains = *self.catalog.chains[: -1 if amends else None], (backup,)
             await self._settle(with_ascending_times(chains))
         if failed:
@@ -172,6 +178,7 @@ class ClusterBackupJob:
             if reusable and await usable_length(store, chain) == len(chain):
                 return replace(volume, backup=chain[-1].id)
         has_current = any(map(self._is_current, catalog.backups[-1:] if catalog else ()))
+        # A resumed backup may have a snapshot of an earlier period, and then a new one follows.
         while True:
             outcome = RunOutcome(policy.name)
             backup = await back_up(
@@ -202,6 +209,7 @@ class ClusterBackupJob:
         if policy.recipients:  # The catalog is not encrypted, and an error can name a file.
             included = tuple(replace(v, error=_without_names(v)) for v in included)
         name = backup_name(policy, self.now, {backup.name for backup in self.catalog.backups})
+        # The empty root identifies a backup of the cluster.
         backup = StoredBackup(
             self.writer.generation, name, now, "", recipients=policy.recipients, volumes=included
         )
@@ -257,6 +265,7 @@ def _last_backups_of_predecessors(chains: tuple[Chain, ...]) -> set[str]:
 
 
 def _without_names(volume: IncludedVolume) -> str:
+    """Return the volume's error without any file names, or "" if it has no error."""
     return PARTIAL if volume.is_partial else volume.error and "its backup failed"
 
 

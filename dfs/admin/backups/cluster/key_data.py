@@ -1,6 +1,14 @@
 """The users' keys and keyspaces in a backup of the cluster.
 
 The keys of a strict keyspace are not among these records, because its volume has its own backup.
+
+*Plain* keys are those outside all keyspaces. A restore records its progress in marks
+(`restore_marks`), so that a repeated command continues. ORIGIN identifies the saved cluster:
+
+    data/ORIGIN                   done when all keys are restored
+    data/ORIGIN/BACKUP/N          done when the keys of this backup's part N are written
+    data/ORIGIN/keyspace/ID       done when the saved keyspace with this ID has been created here
+    data/ORIGIN/keyspace/ID/id    the ID that it has here
 """
 
 import logging
@@ -94,7 +102,7 @@ class KeyDataRestore:
         ]
         self._skipped: tuple[bytes, ...] = ()  # the prefixes of keyspaces that are not restored
         self._targets: list[Keyspace] = []  # the keyspaces here that get the saved keys
-        self._different = 0
+        self._different = 0  # keys that already had other values, and keep them
 
     async def run(self, backup: StoredBackup, reader: RecordReader) -> None:
         """Restore each part once, so that keys that programs have deleted since stay deleted."""
@@ -111,14 +119,15 @@ class KeyDataRestore:
                     " to get that of this backup"
                 )
             return
-        errors = len(report.errors)
+        earlier_errors = len(report.errors)
         for keyspace in self._keyspaces:
             if keyspace.type != STRICT:
                 await self._create(keyspace)
-        if len(report.errors) > errors:  # Their keys would otherwise count as restored.
+        if len(report.errors) > earlier_errors:  # Their keys would otherwise count as restored.
             report.errors.append("the key-value data: it waits for these keyspaces")
             return
-        present = await self._data.find_keyspaces()  # and the time by which values expire
+        # The listing also gives the store the time, which `write_saved` needs for expiries.
+        present = await self._data.find_keyspaces()
         others = [k for k in present if not any(own.overlaps(k.prefix) for own in self._targets)]
         write = partial(self._write, PinnedKeyClient(self._data, [*self._targets, *others]))
         async for part in reader:
@@ -136,16 +145,16 @@ class KeyDataRestore:
             report.warnings.append(
                 f"the key-value store keeps its own values of {count(self._different, 'key')}"
             )
-        if len(report.errors) == errors:
+        if len(report.errors) == earlier_errors:
             await restore_marks.mark_done(marks, whole)
 
     async def _create(self, keyspace: Keyspace) -> None:
         """Create a keyspace, but set its quota later: it may have been above it."""
         mark = self._whole + f"/keyspace/{keyspace.id.hex()}".encode()
         found = await self._existing(keyspace)
-        begun = await self._marks.get(restore_marks.PREFIX + mark + b"/id")
+        saved_id = await self._marks.get(restore_marks.PREFIX + mark + b"/id")
         # A successor with the same prefix would get only the parts that are not yet done.
-        is_replaced = found is not None and begun.value not in (None, found.id)
+        is_replaced = found is not None and saved_id.value not in (None, found.id)
         if (found is None or is_replaced) and await restore_marks.is_done(self._marks, mark):
             self._skipped += (keyspace.prefix,)
             self._report.warnings.append(
@@ -154,7 +163,7 @@ class KeyDataRestore:
             )
         elif found := found or await self._define(keyspace):
             self._targets.append(found)
-            await self._marks.put(begun.key, found.id, context=begun.context)
+            await self._marks.put(saved_id.key, found.id, context=saved_id.context)
             await restore_marks.mark_done(self._marks, mark)
 
     async def _attach(self, keyspace: Keyspace) -> None:

@@ -10,7 +10,8 @@ repeated command continue. They begin with `keyspace/`. JOB stands for a backup 
     ID              done when the keyspace has all that the backup can give
     VOLUME/changed  done after the first pass of `strict_prefix` over the volume with this ID
 
-A strict keyspace is created last, on its complete volume. Any other is open while it is filled.
+A *strict* keyspace keeps its keys in a volume, and is created last, when that volume is complete.
+Any other keyspace is created first, so programs can use it while it is filled.
 
 For a strict keyspace, the restore first changes the prefix of the keys in the restored volume, in
 place (`dfs.client.keys.strict_prefix`).
@@ -106,6 +107,8 @@ class KeyspaceRestore:
 
 
 class _KeyspaceAttempt:
+    """One run of the command, which turns the backup's keyspace `saved` into `wanted`."""
+
     def __init__(
         self, source: KeyspaceRestore, index: RecordIndex, saved: Keyspace, prefix: bytes
     ) -> None:
@@ -180,6 +183,7 @@ class _KeyspaceAttempt:
         return None
 
     async def _may_have_created(self, found: Keyspace) -> bool:
+        """Whether an attempt may have died between creating this keyspace and marking it."""
         wanted = self.wanted
         same = all(
             getattr(found, name) == getattr(wanted, name)
@@ -247,7 +251,8 @@ class _KeyspaceAttempt:
                 kept.append(saved.key)
             outcomes[outcome] += 1
 
-        await self._keys.find_keyspaces(own.prefix)  # for the time by which values expire
+        # The listing gives the store the time, which `write_saved` needs for expiries.
+        await self._keys.find_keyspaces(own.prefix)
         reader = self._reader()
         async for part in reader:
             entries = self._entries(part)
@@ -256,7 +261,8 @@ class _KeyspaceAttempt:
                 continue
             reported = outcomes[_REFUSED], outcomes[KEPT]
             await in_parallel(write, entries)
-            if reported == (outcomes[_REFUSED], outcomes[KEPT]):  # or else a repeat names them too
+            # A part with refused or kept keys stays unmarked, so that a repeat reports them again.
+            if reported == (outcomes[_REFUSED], outcomes[KEPT]):
                 await restore_marks.mark_done(self._marks, mark)
         if kept:
             self._source.warn(

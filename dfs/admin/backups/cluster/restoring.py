@@ -5,6 +5,10 @@ restored.
 
 An earlier attempt may have used another backup. A restore detects that by the root that a volume
 has received, and by the digest of each restored user and access key in `restore/source/ORIGIN/KEY`.
+
+The *records* are everything but the contents of volumes (`records.py`). An `index` has their values
+by kind and key. The *origin ID* is a random value that identifies a cluster, and that no restore
+copies. A backup without a `checksum` comes from a rebuilt catalog (`../rebuilding.py`).
 """
 
 import contextlib
@@ -146,11 +150,13 @@ class ClusterRestore:
                     f"volume {volume.name} has lost any links and Kubernetes claim that it had"
                 )
         async with locked(self._volumes, "the restore of this cluster"):
+            # In the catalog of a cluster policy, `volume_id` is the origin ID.
             await self._own_origin([catalog.volume_id, *(o.hex() for o in index[records.ORIGIN])])
             await self._restore_volumes(backup, {records.ORIGIN: {}, records.VOLUME: wanted})
 
     @contextlib.contextmanager
     def _item(self, what: str) -> Iterator[None]:
+        """Report a `DfsError` of the block as the failure of `what`, and let the restore go on."""
         try:
             yield
         except* DfsError as e:
@@ -171,9 +177,11 @@ class ClusterRestore:
         return found
 
     async def _restore_volumes(self, backup: StoredBackup, index: RecordIndex) -> None:
+        # If neither the catalog nor the records say which backup of each volume belongs to this
+        # one, the newest that is found is used.
         guessed = not backup.checksum and included_volumes(index) is None
         included = {bytes.fromhex(v.volume_id): v for v in volumes_of(backup, index)}
-        done = await self._new_ids(index)
+        new_ids = await self._new_ids(index)
         present = {info.volume_id: info for info in await self._volumes.list()}
         cause = (
             "was deleted before the backup ended" if backup.checksum else "is not in the records"
@@ -194,7 +202,7 @@ class ClusterRestore:
                     )
                 continue
             with self._item(f"volume {volume.name}"):
-                if (info := present.get(done.get(old_id, b""))) is None:
+                if (info := present.get(new_ids.get(old_id, b""))) is None:
                     await self._restore_volume(volume, params, guessed=guessed)
                 elif volume.backup:
                     await self._check_restored(volume, info)
@@ -326,11 +334,11 @@ class ClusterRestore:
         if not (values := index[records.USER].get(name.encode())):
             return bool(sources)
         wanted = grants.Grants.decode(values[0])
-        here, there = (
+        current, saved = (
             replace(rights, volumes={new_ids.get(v, v): g for v, g in rights.volumes.items()})
             for rights in (found, wanted)
         )
-        return here != there and digest(wanted.encode()) not in sources
+        return current != saved and digest(wanted.encode()) not in sources
 
     async def _restore_right(self, index: RecordIndex, key: bytes, value: bytes) -> bool:
         """Like `restore_once`, and remember the record so that other backups can be compared."""

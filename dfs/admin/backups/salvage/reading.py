@@ -1,4 +1,12 @@
-"""Reads what is left of a chain: its items, the key ranges that it has lost, and its chunks."""
+"""Reads what is left of a chain: its items, the key ranges that it has lost, and its chunks.
+
+A chain is a full backup and its increments. Each backup lists its changed items in key order, so
+the intact frames around any damage delimit a range of lost keys, a *gap*. A *spare* is a second
+copy of a part's metadata (`../spares.py`).
+
+The *depth* orders the backups from the newest to the oldest: 0, 2, 4 and so on. The odd depths are
+for gaps between two backups, such as a whole backup that is missing from a rebuilt catalog.
+"""
 
 import logging
 from collections.abc import Iterator
@@ -104,6 +112,7 @@ def _best_plaintext(part: bytes, secret_keys: list[str]) -> bytes:
 
 
 def _belongs(first: PartEvent, backup: StoredBackup, number: int) -> bool:
+    """False if a header shows that the data is of another part or another snapshot."""
     if not isinstance(first, StreamHead):
         return True
     return first.part == number and backup.root in (first.root.hex(), UNKNOWN_ROOT)
@@ -134,7 +143,7 @@ class _BackupCursor:
         self._remains = remains
         self._depth = depth
         self._last = b""  # the last key that is accounted for
-        self._lost = False  # frames after it
+        self._lost = False  # whether frames after that key may be lost
         self._ended = False
 
     def add(self, event: PartEvent) -> None:
@@ -159,12 +168,14 @@ class _BackupCursor:
             self._lose(END_OF_KEYS)
 
     def _skip_to(self, last: bytes) -> None:
+        """Advance to a key that the stream says it has reached. Unseen keys up to it are lost."""
         if last > self._last:
             self._lose(last + b"\0")
         self._last = max(last, self._last)
         self._lost = False
 
     def _lose(self, high: bytes) -> None:
+        # Appending a zero byte gives the next possible key.
         self._remains.gaps.append(LostKeys(self._last + b"\0", high, self._depth))
 
 
@@ -173,7 +184,7 @@ async def read_remains(
 ) -> ChainRemains:
     """Read a chain from its newest backup to the last full one."""
     remains = ChainRemains(ScratchSorter(scratch), ScratchMap(scratch))
-    depth, base = 0, b""  # the root that the backup before continues, if that is known
+    depth, base = 0, b""  # `base` is the root that the next newer backup continues, if known
     for index, backup in reversed([*enumerate(chain)]):
         progress.expect(backup.size)
         cursor = _BackupCursor(remains, depth)
@@ -197,6 +208,6 @@ async def read_remains(
             return remains
         depth = depth + 2
         base = (head.base or b"") if head else b""
-    if base:
+    if base:  # The oldest backup is an increment, so its full backup is missing.
         remains.gaps.append(LostKeys(b"", END_OF_KEYS, depth))
     return remains

@@ -1,4 +1,9 @@
-"""Turns the remains of a chain into a consistent volume, and names what is not as in the backup."""
+"""Turns the remains of a chain into a consistent volume, and names what is not as in the backup.
+
+`settle` gives each affected inode a `Verdict`, and plans the repairs that `dfs fsck` would make.
+`items` then yields the surviving items with these repairs. A *gap* is a range of keys that a backup
+has lost, and an item is *uncertain* if a gap of a newer backup contains it (`verdicts.py`).
+"""
 
 import heapq
 from collections import defaultdict
@@ -30,8 +35,8 @@ from dfs.volume.fsck.salvage import PASSES
 from dfs.volume.overlay import Item
 from dfs.volume.trees.treeedit import TreeWriter
 
-_NO_FILES = (items.ADMIN_INO, items.REGISTRY_INO)
-_UNLINKED = (Verdict.DELETED, Verdict.MISSING, Verdict.DAMAGED)
+_NO_FILES = (items.ADMIN_INO, items.REGISTRY_INO)  # inode numbers that are not files
+_UNLINKED = (Verdict.DELETED, Verdict.MISSING, Verdict.DAMAGED)  # their names are removed
 _TEXTS = {
     Verdict.MISSING: "is not restored",
     Verdict.DAMAGED: "is not restored; what is left of it, with zeros for the rest, is {found}",
@@ -73,16 +78,15 @@ class SalvagedState:
         self._salt = salt
         self._scratch = scratch
         self._lost = LostRanges(remains.gaps)
-        if (
-            remains.gaps and root is not None and self._root() == root
-        ):  # The lost frames changed nothing.
+        # If the surviving items give the expected root hash, the lost frames changed nothing.
+        if remains.gaps and root is not None and self._root() == root:
             remains.gaps.clear()
             self._lost = LostRanges(())
         self._verdicts: dict[int, Verdict] = {}
         self._private: set[int] = set()  # inodes that only root may use; see `permissions.py`
         self._only_certain: set[int] = set()  # files whose uncertain extents are stale
-        self._last_ino = 1 << 16
-        self._repairs: dict[bytes, bytes | None] = {}
+        self._last_ino = 1 << 16  # Repairs number their new inodes above this and all that exist.
+        self._repairs: dict[bytes, bytes | None] = {}  # by key; None deletes the item
         self._emptied: set[bytes] = set()  # groups that the repairs delete
 
     def _newest(self) -> Iterator[SalvagedItem]:
@@ -107,13 +111,14 @@ class SalvagedState:
         """Judge all inodes, and repair the volume's structure. `now` dates new directories."""
         linked = self._judge()
         losses = self._name(linked)
-        minted = count(self._last_ino + 1)
+        new_inos = count(self._last_ino + 1)
         if self._may_lack_settings():
             losses.insert(0, FileLoss("/", "settings", _SETTINGS_LOST))
-        has_new_salt = self._remains.head is None and not self._remains.salt  # It moves all names.
+        # The key of a directory entry is a salted hash, so a new salt changes all these keys.
+        has_new_salt = self._remains.head is None and not self._remains.salt
         if self._verdicts or self._remains.gaps or has_new_salt:
             for _ in range(PASSES):
-                if not self._repair(now, minted.__next__):
+                if not self._repair(now, new_inos.__next__):
                     break
         return losses
 

@@ -2,6 +2,9 @@
 
 An item is *uncertain* if a newer backup has lost the key range that contains it, so that the item
 may have been changed or deleted.
+
+The *depth* of an item or a lost range is that of its backup: 0 for the newest, and more for older
+ones. A key begins with 8 bytes of inode number and one byte of type (`dfs.volume.items`).
 """
 
 from bisect import bisect_right
@@ -26,7 +29,7 @@ class Verdict(Enum):
     DELETED = auto()  # before the backup, but an uncertain name or item may be left
     MISSING = auto()  # nothing of use is left
     DAMAGED = auto()  # a file with a part of its data
-    NAMELESS = auto()
+    NAMELESS = auto()  # no directory entry is left for it
     RESTRICTED = auto()  # its permissions or extended attributes are lost
     INCOMPLETE = auto()  # a directory whose entries may be missing or outdated
     OUTDATED = auto()  # it is whole, but from an older backup of the chain
@@ -94,7 +97,7 @@ class InodeEvidence:
         self._record: SalvagedItem | None = None  # the INODE item
         self._newest: float = inf  # the least depth of an item
         self._covered = 0  # the offset up to which certain extents follow each other
-        self._entries = self._readable = 0
+        self._entries = self._readable = 0  # counts of directory entries and of readable extents
         self._lacks_data = self._lacks_certain_data = False
         self._has_target = self._has_uncertain_entry = self._has_acl = False
         for item in own:
@@ -151,11 +154,11 @@ class InodeEvidence:
         """None if the inode is intact. Whether it has a name is for the caller to say."""
         record = self._record
         inode = self.inode
-        if record is None:
+        if record is None:  # The INODE item is lost.
             if self._entries:
                 return Verdict.RESTRICTED
             return Verdict.DAMAGED if self._readable else Verdict.MISSING
-        if inode is None:
+        if inode is None:  # The newest known change deleted the INODE item.
             return Verdict.DELETED
         if inode.kind == LNK and not self._has_target:
             return Verdict.MISSING
@@ -164,8 +167,8 @@ class InodeEvidence:
         if self._may_lack_attributes() and not self._is_older_version():
             return Verdict.RESTRICTED
         has_all_entries = self._entries == inode.size and not self._has_uncertain_entry
-        exposed = inode.kind == DIR and self._lost.has_group(self._ino, items.ENTRY)
-        if exposed and not (has_all_entries and record.certain):
+        entries_in_gap = inode.kind == DIR and self._lost.has_group(self._ino, items.ENTRY)
+        if entries_in_gap and not (has_all_entries and record.certain):
             return Verdict.INCOMPLETE
         return None if record.certain else Verdict.OUTDATED
 
@@ -180,7 +183,11 @@ class InodeEvidence:
         return certain and not self._lost.has_group(self._ino, items.EXTENT)
 
     def _is_older_version(self) -> bool:
-        """Whether all its items are from before the lost ranges, each of which has all its keys."""
+        """Whether the items form one consistent version of the inode, though maybe not the newest.
+
+        That holds if each lost range that touches the inode is newer than all its items, and covers
+        all its keys. No backup's changes to the inode have then been applied only in part.
+        """
         low = items.inode_key(self._ino)
         high = self._ino.to_bytes(8) + b"\xff"
         gaps = self._lost.overlapping(low, high)
