@@ -14,7 +14,7 @@ from dfs.fuse.callers import UNKNOWN, Requester, read_proc, status_field
 from dfs.system.vfs.idmapped_mounts import KernelIdMap, KernelIdMaps
 
 READS_ALL = 1 << 1 | 1 << 2  # CAP_DAC_OVERRIDE and CAP_DAC_READ_SEARCH
-_ALL_IDS = KernelIdMap(((0, 0, UNKNOWN),))
+_ALL_IDS = KernelIdMap(((0, 0, UNKNOWN),))  # maps every valid ID to itself
 _ALL_FILES = KernelIdMaps(_ALL_IDS, _ALL_IDS)
 
 
@@ -33,11 +33,11 @@ class CallerCredentials(NamedTuple):
 
     def passes(self, permissions: FilePermissions, wanted: int) -> bool:
         """Whether the caller certainly has one permission: 4 to read, or 1 to search or execute."""
-        uid, gid, mode, listed = permissions
+        uid, gid, mode, encoded_acl = permissions
         if self.overrides and self.overrides.uids.covers(uid) and self.overrides.gids.covers(gid):
             return True
         # Linux ignores an ACL whose mask is empty.
-        entries = acl.decode(listed) if listed and mode & 0o070 else acl.from_mode(mode)
+        entries = acl.decode(encoded_acl) if encoded_acl and mode & 0o070 else acl.from_mode(mode)
         stranger = -1  # an ID that no entry has
         users = {self.uid}
         if self.uid == UNKNOWN:
@@ -58,11 +58,13 @@ def credentials_of(ctx: Requester) -> CallerCredentials:
     status = read_proc(ctx.pid, "status") or b""
     # A kernel thread, which has no memory, acts for other users. The NFS server is one.
     if status_field(status, b"VmSize"):
+        # The last ID on each line is the one for file access (fsuid and fsgid).
         uid, gid = (int(status_field(status, name)[-1]) for name in (b"Uid", b"Gid"))
         if ctx.uid in (uid, UNKNOWN):
             groups = frozenset({gid, *map(int, status_field(status, b"Groups"))})
             capable = int(status_field(status, b"CapEff")[0], 16) & READS_ALL
             return CallerCredentials(uid, groups, _namespace_of(ctx.pid) if capable else None)
+    # Only the request's UID is known. Root is assumed to have its usual capabilities.
     return CallerCredentials(ctx.uid, None, None if ctx.uid else _ALL_FILES)
 
 
@@ -81,5 +83,5 @@ def translated(
     permissions: FilePermissions, uid: Callable[[int], int], gid: Callable[[int], int]
 ) -> FilePermissions:
     """Return permissions with other user and group IDs."""
-    listed = permissions.acl and acl.with_ids(permissions.acl, uid, gid)
-    return permissions._replace(uid=uid(permissions.uid), gid=gid(permissions.gid), acl=listed)
+    encoded_acl = permissions.acl and acl.with_ids(permissions.acl, uid, gid)
+    return permissions._replace(uid=uid(permissions.uid), gid=gid(permissions.gid), acl=encoded_acl)

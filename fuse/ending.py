@@ -1,4 +1,10 @@
-"""The end of a mount: what stops it, and how its last writes reach the cluster."""
+"""The end of a mount: what stops it, and how its last writes reach the cluster.
+
+During an outage of the cluster, a *hard* mount waits, whereas a *soft* mount fails calls after a
+deadline. An *exclusive* mount is the volume's only writer. `daemons` gives the cluster's processes
+on this machine. A daemon is *starved* while it waits for a CPU or a busy disk, and that time does
+not count towards the timeouts of an unmount (`dfs.system.progress`).
+"""
 
 import contextlib
 import errno
@@ -50,7 +56,7 @@ def last_signal_receiver(*numbers: int) -> Iterator[AsyncIterator[int]]:
     Stop signals often come in pairs, and trio passes unread ones on to the previous handler. The
     default handler would kill the process before it closes its session and reports lost writes.
     """
-    early: list[int] = []
+    early: list[int] = []  # signals that arrive before trio's receiver is open
     for number in numbers:
         signal.signal(number, lambda received, _frame: early.append(received))
     try:

@@ -7,6 +7,9 @@ Two windows with the same journal, floor and limit give the same answers.
 Most writes are never queried, because a lease holder's commits are not validated and checkpoints
 raise the floor. Entries are therefore indexed lazily: on a query, or when many have accumulated. No
 answer depends on when that happens.
+
+A *group* is the items of one inode and type, such as a directory's entries, and is named by their
+common key prefix. A transaction that lists a group conflicts with a write of any key in it.
 """
 
 from collections.abc import Iterable, Sequence
@@ -18,6 +21,8 @@ from dfs.volume.items import COMPANY_KEY, GROUP_SIZE, LEASES_KEY, ROUND_KEY
 WAITING = 512  # the most effects that stay unindexed
 HELD = 1 << 20  # the most bytes of values in unindexed effects
 _operand = itemgetter(-1)
+# These keys are never stored. A transaction reads one in order to conflict with an event, which the
+# window records as a write of that key.
 _MARKED = ((PUT, ROUND_KEY, b""),)
 _OPENED = ((PUT, COMPANY_KEY, b""),)
 _LEASED = ((PUT, LEASES_KEY, b""),)
@@ -104,6 +109,7 @@ class ConflictWindow:
         for table, new in ((self._keys, keys), (self._groups, groups), (self._ranges, ranges)):
             for name in reversed(new):
                 table.pop(name, None)
+                # A key without a suffix equals the name of its group, and is not stored twice.
                 if new is not groups or self._keys.get(name) != new[name]:
                     table[name] = new[name]
         if self._indexed() > self.limit and not self._brief:
@@ -134,17 +140,17 @@ class ConflictWindow:
         """Forget writers up to `floor`; transactions that read before it conflict from now on."""
         if floor <= self.floor:
             return
-        before = self.floor
+        old_floor = self.floor
         self.floor = floor
-        known = self._entries
-        if known and known[0][0] <= floor:
-            self._entries = [entry for entry in known if entry[0] > floor]
+        unindexed = self._entries
+        if unindexed and unindexed[0][0] <= floor:
+            self._entries = [entry for entry in unindexed if entry[0] > floor]
             self._waiting = sum(len(effects) for _, effects in self._entries)
             self._held = sum(len(e[-1]) for _, effects in self._entries for e in effects)
         if not self._indexed():
             return
         tables = self._keys, self._groups, self._ranges
-        if self.seq - floor < floor - before:  # few entries stay, and probably few names
+        if self.seq - floor < floor - old_floor:  # few entries stay, and probably few names
             self._keys, self._groups, self._ranges = (_newer(table, floor) for table in tables)
             return
         for table in tables:
@@ -157,6 +163,7 @@ class ConflictWindow:
                 del table[name]
 
     def _forget(self) -> None:
+        """Forget the older half of the window."""
         seqs = [*self._keys.values(), *self._groups.values(), *self._ranges.values()]
         seqs.sort()
         self.forget(seqs[len(seqs) // 2])

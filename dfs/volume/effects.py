@@ -1,6 +1,7 @@
 """Effects: the changes that a transaction makes to the items of a volume, as data.
 
-An effect is a tuple that starts with its operation:
+An *item* is a key with its value, and a *group* is the items of one inode and type
+(`dfs.volume.items`). An effect is a tuple that starts with its operation:
 
     (PUT, key, value)                          create or replace an item
     (PATCH, key, ((field, op, operand), ...))  change fields of an item, by position in its tuple
@@ -87,7 +88,7 @@ def patched(value: bytes, changes: Sequence[Change]) -> bytes:
     fields = list(unpack(value))
     size = len(fields)
     for field, op, operand in changes:
-        if not 0 < field < size:
+        if not 0 < field < size:  # Field 0 is the version of the value.
             continue
         if op == ADD:
             old = fields[field]
@@ -110,8 +111,9 @@ def usage_changes(size: int, inodes: int) -> tuple[Change, ...]:
 def settle(effects: tuple[Effect, ...], counted: int) -> tuple[Effect, ...]:
     """Replace the CHARGE effects by one PATCH for the operations after number `counted`.
 
-    The commits and intents of a lease holder overlap. Final values can be applied twice, but a sum
-    must count each operation once.
+    The commits and intents of a lease holder overlap: an operation that `fsync` has sent to the
+    replicas as an intent is also committed. Final values can be applied twice, but a sum must count
+    each operation once.
     """
     charges = {
         number: sums

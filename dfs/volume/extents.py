@@ -3,6 +3,10 @@
 A file's EXTENT items never overlap and are at most `MAX_EXTENT` long. Uncovered ranges read as
 zeros. A planner takes the extents that overlap a range, and returns effects or the pieces to read
 or upload. `bounds` gives the key range that contains all overlapping extents.
+
+The key of an extent contains its start offset, so a part that starts elsewhere is another item. A
+*window* is an aligned range of a file, by default `MAX_EXTENT` long. *Compaction* rewrites the many
+small extents of a window as a few large ones.
 """
 
 from bisect import bisect_left, bisect_right
@@ -228,30 +232,30 @@ def _cut_out(
 ) -> list[Effect]:
     """Return the effects that cut sorted `holes` out. The caller rewrites the keys `replaced`."""
     effects: list[Effect] = []
-    first = 0
+    hole_index = 0
     count = len(holes)
     for extent in sorted(extents):
         begin = at = extent.offset
         stop = begin + extent.length
-        while first < count and holes[first][_END] <= at:
-            first += 1
-        kept = begin in replaced  # its key needs no DELETE
-        hit = False
-        while first < count and holes[first][_START] < stop:
-            start, end = holes[first]
-            hit = True
+        while hole_index < count and holes[hole_index][_END] <= at:
+            hole_index += 1
+        key_reused = begin in replaced  # its key needs no DELETE
+        overlaps = False
+        while hole_index < count and holes[hole_index][_START] < stop:
+            start, end = holes[hole_index]
+            overlaps = True
             if start > at:
-                kept = kept or at == begin
+                key_reused = key_reused or at == begin
                 effects.append(extent.part(at, start).put(ino))
             at = max(at, end)
             if at >= stop:
-                break  # it may reach into the next one, too
-            first += 1
-        if not hit:
+                break  # The hole may reach into the next extent too.
+            hole_index += 1
+        if not overlaps:
             continue
         if at < stop:
             effects.append(extent.part(at, stop).put(ino))
-        if not kept:
+        if not key_reused:
             effects.append((DELETE, extent_key(ino, begin)))
     return effects
 
@@ -280,7 +284,7 @@ def plan_pack(
                 chunks.append([(offset, take, 0)])
             else:
                 if take <= BLOCK and used // BLOCK != (used + take - 1) // BLOCK:
-                    used = -(-used // BLOCK) * BLOCK
+                    used = -(-used // BLOCK) * BLOCK  # rounded up to the next block
                 if used + take > chunk_size:
                     chunks.append(shared)
                     shared = []

@@ -4,6 +4,11 @@ An overlay holds the journal entries since a `View`'s tree, a `Txn`'s own effect
 checkpoint. Deleting a range does not read the base: the overlay stores the range and hides the
 base's items in it. An item in the overlay always wins over a range, because deleting the range
 dropped all older items.
+
+A *group* is the items whose keys share the first `GROUP_SIZE` bytes, and the rest of a key is its
+*suffix*. A group has a *gap* if the leader has omitted some of its effects. Later effects on it are
+queued, and a read first *closes* the gap by applying the queue. `Missing` tells the caller to fetch
+the omitted effects or a tree node, and to try again.
 """
 
 from bisect import bisect_left, bisect_right, insort

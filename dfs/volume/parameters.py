@@ -24,6 +24,7 @@ log = logging.getLogger(__name__)
 
 
 def _limit(parse: Callable[[str], int], value: Any) -> int:
+    """Parse a quota, where 0 means unlimited. A fractional number is rounded up."""
     if not isinstance(value, bool) and isinstance(value, Real):
         with contextlib.suppress(ValueError, OverflowError):  # `parse` refuses NaN and infinity
             number = operator.index(math.ceil(value))
@@ -33,6 +34,7 @@ def _limit(parse: Callable[[str], int], value: Any) -> int:
 
 
 def _copies(value: Any) -> int:
+    """Parse a replication factor, where 0 stands for that of the cluster."""
     if type(value) is int and (scheme := scheme_in(value)) and value == scheme.redundancy():
         return value  # the stored form of `erasure`
     with contextlib.suppress(InvalidArgument):
@@ -63,10 +65,10 @@ class VolumeParameter(NamedTuple):
     parse: Callable[[Any], Any]  # raises `InvalidArgument`
     help: str
     default: str
-    flag: str = ""
-    storage_class: str = ""
-    docker: str = ""
-    mutable: bool = True
+    flag: str = ""  # on the command line
+    storage_class: str = ""  # in a Kubernetes StorageClass
+    docker: str = ""  # among the options of a Docker volume
+    mutable: bool = True  # whether it can change after the volume is created
 
 
 _TABLE = (

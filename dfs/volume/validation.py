@@ -3,6 +3,10 @@
 A writer can damage its own volume, but must never harm the leader, other readers or other volumes.
 This module rejects everything that could make `apply`, the tree or a decoder fail or grow
 unbounded.
+
+`dfs.volume.items` has the layout of each key and value, from which the lengths here follow.
+Settings, usage and orphan marks are items of the *admin* inode. The list of volumes and their
+restore points belongs to the *registry* inode of the internal *system* volume.
 """
 
 from collections.abc import Callable, Sequence
@@ -192,7 +196,7 @@ def _name(value: Any) -> bool:
 
 
 # Each function in `_VALUES` says whether the decoded value of one type of item is well formed.
-# The first field is always the version, which `_check_put` has checked.
+# `f` has its fields. The first is always the version, which `_check_put` has checked.
 
 
 def _inode(_key: bytes, f: Sequence[Any]) -> bool:
@@ -317,7 +321,7 @@ def _volume(_key: bytes, f: Sequence[Any]) -> bool:
 
 
 def _root(value: Any) -> bool:
-    return type(value) is bytes and len(value) in (0, DIGEST_SIZE)
+    return type(value) is bytes and len(value) in (0, DIGEST_SIZE)  # The empty tree is b"".
 
 
 def _state(_key: bytes, f: Sequence[Any]) -> bool:

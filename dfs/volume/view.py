@@ -11,6 +11,9 @@ not change the same items.
 An operation is a function on a `Txn`. It runs without yielding, so it sees one state, and after
 `Missing` it runs again with a new `Txn`. The transaction records its reads and its effects. The
 leader commits it if no commit after `Txn.base` wrote anything that it read.
+
+A *group* is the items of one inode and type, such as a directory's entries. A MARK is the journal
+entry that begins a cycle of the garbage collector.
 """
 
 from collections import deque
@@ -52,9 +55,8 @@ WINDOW = 100_000  # writers that `changed_since` remembers
 FORMER = 8  # old trees that `evict_old_trees` tracks; nodes of older ones age out
 LOCAL = 1 << 62  # sequence numbers from here on stand for batches that are in no entry yet
 _operation = itemgetter(0)
-_TYPES = [
-    bytes((kind,)) for kind in range(items.EXTENT + 1)
-]  # of the groups of a file or directory
+# The type bytes of all groups that a file or directory can have.
+_TYPES = [bytes((kind,)) for kind in range(items.EXTENT + 1)]
 
 
 class View:
@@ -73,9 +75,8 @@ class View:
         self.nodes = nodes
         self.salt = salt
         self.root = root
-        self._old_roots: deque[bytes] = deque(
-            maxlen=FORMER
-        )  # trees whose nodes may still be cached
+        # Earlier trees whose nodes may still be cached.
+        self._old_roots: deque[bytes] = deque(maxlen=FORMER)
         self.reset(root, seq)
 
     def reset(self, root: bytes, seq: int) -> None:
@@ -129,20 +130,20 @@ class View:
     def apply_effects(self, seq: int, wanted: Sequence[Effect]) -> list[bytes]:
         """Apply the effects of entry `seq`; as `apply_entry`."""
         overlay = self._overlay
-        staged = Overlay(overlay.get)
+        staged = Overlay(overlay.get)  # so that `Missing` leaves the view unchanged
         has_gaps = overlay.gaps or OMITTED in map(_operation, wanted)
-        now, later = self.gaps.split(wanted) if has_gaps else (wanted, ())
+        applicable, deferred = self.gaps.split(wanted) if has_gaps else (wanted, ())
         try:
-            effects.apply(staged, now)
+            effects.apply(staged, applicable)
         except Missing as e:
-            raise Missing(*dict.fromkeys((*e.hashes, *self.missing_for(now)))) from None
+            raise Missing(*dict.fromkeys((*e.hashes, *self.missing_for(applicable)))) from None
         overlay.seq = self.seq = seq
         overlay.absorb(staged)
-        if not later:
+        if not deferred:
             self._window.record(seq, wanted)
             return [*staged.items, *staged.ranges]
         self._window.record(seq, [effect for effect in wanted if effect[OP] != OMITTED])
-        return [*staged.items, *staged.ranges, *self.gaps.defer(seq, later)]
+        return [*staged.items, *staged.ranges, *self.gaps.defer(seq, deferred)]
 
     def mark(self, seq: int) -> None:
         """Record that entry `seq`, which was just applied, is a MARK."""
@@ -306,6 +307,8 @@ class View:
         overlay = self._overlay
         root = self.root
         shadowed = overlay.shadowed
+        # The overlay replaces or hides all tree items that the scan has passed after this key. It
+        # is empty until the first leaf is read.
         since = b""
         while end is None or start < end:
             for keys, values in tree.leaves(self.nodes.get, root, start, end, ahead):
@@ -365,7 +368,7 @@ class Txn:
         self.groups: dict[bytes, None] = {}
         self.effects: list[Effect] = []
         self.tally: Tally | None = None  # set by the operation
-        self._own: Overlay | None = None
+        self._own: Overlay | None = None  # its own changes; None until the first write
         # Patches are applied only when their item is read, which is rare.
         self._patches: dict[bytes, list[Effect]] = {}
 

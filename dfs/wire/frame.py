@@ -22,6 +22,14 @@ data is verified against its content hash.
 The decoder allocates at most `max_meta + max_data` for a frame, and its owner can delay or refuse
 that allocation (`waiting`, `discard`). Small frames are parsed in batches from one scratch buffer.
 A large frame gets its own buffer, which the socket fills directly.
+
+The decoder is in one of these states:
+
+    idle         `_head` is None, and bytes go to the scratch buffer.
+    waiting      `_head` is the header of a large frame that has no buffer yet.
+    filling      `next_buffer` has allocated `_body`, of which `_filled` bytes have arrived.
+    discarding   `discard` was called instead, and `_skip` bytes are still to come.
+    failed       `_error` is set, and `next_buffer` raises it.
 """
 
 from collections.abc import Sequence
@@ -112,7 +120,7 @@ class FrameDecoder:
         self._body: memoryview | None = None  # its meta and data
         self._filled = 0
         self._skip = 0  # bytes of a discarded frame still to come
-        self._seen = False
+        self._seen = False  # whether a valid frame has come out of the scratch buffer
         # If it is set, the decoder is `idle`, and this is the result of `next_buffer()`.
         self.vacant: memoryview | None = self._view
         self._error: DfsError | None = None
@@ -200,25 +208,33 @@ class FrameDecoder:
                 if frames:
                     break
                 raise error
-            middle = start + HEADER_SIZE + meta_length
-            stop = middle + data_length
-            if stop > end:
-                if stop - start > DIRECT:
+            meta_end = start + HEADER_SIZE + meta_length
+            frame_end = meta_end + data_length
+            if frame_end > end:
+                if frame_end - start > DIRECT:
                     self._head = (
                         kind, crc, priority, stream, epoch, deadline, meta_length, data_length,
                     )  # fmt: skip
                 break
-            if crc32(view[start + 8 : middle], kind << 8 | version) != crc:
+            if crc32(view[start + 8 : meta_end], kind << 8 | version) != crc:
                 error = self.fail(RemoteProtocolError("a frame's checksum does not match"))
                 if frames:
                     break
                 raise error
             # The scratch buffer is used again, so data is copied; meta is decoded before that.
-            data = memoryview(bytes(view[middle:stop])) if data_length else _EMPTY
+            data = memoryview(bytes(view[meta_end:frame_end])) if data_length else _EMPTY
             frames.append(
-                (kind, stream, priority, epoch, deadline, view[start + HEADER_SIZE : middle], data)
+                (
+                    kind,
+                    stream,
+                    priority,
+                    epoch,
+                    deadline,
+                    view[start + HEADER_SIZE : meta_end],
+                    data,
+                )
             )
-            start = stop
+            start = frame_end
             if self._single:
                 break
         if frames:

@@ -3,6 +3,11 @@
 `KernelCache` combines the other modules of this package. It receives the events that concern
 several of them: a commit by another client, a FORGET, an open or release, and the takeover of a
 mount from a process that died.
+
+With `--survive`, a new process takes over the mount. What the kernel got from the previous process
+is *inherited*, and the inode table is then `partial`, because it lacks those inodes. An *exclusive*
+mount is the volume's only writer. `fs.kernel_times` is set with the kernel's writeback cache. Inode
+numbers from `HISTORY_INO` on belong to `.snapshots`.
 """
 
 import errno
@@ -178,6 +183,7 @@ class KernelCache:
         """Whether the kernel has an inode. Otherwise no FORGET would ever free the state for it."""
         inodes = self.inodes
         if inodes.partial and ino != inodes.root and inodes.name_of(ino) is None:
+            # The inode may be inherited. The notification fails if the kernel does not have it.
             return self.invalidator.expire_attributes(ino)
         return ino in inodes
 
@@ -255,7 +261,7 @@ class KernelCache:
         Return whether the kernel has dropped its old pages. If the kernel must first fetch the new
         size, release the handle and raise ESTALE.
         """
-        current = await self.invalidator.wait_current(ino)
+        pages_dropped = await self.invalidator.wait_current(ino)
         if flags & os.O_TRUNC:
             self.sizes.forget(ino)  # the kernel sets its size to 0
         elif not is_retry:
@@ -264,7 +270,7 @@ class KernelCache:
         else:  # the file has changed again, or the retry came without a lookup
             self.sizes.behind.add(ino)
             await self._raise_size(ino)
-        return current
+        return pages_dropped
 
     async def _raise_size(self, ino: int) -> None:
         """Raise the kernel's size of an open file to that in the view."""

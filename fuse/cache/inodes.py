@@ -72,7 +72,7 @@ class InodeTable:
         self._on_displaced = on_displaced
         self._on_history_inode = on_history_inode
         self._prune = prune
-        self._prune_at = budget
+        self._prune_at = budget  # a lookup prunes once `used` exceeds this
         self._shrunk_at = 0  # `used` when `shrink` last offered inodes
         self._awaited = 0  # inodes that the kernel must forget before `forget` offers more
         self._places: dict[int, bytes] = {}  # inode -> its last known place
@@ -147,12 +147,14 @@ class InodeTable:
         return True
 
     def _enter(self, ino: int, key: bytes, place: bytes) -> None:
+        """Record an inode's place, and index it by its ENTRY key."""
         self._places[ino] = place
         self.used += PER_INODE + len(place)
         if self._by_key.setdefault(key, ino) != ino:
             self._collisions.setdefault(key, []).append(ino)
 
     def _leave(self, ino: int, place: bytes) -> None:
+        """Undo `_enter`, except in `_places`, which the caller updates."""
         self.used -= PER_INODE + len(place)
         key = place[:KEY_SIZE]
         others = self._collisions.get(key)

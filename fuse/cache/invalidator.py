@@ -26,9 +26,11 @@ from dfs.fuse.notifications import prune as notify_prune
 
 log = logging.getLogger(__name__)
 
-LIMIT = 10_000
+LIMIT = 10_000  # queued invalidations before the queue overflows
 END = 0.1  # seconds that the end of the thread may take
-Key = tuple[int, bytes]  # (inode, b"") or (parent, name); a negative inode is a marker
+# (inode, b"") or (parent, name). A negative inode is a *marker*, for which nothing is sent. `drain`
+# queues one to learn when the thread has passed everything before it.
+Key = tuple[int, bytes]
 NAMES_VALID = 1.0  # seconds until the kernel asks again for a name that was dropped from the queue
 
 PRUNE_AT_ONCE = 512  # inodes in one notification
@@ -49,13 +51,14 @@ class Invalidator:
     ) -> None:
         """Start the thread; the first three functions are those of a `FuseTransport`."""
         self.can_expire = can_expire
-        self.device = -1  # the mount's, once there is one; before that nothing is pruned
+        self.device = -1  # the descriptor of /dev/fuse; -1 before the mount and after `stop`
         self._notify_prune = prune
         self._prune_refused = False
         self._to_prune: list[int] = []
         self._limit = limit
         self._inode = invalidate_inode
         self._entry = invalidate_entry
+        # The queue, oldest first. Each key has the callbacks that wait for its delivery.
         self._pending: dict[Key, list[Callable[[], None]]] = {}
         self._delivering: Key | None = None  # the invalidation that is being delivered
         # Inodes whose invalidation failed with ENOENT. The kernel may have been about to apply a
@@ -250,7 +253,7 @@ class Invalidator:
 
     def _put(self, key: Key, done: Callable[[], None] | None) -> None:
         with self._condition:
-            if not key[1]:
+            if not key[1]:  # an inode or a marker
                 self._deferred.discard(key[0])
             waiting = self._pending.setdefault(key, [])
             if done is not None:
@@ -260,7 +263,7 @@ class Invalidator:
                 oldest = next((k for k, waiters in self._pending.items() if not waiters), None)
                 if oldest is not None:
                     del self._pending[oldest]
-                    if oldest[1]:
+                    if oldest[1]:  # a name
                         self._expired_at = time.monotonic() + NAMES_VALID
                     else:
                         self._deferred.add(oldest[0])

@@ -10,6 +10,9 @@ If another client has changed either, the GETATTR therefore waits until a helper
 The kernel cannot move a directory to its new parent while any rename between two directories is in
 progress, not even for the lookups of that rename. It fails the lookup with ESTALE by itself, and
 would fail the retry too. The helper therefore also runs before such a retry (`before_retry`).
+
+The helper is the `prober`, and a *probe* is one such `stat`. The helper's own requests arrive at
+this mount too. They are recognized by `prober.pid`, and must not wait for the helper.
 """
 
 import logging
@@ -52,10 +55,12 @@ class OutdatedInodes:
         self._inodes = inodes
         self._invalidator = invalidator
         self._prober = prober
-        self._reported: dict[int, Permissions] = {}  # only where the kernel can have no others
+        # The permissions that the kernel was given. An inode is absent if the kernel may have
+        # different ones, for example because replies disagreed after another client's change.
+        self._reported: dict[int, Permissions] = {}
         self._changed: set[int] = set()  # by other clients, in any way
-        self._probing = 0  # the inode on which the helper works
-        self._turn = trio.Lock()
+        self._probing = 0  # the inode for which `correct` runs the helper, or 0
+        self._turn = trio.Lock()  # held by the request that uses the helper
         self._old_names: dict[int, Name] = {}  # directories that the kernel may have failed to move
         self._finders: dict[int, int] = {}  # thread -> such a directory that it has just looked up
 
@@ -89,7 +94,7 @@ class OutdatedInodes:
         known = self._inodes.name_of(ino)
         if self._prober is None or known is None or ino >= HISTORY_INO:
             return False
-        if known[0] != parent and known[1]:
+        if known[0] != parent and known[1]:  # The kernel knows it by a name in another directory.
             self._old_names.setdefault(ino, known)
         if ino not in self._old_names or thread == self._prober.pid:
             return False
@@ -100,7 +105,7 @@ class OutdatedInodes:
 
     async def before_retry(self, thread: int, ino: int) -> bool:
         """Return whether a GETATTR may begin the retry of such a lookup, and let that succeed."""
-        moved = self._finders.pop(thread, 0)
+        moved = self._finders.pop(thread, 0)  # 0 if the thread has made no such lookup
         prober = self._prober
         if moved == ino:  # The thread has reached the directory.
             self._old_names.pop(moved, None)

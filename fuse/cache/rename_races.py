@@ -12,6 +12,9 @@ hold: the name of the thread's previous lookup, or one that the kernel had cache
 A suspect lookup gets ESTALE, which is right for every system call, because the kernel starts the
 call again. It does so only once. If the call may already be a retry, a lookup that is certainly the
 second of a rename gets ENOENT instead. The kernel then sends RENAME, which the leader decides.
+
+A *place* is (directory, name). The *rival* of a suspect lookup is the other place at which the
+thread may hold the same inode.
 """
 
 import errno
@@ -48,10 +51,10 @@ class _Walk:
     __slots__ = ("checked_at", "last", "previous", "refused")
 
     def __init__(self, checked_at: float) -> None:
-        self.checked_at = checked_at  # -inf once a second name is looked up
+        self.checked_at = checked_at  # time of the GETATTR; -inf if unknown or after a second name
         self.last: _Found | None = None
         self.previous: _Found | None = None  # the lookup of another name before `last`
-        self.refused = 0  # the inode of `last`, if that lookup got the first ESTALE
+        self.refused = 0  # the inode of `last` if that lookup got the first ESTALE, or else 0
 
     def advance(self, found: _Found) -> None:
         """Record a lookup. The kernel repeats one if the answer differs from its cached name."""
@@ -124,6 +127,7 @@ class RenameRaces:
 
         None means that the lookup is valid. This may wait, so the caller must then repeat it.
         """
+        # If both names are hard links of the file, the kernel is right to send no RENAME.
         if attr.nlink > 1 and not attr.is_dir:
             linked = await self._find(rival)
             if linked is not None and linked.ino == attr.ino:
@@ -136,7 +140,7 @@ class RenameRaces:
             # failing the call, and asks again. A retry of the call would have sent GETATTR.
             walk.refused = 0
             raise FUSEError(errno.ESTALE)
-        if not self._sizes.expects(thread):
+        if not self._sizes.expects(thread):  # This is a first attempt, so the kernel will retry.
             walk.refused = attr.ino
             self.expect_retry(thread, directory)
             raise FUSEError(errno.ESTALE)
@@ -196,7 +200,10 @@ class RenameRaces:
         return since is not None
 
     def _is_checked(self, directory: int, *, since: float) -> bool:
-        """Whether each path walk that began after `since` has sent GETATTR for the directory."""
+        """Whether each path walk that began after `since` has sent GETATTR for the directory.
+
+        With `since=inf`, the question is whether a walk that begins now would send it.
+        """
         session = self._fs.session
         if session.oplocks.is_shared(directory) or not session.rights(directory).keeps_place:
             return True

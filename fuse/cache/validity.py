@@ -7,6 +7,12 @@ The mount remembers these names, and expires them when it returns a lease early
 
 The attributes of other files are valid for a second without a lease. They then serve only programs
 that have the file open, because each lookup of its name replaces them.
+
+Names are remembered by *period*, which lasts at least as long as a validity that is granted in it.
+Only the names of the current and the previous period can therefore still be cached. Names beyond
+`MAX_NAMES` are *untracked*: they are valid for `SHORT`, and the return of a lease waits until they
+time out. A *recall* is the leader's request to return a lease. Inode numbers from `HISTORY_INO` on
+belong to `.snapshots`.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -96,13 +102,13 @@ class CacheValidity:
         self._previous = _CachedNames()
         self._valid_until = -inf  # when all of these time out
         self._untracked_until = -inf  # the same for names that are not remembered
-        self._expiries: list[NameExpiry] = []
+        self._expiries: list[NameExpiry] = []  # names of ended leases that are being expired
         self._expired_at = -inf  # when the names of an ended lease were last gone
         self._nursery: trio.Nursery | None = None
         self._listed: dict[int, float] = {}  # directory -> until when all its names are valid
         self._period_end = -inf  # when the names of the previous period have expired
         self._pages = 0  # of listings that are being filled
-        self._idle = trio.Event()
+        self._idle = trio.Event()  # set when `_pages` drops to 0
         self._recalls: list[Callable[[], None]] = []  # each lets a lease be returned
         self._recalled = trio.Event()
         self._now = current_clock()
@@ -211,6 +217,7 @@ class CacheValidity:
         return self._seconds_under(self._session.rights(*inos))
 
     def _seconds_under(self, rights: InodeRights) -> float:
+        """Return the validity in whole seconds that these rights allow; 0 forbids caching."""
         left = rights.protected_until - self._lease_clock()
         if left < SHORT + MAX_REPLY_DELAY or (self._expiries and self.expiring):
             return 0.0
@@ -220,6 +227,7 @@ class CacheValidity:
         return left // 1 if self._lasting else SHORT
 
     def _is_on_path(self, rights: InodeRights) -> bool:
+        """Whether a lease, possibly on a descendant, protects an inode's name for `SHORT`."""
         self._start_period()
         left = rights.place_until - self._lease_clock()
         return not self.expiring and left >= SHORT + MAX_REPLY_DELAY
@@ -280,6 +288,7 @@ class CacheValidity:
             async with trio.open_nursery() as self._nursery:
                 while True:
                     await self._recalled.wait()
+                    # A recall that arrives during `_stop_caching` waits for the next round.
                     self._recalled, served = trio.Event(), len(self._recalls)
                     await self._stop_caching()
                     self._finish_recalls(served)

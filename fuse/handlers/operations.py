@@ -6,6 +6,10 @@ The rules of the file system are in the client library, and the state of the ker
 After ESTALE, the kernel resolves the path again and repeats the request, but only once. The
 handlers use that to refresh stale names and sizes, and must never answer such a *retry* with a
 second ESTALE.
+
+`ctx.pid` is the calling thread, or 0 for a caller outside the mount's PID namespace. `TOP`, which
+equals `HISTORY_INO`, is the inode of `.snapshots`, and all higher numbers are inodes below it. To
+*pin* a file is to keep it alive as if it were open, even if it loses its last name.
 """
 
 import errno
@@ -117,9 +121,9 @@ class Operations(binding.Operations):
         self._new_attributes = forms.attributes
         self._atimes = atimes
         self._on_target = on_target
-        self._inside = cache.replaced.inside
-        self._sizes = cache.sizes
-        self._appends = cache.appends
+        self._inside = cache.replaced.inside  # turns ENOENT in a replaced directory into ESTALE
+        self._sizes = cache.sizes  # true while a retry is expected; `in` tests for a stale size
+        self._appends = cache.appends  # true while it tracks a handle
         self._races = cache.rename_races
         self._failed_lookups = cache.failed_lookups
         self._direct_reads = cache.direct_reads
@@ -281,6 +285,9 @@ class Operations(binding.Operations):
                 await self.cache.replaced.check_absent(parent, name, ctx)
                 if session.rights(parent).current:  # A new lease would cache the old answer.
                     attr = await self._inside(find(parent, name), parent)
+            # Another client may have renamed the inode between the two lookups of a rename here
+            # (`dfs.fuse.cache.rename_races`). Settling that may wait, so the lookup is repeated,
+            # and is checked again if it finds another inode.
             while may_race and (rival := self._races.rival_name(ctx.pid, (parent, name), attr)):
                 assert attr is not None  # noqa: S101 - an absent name has no rival
                 if former := await self._settle_race(ctx.pid, (parent, name), attr, rival):
@@ -450,6 +457,7 @@ class Operations(binding.Operations):
         replaces = not flags & (RENAME_NOREPLACE | RENAME_EXCHANGE)
         old_key = items.entry_key(parent, cookie(name))
         new_key = items.entry_key(new_parent, cookie(new_name))
+        # The inodes that the kernel has under the two names, or 0 if the table has none.
         moved = inodes.find(old_key, name)
         other = inodes.find(new_key, new_name)
         if self._on_target:
@@ -460,12 +468,12 @@ class Operations(binding.Operations):
                 replaced = await fs.getattr(other)
         is_retry = bool(self._sizes) and self._sizes.take_retry(ctx.pid, 0)
         leased = all(fs.session.rights(ino).writable for ino in {parent, new_parent})
-        known = (0, 0) if is_retry or leased else (moved, other)
+        expected = (0, 0) if is_retry or leased else (moved, other)  # 0 accepts any inode
         victim = (other or await self.cache.find_inherited(new_parent, new_name)) if replaces else 0
         self.cache.lingering.pin(victim)
-        work = fs.rename(parent, name, new_parent, new_name, flags, known, whiteout)
+        work = fs.rename(parent, name, new_parent, new_name, flags, expected, whiteout)
         try:
-            found = await self._inside(work, parent, new_parent)
+            actual = await self._inside(work, parent, new_parent)
         except FsError as e:
             if e.errno == errno.ESTALE:
                 self._races.expect_retry(ctx.pid, parent, new_parent)
@@ -473,9 +481,9 @@ class Operations(binding.Operations):
         finally:
             self._races.end_walk(ctx.pid)
             self.cache.lingering.release_if_linked(victim)
-        if moved != found[0]:
+        if moved != actual[0]:
             self.cache.invalidator.queue_entry(new_parent, new_name)
-        if flags & RENAME_EXCHANGE and other != found[1]:
+        if flags & RENAME_EXCHANGE and other != actual[1]:
             self.cache.invalidator.queue_entry(parent, name)
         self._keep_removed(replaced)
         if moved:
@@ -502,9 +510,9 @@ class Operations(binding.Operations):
             if not opened:
                 if ctx and await self.cache.outdated.before_retry(ctx.pid, ino):
                     self._sizes.expect_retry(ctx.pid)
-                checks = await self.cache.walks.before_attributes(ino, ctx and ctx.pid)
+                is_permission_check = await self.cache.walks.before_attributes(ino, ctx and ctx.pid)
                 await self.cache.outdated.correct(ino, ctx)
-                if checks and self._fs.session.oplocks.is_shared(ino):
+                if is_permission_check and self._fs.session.oplocks.is_shared(ino):
                     return await self._permissions(ino)
             attr = await self._whole_attributes(ino)
             if self._appends:
@@ -652,8 +660,10 @@ class Operations(binding.Operations):
         self._xattrs.require_served(name)
         if name.startswith(b"system.") and not self._xattrs.sets_acls:
             await self._admit_acl(ino, name, value)
-        limited = name == ACCESS and not (flags & KEEP_SET_GID or self._capable(ctx, CAP_FSETID))
-        groups = self._groups_of(ctx) if limited else None
+        may_lose_set_gid = name == ACCESS and not (
+            flags & KEEP_SET_GID or self._capable(ctx, CAP_FSETID)
+        )
+        groups = self._groups_of(ctx) if may_lose_set_gid else None
         if self._on_target:
             self._on_target(ino)
         await self._fs.setxattr(ino, name, value, flags & ~KEEP_SET_GID, groups=groups)
@@ -709,9 +719,9 @@ class Operations(binding.Operations):
                 self._sizes.expect_retry(ctx.pid)
             raise
         # The open has brought the view up to date, so all changes by other clients are known here.
-        current = True
+        keep_pages = True
         if ino in self._sizes:
-            current = await self.cache.revalidate(handle, ino, flags, ctx.pid, is_retry=is_retry)
+            keep_pages = await self.cache.revalidate(handle, ino, flags, ctx.pid, is_retry=is_retry)
         self.cache.opened(handle, ino, flags)
         if self._atimes is not None and mode == os.O_RDONLY and not flags & os.O_NOATIME:
             # Reads of cached pages do not reach the mount, so the open counts as an access.
@@ -725,14 +735,15 @@ class Operations(binding.Operations):
                     self.cache.invalidator.expire_attributes(ino)
         contested = mode != os.O_WRONLY and self._appends.contested(ino)
         if contested:
-            current = False  # Nothing has hidden the pages of appends while the file had no reader.
+            # Nothing has hidden the pages of appends while the file had no reader.
+            keep_pages = False
         # With `direct_io`, the kernel would not ask for the size before a read with O_DIRECT.
         direct = contested and mode == os.O_RDONLY and not flags & os.O_DIRECT
         if direct:
             self._appends.pages.remove_reader(handle)
-        if mode == os.O_RDONLY and current:
+        if mode == os.O_RDONLY and keep_pages:
             self.cache.prefill.opened(ino, handle, self.cache.pins.pin_count(ino))
-        return FileInfo(fh=handle, keep_cache=current, direct_io=direct)
+        return FileInfo(fh=handle, keep_cache=keep_pages, direct_io=direct)
 
     @fuse_handler
     async def create(
@@ -791,6 +802,7 @@ class Operations(binding.Operations):
             return False
         if ctx.uid not in (0, attr.uid) and await self._xattrs.access_list(attr.ino):
             return False
+        # These are permission bits: 4 to read, and 2 to write.
         wanted = {os.O_RDONLY: 4, os.O_WRONLY: 2}.get(flags & os.O_ACCMODE, 6)
         if flags & os.O_TRUNC:
             wanted |= 2
@@ -980,6 +992,7 @@ class Operations(binding.Operations):
         """FSYNCDIR. On the mount's root it stands in for syncfs(2), which few kernels pass on."""
         if fh == REMOVED:  # which has nothing left to sync
             return
+        # The root has no name in the inode table.
         if self.cache.inodes.name_of(self.cache.open_inodes.inode(fh)) is None:
             try:
                 await self._fs.files.writeback.commit_all()

@@ -14,6 +14,10 @@ Each check raises `KvViolation`, whose text begins with the name of the invarian
 For `copies`, a level that counts by zones needs its copies in those zones. Copies that were moved
 by a membership change which the coordinator has not seen count too. `fresh` covers the read quorums
 of the last three maps. `actors` allows one more actor for each guest and each node that lost data.
+
+A *row* is the key of a KV entry in a node's store, and `row[1:3]` is its partition. `oracle`
+defines dots and actors. A *lone* write is accepted by a node that reaches no replica, and that node
+writes as a *guest* actor. `world.committed` is the epoch of the newest map.
 """
 
 from dfs.cluster.map import METADATA
@@ -36,6 +40,8 @@ def check_copies(world: KvWorld, process: KvProcess, operation: KvSimOperation) 
     write.counted = True
     history = world.oracle.history(operation.row)
     for members_, total, replicas in operation.quotas(process.map, process.number):
+        # A resent write may have several dots, and one with enough copies suffices. `best` is that
+        # dot's (copies on replicas, copies elsewhere).
         best = (-1, -1)
         for name in sorted(write.dots):
             dot = history.dots[name]
@@ -99,23 +105,23 @@ def _serves(world: KvWorld, number: int, epoch: int, partition: int) -> bool:
         return False
     process = node.process
     if process is None:
-        known = node.saved_map
+        node_map = node.saved_map
         waits = world.classes.pull_first(node.store)
-        stale = epoch < known.last_change(METADATA, partition)
+        stale = epoch < node_map.last_change(METADATA, partition)
     else:
-        known = process.map
+        node_map = process.map
         waits = process.pull_first
-        last = known.last_change(METADATA, partition)
-        stale = process.registers.rule_stale(epoch, last)
+        last_change = node_map.last_change(METADATA, partition)
+        stale = process.registers.rule_stale(epoch, last_change)
     if stale or waits.waiting(partition):
         return False
-    if known.epoch >= epoch or world.chain.at(epoch).last_change(METADATA, partition) <= (
-        known.epoch
+    if node_map.epoch >= epoch or world.chain.at(epoch).last_change(METADATA, partition) <= (
+        node_map.epoch
     ):
         return True
     # The node fetches the map first, and may then have to pull.
-    there = epoch == known.epoch + 1 and number in members(known, partition)
-    return there or not digests.rows_of(node.store, REGISTERS, partition)[0]
+    stays_member = epoch == node_map.epoch + 1 and number in members(node_map, partition)
+    return stays_member or not digests.rows_of(node.store, REGISTERS, partition)[0]
 
 
 def differing(world: KvWorld) -> str:
@@ -148,6 +154,7 @@ def has_copies(world: KvWorld, number: int) -> bool:
     store = world.nodes[number].store
     m = world.chain.at(world.committed)
     foreign = [p for p in world.touched if number not in members(m, p)]
+    # The keys of hints begin with "h".
     return bool(store.scan(b"h")) or any(digests.rows_of(store, REGISTERS, p)[0] for p in foreign)
 
 
@@ -205,6 +212,7 @@ def _check_merges(world: KvWorld, row: bytes) -> None:
     for _ in range(3):
         world.random.shuffle(seen)
         merged = versions.EMPTY
+        # Each version is merged twice, because a repeated merge must change nothing.
         for data in seen:
             merged = versions.merge(merged, world.oracle.decode(data))
             merged = versions.merge(merged, world.oracle.decode(data))

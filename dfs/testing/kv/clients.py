@@ -1,4 +1,13 @@
-"""The clients of the KV simulation, which read, write with a context, and retry."""
+"""The clients of the KV simulation, which read, write with a context, and retry.
+
+A *context* comes from a read, and tells a write which values it supersedes. A write with the
+context b"" supersedes nothing, and one with None supersedes what its coordinator reads. An
+operation is *strict* if its quorum overlaps those of all other strict operations. Only strict reads
+are checked for staleness.
+
+A *token* is (client number, operation number), and an attempt is (token, number of the try). Client
+n has the network address -1 - n. `simulation` describes the fields of the world.
+"""
 
 from dataclasses import dataclass, field
 from typing import Any, Protocol
@@ -21,7 +30,7 @@ from dfs.testing.kv.node import KvSimNode, KvSimProcess
 from dfs.testing.kv.oracle import KvViolation, ReadFloor, RecordedWrite, Seen
 from dfs.testing.kv.protocols import KvEnvironment
 
-STRICT = (None, "quorum", "all", "each-zone")
+STRICT = (None, "quorum", "all", "each-zone")  # levels; None is the cluster's default
 EXPECTED = (
     Busy,
     DeadlineExceeded,
@@ -46,8 +55,8 @@ class KvSimOperation:
     floor: ReadFloor
     strict: bool
     tries: int = 0
-    tried: dict[int, None] = field(default_factory=dict)
-    last: bool = False
+    tried: dict[int, None] = field(default_factory=dict)  # the nodes that it was sent to, in order
+    last: bool = False  # one of the final reads, which must not fail
     side: tuple[int, ...] = ()  # the only nodes that its client reaches, if it is on an island
 
     def quotas(self, m: ClusterMap, me: int) -> list[tuple[tuple[int, ...], int, int]]:
@@ -62,15 +71,15 @@ class KvSimOperation:
         pw = min(w, self.options.get("pw", pw))
         zones = {node.number: node.zone for node in m.nodes}
         found = []
-        for row in m.write_sets(METADATA, int.from_bytes(self.row[1:3], "big")):
-            near = {zones[n] for n in row}
-            if level == "local-quorum" and zones[me] in near:
-                near = {zones[me]}
+        for replica_set in m.write_sets(METADATA, int.from_bytes(self.row[1:3], "big")):
+            quorum_zones = {zones[n] for n in replica_set}
+            if level == "local-quorum" and zones[me] in quorum_zones:
+                quorum_zones = {zones[me]}
             elif level != "each-zone":
-                found.append((row, w, pw))
+                found.append((replica_set, w, pw))
                 continue
-            for zone in sorted(near):
-                members = tuple(n for n in row if zones[n] == zone)
+            for zone in sorted(quorum_zones):
+                members = tuple(n for n in replica_set if zones[n] == zone)
                 found.append((members, majority(len(members)), majority(len(members))))
         return found
 
@@ -114,10 +123,10 @@ class KvSimClient:
         self.number = number
         self.count = 0
         self.current: tuple[Any, KvSimOperation] | None = None
-        self.contexts: dict[bytes, tuple[bytes, Seen]] = {}
+        self.contexts: dict[bytes, tuple[bytes, Seen]] = {}  # of the last read of each row
         self.stopped = False
         self.paused = False
-        self.read_back = 0
+        self.read_back = 0  # final reads that have succeeded
 
     def begin(self) -> None:
         """Schedule the next operation."""
@@ -148,12 +157,12 @@ class KvSimClient:
         if side:
             options["level"] = "one"
         elif random.random() < theme.weak:
-            x = random.random()
-            if x < 0.7:
+            draw = random.random()
+            if draw < 0.7:
                 options["level"] = random.choice(
                     ("one", "quorum", "all", "local-quorum", "each-zone", "quorum")
                 )
-            elif x < 0.9:
+            elif draw < 0.9:
                 options |= {"pw": 0, "pr": 0}
             else:
                 options["eventual"] = True
@@ -167,7 +176,7 @@ class KvSimClient:
             value: bytes | None = b"%d.%d" % (self.number, self.count)
             if random.random() < theme.deletes:
                 value = None
-            saw: Seen | None = (0, 0)
+            saw: Seen | None = (0, 0)  # no writes
             if row in self.contexts and random.random() < 0.75:
                 context, saw = self.contexts[row]
             elif random.random() < 0.5:
@@ -175,7 +184,7 @@ class KvSimClient:
                 saw = None
             write = oracle.write(row, value, saw)
             if saw is None and not strict:
-                write.must = 0
+                write.must = 0  # The coordinator's weak read may miss any write.
             options["request"] = b"%08d%08d" % (self.number, self.count)
             world.writes[options["request"]] = write
         floor = oracle.floor(row)

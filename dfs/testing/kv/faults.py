@@ -1,4 +1,10 @@
-"""The faults of the KV simulation: single events, days of tombstone purging, long partitions."""
+"""The faults of the KV simulation: single events, days of tombstone purging, long partitions.
+
+"crash" ends a node's process, and "start" starts crashed nodes again. "stop" and "continue" act
+like SIGSTOP and SIGCONT. "cut" heals the network and usually splits it anew, and "links" cuts
+single links. "full" fills or frees a disk, "skew" shifts a node's clock, and "age" advances the
+time.
+"""
 
 from dfs.cluster.map import METADATA
 from dfs.testing.kv.clients import KvWorld
@@ -48,7 +54,11 @@ def fault(world: KvWorld, kind: str) -> None:
 
 
 def purge_cycle(world: KvWorld) -> None:
-    """Let about 30 hours pass, in which tombstones may be purged."""
+    """Let about 30 hours pass, in which tombstones may be purged.
+
+    A purge is prepared when a tombstone is a day old, and carried out four hours later. The two
+    jumps in time fall on either side of these limits.
+    """
     random = world.random
     quiet = random.random() < 0.8
     if quiet:
@@ -97,6 +107,7 @@ def long_partition(world: KvWorld) -> None:
     random = world.random
     now = world.chain.at(world.committed)
     last = world.chain.maps[min(world.committed + 3, len(world.chain.maps)) - 1]
+    # Prefer to cut off nodes that lose a partition within the next three maps.
     losing = {
         node
         for partition in world.touched
@@ -119,6 +130,7 @@ def long_partition(world: KvWorld) -> None:
 
 
 def _delete_all(world: KvWorld) -> None:
+    # Let the attempts in flight end first. Their longest timeout is 10 seconds.
     world.scheduler.run(world.scheduler.now + 11.0, LIMIT)
     rows = list(world.rows)
     for _ in range(3):

@@ -1,5 +1,11 @@
 """The oracle of the KV simulation, which checks entries against all writes of a schedule.
 
+A *row* is the key of an entry, and a *register* is its stored value: a version vector and the
+concurrent values (siblings). A node *mints* a *dot* (actor, hlc) for a write. The actor is the name
+under which the node writes, and hlc is a time of its hybrid logical clock. A vector *covers* the
+dots of each actor up to that actor's hlc. A value is *kept for the operator* if a node cannot tell
+whether it was deleted (`dfs.metadata.sync.doubtful`).
+
 Sets of writes are integers with one bit for each write.  A write *saw* the writes whose values its
 context came from, and all that those saw.  This causal past is independent of any version vector.
 
@@ -41,7 +47,7 @@ class RecordedWrite:
 
     number: int
     row: bytes
-    value: bytes | None
+    value: bytes | None  # None for a delete
     saw: int  # writes it may supersede
     must: int  # writes it certainly supersedes
     sure: int = 0  # what each of its dots saw, if it was resent to a second coordinator
@@ -57,7 +63,7 @@ class Dot:
     """One dot (actor and counter) that a node has issued."""
 
     write: RecordedWrite
-    batch: tuple[int, int] = (-1, 0)  # node and number of the batch it was made in
+    batch: tuple[int, int] = (-1, 0)  # (node, number) of its store batch; node -1 means none
     exposed: bool = False
     replicas: set[int] = field(default_factory=set)  # nodes whose row has durably held it
     hints: set[int] = field(default_factory=set)  # nodes that have durably held it as a hint
@@ -85,7 +91,7 @@ class KvOracle:
     def __init__(self) -> None:
         self.rows: dict[bytes, RowHistory] = {}
         self.values: dict[bytes, RecordedWrite] = {}
-        self._judged: dict[tuple[bytes, bytes], None] = {}  # in order
+        self._judged: dict[tuple[bytes, bytes], None] = {}  # exposed (row, register), in order
         self._count = 0
         self._purged: dict[tuple[bytes, bytes], int] = {}  # (partition, actor) -> newest such dot
         self.decoded: dict[bytes, Register] = {}
@@ -299,17 +305,17 @@ class KvOracle:
         """Check `fresh` and `dead` for a strict read, and return its causal past."""
         values = tuple(values)
         history = self.history(row)
-        may, past = self.returned(row, values, vector)
-        missing = began.known & ~may & ~history.purged
+        possibly_seen, certainly_seen = self.returned(row, values, vector)
+        missing = began.known & ~possibly_seen & ~history.purged
         if missing:
             raise KvViolation(f"fresh: a read of {row!r} missed writes {_numbers(missing)}")
         live = sum(1 << self.values[v].number for v in set(values))
-        back = live & began.dead & ~history.doubled
-        if back:
-            raise KvViolation(f"dead: {row!r} shows writes {_numbers(back)} again")
-        history.known |= past
-        history.dead |= past & ~live
-        return may, past
+        revived = live & began.dead & ~history.doubled
+        if revived:
+            raise KvViolation(f"dead: {row!r} shows writes {_numbers(revived)} again")
+        history.known |= certainly_seen
+        history.dead |= certainly_seen & ~live
+        return possibly_seen, certainly_seen
 
     def acked(self, write: RecordedWrite, *, strict: bool) -> None:
         """Record that a write was acknowledged to its client."""

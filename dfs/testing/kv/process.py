@@ -3,6 +3,15 @@
 The process carries out the effects of `KvCoordinator`, `KvReplica` and the background protocols,
 and makes no decisions.  It passes requests to its `KvSimWriter` and to other nodes, stores the map,
 and recovers after a crash.
+
+A request to a replica is a tuple that begins with its kind (`dfs.metadata.kv.replica`): "g" gets a
+row, "m" merges a register, and "o" writes raw store operations. A call to another node is ("?",
+call number, epoch, method, arguments, time sent), and its reply is ("!", call number, result).
+Callbacks receive an error as a `DfsError` value.
+
+A *token* identifies one attempt of a client's operation. A *ticket* identifies a request of the
+coordinator, and goes back to it with the reply. A background protocol is a generator that yields
+the effects of `dfs.metadata.sync.steps`.
 """
 
 from collections.abc import Callable, Sequence
@@ -102,21 +111,24 @@ class KvRequestServer:
         )
         self.asked: dict[bytes, float] = {}  # request id -> when it was first asked
         self.wrote: dict[bytes, None] = {}  # IDs of the requests for which it minted a dot
-        self.suspects: dict[int, float] = {}
-        self.calls: dict[int, Callback] = {}
+        self.suspects: dict[int, float] = {}  # node -> until when it counts as down
+        self.calls: dict[int, Callback] = {}  # unanswered calls, by number
         self.answered: dict[tuple[int, int], Any] = {}
         self.writer = KvSimWriter(self)
         self.enqueue = self.writer.enqueue
+        # For each node, the (epoch, request, ticket) that the next `_flush` sends.
         self.outgoing: dict[int, list[tuple[int, Any, Any]]] = {}
         self.outgoing_since = 0.0
         self.flushing = False
-        self.tick_at = inf
+        self.tick_at = inf  # when the next `_tick` is due; inf if none is scheduled
         self.tokens: dict[Any, float] = {}  # answers that clients wait for, and their deadlines
         self.busy: dict[str, int] = {}  # background work under way
         first: list[Op] = []
         if not self.digests.built(REGISTERS):
             for table in digests.TABLES:
                 first = self.digests.mark_built(table)
+        # A restored disk lacks writes, so the node needs new actors and must pull from its peers
+        # before it serves. The mutants omit these steps.
         if node.restored:
             if world.mutant != "amnesia":
                 self.registers.actors.renew()
@@ -132,9 +144,11 @@ class KvRequestServer:
         store.sync()
         store.full = full
         self.registers.stored()
-        for key, value in store.scan(b"r") + store.scan(b"h") + store.scan(b"D"):  # the survivors
+        # Tell the oracle which registers ("r"), hints ("h") and doubtful values ("D") have survived
+        # on the disk, and which rows have not.
+        for key, value in store.scan(b"r") + store.scan(b"h") + store.scan(b"D"):
             self.writer.kept(key, value)
-        for row in world.oracle.rows:  # rows that did not
+        for row in world.oracle.rows:
             if store.get(row) is None:
                 world.oracle.dropped(row, self.number, self.map.epoch)
 

@@ -10,6 +10,12 @@ readable. `oracle` and `checks` have the invariants, apart from these two:
 
 Nodes send ("?", call number, ...) as a request and ("!", call number, result) as its reply. Clients
 send ("kv", token, operation, epoch). The address of client n is -1 - n.
+
+All cluster maps of a run exist in advance, as a *chain*, and `committed` is the epoch of the one in
+force. The *theme* is the mix of faults that the seed has chosen. The *island* is the minority
+during a long network partition. *Laggards* are nodes that the operator's regular rounds do not give
+new maps. The run is *calm* once the faults have ended. A *mutant* is a deliberately broken rule,
+which the checks must detect.
 """
 
 from collections.abc import Callable, Iterator
@@ -81,10 +87,11 @@ class KvSimulation:
         self.sync_time = random.choice((0.5, 2.0) if theme.impatient else (0.001, 0.02, 0.2))
         self.p_crash_at_write = random.choice((0.0, 0.0, 0.003, 0.02))
         self.committed = 1
-        self.reports: dict[int, Any] = {}
+        self.reports: dict[int, Any] = {}  # node -> its progress in the transition
         self._calls = 0
-        self._waiting: dict[int, list[Callable[[], None]]] = {}
+        self._waiting: dict[int, list[Callable[[], None]]] = {}  # see `when_continued`
         self.rows = self._choose_rows()
+        # The partitions that contain the rows.
         self.touched = tuple(
             dict.fromkeys(int.from_bytes(row[_PARTITION], "big") for row in self.rows)
         )
@@ -95,6 +102,7 @@ class KvSimulation:
         for node in self.nodes.values():
             node.start()
         self.laggards = random.sample(sorted(self.nodes), theme.laggards)
+        # For each node, the probability that it gets the newest map in a call of `operator`.
         self.pace = {n: theme.news * random.choice((0.1, 1.0, 1.0)) for n in self.nodes}
         self.pace |= dict.fromkeys(self.laggards, 0.0)
         self.names: dict[int, set[bytes]] = {}  # partition -> actors that minted there
@@ -389,7 +397,7 @@ class KvSimulation:
         random = self.random
         theme = self.theme
         m = self.chain.at(self.committed)
-        phase = m.phase(METADATA)
+        phase = m.phase(METADATA)  # 0 if no transition is under way
         for number, node in self.nodes.items():
             process = node.process
             if process is None or self.network.stopped(number) or number in self.island:
@@ -439,6 +447,7 @@ class KvSimulation:
             self.check_quorums(row)
 
     def spread(self) -> None:
+        """Offer the newest map to two random nodes."""
         for number in self.random.sample(list(self.nodes), 2):
             process = self.nodes[number].process
             if (

@@ -6,6 +6,9 @@ of the resulting states.
 
 `sid` is the ID of a session, and `no` numbers its requests. The verdicts of a request say which of
 its transactions were accepted.
+
+An entry is *chosen* once consensus has committed it, and `seq` is its position in the journal. A
+file name is a small integer here, which stands in for the name's hash.
 """
 
 from collections.abc import Callable, Iterable
@@ -74,6 +77,7 @@ def is_inode(key: bytes) -> bool:
 
 
 def run_op(state: State, op: Op) -> Outcome:
+    """Return an operation's result, the keys and groups it read, and its unapplied effects."""
     keys: list[bytes] = []
     groups: list[bytes] = []
 
@@ -270,14 +274,14 @@ class JournalModel:
         root = {inode_key(ROOT_INO): new_inode(DIR, ROOT_INO)}
         self.blind = blind
         self.log = [genesis]
-        self.states: list[State] = [root, root]
+        self.states: list[State] = [root, root]  # before and after entry 1, the genesis
         self.checkpoints = [(1, 0), (1, 0)]  # (seq of the entry, covered), the last two
         self.requests: dict[tuple[int, int], list[tuple[int, Op]]] = {}
         self.effects: dict[tuple[int, int], tuple[bool, ...]] = {}  # which transactions write
         self.verdicts: dict[tuple[int, int], tuple[bool, ...]] = {}
         self.applied: dict[int, int] = {}  # operation -> seq
-        self.failed: set[int] = set()
-        self.nonces: dict[bytes, int] = {}
+        self.failed: set[int] = set()  # operations that must never take effect
+        self.nonces: dict[bytes, int] = {}  # nonce of an open request -> its live session
         self.stamp = entries.decode(genesis).stamp
         self.floor = 0  # newest entry that was acknowledged to a client
         self.answers = 0
@@ -330,12 +334,12 @@ class JournalModel:
     ) -> State:
         """Replay one request of an entry on the model, and return the new state."""
         self.check_final(sid, no, verdicts)
-        wanted: list[Effect] = []
+        expected_effects: list[Effect] = []
         target = ModelState(state)
-        for (op_id, op), ok in zip(self.requests[sid, no], verdicts, strict=True):
-            result, _, _, want = run_op(target, op)
-            if not ok or not want:
-                if ok and result == "ok":
+        for (op_id, op), accepted in zip(self.requests[sid, no], verdicts, strict=True):
+            result, _, _, op_effects = run_op(target, op)
+            if not accepted or not op_effects:
+                if accepted and result == "ok":
                     raise Violation("not serializable: an error became a success")
                 continue
             if result != "ok":
@@ -345,17 +349,21 @@ class JournalModel:
             if op_id in self.applied:
                 raise Violation("applied twice")
             self.applied[op_id] = seq
-            wanted += want
-            apply(target, want)
+            expected_effects += op_effects
+            apply(target, op_effects)
         if self.blind:
             target = ModelState(state)
             apply(target, effects)
-        elif tuple(wanted) != effects:
+        elif tuple(expected_effects) != effects:
             raise Violation("not serializable: other effects")
         return target
 
     def finish(self, op: list[Any], result: Any) -> None:
-        """Check the result that an operation returns to the application."""
+        """Check the result that an operation returns to the application.
+
+        `op` is [ID, operation, `floor` at its invocation, unused]. A change must be in an entry
+        after that floor. Any other result must be right in some state from that floor on.
+        """
         op_id, what, invoked, _ = op
         seq = self.applied.get(op_id)
         self.answers += 1

@@ -21,6 +21,16 @@ A message `m` is a dict. "k" is its kind, "sid" the session, "no" the number of 
     "watch"      "watched"
 
 A request that must wait for a recall gets "busy", and that of an ended session gets "fenced".
+
+*Delegation* is the journal's word for the write lease on the whole volume. The *epoch* counts the
+changes of that lease. A `holder` of 0 means that no session has it. The `lessee` is the holder, or
+else a session whose grant is pending. A client is in one of these states:
+
+    no lease    `epoch` is 0, and the client commits as in `scenario_home`.
+    asking      It requests the lease until the step `asking`.
+    holding     `epoch` is that of its lease, and it answers operations itself.
+    recalled    It still has `epoch`, but only commits what is pending and returns the lease.
+    stray       It has missed the grant of the epoch `stray`, and returns that lease unused.
 """
 
 from random import Random
@@ -149,7 +159,7 @@ class LeaseWorld(LeaderWorld):
         if kind == entries.DELEGATION:
             self.epoch, self.holder = body[:2]
             self.counts["grants" if self.holder else "returns"] += 1
-            if len(body) > 2:
+            if len(body) > 2:  # A revocation also names the session that it closes.
                 self.dead.add(body[2])
                 self.counts["revoked"] += 1
             if self.epoch != before + 1:
@@ -316,6 +326,9 @@ class LeaseWorld(LeaderWorld):
             self.reply(request, {"k": "busy"})
         elif isinstance(request, Commit) and isinstance(answer, tuple):
             self.ledger.check_final(request.sid, request.no, answer[1])
+            # "mark" counts the batches that were proposed before the request arrived. Only a later
+            # chosen batch proves that this replica still led then. The reply renews the lease, so
+            # without that proof it waits for a confirmation.
             if core.batches_chosen <= m["mark"] and self.mutant != "resend_beats":
                 self.confirm(replica, ("told", (request, answer)))
             else:
@@ -459,7 +472,7 @@ class LeaseWorld(LeaderWorld):
             apply(client.state, effects)
             number = self.flushed.get(client.sid, 0) + len(client.pending) + len(client.sent) + 1
             if client.sent and client.sent[0][0] in self.ledger.applied:
-                number -= len(client.sent)
+                number -= len(client.sent)  # `flushed` already counts them.
             self.acks[self.ids] = _Acknowledgement(self.time, client.sid, number)
             client.pending.append((self.ids, op))
 
@@ -486,10 +499,10 @@ class LeaseWorld(LeaderWorld):
         if client.stopped > self.time:
             return
         kind = m["k"]
-        fresh = not client.sid
+        had_no_session = not client.sid
         if kind == "opened":
             super().client_message(client, m)
-            if fresh and client.sid:
+            if had_no_session and client.sid:
                 client.heard = max(client.heard, m["asked"])
             return
         if m["sid"] != client.sid or m.get("watch"):
@@ -533,16 +546,16 @@ class LeaseWorld(LeaderWorld):
 
     def heard(self, client: ModelLeaseHolder, m: dict[str, Any]) -> None:
         """Record the lease state in a reply, and the time of its request."""
-        epoch, holder, wanted = m["state"]
+        epoch, holder, recalled = m["state"]
         if not client.epoch:
             if m["k"] == "watched" or True in m.get("verdicts", ()):
                 client.heard = max(client.heard, m["asked"])
             unasked = holder == client.sid and client.asking <= self.time
-            if unasked and wanted and not client.stray:
+            if unasked and recalled and not client.stray:
                 client.stray, client.question = epoch, 0  # it returns this lease unused
         elif (epoch, holder) == (client.epoch, client.sid):
             client.heard = max(client.heard, m["asked"])
-            client.recalled = client.recalled or wanted
+            client.recalled = client.recalled or recalled
         elif epoch > client.epoch and client.sid not in self.dead and not client.recalled:
             raise Violation("a holder lost the delegation without losing its session")
 

@@ -11,6 +11,15 @@ operations, stale replies and watches, and sessions that were closed without a r
 
 A message is a dict whose kind is under "k". `sid` is the ID of a session, and `no` identifies one
 of its requests. The address of client n is `~n`, which is negative.
+
+Time is counted in steps. A replica really leads while its ballot equals `promised`. Its proposal is
+first *accepted*, and becomes part of the journal when it is *chosen*. A *watch* asks the leader for
+the number of the newest entry. The *floor* is the newest entry that was acknowledged to any client,
+so a request that begins later must see it. A *mutant* is a deliberate bug that the checks must
+find.
+
+The requests "open", "watch" and "commit" get the replies "opened", "watched" and "done". "busy"
+means that the outcome is unknown, and "fenced" that the session has ended.
 """
 
 from random import Random
@@ -66,7 +75,7 @@ class ModelReplica:
     """One replica: its core while it believes that it leads, and its pending confirmations."""
 
     def __init__(self) -> None:
-        self.ballot = -1
+        self.ballot = -1  # -1 unless it believes that it leads
         self.core: LeaderCore | None = None
         self.proposing: bytes | None = None
         self.confirms: list[list[Any]] = []  # [confirmed by a majority, deferred action]
@@ -86,9 +95,9 @@ class ModelClient:
         """Crash and start again, under a new nonce."""
         self.opens += 1
         self.nonce = b"%d/%d" % (self.number, self.opens)
-        self.sid = 0
+        self.sid = 0  # 0 until its session is open
         self.no = 0
-        self.seq = 0
+        self.seq = 0  # the last entry in its view
         self.pause = 0  # the time until which it sends no commit
         self.request: dict[str, Any] | None = None
         self.ops: list[list[Any]] = []  # [id, op, floor at its invocation, result last computed]
@@ -108,12 +117,12 @@ class LeaderWorld:
         self.ledger = JournalModel(genesis, blind=mutant == "put_inode")
         self.promised = -1
         self.ballots = 0
-        self.accepted: tuple[int, bytes] | None = None
+        self.accepted: tuple[int, bytes] | None = None  # (ballot, entry)
         self.replicas = [ModelReplica() for _ in range(3)]
         self.clients = [self.client_type(i) for i in range(4)]
         self.mail: list[tuple[int, dict[str, Any]]] = []  # (replica or ~client, message)
         self.time = self.ids = self.sids = 0
-        self.dead: set[int] = set()
+        self.dead: set[int] = set()  # sessions that the leader may close
         self.inos = 1
         self.takeover(self.replicas[0])
 
@@ -378,7 +387,7 @@ class LeaderWorld:
         client.no += 1
         self.ledger.submit(client.sid, client.no, ops, txns)
         base = client.seq
-        epoch = 0
+        epoch = 0  # The commit is under no write lease.
         client.request = {"no": client.no, "base": base, "txns": tuple(txns), "epoch": epoch}
 
     def client_message(self, client: ModelClient, m: dict[str, Any]) -> None:

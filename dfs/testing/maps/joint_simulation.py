@@ -8,6 +8,20 @@ every step, every possible read quorum of the current map must contain every ack
 Only the journal's configurations are modelled: which node knows which version, and which has all
 entries before it.  The journal may be created during the transition, and a new replica may have
 leftovers of an older configuration.
+
+In this module, an `epoch` is usually an index into the four maps:
+
+    0   stable     write A, read A
+    1   phase 1    write A and B, read A; the members of A *push* their values to B
+    2   phase 2    write A and B, read B
+    3   stable     write B, read B
+
+A `Row` is a tuple of node numbers. The journal's configurations have these versions:
+
+    0   no journal
+    1   created on A during the trace, or a leftover on B from before version 2
+    2   on A since before the trace
+    3   moved to B
 """
 
 from collections import Counter
@@ -87,11 +101,11 @@ def epochs(name: str) -> tuple[ClusterMap, ...]:
 class _Op:
     write: bool
     epoch: int  # index of the map that the client knows
-    sets: tuple[Row, ...]
-    todo: list[int]
+    sets: tuple[Row, ...]  # It needs a quorum in each of these replica sets.
+    todo: list[int]  # nodes that it has yet to be delivered to
     value: int  # to write; the best one read so far
     floor: int  # acknowledged when a read began
-    ok: set[int]
+    ok: set[int]  # nodes that have served it
     done: bool = False
 
 
@@ -101,10 +115,10 @@ class _Replica:
 
     epoch: int = 0
     value: int = 0
-    pushed: tuple[int, ...] = ()
+    pushed: tuple[int, ...] = ()  # members of B that have received its push
     version: int = 0  # of the newest journal config it knows; 0 = no journal
     members: Row = ()
-    held: bool = True
+    held: bool = True  # whether it has all journal entries before that config
 
 
 class JointSimulation:
@@ -123,8 +137,8 @@ class JointSimulation:
         self.numbers = sorted({*self.old, *self.new})
         self.replicas = {x: _Replica() for x in self.numbers}
         self.present = 0  # index of the newest map
-        self.acked = 0
-        self.stamp = 0
+        self.acked = 0  # the highest value that was acknowledged
+        self.stamp = 0  # the value of the latest write
         self.ops: list[_Op] = []
         self.pushes: list[tuple[int, int, int, int]] = []  # from, to, value, epoch of the sender
         self.reports: dict[int, MetadataProgress] = {}
@@ -255,17 +269,19 @@ class JointSimulation:
         """Start a push, or let one arrive."""
         late = bool(self.pushes) and self.rng.random() < 0.3
         if not late and self.present in (1, 2):
-            a = self._any(self.old)
-            b = self._any(self.new)
-            if a != b and a not in self.dead:
-                self.pushes.append((a, b, self.replicas[a].value, self.replicas[a].epoch))
+            sender = self._any(self.old)
+            receiver = self._any(self.new)
+            if sender != receiver and sender not in self.dead:
+                self.pushes.append(
+                    (sender, receiver, self.replicas[sender].value, self.replicas[sender].epoch)
+                )
         if self.pushes and (late or self.rng.random() < 0.6):
             at = self.rng.randrange(len(self.pushes)) if late else -1
-            a, b, value, epoch = self.pushes.pop(at)
-            if b not in self.dead and self.rng.random() >= self.loss:
-                self.replicas[b].value = max(self.replicas[b].value, value)
-                if self.rule_push_counts(epoch) and b not in self.replicas[a].pushed:
-                    self.replicas[a].pushed += (b,)
+            sender, receiver, value, epoch = self.pushes.pop(at)
+            if receiver not in self.dead and self.rng.random() >= self.loss:
+                self.replicas[receiver].value = max(self.replicas[receiver].value, value)
+                if self.rule_push_counts(epoch) and receiver not in self.replicas[sender].pushed:
+                    self.replicas[sender].pushed += (receiver,)
 
     def _report(self) -> None:
         x = self._any(self.numbers)
@@ -366,7 +382,7 @@ class JointSimulation:
         return not (stale and self.rule_refuses(write))
 
     def _finish(self) -> None:
-        """Check M4: the surviving nodes can always finish the transition."""
+        """Check that the surviving nodes can always finish the transition."""
         for _ in range(3):
             for op in list(self.ops):
                 while op.todo and not op.done:

@@ -8,6 +8,9 @@ Throughout, each epoch has one map, each journal position has one entry, and eve
 commit is among these entries.  After the faults end, every transition finishes, all nodes have the
 newest map, every journal is on the replicas that the map names, and all acknowledged data is
 present.
+
+A *transition* moves partitions from their old replicas, A, to the new ones, B. Reads move to B in
+its phase 2. A *mutant* is a deliberate bug that the checks must find.
 """
 
 import contextlib
@@ -67,6 +70,7 @@ class _PhaseEarly(TransitionRules):
 
 @contextlib.contextmanager
 def _changed(mutant: str | None) -> Iterator[None]:
+    """Patch in the broken rules of a mutant."""
     with contextlib.ExitStack() as stack:
 
         def patch(target: type, name: str, new: Any) -> None:
@@ -116,7 +120,7 @@ class LoadClient:
     async def ask(self, method: str, *args: Any) -> tuple[Any, ...]:
         """Try the volume's replicas in turn until one answers."""
         turn = self.random.randrange(3)
-        hint: int | None = None
+        hint: int | None = None  # the node to which the last error has redirected the client
         while True:
             current = self.keeper()
             replicas = current.volume_replicas(self.volume)
@@ -150,7 +154,7 @@ class LoadClient:
         while not self.stop:
             no += 1
             key = inode_key(1000 * self.number + no)
-            txn = ((), (), ((PUT, key, Inode(DIR, 0).encode()),))
+            txn = ((), (), ((PUT, key, Inode(DIR, 0).encode()),))  # no keys or groups were read
             answer = await self.ask("vol.commit", sid, no, seq, seq, (txn,), 0)
             _, seq, verdicts, *_ = answer
             if verdicts != (True,):
@@ -229,7 +233,11 @@ class MapsRun:
         await self.stable()
 
     async def change(self, kind: str, number: int) -> None:
-        """Add, remove or replace nodes; new ones begin with `number`."""
+        """Add, remove or replace nodes; new ones begin with `number`.
+
+        The kind "two" replaces two nodes at once. Half of the proposals race with a rival map for
+        the same epoch, and the change is repeated until it wins.
+        """
         cluster = self.cluster
         while True:
             old = cluster.newest
@@ -273,6 +281,7 @@ class MapsRun:
             await trio.sleep(0.5)
 
     def bury(self) -> None:
+        """Discard the machines that the newest map no longer lists, with their disks."""
         members = {n.number for n in self.cluster.newest.nodes}
         for number in sorted(self.cluster.machines.keys() - members):
             machine = self.cluster.machines.pop(number)
@@ -327,6 +336,8 @@ class MapsRun:
         machine.crash()
         new = machine.disk
         old = copy.deepcopy(machine.disk)
+        # The first boot makes the copy outdated. The node then starts twice on the copy, and
+        # finally returns to its real disk.
         for turn, disk in enumerate((new, old, old, new)):
             if machine.number not in self.cluster.machines:
                 return

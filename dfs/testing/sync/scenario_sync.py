@@ -4,6 +4,10 @@ Four in-memory nodes share one partition, which moves from node 1 to node 4.  No
 hints and pushes arrive a day late, and the replicas change in between.  Each run ends with a full
 exchange and purge.  Then no entry may show a deleted or superseded value, no acknowledged value may
 be missing, and equal replicas must have equal digests.
+
+A *row* is the key of an entry. A *hint* is a write that one node keeps for a replica that missed
+it, and an *exchange* is a round of anti-entropy between two nodes. A and B are the replica sets
+before and after the move. A *mutant* is a deliberate bug that the checks must find.
 """
 
 from collections.abc import Sequence
@@ -24,7 +28,7 @@ from dfs.testing.sync.model_nodes import run as drive
 from dfs.testing.sync.small_maps import NOW, moved_row, transition
 
 NAME = "sync"
-HOUR = 3600_000_000
+HOUR = 3600_000_000  # in microseconds, like `SyncTrace.now`
 MUTANTS = {
     "notall": "a tombstone is purged though a replica did not answer",
     "moving": "a tombstone is purged while the replicas change",
@@ -124,7 +128,7 @@ class SyncTrace:
         self.random = Random(seed)
         self.mutant = mutant
         self.maps = transition()
-        self.stage = 0
+        self.stage = 0  # index of the map: 0 before the move, 1 and 2 its phases, 3 after it
         self.now = NOW
         self.down: set[int] = set()
         self.partition = _partition()
@@ -136,7 +140,7 @@ class SyncTrace:
         }
         self.serial = 0
         self.live: dict[bytes, set[bytes]] = {k: set() for k in self.keys}  # acknowledged, not dead
-        self.dead: dict[bytes, set[bytes]] = {k: set() for k in self.keys}
+        self.dead: dict[bytes, set[bytes]] = {k: set() for k in self.keys}  # superseded or deleted
         self.late: list[tuple[int, int, Call]] = []  # due, sender, message
 
     def replicas(self) -> list[int]:
@@ -148,6 +152,7 @@ class SyncTrace:
         return drive(self.nodes, number, self._watched(number, steps), self.now, down=[*self.down])
 
     def _watched(self, number: int, steps: Steps[Any]) -> Steps[Any]:
+        """Pass a protocol's effects through, and queue copies of some calls in `late`."""
         send = None
         error = None
         while True:
@@ -172,7 +177,7 @@ class SyncTrace:
              "prepare", "purge", "day", "day", "map", "arrive")
         )  # fmt: skip
         up = [n for n in self.nodes if n not in self.down]
-        number = r.choice(up) if up else 0
+        number = r.choice(up) if up else 0  # 0: no node is up
         if event == "sleep":
             self.now += int(r.choice((0.01, 0.5, 2, 5, 26)) * HOUR)
         elif event == "day":
@@ -191,7 +196,10 @@ class SyncTrace:
             self.background(event, number)
 
     def day(self, number: int) -> None:
-        """Let enough time pass for a whole purge, and run both its phases."""
+        """Let enough time pass for a whole purge, and run both its phases.
+
+        A tombstone must be 24 hours old to be prepared, and is purged 4 hours after that.
+        """
         for hours, event in ((26, "prepare"), (5, "purge")):
             self.now += hours * HOUR
             if number:
@@ -236,6 +244,7 @@ class SyncTrace:
         if len(readers) < 2 or any(len([n for n in row if n in replicas]) < 2 for row in sets):
             return
         first = readers[0]
+        # "m" asks a node to merge a register into its row.
         merges = [("m", row, x) for n in readers if (x := self.nodes[n].store.get(row))]
         self.nodes[first].write(merges, self.now)  # what a read at a quorum does
         seen = set(self.nodes[first].values(row))

@@ -7,6 +7,11 @@ parent and reaches the root) and V2 (counts equal a recount). The caller checks 
 
 The items of an inode are adjacent, so most checks need only a few counters. Names are stored with
 their directory, so they are sorted by inode in scratch space and compared in a second step.
+
+A *bucket* is an ENTRY or BACKLINK item, which holds the names with one hash. A *link* is
+(directory, name). A file's *primary* name is in the directory that its inode records as the parent,
+and each further hard link has a *backlink*. An *orphan* has no name, but may still be open. The
+volume's settings and the orphan marks are items of `ADMIN_INO`, which is no file.
 """
 
 import sys
@@ -152,7 +157,8 @@ class VolumeChecker:
         self._ino = ino
         self._inode = ()
         self._entries = self._subdirs = 0
-        self._extent_end = -1
+        self._extent_end = -1  # the highest end of its extents so far; -1 if it has none
+        # Whether it has backlinks or extended attributes, and whether it has a symlink target.
         self._attached = self._has_target = False
 
     def _read_setting(self, key: bytes, kind: int, value: bytes) -> None:
@@ -198,10 +204,12 @@ class VolumeChecker:
 
     def _read_entries(self, parent: int, bucket: int, value: bytes) -> None:
         records = items.decode_entries(value)
-        holder = self._inode[items.F_KIND] if self._inode else 0
+        parent_kind = self._inode[items.F_KIND] if self._inode else 0  # 0: its inode is missing
         # A repair rewrites whole buckets, and recreates a directory only if it sees an entry.
         # It drops the entries of an inode that is no directory.
-        suspect = len(records) != 1 or not (holder or self._entries) or holder not in (0, DIR)
+        suspect = (
+            len(records) != 1 or not (parent_kind or self._entries) or parent_kind not in (0, DIR)
+        )
         for name, ino, kind in records:
             if type(ino) is not int or type(kind) is not int or ino < 0:
                 raise Corrupt("a malformed directory entry")
@@ -210,11 +218,13 @@ class VolumeChecker:
                     ino, "V1", f"name {name!r} of directory {parent} is in a wrong bucket"
                 )
                 self._misplaced.add((parent, name))
+            # A repair appends "_" to lost+found while a file has that name. The names that it
+            # creates in that directory begin with "#".
             if parent == ROOT_INO and name.rstrip(b"_") == LOST_FOUND:
                 self._lost_found.add(ino)
             if suspect or (parent in self._lost_found and name.startswith(b"#")):
                 self._suspects.update((ino, parent))
-            self._facts.add((ino, ENTRY, parent, name, kind, holder))
+            self._facts.add((ino, ENTRY, parent, name, kind, parent_kind))
             self._entries += 1
             self._subdirs += kind == DIR
         if not records:
@@ -324,28 +334,30 @@ class VolumeChecker:
             self._problem(ino, "V2", f"orphan {ino} has nlink {nlink} but no names")
 
     def _check_names(self, ino: int, facts: list[tuple[Any, ...]], links: set[Link]) -> None:
-        _, _, kind, nlink, recorded = facts[0]
+        _, _, kind, nlink, recorded_parent = facts[0]
         entries = dict.fromkeys(fact for fact in facts if fact[_TYPE] == ENTRY)
-        for _, _, parent, name, said, holder in entries:
-            if said != kind:
+        for _, _, parent, name, entry_kind, parent_kind in entries:
+            if entry_kind != kind:
                 text = f"name {name!r} of directory {parent} records the wrong file type"
                 self._problem(ino, "V1", text)
-            if holder != DIR:
+            if parent_kind != DIR:
                 text = f"name {name!r} is in inode {parent}, which is not a directory"
                 self._problem(parent, "V1", text)
         if kind == DIR:
             if len(links) != 1:
                 self._problem(ino, "V1", f"directory {ino} has {len(links)} names")
-            if recorded not in {parent for parent, _ in links}:
-                self._problem(ino, "V1", f"directory {ino} records the wrong parent {recorded}")
+            if recorded_parent not in {parent for parent, _ in links}:
+                self._problem(
+                    ino, "V1", f"directory {ino} records the wrong parent {recorded_parent}"
+                )
             return
         if nlink != len(links):
             self._problem(ino, "V2", f"inode {ino} has nlink {nlink} but {len(links)} names")
-        extra = {fact[_LINK] for fact in facts if fact[_TYPE] == BACKLINK}
-        primary = links - extra
-        if not extra <= links:
+        backlinks = {fact[_LINK] for fact in facts if fact[_TYPE] == BACKLINK}
+        primary = links - backlinks
+        if not backlinks <= links:
             self._problem(ino, "V2", f"inode {ino} has a backlink to a name that is gone")
-        if [parent for parent, _ in primary] != [recorded]:
+        if [parent for parent, _ in primary] != [recorded_parent]:
             self._problem(ino, "V2", f"inode {ino} has {len(primary)} primary names")
 
     def _check_directories(self) -> Iterator[None]:
@@ -356,7 +368,7 @@ class VolumeChecker:
         for ino, parent in self._parents.items():
             path: set[int] = set()
             at: int | None = ino if ino == ROOT_INO else parent
-            reaches = None
+            reaches = None  # It stays None if the walk ends in a cycle or at a missing parent.
             while at is not None and at not in path:
                 reaches = rooted.get(at)
                 if reaches is not None:

@@ -18,6 +18,9 @@ The repair never guesses. Overlapping extents and lost link targets remain, and
 
 `ExcerptRepair` makes the same plan from only the inodes that a check has singled out, so its memory
 grows with the damage and not with the volume.
+
+`dfs.volume.fsck.check` defines buckets, links, primary names and orphans. Messages name the
+invariant that was violated: V1 for the directory tree, V2 for counts, or "format".
 """
 
 from collections import Counter
@@ -73,16 +76,16 @@ class _Repair:
         self.before: dict[bytes, bytes] = {}  # items that may be changed, as they are stored
         self.inodes: dict[int, Inode] = {}
         self.names: dict[int, dict[bytes, EntryRecord]] = {}  # directory -> name -> record
-        self.links: dict[int, list[Link]] = {}
+        self.links: dict[int, list[Link]] = {}  # inode -> its (directory, name) pairs
         self.extra: dict[int, list[Link]] = {}  # further names, as backlinks say
         self.orphans: dict[int, None] = {}
         self.end: dict[int, int] = {}  # where extents of an inode end
         self.targets: dict[int, int] = {}  # inode -> length of the link's target
         self.attached: dict[int, list[bytes]] = {}  # keys that go when their inode goes
         self.counted: tuple[int, int] | None = None  # what the usage says
-        self.usage = b""
-        self.lost_found = 0
-        self.made: dict[int, None] = {}  # inodes: nothing in them was wrong
+        self.usage = b""  # the recounted USAGE value
+        self.lost_found = 0  # its inode; 0 until a repair needs it
+        self.made: dict[int, None] = {}  # new inodes, whose counts are set without a message
         # The sound parts of the volume that were not loaded. Entries are counted by directory.
         self.other_bytes = self.other_inodes = 0
         self.other_entries: Counter[int] = Counter()
@@ -100,6 +103,7 @@ class _Repair:
         )
 
     def note(self, invariant: str, text: str, ino: int = 0) -> None:
+        """Record the message for a repair; `ino` is 0 if it concerns the whole volume."""
         self.done.append((invariant, text, ino))
 
     # ------------------------------------------------------------------------------- reading
@@ -291,8 +295,8 @@ class _Repair:
                 self.note("V2", "dropped the orphan mark from a directory", ino)
             links = self.links.get(ino, [])
             if len(links) > 1:
-                mine = [link for link in links if link[_DIRECTORY] == self.inodes[ino].parent]
-                kept = mine[0] if mine else links[0]
+                in_parent = [link for link in links if link[_DIRECTORY] == self.inodes[ino].parent]
+                kept = in_parent[0] if in_parent else links[0]
                 for link in [other for other in links if other != kept]:
                     self.note("V1", f"dropped its extra name {link[_NAME]!r}", ino)
                     self._unlink(ino, link)
@@ -349,7 +353,7 @@ class _Repair:
                     continue
                 self._attach(ino, "a file without a name")
                 links = self.links[ino]
-            elif self.orphans.pop(ino, 0) is None:
+            elif self.orphans.pop(ino, 0) is None:  # It was marked, since all values are None.
                 self.note("V2", "dropped the orphan mark from a file with a name", ino)
             if inode.nlink != len(links):
                 self.note("V2", f"corrected nlink {inode.nlink} to {len(links)}", ino)

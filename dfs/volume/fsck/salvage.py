@@ -10,6 +10,11 @@ fills them in two steps:
    the rest. The caller repairs names and counts, and `report` gives the age of each affected file.
 
 Only the lost ranges, the journal and the picked items are in memory.
+
+A *gap* is the key range of one lost node, and a *fill* is what one restore point has in such
+ranges. An item is *older* if it comes from a fill that the journal does not reach back to, so that
+it may lack changes. `GapSalvage._origin` lists these items, and all others are *newer*. `key[:8]`
+is the inode number of an item.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -133,6 +138,7 @@ def without(span: Span, gaps: Iterable[Gap]) -> list[Span]:
 
 
 def _holds(spans: Sequence[Span], key: bytes) -> bool:
+    """Whether one of the sorted spans contains the key."""
     at = bisect_left(spans, key, key=lambda span: span.low) - 1
     return at >= 0 and spans[at].holds(key)
 
@@ -207,7 +213,7 @@ class GapSalvage:
         # Replaying the journal brings a newer restore point up to date, so only these lose changes.
         self._older = [fill for fill in fills if fill.seq < journal.floor]
         self._later = [wanted for seq, wanted in journal.entries if seq > covered]
-        self._origin: dict[bytes, Fill] = {}  # of items that no entry has replaced since
+        self._origin: dict[bytes, Fill] = {}  # key of an older item -> the fill that it is from
         self._sessions = journal.sessions
         for fill in fills:
             overlay = Overlay(fill.content.get)
@@ -391,6 +397,8 @@ class GapSalvage:
                     continue  # it is proven
                 end = len(inos) if span.high is None else bisect_right(inos, _ino(span.high))
                 for ino in inos[bisect_left(inos, _ino(span.low)) : end]:
+                    # An inode number begins with the ID of the session that allocated it. If that
+                    # session began within the journal, no write to the file is unknown.
                     if prefix_of(ino) not in self._sessions:
                         self._mark(ino, span, fill, sizes[ino], data.setdefault(ino, []))
 
@@ -436,25 +444,27 @@ class GapSalvage:
 
     def _mark(self, ino: int, span: Span, fill: Fill, size: int, pieces: list[Item]) -> None:
         """Mark a file's bytes as lost if they were in a lost span and `fill` does not have them."""
-        first = items.extent_key(ino, 0)
-        last = items.group_end(items.group(ino, EXTENT))
-        if span.high is not None and span.high < first:
+        first_key = items.extent_key(ino, 0)
+        end_key = items.group_end(items.group(ino, EXTENT))
+        if span.high is not None and span.high < first_key:
             return
         taken = [(extent.offset, extent.end) for extent in _decoded(pieces)]
-        start = items.suffix_u64(span.low) if span.low >= first else 0
-        known = fill.size(ino)
+        start = items.suffix_u64(span.low) if span.low >= first_key else 0
+        # Bytes without an extent stay holes below this offset, and count as lost from it on.
+        known_until = fill.size(ino)
         end = size
-        if span.high is not None and span.high < last:  # there the last piece of data began
+        if span.high is not None and span.high < end_key:  # the key of the span's last extent
             begun = items.suffix_u64(span.high)
             starts = (e.offset for e in _decoded(pieces) if e.chunk_id != LOST_CHUNK)
             end = min([size, begun + MAX_EXTENT, *(low for low in starts if low > begun)])
-            if any(_uncovered(begun, min(begun + 1, known, size), taken)):
-                known = 0  # That piece filled a hole, so the other holes may have had data too.
-            known = min(known, fill.next_data.get(span.high, known))
-        if any(_uncovered(start, min(known, end), taken)):
+            if any(_uncovered(begun, min(begun + 1, known_until, size), taken)):
+                # That extent filled a hole, so the other holes may have had data too.
+                known_until = 0
+            known_until = min(known_until, fill.next_data.get(span.high, known_until))
+        if any(_uncovered(start, min(known_until, end), taken)):
             self._old_holes.add((ino, fill.time))
         budget = MARKED
-        unknown = _uncovered(max(start, known), end, taken)
+        unknown = _uncovered(max(start, known_until), end, taken)
         for low, high in sorted(unknown, key=lambda ends: ends[1] - ends[0]):  # shortest first
             stop = high
             if high - low > max(budget, MAX_EXTENT):

@@ -7,6 +7,9 @@ covers. An inode that is in no view belongs to no lease: its number is never use
 A hard link belongs to the directory of its primary name. An orphan may outlive its directory, so
 only leases on `/` and on the inode that its `parent` names cover it. An operation under a subtree
 lease sets that field to the lease's root (`TrackedTxn.detach`).
+
+A lease covers its *root* inode and everything below it. A *validated* commit is one without a
+lease, which the leader checks for conflicts. An *orphan* has no name, but may still be open.
 """
 
 from collections.abc import Iterable
@@ -23,6 +26,7 @@ _ORPHANS = items.group(items.ADMIN_INO, items.ORPHAN)
 
 def inodes_in(keys: Iterable[bytes]) -> set[Ino]:
     """The inodes to which items or groups belong, without inode 0. An ORPHAN names its inode."""
+    # A key is 8 bytes of inode number, one byte of type, and a suffix.
     inos = {int.from_bytes(key[9:] if key[:9] == _ORPHANS else key[:8]) for key in keys}
     inos.discard(items.ADMIN_INO)
     return inos
@@ -82,7 +86,7 @@ class LeaseCoverage:
 
     def __init__(self, table: LeaseTable) -> None:
         self._table = table
-        self._version = -1
+        self._version = -1  # the version of the table for which `_known` holds; -1 is none
         self._known: dict[Ino, tuple[Ino, ...]] = {}
 
     def roots(self, view: View, ino: Ino) -> tuple[Ino, ...] | None:
@@ -98,15 +102,19 @@ class LeaseCoverage:
         roots = known.get(ino)
         if roots is not None:
             return roots
-        top = known[ROOT_INO] = (ROOT_INO,) if ROOT_INO in leased else ()
+        volume_roots = known[ROOT_INO] = (ROOT_INO,) if ROOT_INO in leased else ()
+        # Walk up to an inode whose roots are known, and then fill the cache on the way back down.
         below: dict[Ino, None] = {}
         while (roots := known.get(ino)) is None:
             parent, linked = _parent(view, ino)
             if parent is None and not below:
                 return None
+            # An orphan, a missing ancestor or a loop ends the walk before `/`.
             if not linked or parent is None or ino in below:
-                orphan = parent is not None and parent != ROOT_INO and parent in leased
-                roots = known[ino] = (parent, *top) if orphan and parent else top
+                parent_leased = parent is not None and parent != ROOT_INO and parent in leased
+                roots = known[ino] = (
+                    (parent, *volume_roots) if parent_leased and parent else volume_roots
+                )
                 break
             below[ino] = None
             ino = parent

@@ -74,14 +74,15 @@ class LeaseTable:
 
     def __init__(self) -> None:
         self.epoch = 0
-        self.holder: SessionId = 0  # of the write lease on `/`
+        self.holder: SessionId = 0  # of the write lease on `/`; 0 if there is none
         self.partitioned = False  # whether subtree leases exist; never together with `holder`
         self.by_root: dict[Ino, dict[SessionId, Lease]] = {}  # without the shared leases
         self.shared: dict[Ino, dict[SessionId, Lease]] = {}
         self.sharers: set[SessionId] = set()  # the holders of those
         self.by_session: dict[SessionId, dict[Ino, Lease]] = {}
         self.writers: dict[SessionId, int] = {}  # holders of write leases -> commit epoch
-        self.granted_at = self.write_granted_at = 0  # no such lease was granted after these entries
+        # Journal positions after which no lease, and no write lease, has been granted.
+        self.granted_at = self.write_granted_at = 0
         self.supported = False  # whether the present members have granted a subtree lease before
         self.version = 0  # changes whenever the rows do
 
@@ -98,7 +99,7 @@ class LeaseTable:
             if ended := [row for sid in body[entries.CLOSE_SIDS] for row in self.of(sid)]:
                 self.epoch += 1
                 self._remove(ended)
-        elif kind == entries.CONFIG:
+        elif kind == entries.CONFIG:  # The journal's replicas (its members) change.
             self.supported = False
             self.granted_at = self.write_granted_at = seq  # Earlier requests checked other members.
 
@@ -111,6 +112,7 @@ class LeaseTable:
     def _step(
         self, seq: int, closed: SessionId, sid: SessionId, step: int, roots: tuple[Ino, ...]
     ) -> None:
+        """Apply a `LeaseStep` of `sid`; `closed` is the session that it succeeds, or 0."""
         if step == LeaseStep.RETURN:
             self._remove([row for row in self.of(sid) if row.root in roots])
             return
@@ -160,6 +162,7 @@ class LeaseTable:
 
     def writer_at(self, root: Ino) -> SessionId:
         """The session that holds a write lease with this root, or 0."""
+        # A write lease is alone at its root, so the first row decides.
         for row in self.by_root.get(root, {}).values():
             return row.sid if row.write else 0
         return 0

@@ -22,11 +22,11 @@ from dfs.base.ids import Ino, SessionId
 
 SHARED, EXCLUSIVE = 0, 1  # F_RDLCK and F_WRLCK of Linux
 END = (1 << 63) - 1  # the last byte of a lock that reaches to the end of the file, however it grows
-MAX_LOCKS = 4096  # locks on one file, and files with locks times 16
+MAX_LOCKS = 4096  # locks and waiters on one target; 16 times as many targets may have locks
 APPEND_LOCK_BIT = 1 << 63  # turns an inode number into the target of the file's append lock
 
 Owner = tuple[SessionId, int]  # the number is the session's own: a process, or an open file
-Ticket = tuple[SessionId, int]
+Ticket = tuple[SessionId, int]  # identifies one waiting request of a session
 
 
 class LockTarget(NamedTuple):
@@ -112,7 +112,7 @@ class LockTable:
             self._check_capacity(target)
             self._grant(target, want)
             self._serve(target)
-        elif target.flock:
+        elif target.flock:  # A failed conversion loses the old lock, as in Linux.
             self.free(target, want)
         return found
 
@@ -193,17 +193,17 @@ class LockTable:
         before = self._held.get(target)
         if before is None:
             return
-        left: list[RangeLock] = []
+        remaining: list[RangeLock] = []
         for lock in before:
             if lock.owner != owner or lock.end < start or lock.start > end:
-                left.append(lock)
+                remaining.append(lock)
                 continue
             if lock.start < start:
-                left.append(lock._replace(end=start - 1))
+                remaining.append(lock._replace(end=start - 1))
             if lock.end > end:
-                insort(left, lock._replace(start=end + 1))
-        left.sort()
-        self._keep(target, left)
+                insort(remaining, lock._replace(start=end + 1))
+        remaining.sort()
+        self._keep(target, remaining)
 
     def _grant(self, target: LockTarget, lock: RangeLock) -> None:
         self._put(target, lock)
@@ -214,17 +214,17 @@ class LockTable:
         """Add a lock, and merge it with the owner's adjacent locks of the same kind."""
         self._cut(target, lock)
         start, end, kind, owner = lock
-        left = []
+        remaining = []
         for other in self._held.get(target, ()):
-            beside = other.end == start - 1 or other.start == end + 1
-            if beside and (other.kind, other.owner) == (kind, owner):
+            adjacent = other.end == start - 1 or other.start == end + 1
+            if adjacent and (other.kind, other.owner) == (kind, owner):
                 lock = lock._replace(
                     start=min(lock.start, other.start), end=max(lock.end, other.end)
                 )
             else:
-                left.append(other)
-        insort(left, lock)
-        self._held[target] = left
+                remaining.append(other)
+        insort(remaining, lock)
+        self._held[target] = remaining
 
     def _dequeue(self, ticket: Ticket, target: LockTarget) -> None:
         queue = self._queues[target]

@@ -1,5 +1,9 @@
 """What shared leases cover, and how their holders change a directory's size and times.
 
+Several sessions can hold a *shared lease* on one directory. An *oplock* gives one of them the sole
+right to a name or file in it. All holders change the directory's own inode, so they send *sums*
+(entries added, and a time) as CHARGE effects, which the leader turns into patches.
+
 `metadata/leader/OPLOCKS.md` has the rules. An oplock names an ENTRY key, or the INODE key of a
 file, which stands for all items of that file. The functions that read a view raise `Missing`.
 """
@@ -57,7 +61,7 @@ def footprint(
     for key in unique:
         if key[fx.TYPE_BYTE] == items.ENTRY and (ino := int.from_bytes(key[:8])) in table.shared:
             directories.add(ino)
-            if len(key) > items.GROUP_SIZE:
+            if len(key) > items.GROUP_SIZE:  # one name, not the group of all entries
                 oplocks.append(key)
             else:
                 scanned.add(ino)
@@ -116,7 +120,10 @@ class DirectorySums:
         self._times = dict.fromkeys(self._table.shared, stamp)
 
     def settle(self, effects: tuple[fx.Effect, ...], counted: int) -> tuple[fx.Effect, ...]:
-        """Like `effects.settle`, for directories. It must also see the validated commits."""
+        """Like `effects.settle`, for directories. It must also see the validated commits.
+
+        The operations up to number `counted` are already included in the directories' sizes.
+        """
         kept: list[fx.Effect] = []
         due: dict[bytes, dict[int, fx.Charge]] = {}
         for effect in effects:
@@ -139,6 +146,7 @@ class DirectorySums:
         return tuple(kept)
 
     def _note(self, patch: fx.Effect) -> None:
+        """Remember the ctime that a patch gives to a shared directory."""
         ino = int.from_bytes(patch[fx.KEY][:8])
         shared = self._table.shared
         if ino in shared:

@@ -2,6 +2,10 @@
 
 The trees are walked side by side in key order, and subtrees with equal IDs are skipped. Equal
 content has equal node boundaries, so the walks realign soon after a difference.
+
+A *side* is the stack of nodes and items that the walk has yet to visit in one tree, and its *head*
+is the top, which has the lowest keys. Equal heads are skipped. Otherwise the head on the higher
+level is replaced by its children, until both heads are items that can be compared.
 """
 
 from bisect import bisect_right

@@ -3,6 +3,9 @@
 An extent can start far before the range that it overlaps, and a scan would read everything in
 between. For one range, `last_before` descends the tree instead. For many nearby ranges,
 `KeyRangeIndex` collects the keys from the leaves once and searches them.
+
+A view is a tree plus an overlay of later changes, so each search looks in both. Names with `own`
+refer to the overlay. Its items replace those of the tree, and its value None marks a deletion.
 """
 
 from bisect import bisect_left
@@ -112,7 +115,7 @@ class KeyRangeIndex:
         """Return the items in ascending [low, high) ranges and their predecessors, each once."""
         overlay = self._overlay
         changed = self._overlay.items
-        removed = overlay.ranges
+        deleted_ranges = overlay.ranges
         keys = self._keys
         own = self._own
         values = self._values
@@ -122,32 +125,32 @@ class KeyRangeIndex:
         for low, high in ranges:
             first, stop = _between(keys, low, high, done)
             own_first, own_stop = _between(own, low, high, own_done)
-            part: list[Item] = []
+            inside: list[Item] = []
             for i in range(first, stop):
                 key = keys[i]
-                if key not in changed and not (removed and overlay.hides(key)):
-                    part.append((key, values[i]))
+                if key not in changed and not (deleted_ranges and overlay.hides(key)):
+                    inside.append((key, values[i]))
             for i in range(own_first, own_stop):
                 value = changed[own[i]][ITEM_VALUE]
                 if value is not None:
-                    part.append((own[i], value))
-            before: Item | None = None
+                    inside.append((own[i], value))
+            predecessor: Item | None = None
             for i in range(first - 1, done - 1, -1):
                 key = keys[i]
-                if key not in changed and not (removed and overlay.hides(key)):
-                    before = key, values[i]
+                if key not in changed and not (deleted_ranges and overlay.hides(key)):
+                    predecessor = key, values[i]
                     break
             for i in range(own_first - 1, own_done - 1, -1):
-                if before is not None and own[i] < before[0]:
+                if predecessor is not None and own[i] < predecessor[0]:
                     break
                 value = changed[own[i]][ITEM_VALUE]
                 if value is not None:
-                    before = own[i], value
+                    predecessor = own[i], value
                     break
-            if before is not None:
-                found.append(before)
-            part.sort()
-            found += part
+            if predecessor is not None:
+                found.append(predecessor)
+            inside.sort()
+            found += inside
             done = stop
             own_done = own_stop
         return found

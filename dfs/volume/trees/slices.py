@@ -7,6 +7,10 @@ its start, and so precedes all effects within it. Those that it would have undon
 Edits from the key `beyond` on change no node that ends before it, except the last node of each
 level, which has no boundary. Most nodes of a slice are therefore final (`split_final`), and only a
 few must stay in memory for the next slice.
+
+There are two levels of splitting. A *part* is a key range whose effects are loaded and sorted
+together, and the bounds of the parts come from a sample of the keys. Each part is then cut into
+*slices*. `beyond` is a lower bound of the keys of all later slices, or `b""` after the last one.
 """
 
 from collections.abc import Iterable, Iterator
@@ -41,6 +45,7 @@ def slices(
         effects: list[Effect] = []
         for effect in wanted:
             if effect[KEY] < low:
+                # A deletion that began in an earlier part may also undo effects of this one.
                 if effect[OP] == DELETE_RANGE and effect[RANGE_END] > low:
                     effects.append((DELETE_RANGE, low, effect[RANGE_END]))
             elif not high or effect[KEY] < high:

@@ -6,6 +6,10 @@ that has a single node. Equal content always has the same root.
 Every function takes `get_node(id)`, which raises `Missing` for an uncached node. The function then
 raises `Missing` with all absent nodes that it knows of. It has no side effects, so the caller can
 fetch the nodes and call it again.
+
+A prolly tree is a search tree whose node boundaries follow from hashes of the keys (`node.py`).
+Leaves are on level 0 and hold the items. In a higher node, `keys[i]` is the last key below child i,
+and `values[i]` is that child's ID.
 """
 
 from bisect import bisect_left
@@ -56,25 +60,29 @@ def get(get_node: GetNode, root: bytes, key: bytes) -> bytes | None:
     If a missing node's left neighbours are cached, `Missing` also names the following nodes. Files
     are usually accessed in creation order, which is key order, so this acts as read-ahead.
     """
-    above: TreeNode | None = None
-    upper: TreeNode | None = None  # the node above that one
-    at = place = 0
+    parent: TreeNode | None = None
+    grandparent: TreeNode | None = None
+    index = parent_index = 0
     while root:
         try:
             node = get_node(root)
         except Missing as e:
-            left = upper.values[place - 1] if upper is not None and place else b""
-            raise Missing(*e.hashes, *_following(get_node, above, at, left=left)) from None
+            left = (
+                grandparent.values[parent_index - 1]
+                if grandparent is not None and parent_index
+                else b""
+            )
+            raise Missing(*e.hashes, *_following(get_node, parent, index, left=left)) from None
         keys = node.keys
         i = bisect_left(keys, key)
         if i == len(keys):
             return None
         if node.level == 0:
             return node.values[i] if keys[i] == key else None
-        upper = above
-        place = at
-        above = node
-        at = i
+        grandparent = parent
+        parent_index = index
+        parent = node
+        index = i
         root = node.values[i]
     return None
 
@@ -165,6 +173,7 @@ def leaves(
 
 
 def _absent(get_node: GetNode, ids: Iterable[bytes], limit: int) -> Iterator[bytes]:
+    """Yield the uncached nodes among the first `limit` IDs."""
     for _, child in zip(range(limit), ids, strict=False):
         try:
             get_node(child)
@@ -180,33 +189,34 @@ def left_behind(get_node: GetNode, old: bytes, new: bytes) -> list[bytes]:
     if not old or old == new:
         return []
     try:
-        height = get_node(old).level
+        old_level = get_node(old).level
     except Missing:
         return [old]
-    top = get_node(new).level if new else -1
+    new_level = get_node(new).level if new else -1
     found: list[bytes] = []
-    before: list[bytes] = []
-    after: list[bytes] = []
-    for level in range(max(height, top), -1, -1):
-        if level == height:
-            before = [old]
-        if level == top:
-            after = [new]
-        common = set(before).intersection(after)
-        before = [name for name in before if name not in common]
-        after = [name for name in after if name not in common]
-        found += before
-        if not level or (level <= height and not before):
+    old_ids: list[bytes] = []
+    new_ids: list[bytes] = []
+    for level in range(max(old_level, new_level), -1, -1):
+        if level == old_level:
+            old_ids = [old]
+        if level == new_level:
+            new_ids = [new]
+        common = set(old_ids).intersection(new_ids)
+        old_ids = [name for name in old_ids if name not in common]
+        new_ids = [name for name in new_ids if name not in common]
+        found += old_ids
+        if not level or (level <= old_level and not old_ids):
             break
         absent: list[bytes] = []
-        before = [child for node in _load(get_node, before, []) for child in node.values]
-        after = [child for node in _load(get_node, after, absent) for child in node.values]
+        old_ids = [child for node in _load(get_node, old_ids, []) for child in node.values]
+        new_ids = [child for node in _load(get_node, new_ids, absent) for child in node.values]
         if absent:
             raise Missing(*absent)
     return found
 
 
 def _load(get_node: GetNode, ids: Iterable[bytes], absent: list[bytes]) -> list[TreeNode]:
+    """Return the cached nodes, and add the IDs of the others to `absent`."""
     loaded = []
     for child in ids:
         try:

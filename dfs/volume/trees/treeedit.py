@@ -3,6 +3,10 @@
 Each item alone decides whether it ends a node (`dfs.volume.trees.node`), so an edit affects its
 level only up to the next surviving boundary. Each level splits those few nodes again, and passes an
 edit to the level above for every node that was removed or added.
+
+Level 0 holds the items, and a higher level holds the last key and the ID (`name`) of each child. A
+*boundary* is an item that ends its node, and `cuts` lists the indexes just after boundaries.
+`target` is the intended size of a node in bytes. The root of the empty tree is `b""`.
 """
 
 from bisect import bisect_left
@@ -20,7 +24,7 @@ from dfs.volume.trees.node import (
 )
 
 Edit = tuple[bytes, bytes | None]  # (key, value or None to remove it)
-Cut = Callable[[bytes, int], bool]
+Cut = Callable[[bytes, int], bool]  # (key, length of the value) -> whether it is a boundary
 Nodes = dict[bytes, bytes]  # id -> encoded node
 
 
@@ -65,6 +69,7 @@ class TreeWriter:
         return self._close(level)[1] if self._levels else b""
 
     def _close(self, level: int) -> tuple[bytes, bytes]:
+        """Emit the unfinished node of a level, and return its last key and its ID."""
         _, keys, values = self._levels[level]
         last = keys[-1]
         data = encode(level, keys, values)
@@ -99,6 +104,7 @@ def _grow(
 def _parts(
     keys: list[bytes], values: list[bytes], cuts: list[int]
 ) -> Iterable[tuple[bytes, list[bytes], list[bytes]]]:
+    """Yield the last key, the keys and the values of each node that the cuts produce."""
     start = 0
     for end in cuts:
         yield keys[end - 1], keys[start:end], values[start:end]
@@ -154,6 +160,7 @@ def apply(
 def missing(get_node: GetNode, root: bytes, keys: Sequence[bytes]) -> tuple[bytes, ...]:
     """Return the uncached nodes on the paths to ascending `keys`. Fetching may reveal more."""
     absent: list[bytes] = []
+    # Each (node ID, low, high) says that the paths to `keys[low:high]` lead through that node.
     frontier = [(root, 0, len(keys))] if root and keys else []
     while frontier:
         below = []
@@ -298,6 +305,7 @@ def _edit_level(
     while done < total:
         cursor.seek(edits[done][0])
         done, old, keys, values, cuts = _recut(cursor, edits, done, cut, absent)
+        # The consumed nodes count as removed, unless a new node ends with the same key.
         changes.update(dict.fromkeys(old))
         if keys and (not cuts or cuts[-1] != len(keys)):
             cuts.append(len(keys))
@@ -335,7 +343,7 @@ def _recut(
         last = node_keys[-1]
         final = cursor.last()
         old[last] = cursor.name
-        taken = 0
+        taken = 0  # items of this node that are already copied, replaced or removed
         while done < total and (final or edits[done][0] <= last):
             key, value = edits[done]
             place = bisect_left(node_keys, key, taken)
@@ -359,6 +367,7 @@ def _recut(
             # Every node but the last of its level ends with a boundary.
             if not final or cut(last, len(node_values[-1])):
                 cuts.append(len(keys))
+        # If the merged items do not end with a boundary, they join the next node.
         if final or len(keys) == (cuts[-1] if cuts else 0):
             return done, old, keys, values, cuts
         try:

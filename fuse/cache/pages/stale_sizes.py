@@ -9,6 +9,12 @@ without a lookup, as happens for /proc/self/fd.
 The same applies to a file that another client has removed or replaced but that is still open here,
 since its name may refer to another file. Whatever the retry finds is valid, even if that is
 replaced in turn before the OPEN.
+
+The usual order of calls is `changed`, then `expect_retry` and `expect_reopen` with the ESTALE,
+`looked_up` for the new lookup, and `take_retry` for the second OPEN. A *retry* is expected of a
+thread, whatever inode it finds. A *reopen* is expected of a thread for one inode. Changes are
+numbered by a local counter, so that a size stays stale if the file changes again after the ESTALE.
+All callers outside the mount's PID namespace have the thread ID 0.
 """
 
 from collections.abc import Callable
@@ -32,7 +38,7 @@ class _Reopen:
         self.change = 0  # `StaleSizes.last_change` at the time of the ESTALE
         self.expected = 0  # retries that have not arrived yet
         self.looked = False  # whether a lookup has followed
-        self.until = 0.0
+        self.until = 0.0  # when the retries are no longer expected
 
 
 class StaleSizes:
@@ -59,9 +65,8 @@ class StaleSizes:
         self.behind: set[int] = set()  # changed since a lock last passed `dfs.fuse.locking.barrier`
         self._reopens: dict[tuple[int, int], _Reopen] = {}  # by thread and inode
         self._retries: dict[int, float] = {}  # thread -> deadline of its retry
-        self._refreshed: dict[
-            int, float
-        ] = {}  # inode -> when the kernel got its new size, latest last
+        # When the kernel got the new size of each inode, oldest first.
+        self._refreshed: dict[int, float] = {}
         self._pidless = PidlessCallers()
         self._on_retry = on_retry
 
@@ -181,7 +186,10 @@ class StaleSizes:
         return reopen is not None and reopen.looked
 
     def take_retry(self, thread: int, ino: int) -> bool:
-        """Return whether a thread's request is an expected retry, and stop expecting it."""
+        """Return whether a thread's request is an expected retry, and stop expecting it.
+
+        `ino` is the inode of an OPEN, or 0 for a request on a name, such as CREATE or RENAME.
+        """
         if not thread:
             if not (ino and self.names_uncached):
                 return self.names_uncached
